@@ -31,17 +31,17 @@ test-gpu: $(VENV)/.dev ## the tests for GPUs, on two pretended ones; needs g++ (
 	  && PYTHONPATH=$$pretended $(PY) -m pytest --numprocesses auto --maxprocesses 4 --dist worksteal -rs tests/gpu $(ARGS)
 
 test-browser: $(VENV)/.browser ## the notebooks in a real JupyterLab; needs Chromium (on Debian: apt install chromium)
-	@$(PY) -m pytest -m browser -rs tests/browser $(ARGS)
+	@$(PY) -m pytest -m browser -rs tests/course/browser $(ARGS)
 
 test-grading: $(VENV)/.dev ## the grader, on notebooks of all lessons
-	@$(PY) -m pytest -m grading --numprocesses auto --maxprocesses 2 --dist worksteal -rs tests/grading $(ARGS)
+	@$(PY) -m pytest -m grading --numprocesses auto --maxprocesses 2 --dist worksteal -rs tests/course/grading $(ARGS)
 
 test-hosts: $(VENV)/.dev ## torchrun on three hosts; needs Linux, root and ip (on Debian: apt install iproute2)
-	@$(PY) -m pytest -m hosts -rs tests/hosts $(ARGS)
+	@$(PY) -m pytest -m hosts -rs tests/runtime/multinode $(ARGS)
 
 soak: $(VENV)/.dev ## runs that start and stop in a row, with random faults: nothing may be left (a few minutes)
-	@$(PY) tests/soak.py $(ARGS)
-	@$(PY) tests/soak_ranks.py
+	@$(PY) tests/support/soak.py $(ARGS)
+	@$(PY) tests/support/soak_ranks.py
 
 lint: $(VENV)/.dev ## style, layout and types
 	$(PY) -m ruff check

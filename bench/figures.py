@@ -12,9 +12,9 @@ from pathlib import Path
 
 from node import node
 
+from minilayup.course.figures import FIGURES, LIVING
 from minilayup.course.lesson import LESSONS
 from minilayup.course.notebook import refresh
-from minilayup.figures import FIGURES, LIVING
 
 NOTEBOOKS = Path(__file__).parents[1] / "notebooks"
 

@@ -7,8 +7,8 @@ import shutil
 import subprocess
 from typing import Any
 
-from minilayup.figures import LIVING
-from minilayup.figures.living import bundle
+from minilayup.course.figures import LIVING
+from minilayup.course.figures.browser import bundle
 
 
 def found() -> bool:

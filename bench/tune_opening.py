@@ -9,7 +9,7 @@ import math
 import statistics
 
 import minilayup as lu
-from minilayup.study import opening
+from minilayup.experiments.race import preview as opening
 
 GRID = [0.05, 0.1, 0.2, 0.4]
 SEEDS = [100, 101, 102, 103]

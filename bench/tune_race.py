@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Any
 
 import minilayup as lu
-from minilayup.results.result import machine
-from minilayup.study.compare import trial
-from minilayup.study.race import SLOWDOWN, WARM_UP, contestants
-from minilayup.study.trials import run_all
+from minilayup.experiments.compare import trial
+from minilayup.experiments.race.runner import SLOWDOWN, WARM_UP, contestants
+from minilayup.experiments.trials import run_all
+from minilayup.runtime.results.result import machine
 
 GRID = [0.05, 0.1, 0.2, 0.4]
 SEEDS = [100, 101, 102, 103, 104, 105]

@@ -5,36 +5,42 @@
 >>> print(run.summary())
 """
 
+# ruff: noqa: E402
+from ._compat import importer as _importer
+
+_importer.install()
+
 from . import methods, models, rules, tasks
 from .clocks import RealClock, VirtualClock
-from .engines.devices import gpus
-from .engines.here import Threads, Virtual
-from .engines.processes import Processes
 from .errors import ArgumentError, WorkerLost
-from .loops.launch import launch
-from .loops.layerwise import layerwise
-from .loops.layup import layup
-from .machines.hosts import Torchrun
+from .experiments import theory
+from .experiments.compare import compare
+from .experiments.comparison import Comparison
+from .experiments.sweep import Sweep, sweep
 from .methods import *  # noqa: F403
-from .moved import __getattr__, forward  # noqa: F401  # minilayup.bias is found in its room
-from .peers.link import Link
-from .results.result import Point, Result
 from .resume import resume
 from .run import Diverged, Run
-from .study import theory
-from .study.compare import compare
-from .study.comparison import Comparison
-from .study.sweep import Sweep, sweep
+from .runtime.engines.devices import gpus
+from .runtime.engines.in_process import Threads, Virtual
+from .runtime.engines.processes import Processes
+from .runtime.loops.launch import launch
+from .runtime.loops.layerwise import layerwise
+from .runtime.loops.layup import layup
+from .runtime.multinode.engine import Torchrun
+from .runtime.results.result import Point, Result
+from .runtime.results.table import Table
 from .task import Task
 from .threads import Deadlock, Program, ProgramError, Stop
 from .train import train
+from .transport import Link
 
 __version__ = "0.1.0"
-forward()
+_importer.register_loaded_modules()
 
 __all__ = [
     *methods.__all__, "ArgumentError", "Comparison", "Deadlock", "Diverged", "Link", "Point", "Processes", "Program",
-    "ProgramError", "RealClock", "Result", "Run", "Stop", "Sweep", "Task", "Threads", "Torchrun", "Virtual",
+    "ProgramError", "RealClock", "Result", "Run", "Stop", "Sweep",
+    "Table", "Task", "Threads", "Torchrun", "Virtual",
     "VirtualClock", "WorkerLost", "compare", "gpus", "launch", "layerwise", "layup", "models", "resume", "rules",
     "sweep", "tasks", "theory", "train",
 ]  # fmt: skip

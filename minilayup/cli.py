@@ -6,7 +6,9 @@ from typing import Annotated
 
 import typer
 
-from .commands import comparing, lessons, training
+from .commands import compare as comparing
+from .commands import course as lessons
+from .commands import train as training
 from .commands.common import plain_errors
 from .commands.race import race
 
@@ -22,7 +24,7 @@ app = typer.Typer(
 @app.command(epilog="Example: minilayup doctor")
 def doctor() -> None:
     """What this machine has, and what will be slow or missing, in plain words."""
-    from .engines.doctor import findings, report
+    from .commands.doctor import findings, report
 
     typer.echo(report(findings()))
 
@@ -41,7 +43,7 @@ def bench(
     json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
 ) -> None:
     """The performance figures, each a ratio of two things timed alternately in one run."""
-    from .speed.bench import as_json, main_table, run_all
+    from .experiments.benchmarks.suite import as_json, main_table, run_all
 
     with plain_errors():
         figures = run_all(pairs=pairs, only=only)

@@ -7,7 +7,7 @@ push-sum has p proportional to 1/rate: the slow worker gathers mass and everyone
 A rule never sees threads or clocks.  `Puts` calls ``send`` for the sender, ``receive`` for the receiver when the
 message is there, and ``settle`` for the sender if the receiver had something to answer.
 
-The pair average, LayUp's default, is here; `minilayup.peers.exchanges` has the others.
+The pair average, LayUp's default, is here; `minilayup.exchange_rules` has the others.
 """
 
 from __future__ import annotations
@@ -123,7 +123,7 @@ def source(worker: int, seed: int) -> random.Random:
 
 
 class Puts:
-    """Puts between replicas of one process, each at once; a `minilayup.peers.link.Link` delays them.
+    """Puts between replicas of one process, each at once; a `minilayup.transport.Link` delays them.
 
     A put is one-sided: the sender's thread does all of it, for both layers; the receiving worker takes no part.  A
     merge counts as a write: it raises the layer's version.

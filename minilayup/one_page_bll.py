@@ -5,7 +5,7 @@ feedback weights say what every label looks like in its output, and the block ma
 
     python minilayup/one_page_bll.py
 
-The method: Kappel, Nazeer, Fokam, Mayr and Subramoney, arXiv 2305.14974, in its simplest form.  `minilayup.methods.bll`
+The method: Kappel, Nazeer, Fokam, Mayr and Subramoney, arXiv 2305.14974, in its simplest form.  `minilayup.methods.blockwise.bll`
 has the others, and says what of them is the paper's.
 """
 

@@ -14,7 +14,7 @@ from .task import Task
 
 if TYPE_CHECKING:
     from .methods.base import Method
-    from .peers.link import Link
+    from .transport import Link
 
 
 @dataclass(frozen=True)

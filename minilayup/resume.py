@@ -8,17 +8,17 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from .budget import Budget
-from .engines.devices import check_devices
-from .engines.here import Virtual
-from .engines.settings import seeded
-from .engines.watch import Watch
 from .errors import ArgumentError, DataError, check_type, choose
-from .gpu.formats import model_pixel_by_pixel
 from .methods.base import Method
-from .results.result import Result, machine
 from .rules import Rule, Schedule
-from .saved.checkpoint import read
-from .saved.recipe import make_plan, make_task
+from .runtime.checkpoint.config import make_plan, make_task
+from .runtime.checkpoint.file import read
+from .runtime.engines.devices import check_devices
+from .runtime.engines.in_process import Virtual
+from .runtime.engines.process_state import seeded
+from .runtime.engines.watch import Watch
+from .runtime.gpu.formats import model_pixel_by_pixel
+from .runtime.results.result import Result, machine
 from .task import Task
 from .threads import STREAMS
 from .train import ENGINES, Engine, run_plan

@@ -20,10 +20,10 @@ from .threads import Clock
 from .view import Observer, View
 
 if TYPE_CHECKING:  # what only methods with rounds ask for, and what is written down of a run
-    from .peers.meeting import MaybeTensor, Meeting, Steps
-    from .peers.pending import Reduction
-    from .peers.push import Push
-    from .results.trace import Trace
+    from .runtime.comm.collectives import MaybeTensor, Meeting, Steps
+    from .runtime.comm.pending import Reduction
+    from .runtime.comm.push import Push
+    from .runtime.results.trace import Trace
 
 
 def nothing() -> None:

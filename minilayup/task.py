@@ -13,8 +13,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from .data.batches import tensors
-from .data.order import Stream, shards
-from .data.rows import Rows
+from .data.sampler import Stream, shards
+from .data.samples import Rows
 from .errors import ArgumentError, number
 
 

@@ -17,9 +17,9 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from . import models
-from .data import sets
+from .data import datasets as sets
 from .data.augment import flip_and_crop
-from .data.sets import load_fashion_mnist, load_python_source, load_shakespeare, load_torchvision
+from .data.datasets import load_fashion_mnist, load_python_source, load_shakespeare, load_torchvision
 from .errors import ArgumentError, choose, number, positive_int
 from .task import ModelMaker, Task
 

@@ -13,10 +13,16 @@ import torch
 
 from .budget import Budget
 from .clocks import RealClock
-from .engines.assembly import Assembly
-from .engines.devices import check_devices
-from .engines.here import Threads, Virtual, run_here
-from .engines.preflight import (
+from .errors import ArgumentError, answering, check_type, choose, number, positive_int
+from .methods.base import Method
+from .methods.baselines.ddp import DDP
+from .plan import Plan
+from .rules import SGD, Constant, Rule, Schedule
+from .runtime.checkpoint.config import settings_of
+from .runtime.engines.assembly import Assembly
+from .runtime.engines.devices import check_devices
+from .runtime.engines.in_process import Threads, Virtual, run_here
+from .runtime.engines.preflight import (
     check_formats,
     check_loss,
     check_model,
@@ -25,24 +31,18 @@ from .engines.preflight import (
     check_schedule,
     check_score,
 )
-from .engines.processes import Processes, run_in_processes
-from .engines.segments import run_segments
-from .engines.settings import seeded
-from .engines.watch import Watch
-from .errors import ArgumentError, answering, check_type, choose, number, positive_int
-from .gpu.formats import backward_weights, model_pixel_by_pixel
-from .gpu.streams import give_back
-from .machines.hosts import Torchrun, run_on_hosts
-from .methods.base import Method
-from .methods.ddp import DDP
-from .peers.link import Link
-from .plan import Plan
-from .results.result import Result, machine
-from .results.score import rows_at_once
-from .rules import SGD, Constant, Rule, Schedule
-from .saved.recipe import settings_of
+from .runtime.engines.process_state import seeded
+from .runtime.engines.processes import Processes, run_in_processes
+from .runtime.engines.segments import run_segments
+from .runtime.engines.watch import Watch
+from .runtime.gpu.formats import backward_weights, model_pixel_by_pixel
+from .runtime.gpu.streams import give_back
+from .runtime.multinode.engine import Torchrun, run_on_hosts
+from .runtime.results.result import Result, machine
+from .runtime.results.score import rows_at_once
 from .task import Task
 from .threads import STREAMS
+from .transport import Link
 
 Engine = Threads | Virtual | Processes | Torchrun
 ENGINES: dict[str, type[Engine]] = {

@@ -20,7 +20,7 @@ from .threads import Program
 
 
 class Observer:
-    """Told of all that views do.  This one does nothing; in those of `minilayup.results.observe` time passes, and what
+    """Told of all that views do.  This one does nothing; in those of `minilayup.runtime.results.observers` time passes, and what
     happens is written down."""
 
     def joined(self, view: View) -> Callable[[int], None] | None:

@@ -1,27 +1,18 @@
-"""For all tests: one thread of torch a process, and what takes minutes is skipped unless its marker is asked for."""
-
-from __future__ import annotations
+"""Settings for all tests: one intra-op thread per process, and opt-in markers for suites with extra requirements."""
 
 import os
-from pathlib import Path
 
 import pytest
 
-# Tests run on all cores at once; torch's own threads would wait for one another. Before torch is imported, for all that
-# tests start, too.
+# Tests already use every core, so intra-op threads would only compete. Subprocesses inherit the variable.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-HERE = Path(__file__).parent
-ALONE = {
-    "browser": "opens notebooks in a browser, which takes minutes: make test-browser",
-    "grading": "grades notebooks in processes of their own, which takes minutes: make test-grading",
-    "hosts": "starts three hosts for each test, which takes minutes: make test-hosts",
-}
+OPT_IN_MARKERS = ("browser", "grading", "hosts")
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    for folder, reason in ALONE.items():
-        if folder not in config.option.markexpr:
+def pytest_collection_modifyitems(config, items):
+    for marker in OPT_IN_MARKERS:
+        if marker not in config.option.markexpr:
             for item in items:
-                if item.path.is_relative_to(HERE / folder):
-                    item.add_marker(pytest.mark.skip(reason=reason))
+                if item.get_closest_marker(marker):
+                    item.add_marker(pytest.mark.skip(reason=f"run by make test-{marker}"))

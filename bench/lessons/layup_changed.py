@@ -13,12 +13,13 @@ from typing import Any
 from store import rounded
 
 import minilayup as lu
-from minilayup.course import ballot, lesson_08, small_task
-from minilayup.figures.verdict import half_width, interval
+from minilayup.course import small_task
+from minilayup.course.figures.verdict import half_width, interval
+from minilayup.course.lessons import ballot, lesson_08
 from minilayup.hooks import Grads
 from minilayup.replica import Layer
-from minilayup.results.result import finite
 from minilayup.run import Diverged, Run
+from minilayup.runtime.results.result import finite
 from minilayup.threads import Program
 from minilayup.view import View
 
@@ -38,7 +39,7 @@ class Changed(lu.LayUp):
     Args:
         update: "layer": each layer is written and put as soon as its gradient is there, as in LayUp; "block": all of
             them when the backward pass is over, last layer first.
-        divided: whether a step is divided by the worker's mass, as in SGP (`minilayup.methods.sgp`).
+        divided: whether a step is divided by the worker's mass, as in SGP (`minilayup.methods.baselines.sgp`).
     """
 
     update: str = "layer"

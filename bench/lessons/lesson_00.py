@@ -11,8 +11,8 @@ import sys
 from store import write
 
 import minilayup as lu
-from minilayup.figures.race_in_small import BATCH, METHODS, SECONDS, race_task
-from minilayup.results.result import machine
+from minilayup._compat.figures.race_in_small import BATCH, METHODS, SECONDS, race_task
+from minilayup.runtime.results.result import machine
 
 
 def main(quick: bool) -> None:

@@ -13,9 +13,9 @@ from store import write
 from torch import nn
 
 from minilayup import models, tasks
-from minilayup.figures.measured_step import measure_step
-from minilayup.results.result import machine
-from minilayup.study.footprint import live_activations
+from minilayup.course.figures.measured_step import measure_step
+from minilayup.experiments.footprint import live_activations
+from minilayup.runtime.results.result import machine
 
 BATCHES = [16, 64, 256]
 CONTEXT = 32

@@ -14,7 +14,7 @@ import torch
 from store import rounded, write
 
 import minilayup as lu
-from minilayup.results.result import machine
+from minilayup.runtime.results.result import machine
 
 BATCH, LR, SAMPLES, TARGET = 16, 0.02, 12_800, 0.7
 SIZES = [1, 2, 4, 8, 16, 32]

@@ -16,9 +16,9 @@ import torch
 from store import rounded, write
 
 import minilayup as lu
-from minilayup.course import races
-from minilayup.figures.scheduler import WRITES, interleave
-from minilayup.results.result import machine
+from minilayup.course.figures.scheduler import WRITES, interleave
+from minilayup.course.lessons import races
+from minilayup.runtime.results.result import machine
 
 WINDOW = 5e-9  # seconds between an element's load and its store, about 20 cycles: assumed, not fitted
 SIZES = [1, 1_000, 10_000, 100_000, 1_000_000]

@@ -22,9 +22,10 @@ from store import rounded, write
 
 import minilayup as lu
 from minilayup import theory
-from minilayup.course import lesson_04, small_task, stored
-from minilayup.results.result import machine
-from minilayup.study.critical import critical_rate
+from minilayup.course import small_task, stored
+from minilayup.course.lessons import lesson_04
+from minilayup.experiments.critical import critical_rate
+from minilayup.runtime.results.result import machine
 
 WORKERS = 8
 Numbers = dict[str, Any]

@@ -20,12 +20,12 @@ from torch import Tensor, nn
 
 import minilayup as lu
 from minilayup import models, tasks, theory
-from minilayup.engines.settings import seeded
+from minilayup.experiments.benchmarks import suite as bench
+from minilayup.experiments.footprint import gradient_memory
+from minilayup.experiments.measure import ages
 from minilayup.methods import SGD, Hogwild, Method
-from minilayup.results.result import machine
-from minilayup.speed import bench
-from minilayup.study.footprint import gradient_memory
-from minilayup.study.measure import ages
+from minilayup.runtime.engines.process_state import seeded
+from minilayup.runtime.results.result import machine
 
 UPDATES = ("block", "layer")
 BITS_BATCHES, LAYERS, JITTER = 20, 8, 0.3

@@ -17,10 +17,10 @@ from store import rounded, write
 
 import minilayup as lu
 from minilayup import course
-from minilayup.engines.costs import measure
-from minilayup.figures.forward_backward import ideal, virtual_run
-from minilayup.results.result import Result, machine
-from minilayup.study.footprint import Saved
+from minilayup.course.figures.forward_backward import ideal, virtual_run
+from minilayup.experiments.footprint import Saved
+from minilayup.runtime.engines.costs import measure
+from minilayup.runtime.results.result import Result, machine
 
 BATCH = 64
 QUIET = 0.1  # cores that other programs may take in a window

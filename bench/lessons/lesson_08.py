@@ -16,12 +16,13 @@ import torch
 from store import rounded, write
 
 import minilayup as lu
-from minilayup.course import lesson_08, small_task
-from minilayup.figures.gossip_graph import WORKERS as WORKERS_DRAWN
-from minilayup.figures.gossip_graph import ends
-from minilayup.figures.gossip_steps import OneSidedLayUp, exchanges_to_agree, one_sided_say
-from minilayup.results.result import machine
-from minilayup.study.compare import TUNING_SEEDS
+from minilayup.course import small_task
+from minilayup.course.figures.gossip_graph import WORKERS as WORKERS_DRAWN
+from minilayup.course.figures.gossip_graph import ends
+from minilayup.course.figures.gossip_steps import OneSidedLayUp, exchanges_to_agree, one_sided_say
+from minilayup.course.lessons import lesson_08
+from minilayup.experiments.compare import TUNING_SEEDS
+from minilayup.runtime.results.result import machine
 
 WORKERS, SAMPLES, BATCH = 5, 19_200, 32
 RATES = (0.05, 0.1, 0.2, 0.4)

@@ -19,9 +19,10 @@ import numpy as np
 from store import rounded, write
 
 import minilayup as lu
-from minilayup.course import ballot, small_task
-from minilayup.results.result import machine
-from minilayup.study.compare import best_rate, tune
+from minilayup.course import small_task
+from minilayup.course.lessons import ballot
+from minilayup.experiments.compare import best_rate, tune
+from minilayup.runtime.results.result import machine
 
 METHODS: dict[str, lu.Method] = {
     "sync": lu.SyncSGD(4),

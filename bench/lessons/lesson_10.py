@@ -16,9 +16,9 @@ import torch
 from store import rounded, write
 
 import minilayup as lu
-from minilayup.figures import lanes
-from minilayup.results.result import machine
-from minilayup.study.footprint import footprint
+from minilayup.course.figures import lanes
+from minilayup.experiments.footprint import footprint
+from minilayup.runtime.results.result import machine
 
 VIRTUAL = "NO GPU HERE: CPU threads on the virtual clock, where a device takes one batch at a time."
 BATCH = 64

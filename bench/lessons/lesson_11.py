@@ -18,10 +18,10 @@ import torch
 from store import rounded, write
 
 import minilayup as lu
-from minilayup.course.lesson_11 import BATCHES, METHODS, SIZES, WORKERS
-from minilayup.results.result import machine
-from minilayup.study.flops import count_flops, measured_peak, utilisation
-from minilayup.study.trials import Trial, run_all
+from minilayup.course.lessons.lesson_11 import BATCHES, METHODS, SIZES, WORKERS
+from minilayup.experiments.flops import count_flops, measured_peak, utilisation
+from minilayup.experiments.trials import Trial, run_all
+from minilayup.runtime.results.result import machine
 
 RATES = (0.001, 0.002, 0.004, 0.008)  # the grid of every method and model
 TUNING_SEED = 100  # at which the rate is chosen: that with the lowest test loss (or error) at the end

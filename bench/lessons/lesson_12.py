@@ -14,11 +14,11 @@ from typing import Any
 from store import rounded, write
 
 import minilayup as lu
-from minilayup.figures.schedules import METHODS as SHOWN
-from minilayup.figures.schedules import schedule
-from minilayup.results.result import machine
-from minilayup.study.compare import best_rate, tune
-from minilayup.study.footprint import footprint
+from minilayup.course.figures.schedules import METHODS as SHOWN
+from minilayup.course.figures.schedules import schedule
+from minilayup.experiments.compare import best_rate, tune
+from minilayup.experiments.footprint import footprint
+from minilayup.runtime.results.result import machine
 
 METHODS: dict[str, lu.Method] = {  # those of the figure, and variants
     **{name: method for name, method in SHOWN.items() if name != "in_parts"},
@@ -101,7 +101,7 @@ def main(quick: bool) -> None:
     about = (
         "By method: test accuracy in %, mean and standard deviation over the seeds; virtual seconds of the run; MB at "
         "their most, with the weights; mean staleness of the writes; share of the time in which a thread waits.  "
-        "Schedules: see minilayup/figures/schedules.py."
+        "Schedules: see minilayup/course/figures/schedules.py."
     )
     shown = {name: schedule(task, name) for name in SHOWN}
     write("12", {"about": about, "settings": settings, "methods": rows, "schedules": shown}, quick)

@@ -13,10 +13,10 @@ import numpy as np
 import torch
 from store import RESULTS, rounded, write
 
-from minilayup.figures.claim_card import PUBLISHED
-from minilayup.figures.claims import METRICS, Claim, interval, measure, verdict
-from minilayup.results.result import machine
-from minilayup.study.baselines import SAMPLES, TARGET
+from minilayup.course.figures.claim_card import PUBLISHED
+from minilayup.course.figures.claims import METRICS, Claim, interval, measure, verdict
+from minilayup.experiments.baselines import SAMPLES, TARGET
+from minilayup.runtime.results.result import machine
 
 CLAIMS = ("layup_sync", "layup_diloco", "pdasgd_sync", "pdasgd_lapsgd", "hogwild_sync", "by_layer")  # as `PUBLISHED`
 CONDITIONS = ("equal", "x4", "x10", "skewed", "skewed_x4", "skewed_x10")  # as the stored comparison has them

@@ -2,7 +2,7 @@
 
 lesson_04.py and lesson_07.py beside this file are the scripts.
 
-A critical learning rate is the largest one with which the network still reaches the target (minilayup.study.critical).
+A critical learning rate is the largest one with which the network still reaches the target (minilayup.experiments.critical).
 Jitter is strong (0.3 for each pass): workers begin in phase, and it carries them apart within five batches each, where
 the default of 0.1 takes twenty, which for 16 workers is most of a run.
 The perceptron was chosen because its border is sharp: its rates differ by 10 % between seeds, the CNN's by more.
@@ -17,10 +17,10 @@ from store import rounded
 
 import minilayup as lu
 from minilayup import theory
-from minilayup.results.result import machine
-from minilayup.study.critical import critical_rate
-from minilayup.study.footprint import Saved
-from minilayup.study.measure import in_flight
+from minilayup.experiments.critical import critical_rate
+from minilayup.experiments.footprint import Saved
+from minilayup.experiments.measure import in_flight
+from minilayup.runtime.results.result import machine
 
 ENGINE = lu.Virtual(forward=1.0, backward=2.0, jitter=0.3)
 BATCH, SAMPLES, TARGET, LOW, HIGH = 32, 12_800, 0.5, 0.005, 1.28

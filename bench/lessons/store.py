@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from minilayup.results.result import json_text, rounded
+from minilayup.runtime.results.result import json_text, rounded
 
 RESULTS = Path(__file__).parents[2] / "data" / "results"
 __all__ = ["rounded", "write"]

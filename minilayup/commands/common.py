@@ -16,7 +16,7 @@ from ..methods import BY_NAME
 
 if TYPE_CHECKING:
     from ..methods import Method
-    from ..results.table import Table
+    from ..runtime.results.table import Table
 
 Workers = Annotated[int, typer.Option(help="Workers (threads of each method).")]
 Model = Annotated[str, typer.Option(help="mlp, cnn or resnet18.")]
@@ -64,7 +64,7 @@ def tell(table: Table) -> None:
 
 def devices(text: str, replicas: int | None = None) -> list[str]:
     """The names in ``--device``; "gpu" stands for all GPUs that there are, one for each replica at most."""
-    from ..engines.devices import gpus
+    from ..runtime.engines.devices import gpus
 
     if text != "gpu":
         return text.split(",")

@@ -11,7 +11,7 @@ import typer
 from .common import Device, Model, devices, output_folder, plain_errors, tell
 
 if TYPE_CHECKING:
-    from ..study.sweep import Sweep
+    from ..experiments.sweep import Sweep
 
 Engine = Annotated[
     str | None,
@@ -37,12 +37,12 @@ def race(
     out: Annotated[Path, typer.Option(help="Folder for report.html and results.json.")] = Path("runs/race"),
 ) -> None:
     """Who has learned first if one worker is slow? On the virtual clock, then on this machine's own cores."""
-    from ..study.findings import told
-    from ..study.opening import run_opening
-    from ..study.race import default_workers, run_race, suiting_engine
-    from ..study.report import write
-    from ..study.room import what_is_missing
-    from ..study.sweep import Sweep
+    from ..experiments.findings import told
+    from ..experiments.race.cpu_headroom import what_is_missing
+    from ..experiments.race.preview import run_opening
+    from ..experiments.race.report import write
+    from ..experiments.race.runner import default_workers, run_race, suiting_engine
+    from ..experiments.sweep import Sweep
 
     with plain_errors():
         out = output_folder(out)
@@ -84,9 +84,9 @@ def race(
 
 def replayed(opened: Sweep) -> str:
     """What the report begins with: the opening race as a figure that replays it, and what it has shown."""
-    from ..figures.replay import Replay
-    from ..study.findings import told
-    from ..study.replay import replay
+    from ..course.figures.replay import Replay
+    from ..experiments.findings import told
+    from ..experiments.race.replay import replay
 
     if not opened.finished:
         return ""
@@ -103,7 +103,7 @@ def title(entered: Sweep) -> str:
 
 def conclude(opened: Sweep, entered: Sweep) -> None:
     """The last words: a sentence a finding, then a table; report.html has the rest."""
-    from ..study.findings import summary, told
+    from ..experiments.findings import summary, told
 
     if opened.finished:
         typer.echo("\n" + "\n".join(["On the virtual clock, the same for everybody:", *told(opened)]))

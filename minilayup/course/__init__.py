@@ -5,8 +5,8 @@
 >>> check, reveal = lesson.check, lesson.reveal
 """
 
-from ..results.stored import alone, small_task, stored
 from .exercise import Exercise, Verdict
 from .lesson import Lesson, open
+from .stored import alone, small_task, stored
 
 __all__ = ["Exercise", "Lesson", "Verdict", "alone", "open", "small_task", "stored"]

@@ -14,8 +14,8 @@ from typing import Any
 import torch
 
 from ..errors import choose
-from ..results.stored import stored
 from .exercise import Exercise, Verdict
+from .stored import stored
 
 LESSONS = {
     "00": "start_here",
@@ -56,7 +56,7 @@ class Lesson:
     def __init__(self, number: str, seed: int = 0, folder: Path | None = None, numbers: Numbers | None = None) -> None:
         self.number, self.seed = choose("lesson", number, LESSONS), seed
         self.fast = os.environ.get("MINILAYUP_FAST", "") not in ("", "0")
-        checks = importlib.import_module(f"{__package__}.lesson_{number}")
+        checks = importlib.import_module(f"{__package__}.lessons.lesson_{number}")
         self.exercises: dict[str, Exercise] = {exercise.id: exercise for exercise in checks.EXERCISES}
         for id, own in (numbers or {}).items():
             self.exercises[id] = self.exercises[choose("exercise", id, self.exercises)].with_numbers(own)

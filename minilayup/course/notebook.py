@@ -10,7 +10,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from ..results.stored import stored
+from .stored import stored
 
 SECTIONS = [  # (id, kind, how it begins or what it contains)
     ("title", "markdown", "# {n} · "),

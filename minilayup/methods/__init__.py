@@ -7,24 +7,24 @@ from .sync_sgd import SyncSGD as SyncSGD
 from .hogwild import Hogwild as Hogwild
 from .pd_asgd import PDASGD as PDASGD
 from .layup import LayUp as LayUp
-from .ddp import DDP as DDP
-from .local_sgd import LocalSGD as LocalSGD
-from .gosgd import GoSGD as GoSGD
-from .slowmo import SlowMo as SlowMo
-from .diloco import DiLoCo as DiLoCo
-from .streaming_diloco import StreamingDiLoCo as StreamingDiLoCo
-from .ad_psgd import ADPSGD as ADPSGD
-from .sgp import SGP as SGP
-from .co2 import CO2 as CO2
-from .lapsgd import LAPSGD as LAPSGD
-from .lppsgd import LPPSGD as LPPSGD
-from .sync_pipeline import SyncPipeline as SyncPipeline
-from .pipeline import Pipeline as Pipeline
-from .feedback_alignment import FeedbackAlignment as FeedbackAlignment
-from .direct_feedback_alignment import DirectFeedbackAlignment as DirectFeedbackAlignment
-from .dni import DNI as DNI
-from .greedy import Greedy as Greedy
-from .bll import BLL as BLL
+from .baselines.ddp import DDP as DDP
+from .baselines.local_sgd import LocalSGD as LocalSGD
+from .baselines.gosgd import GoSGD as GoSGD
+from .baselines.slowmo import SlowMo as SlowMo
+from .baselines.diloco import DiLoCo as DiLoCo
+from .baselines.streaming_diloco import StreamingDiLoCo as StreamingDiLoCo
+from .baselines.ad_psgd import ADPSGD as ADPSGD
+from .baselines.sgp import SGP as SGP
+from .baselines.co2 import CO2 as CO2
+from .baselines.lapsgd import LAPSGD as LAPSGD
+from .baselines.lppsgd import LPPSGD as LPPSGD
+from .blockwise.sync_pipeline import SyncPipeline as SyncPipeline
+from .blockwise.pipeline import Pipeline as Pipeline
+from .blockwise.feedback_alignment import FeedbackAlignment as FeedbackAlignment
+from .blockwise.direct_feedback_alignment import DirectFeedbackAlignment as DirectFeedbackAlignment
+from .blockwise.dni import DNI as DNI
+from .blockwise.greedy import Greedy as Greedy
+from .blockwise.bll import BLL as BLL
 
 # A new method needs its line above, and one in the README.  Its name on the command line is that of its file.
 METHODS = [kind for kind in globals().values() if isinstance(kind, type) and issubclass(kind, Method)][1:]

@@ -8,13 +8,13 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ..errors import choose, number, positive_int
+from ..exchange_rules import EXCHANGES
 from ..gossip import Exchange
 from ..hooks import Grads
-from ..peers.exchanges import EXCHANGES
-from ..peers.topology import choose_peer, peers_of
 from ..replica import Layer
 from ..run import Run
 from ..threads import Program
+from ..topology import choose_peer, peers_of
 from ..view import View
 from .base import Method
 

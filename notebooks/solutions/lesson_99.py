@@ -6,7 +6,7 @@
 # wants to be sure registers two or three times as many.
 import math
 
-from minilayup.figures import claims
+from minilayup.course.figures import claims
 
 answer_99_1 = 2
 while claims.half_width(0.2, answer_99_1) > math.log(1.32 / 1.20):
@@ -17,7 +17,7 @@ while claims.half_width(0.2, answer_99_1) > math.log(1.32 / 1.20):
 # times slower it is about eight times as soon. A threshold of 3 is far from both, so three seeds are enough.
 from dataclasses import replace
 
-from minilayup.figures import claims
+from minilayup.course.figures import claims
 
 slow = claims.Claim("LayUp", "SyncSGD", times=3, condition="IID, one 10x slower", seeds=range(20, 23))
 answer_99_2 = {"holds": slow, "does not hold": replace(slow, condition="IID, equal")}

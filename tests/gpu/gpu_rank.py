@@ -8,7 +8,7 @@ import torch
 from gpus import LEARNING, RANKED, small_task, weights
 
 import minilayup as lu
-from minilayup.gpu.streams import is_gpu
+from minilayup.runtime.gpu.streams import is_gpu
 
 
 def main(name, where):

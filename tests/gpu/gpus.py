@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import minilayup as lu
-from minilayup.gpu.streams import is_gpu
+from minilayup.runtime.gpu.streams import is_gpu
 
 FOUND = torch.accelerator.current_accelerator(check_available=True)
 KIND = FOUND.type if FOUND is not None and is_gpu(FOUND) else None

@@ -7,7 +7,7 @@ from ranks import outcome
 from torch import nn
 
 import minilayup as lu
-from minilayup.gpu.streams import give_back
+from minilayup.runtime.gpu.streams import give_back
 
 places = pytest.mark.parametrize("where", [ONE, pytest.param(TWO, marks=two_gpus)], ids=["one GPU", "two GPUs"])
 

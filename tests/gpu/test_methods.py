@@ -7,7 +7,7 @@ import torch
 from gpus import LEARNING, METHODS, ONE, OPTIONS, TWO, devices_of, pretended, small_task, weights
 
 import minilayup as lu
-from minilayup.engines.devices import check_devices
+from minilayup.runtime.engines.devices import check_devices
 
 engine = import_module("minilayup.train")  # minilayup.train is the function
 

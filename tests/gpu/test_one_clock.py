@@ -1,7 +1,7 @@
 """Lesson 10's lanes: a stream comes to a pass after its thread has launched it."""
 
 import minilayup as lu
-from minilayup.figures import lanes
+from minilayup.course.figures import lanes
 
 
 def test_streams_and_threads_are_on_one_clock(device, note):

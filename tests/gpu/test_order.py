@@ -10,15 +10,15 @@ from gpus import ONE, OPTIONS, TWO, gpu, pretended, small_task
 
 import minilayup as lu
 from minilayup.clocks import RealClock
-from minilayup.engines import here
+from minilayup.exchange_rules import PushSum
 from minilayup.gossip import Average
-from minilayup.gpu import streams
-from minilayup.gpu.view import GPUView, Launches, OnGPUs
-from minilayup.machines.wire import Wire
 from minilayup.memory import Memory
-from minilayup.peers.exchanges import PushSum
 from minilayup.replica import Replica
-from minilayup.results.observe import Recorder
+from minilayup.runtime.engines import in_process as here
+from minilayup.runtime.gpu import streams
+from minilayup.runtime.gpu.view import GPUView, Launches, OnGPUs
+from minilayup.runtime.multinode.transport import Wire
+from minilayup.runtime.results.observers import Recorder
 
 pytestmark = pretended
 
@@ -63,7 +63,7 @@ def test_without_record_stream_a_batchs_memory_is_used_anew_too_early(watched, m
 def test_without_the_wait_at_the_end_half_merged_weights_are_evaluated(watched, monkeypatch):
     for module in (here, streams):
         monkeypatch.setattr(module, "synchronize", lambda devices: None)
-    monkeypatch.setattr("minilayup.results.evaluate.synchronize", lambda devices: None)
+    monkeypatch.setattr("minilayup.runtime.results.evaluate.synchronize", lambda devices: None)
     lu.train(small_task(), lu.LayUp(2, probability=1.0), devices=ONE, **{**OPTIONS, "evaluate_every": 10**6})
     assert found(watched, "the default stream") > 0
 

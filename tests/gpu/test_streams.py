@@ -10,7 +10,7 @@ from gpus import gpu, real
 from torch import nn
 
 import minilayup as lu
-from minilayup.gpu.streams import SideStreams
+from minilayup.runtime.gpu.streams import SideStreams
 
 OVERLAP = 0.3  # of the shorter stream's time, at least, another stream is computing too
 

@@ -11,8 +11,8 @@ from torch import nn
 
 import minilayup as lu
 from minilayup.data.augment import flip_and_crop
-from minilayup.study.flops import Peak, utilisation
-from minilayup.study.footprint import allocated
+from minilayup.experiments.flops import Peak, utilisation
+from minilayup.experiments.footprint import allocated
 
 MANY = 200 if PRETENDED else 400  # batches of a run that is to learn something
 LEARNED = 0.5  # its score; guessing gives 0.1, and a run in which other programs hold one of two workers up 0.6

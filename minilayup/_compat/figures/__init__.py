@@ -1,0 +1,1 @@
+"""Figures that only notebooks of earlier releases use."""

@@ -1,0 +1,84 @@
+"""The interactive figures of the lessons, one a file.  ``figures.RaceInSmall()`` in a notebook cell shows one."""
+
+from ..._compat.figures.control_sampler import ControlSampler
+from ..._compat.figures.race_in_small import RaceInSmall
+from ..._compat.figures.straggler_bench import StragglerBench
+from .ablation import Ablation
+from .browser import DelayMap, Ink, Lanes, Living, Locks, Machine, Pool, Race, Vote, WriteAtOnce
+from .bytes_and_perplexity import BytesAndPerplexity
+from .claim_card import ClaimCard
+from .figure import Figure, Prediction
+from .gossip_graph import GossipGraph
+from .lane_view import LaneView
+from .live import LiveRun
+from .measured_step import measure_step
+from .ratio_machine import RatioMachine
+from .scheduler import Scheduler
+from .staleness_lab import StalenessLab
+from .step_dissector import StepDissector
+from .straggler_board import StragglerBoard
+from .update_waterfall import UpdateWaterfall
+
+FIGURES: dict[str, type[Figure]] = {
+    "00": RaceInSmall,
+    "00 sampler": ControlSampler,
+    "01": StepDissector,
+    "02": StragglerBench,
+    "03": Scheduler,
+    "04": StalenessLab,
+    "05": UpdateWaterfall,
+    "06": RatioMachine,
+    "07": Ablation,
+    "08": GossipGraph,
+    "09": StragglerBoard,
+    "10": LaneView,
+    "11": BytesAndPerplexity,
+    "99": ClaimCard,
+}
+"""A chart of each lesson, and the control sampler."""
+
+LIVING: dict[str, type[Living]] = {
+    "00": Race,
+    "02": Lanes,
+    "04": DelayMap,
+    "05": WriteAtOnce,
+    "06": Pool,
+    "07": Machine,
+    "08": Ink,
+    "09": Vote,
+    "12": Locks,
+}
+"""The lessons whose figure lives in the browser."""
+
+__all__ = [
+    "FIGURES",
+    "LIVING",
+    "Ablation",
+    "ClaimCard",
+    "BytesAndPerplexity",
+    "ControlSampler",
+    "DelayMap",
+    "Figure",
+    "GossipGraph",
+    "Ink",
+    "LaneView",
+    "Lanes",
+    "LiveRun",
+    "Living",
+    "Locks",
+    "Machine",
+    "Pool",
+    "Prediction",
+    "Race",
+    "RaceInSmall",
+    "RatioMachine",
+    "Scheduler",
+    "StalenessLab",
+    "StepDissector",
+    "StragglerBench",
+    "StragglerBoard",
+    "measure_step",
+    "UpdateWaterfall",
+    "Vote",
+    "WriteAtOnce",
+]

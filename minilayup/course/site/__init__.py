@@ -1,0 +1,1 @@
+"""The generator of the static course website."""

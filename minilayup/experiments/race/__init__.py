@@ -1,0 +1,1 @@
+"""`minilayup race`: a comparison of the taught methods, with and without a straggler."""

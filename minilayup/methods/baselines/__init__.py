@@ -1,0 +1,1 @@
+"""Data-parallel baselines that the taught methods are compared with."""

@@ -1,0 +1,57 @@
+"""DiLoCo: many local steps, then an outer optimiser takes the mean of the way they went for a gradient."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+
+from ...errors import number, positive_int
+from ...run import Run
+from ...threads import Program
+from ..base import Method
+
+
+@dataclass(frozen=True)
+class DiLoCo(Method):
+    """Each worker makes H steps from theta; then ``delta = mean_i (theta - theta_i)`` and SGD with Nesterov momentum:
+    ``v = mu v + delta``, ``theta -= eta (delta + mu v)`` (Douillard et al. 2023, arXiv 2311.08105, algorithm 1).
+
+    The paper's inner optimiser is AdamW, whose state stays with its worker: ``rule=rules.AdamW(...)``.
+
+    Args:
+        workers: replicas.
+        steps: H; the paper's 500, though a short run wants fewer.
+        outer_lr: eta.
+        outer_momentum: mu.
+    """
+
+    workers: int = 2
+    steps: int = 500
+    outer_lr: float = 0.7
+    outer_momentum: float = 0.9
+    synchronous = True
+
+    def __post_init__(self) -> None:
+        positive_int("workers", self.workers)
+        positive_int("steps", self.steps)
+        number("outer_lr", self.outer_lr, 0, open_low=True)
+        number("outer_momentum", self.outer_momentum, 0, 1, open_high=True)
+
+    def programs(self, run: Run) -> list[Program]:
+        replicas = [run.replica(i) for i in range(self.workers)]
+        thetas = [run.copy_of(replica) for replica in replicas]
+        momenta = [run.zeros_like(replica) for replica in replicas]
+
+        def worker(i: int) -> None:
+            view = run.view(replicas[i], run.write, "block")
+            for batch in run.rounds(i, self.steps):
+                loss = view.forward(batch)
+                view.backward(loss)
+                if batch.last:
+                    deltas = run.all_reduce(i, [theta - x for theta, x in zip(thetas[i], replicas[i].flats)])
+                    for layer, theta, v, delta in zip(replicas[i].layers, thetas[i], momenta[i], deltas):
+                        v.mul_(self.outer_momentum).add_(delta)
+                        theta.sub_(delta + self.outer_momentum * v, alpha=self.outer_lr)
+                        run.overwrite(layer, theta)
+
+        return [Program(i, partial(worker, i)) for i in range(self.workers)]

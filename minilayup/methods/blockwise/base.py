@@ -1,0 +1,33 @@
+"""What methods share that cut the model into blocks."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields
+
+from ...errors import check_type, positive_int
+from ..base import Method
+
+
+@dataclass(frozen=True)
+class InBlocks(Method):
+    """Each block, or stage, of the one replica has a program of its own.
+
+    Args:
+        blocks: how many the model is cut into, see `minilayup.methods.blockwise.partition.cut`.
+    """
+
+    blocks: int = 4
+
+    def __post_init__(self) -> None:
+        positive_int("blocks", self.blocks)
+        for field in fields(self):
+            if isinstance(field.default, bool):
+                check_type(field.name, getattr(self, field.name), bool, "True or False")
+
+    @property
+    def threads(self) -> int:
+        return self.blocks
+
+    @property
+    def replicas(self) -> int:
+        return 1

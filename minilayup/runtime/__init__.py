@@ -1,0 +1,1 @@
+"""Everything that executes a method: engines, GPU support, communication, checkpoints and results."""

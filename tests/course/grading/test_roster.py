@@ -1,0 +1,93 @@
+"""Lists of students, as people and learning platforms save them."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from minilayup import ArgumentError
+from minilayup.course.grading.roster import Entry, folder_names, roster
+
+
+@pytest.mark.parametrize("coding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp1252"])
+@pytest.mark.parametrize("mark", [",", ";", "\t"])
+def test_a_roster_as_people_save_it(tmp_path, coding, mark):
+    lines = [
+        ["Asynchronous SGD, 2026", ""],
+        ["", ""],
+        ["Name", "Student number"],
+        ["Müller, Jörg", "0042"],
+        ["Berg", '="0043"'],
+    ]
+    text = "\r\n".join(mark.join(f'"{cell}"' if "," in cell else cell for cell in line) for line in lines)
+    (tmp_path / "class.csv").write_bytes(f"{text}\r\n\r\n".encode(coding))
+    found = roster(tmp_path / "class.csv")
+    assert [(one.name, one.number) for one in found] == [("Müller, Jörg", "0042"), ("Berg", "0043")]
+    assert found[0].row == {"Name": "Müller, Jörg", "Student number": "0042"}
+
+
+CANVAS = """Student,ID,SIS User ID,SIS Login ID,Section,Lesson 04 (11)
+    Points Possible,,,,,2.00
+"Müller, Jörg",4711,0042,joerg,A,
+"Student, Test",99,,f00,A,
+"""
+MOODLE = """Identifier,Full name,ID number,Email address,Status,Grade
+Participant 4711,Jörg Müller,0042,joerg@example.org,No submission,-
+"""
+
+
+@pytest.mark.parametrize(
+    ("text", "students"),
+    [
+        (CANVAS, [("Müller, Jörg", "4711")]),
+        ("Student,ID\nAnna Berg,\n", [("Anna Berg", "")]),
+        (MOODLE, [("Jörg Müller", "4711")]),
+        ("Last name,First name,Matriculation number\nMüller,Jörg,0042\n", [("Müller, Jörg", "0042")]),
+        ("Müller, Jörg\n\nAnna Berg\n", [("Müller, Jörg", ""), ("Anna Berg", "")]),
+        ("Name\nMüller, Jörg\n", [("Müller, Jörg", "")]),
+        ("Name,Number,Group\nBerg,1,a\nBerg,1,b\nBerg,2,a\n", [("Berg", "1"), ("Berg", "2")]),
+    ],
+)
+def test_rosters_from_elsewhere(tmp_path, text, students):
+    (tmp_path / "class.csv").write_text(text, encoding="utf-8")
+    assert [(one.name, one.number) for one in roster(tmp_path / "class.csv")] == students
+
+
+@pytest.mark.parametrize(
+    ("content", "said"),
+    [
+        (b"PK\x03\x04\0\0", "save it as CSV"),
+        (b"", "no student"),
+        (b"Name,Number\n", "no student"),
+        (b"Nom;Numero\nBerg;1\n", "no column is called 'name'"),
+        (b"Berg,0042\n", "no column is called 'name'"),
+        (None, "cannot be read"),
+    ],
+)
+def test_a_roster_that_cannot_be_used(tmp_path, content, said):
+    if content is not None:
+        (tmp_path / "class.csv").write_bytes(content)
+    with pytest.raises(ArgumentError, match=said):
+        roster(tmp_path / "class.csv")
+
+
+def test_folders_of_students_are_allowed_everywhere_and_differ():
+    names = [
+        "Anna Berg",
+        "ANNA BERG",
+        "../../etc",
+        "CON",
+        "a/b: c?",
+        "...",
+        "  ",
+        "x" * 300,
+        "x" * 300,
+        "Nul.txt",
+        "李小龙.",
+    ]
+    folders = folder_names([Entry(name, "", {}) for name in names])
+    assert folders[:5] == ["Anna Berg", "ANNA BERG (2)", "_.._etc", "_CON", "a_b_ c_"]
+    assert len({folder.casefold() for folder in folders}) == len(names)
+    for folder in folders:
+        assert folder == folder.strip(" .") and len(folder.encode()) < 255 and not re.search(r'[<>:"/\\|?*]', folder)
