@@ -1,4 +1,4 @@
-"""What is said when something a person gave cannot be used: what was given, what is allowed, and the nearest name."""
+"""Exception types and the argument checks that raise them."""
 
 from __future__ import annotations
 
@@ -11,94 +11,118 @@ from typing import Any, ParamSpec, TypeVar
 
 __all__ = ["ArgumentError", "DataError", "WorkerLost", "answering", "check_type", "choose", "number", "positive_int"]
 
-
 P = ParamSpec("P")
 R = TypeVar("R")
 
 
 class ArgumentError(ValueError):
-    """An argument was refused. The message says what was given and what is allowed."""
+    """An invalid argument. The message names the argument, its value and the allowed values."""
 
 
 class UnknownArgument(ArgumentError, TypeError):
-    """A function was called with an argument that it does not have, for which Python raises a `TypeError`."""
+    """An unexpected keyword argument. It is also a `TypeError`, which is what Python raises for one."""
 
 
 class DataError(RuntimeError):
-    """Data is missing, damaged or cannot be reached. The message says what to do."""
+    """A dataset or file that is missing, corrupt or unreachable."""
 
 
 class WorkerLost(RuntimeError):
-    """The process or the machine of a worker has ended, or hangs, and the run cannot go on without it."""
+    """A worker process or node that has exited or hung, and without which training cannot continue."""
 
 
 def choose(what: str, given: object, allowed: Iterable[str], other: str = "") -> str:
-    """Return `given` if it is one of the names in `allowed`; raise `ArgumentError` with the nearest name otherwise.
+    """Check that an argument is one of the allowed strings, and return it.
 
-    `what` is the argument's name: ``choose("model", "cnm", ["mlp", "cnn"])`` says "model='cnm' is not known. Did you
-    mean 'cnn'? Allowed: 'mlp', 'cnn'."  `other` says in words what may be given in place of a name.
+    Args:
+        what: Name of the argument.
+        given: Value of the argument.
+        allowed: The valid strings.
+        other: Noun phrase for any other values that the caller accepts, such as "a list of names". The error
+            message appends it to the valid strings, after "or".
+
+    Raises:
+        ArgumentError: If the value is not allowed. The message suggests the closest match:
+            "model='cnm' is not known. Did you mean 'cnn'? Allowed: 'mlp', 'cnn'."
     """
     names = list(allowed)
-    if isinstance(given, str):
-        if given in names:
-            return given
-        # Compared in lower case, so that "ResNet18" finds "resnet18".
-        lower = {name.lower(): name for name in names}
-        near = difflib.get_close_matches(given.lower(), lower, n=1)
-    else:
-        near = []
-    hint = f"Did you mean {lower[near[0]]!r}? " if near else ""
-    raise ArgumentError(
-        f"{what}={given!r} is not known. {hint}Allowed: {', '.join(map(repr, names))}{other and f' or {other}'}."
-    )
+    if isinstance(given, str) and given in names:
+        return given
+
+    options = ", ".join(map(repr, names))
+    if other:
+        options += f" or {other}"
+    raise ArgumentError(f"{what}={given!r} is not known. {_suggest(given, names)}Allowed: {options}.")
 
 
 def check_type(what: str, given: object, wanted: Any, example: str) -> None:
-    """Refuse what is of another type than ``wanted``; ``example`` says what to give."""
-    if not isinstance(given, wanted):
-        kind = f"the class {given.__name__} itself" if isinstance(given, type) else f"a {type(given).__name__}"
-        raise ArgumentError(f"{what}={given!r} is {kind}; give {example}")
+    """Check the type of an argument.
+
+    Args:
+        what: Name of the argument.
+        given: Value of the argument.
+        wanted: A type or a tuple of types, as for `isinstance`.
+        example: Noun phrase that completes the sentence "Pass ...", without a final period:
+            "True or False", or "an optimizer, such as rules.SGD(lr=0.05)".
+
+    Raises:
+        ArgumentError: If the value has another type: "channels_last=1 has type int. Pass True or False."
+    """
+    if isinstance(given, wanted):
+        return
+    problem = "is a class, not an instance" if isinstance(given, type) else f"has type {type(given).__name__}"
+    raise ArgumentError(f"{what}={given!r} {problem}. Pass {example}.")
 
 
 def answering(instead: Mapping[str, str]) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """A function whose callers are told what to write ``instead`` of an argument that it does not have, or the nearest
-    name.
+    """Return a decorator that rejects unexpected keyword arguments with a suggested fix.
 
-    Raises: `UnknownArgument` when it is called with such an argument.
+    The decorated function raises `UnknownArgument`. The message contains the keyword's hint, or else the closest
+    parameter name.
+
+    Args:
+        instead: Hints by keyword, for keywords that users are likely to try. Each hint completes the sentence
+            "Pass ...", without a final period: ``{"device": "devices=['cuda:0']"}``.
     """
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
-        names = list(inspect.signature(function).parameters)
+        parameters = list(inspect.signature(function).parameters)
 
         @wraps(function)
-        def answer(*given: P.args, **named: P.kwargs) -> R:
-            for name in set(named) - set(names):
+        def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
+            for name in set(kwargs) - set(parameters):
                 if name in instead:
-                    raise UnknownArgument(f"{function.__name__} has no argument {name!r}: give {instead[name]}")
+                    raise UnknownArgument(f"{function.__name__} has no argument {name!r}. Pass {instead[name]}.")
                 try:
-                    choose("argument", name, names)
+                    choose("argument", name, parameters)
                 except ArgumentError as error:
                     raise UnknownArgument(str(error)) from None
-            return function(*given, **named)
+            return function(*args, **kwargs)
 
-        return answer
+        return wrapper
 
     return decorate
 
 
 def positive_int(what: str, given: object, at_least: int = 1) -> int:
-    """Return `given` if it is a whole number >= `at_least`; raise `ArgumentError` otherwise.
+    """Check that an argument is an integer of at least ``at_least``, and return it as an `int`.
 
-    Anything with ``__index__`` (NumPy's integers, a tensor of one integer) counts as a whole number; bools do not.
+    Args:
+        what: Name of the argument.
+        given: Value of the argument. Any object with ``__index__``, such as a NumPy integer or a one-element
+            integer tensor, counts as an integer. Booleans do not.
+        at_least: The smallest valid value.
+
+    Raises:
+        ArgumentError: If the value is not an integer or is too small.
     """
-    # A bool is an int to Python, but workers=True is a slip, not a wish for one worker. Its dtype gives away np.bool_.
-    is_bool = isinstance(given, bool) or "bool" in str(getattr(given, "dtype", ""))
     try:
-        value = None if is_bool else given.__index__()  # type: ignore[attr-defined]
+        value = None if _is_bool(given) else given.__index__()  # type: ignore[attr-defined]
     except (AttributeError, TypeError, ValueError):
         value = None
+
     if value is None or value < at_least:
-        raise ArgumentError(f"{what}={given!r} is not allowed: it must be a whole number, at least {at_least}.")
+        raise ArgumentError(f"{what}={given!r} is not allowed: it must be an integer, at least {at_least}.")
     return int(value)
 
 
@@ -111,21 +135,54 @@ def number(
     open_low: bool = False,
     open_high: bool = False,
 ) -> float:
-    """Return `given` as a float if it is finite and low <= given <= high; raise `ArgumentError` otherwise.
+    """Check that an argument is a finite number within bounds, and return it as a `float`.
 
-    `open_low` and `open_high` leave the border itself out. Bools, strings, NaN and infinity are refused.
+    Args:
+        what: Name of the argument.
+        given: Value of the argument.
+        low: Lower bound.
+        high: Upper bound.
+        open_low: Whether to exclude ``low`` itself.
+        open_high: Whether to exclude ``high`` itself.
+
+    Raises:
+        ArgumentError: If the value is out of bounds, NaN, infinite or not a number. Booleans and numeric strings
+            do not count as numbers.
     """
-    is_bool = isinstance(given, bool) or "bool" in str(getattr(given, "dtype", ""))
     try:
-        value = math.nan if is_bool or isinstance(given, (str, bytes)) else float(given)  # type: ignore[arg-type]
+        value = math.nan if _is_bool(given) or isinstance(given, (str, bytes)) else float(given)  # type: ignore[arg-type]
     except (TypeError, ValueError, OverflowError, RuntimeError):
         value = math.nan
-    above = value > low if open_low else value >= low
-    below = value < high if open_high else value <= high
-    if math.isfinite(value) and above and below:
+
+    is_above_low = value > low if open_low else value >= low
+    is_below_high = value < high if open_high else value <= high
+    if math.isfinite(value) and is_above_low and is_below_high:
         return value
-    limits = [f"{'above' if open_low else 'at least'} {low:g}"] if low > -math.inf else []
-    limits += [f"{'below' if open_high else 'at most'} {high:g}"] if high < math.inf else []
-    raise ArgumentError(
-        f"{what}={given!r} is not allowed: it must be a finite number{', ' * bool(limits)}{' and '.join(limits)}."
-    )
+
+    bounds = []
+    if low > -math.inf:
+        bounds.append(f"above {low:g}" if open_low else f"at least {low:g}")
+    if high < math.inf:
+        bounds.append(f"below {high:g}" if open_high else f"at most {high:g}")
+    requirement = "a finite number"
+    if bounds:
+        requirement += ", " + " and ".join(bounds)
+    raise ArgumentError(f"{what}={given!r} is not allowed: it must be {requirement}.")
+
+
+def _suggest(value: object, names: list[str]) -> str:
+    """Return "Did you mean ...? " for the name closest to ``value``, or an empty string if none is close."""
+    if not isinstance(value, str):
+        return ""
+    # Ignore case, so that "ResNet18" matches "resnet18".
+    by_lowercase = {name.lower(): name for name in names}
+    matches = difflib.get_close_matches(value.lower(), by_lowercase, n=1)
+    return f"Did you mean {by_lowercase[matches[0]]!r}? " if matches else ""
+
+
+def _is_bool(value: object) -> bool:
+    """Return whether a value is a Python, NumPy or PyTorch boolean.
+
+    Booleans convert to numbers, but ``workers=True`` is a mistake rather than a request for one worker.
+    """
+    return isinstance(value, bool) or "bool" in str(getattr(value, "dtype", ""))
