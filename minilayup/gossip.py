@@ -6,12 +6,11 @@ push-sum has p proportional to 1/rate: the slow worker gathers mass and everyone
 
 A rule never sees threads or clocks.  `Puts` calls ``send`` for the sender, ``receive`` for the receiver when the
 message is there, and ``settle`` for the sender if the receiver had something to answer.
-
-The pair average, LayUp's default, is here; `minilayup.exchange_rules` has the others.
 """
 
 from __future__ import annotations
 
+import math
 import random
 from typing import NamedTuple
 
@@ -122,65 +121,6 @@ def source(worker: int, seed: int) -> random.Random:
     return random.Random(f"worker {worker} of seed {seed}")
 
 
-class Puts:
-    """Puts between replicas of one process, each at once; a `minilayup.transport.Link` delays them.
-
-    A put is one-sided: the sender's thread does all of it, for both layers; the receiving worker takes no part.  A
-    merge counts as a write: it raises the layer's version.
-
-    Attributes:
-        bytes: [writer], bytes put by each program, answers included.
-        merges, skipped, lost: [writer], messages merged, not sent (by the rule), dropped.
-    """
-
-    def __init__(self, exchange: Exchange, writers: int, memory: Memory) -> None:
-        self.exchange = exchange
-        self.bytes, self.merges, self.skipped, self.lost = (memory.integers(writers) for _ in range(4))
-
-    def put(self, mine: Replica, theirs: Replica, layer: int, writer: int, chance: random.Random) -> None:
-        """Put one layer of a replica into another's, as the exchange rule says.  Never waits.
-
-        writer: the program that does so.  chance: of what is random on the way.
-        """
-        message = self.exchange.send(mine.worker, theirs.worker, mine.layers[layer])
-        if message is None:
-            self.skipped[writer] += 1
-            return
-        self.bytes[writer] += message.flat.nbytes
-        self._carry(mine, theirs, layer, message, writer, chance)
-
-    def _carry(
-        self, mine: Replica, theirs: Replica, layer: int, message: Message, writer: int, chance: random.Random
-    ) -> None:
-        """Bring a message to the receiver, and the answer back."""
-        reply = self._receive(mine, theirs, layer, message, writer)
-        if reply is not None:
-            self._settle(mine, theirs, layer, reply, writer)
-
-    def _receive(self, mine: Replica, theirs: Replica, layer: int, message: Message, writer: int) -> Message | None:
-        reply = self.exchange.receive(mine.worker, theirs.worker, theirs.layers[layer], message)
-        self._merged(theirs.layers[layer], writer)
-        if reply is not None:
-            self.bytes[writer] += reply.flat.nbytes
-        return reply
-
-    def _settle(self, mine: Replica, theirs: Replica, layer: int, reply: Message, writer: int) -> None:
-        self.exchange.settle(mine.worker, theirs.worker, mine.layers[layer], reply)
-        self._merged(mine.layers[layer], writer)
-
-    def take(self, mine: Replica, writer: int) -> None:
-        """Merge what waits for a replica into it, where the exchange rule lets messages wait."""
-        for layer in mine.layers:
-            if self.exchange.take(mine.worker, layer):
-                layer.writes[writer] += 1
-                self.merges[writer] += 1
-
-    def _merged(self, layer: Layer, writer: int) -> None:
-        if not self.exchange.waits:  # else it is merged when it is taken
-            layer.writes[writer] += 1
-            self.merges[writer] += 1
-
-
 class Ledger:
     """The masses of all layers of all workers, for push-sum.  Every cell has one writer, so no mass is lost in a race.
 
@@ -208,3 +148,148 @@ class Ledger:
     def in_flight(self, layer: int) -> float:
         """Mass that was sent and has neither arrived nor been lost."""
         return float(self.sent[layer].sum() - self.taken[layer].sum() - self.lost[layer].sum())
+
+    def row(self, worker: int) -> torch.Tensor:
+        """What makes a worker's masses: [layer, cell], a copy."""
+        return torch.from_numpy(self.cells[:, worker].copy())
+
+    def set_row(self, worker: int, row: torch.Tensor) -> None:
+        """Take over what makes the masses of a worker on another machine."""
+        self.cells[:, worker] = row.numpy()
+
+    def write_off(self, lost: int, living: list[int]) -> float:
+        """So many workers are lost, and with them their masses and what was on its way to them: scale those of the
+        living until they sum to their number again, each in proportion.  Returns the mean mass of a layer that is
+        gone."""
+        layers, gone = len(self.sent), 0.0
+        for layer in range(layers):
+            masses = [self.mass(layer, i) for i in living]
+            gone += (len(living) + lost - sum(masses)) / layers
+            scale = len(living) / sum(masses) if sum(masses) > 0 else 1.0
+            for i, mass in zip(living, masses):
+                self.relaxed[layer, i, -1] += round(mass * (scale - 1) / GRAIN) * GRAIN
+        return gone
+
+
+MASS_FLOOR = 1e-6  # a worker that only sends halves its mass each time: below this it keeps what it has
+RELAXATION = 0.2  # of the way to 1, at each send and each receive
+
+
+class PushSum(Exchange):
+    """Push-sum per layer, as GoSGD's sum-weights (Blot et al. 2019, arXiv 1804.01852): the sender halves its mass and
+    sends its weights with it, the receiver takes the mean weighted by mass."""
+
+    conserves = "the mass and the mass-weighted sum"
+    in_order = True
+
+    def send(self, i: int, j: int, mine: Layer) -> Message | None:
+        mass = math.floor(self.ledger.mass(mine.index, i) / 2 / GRAIN) * GRAIN
+        if mass < MASS_FLOOR:
+            return None
+        self.ledger.sent[mine.index, i, j] += mass
+        return Message(mine.flat, mass)
+
+    def receive(self, i: int, j: int, theirs: Layer, message: Message) -> Message | None:
+        total = self.ledger.mass(theirs.index, j) + message.mass
+        theirs.flat.lerp_(message.flat, message.mass / total)
+        self.ledger.taken[theirs.index, i, j] += message.mass
+        return None
+
+    def lost(self, i: int, j: int, mine: Layer, message: Message) -> None:
+        self.ledger.lost[mine.index, i, j] += message.mass
+
+    def returned(self, i: int, j: int, mine: Layer, message: Message) -> None:
+        self.receive(i, i, mine, message)
+
+    def weight(self, layer: int, worker: int) -> float:
+        return self.ledger.mass(layer, worker)
+
+
+class Relaxed(PushSum):
+    """Push-sum whose masses relax towards 1 by a fifth at each send and each receive (ours): a slow worker no longer
+    gathers mass, and nothing is kept exactly.  For wires over which nothing can be written back to the sender."""
+
+    conserves = "nothing exactly; masses stay near 1"
+
+    def send(self, i: int, j: int, mine: Layer) -> Message | None:
+        message = super().send(i, j, mine)
+        if message is not None:
+            self._relax(mine.index, i, writer=i)
+        return message
+
+    def receive(self, i: int, j: int, theirs: Layer, message: Message) -> Message | None:
+        super().receive(i, j, theirs, message)
+        self._relax(theirs.index, j, writer=i)
+        return None
+
+    def _relax(self, layer: int, worker: int, writer: int) -> None:
+        grains = round(RELAXATION * (1 - self.ledger.mass(layer, worker)) / GRAIN)
+        self.ledger.relaxed[layer, worker, writer] += grains * GRAIN
+
+    def weight(self, layer: int, worker: int) -> float:
+        return 1.0
+
+
+class Increment(Exchange):
+    """Push the steps made since the last put of this layer; the receiver adds them.  Each step reaches one peer.
+
+    Keeps the sum of all steps sent, but differences between replicas never decay: reported as drift."""
+
+    conserves = "the total of the steps sent"
+    sends_steps = True
+
+    def send(self, i: int, j: int, mine: Layer) -> Message | None:
+        assert mine.steps is not None
+        unsent = mine.steps.clone()
+        mine.steps.zero_()
+        return Message(unsent)
+
+    def receive(self, i: int, j: int, theirs: Layer, message: Message) -> Message | None:
+        theirs.flat.add_(message.flat)
+        return None
+
+    def returned(self, i: int, j: int, mine: Layer, message: Message) -> None:
+        assert mine.steps is not None
+        mine.steps.add_(message.flat)
+
+
+class Cumulative(Exchange):
+    """Push the running sum of one's own steps; the receiver adds what is new since the last time (ours).  Each step
+    reaches everyone once, also when messages are lost.  Costs one more copy of the layer per peer."""
+
+    conserves = "every step, once at each replica that hears of it"
+    sends_steps = True
+
+    def begin(self, layers: int, workers: int, memory: Memory) -> None:
+        super().begin(layers, workers, memory)
+        self._seen: dict[tuple[int, int], Tensor] = {}  # (receiver, layer): [sender, …], one writer each
+
+    def join(self, replica: Replica, memory: Memory) -> None:
+        super().join(replica, memory)
+        workers = self.ledger.sent.shape[1]
+        for layer in replica.layers:
+            shape = (workers, *layer.flat.shape)
+            self._seen[replica.worker, layer.index] = memory.zeros(shape, layer.flat.dtype, layer.flat.device)
+
+    def send(self, i: int, j: int, mine: Layer) -> Message | None:
+        assert mine.steps is not None
+        return Message(mine.steps)
+
+    def receive(self, i: int, j: int, theirs: Layer, message: Message) -> Message | None:
+        seen = self._seen[j, theirs.index][i]
+        new = message.flat - seen
+        theirs.flat.add_(new)
+        seen.add_(new)
+        return None
+
+
+EXCHANGES: dict[str, type[Exchange]] = {
+    "average": Average,
+    "push-sum": PushSum,
+    "relaxed": Relaxed,
+    "increment": Increment,
+    "cumulative": Cumulative,
+}
+
+
+write_off = Ledger.write_off

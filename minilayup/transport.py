@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from functools import partial
 
 from .errors import choose, number
-from .gossip import Exchange, Message, Puts
+from .gossip import Exchange, Message
 from .memory import Memory
-from .replica import Replica
+from .replica import Layer, Replica
 from .threads import Clock
 
 
@@ -44,7 +44,66 @@ class Link:
         return 2 * (workers - 1) * (self.latency + size / workers / self.bandwidth)
 
 
-class LinkedPuts(Puts):
+class Transport:
+    """Puts between replicas of one process, each at once; a `minilayup.transport.Link` delays them.
+
+    A put is one-sided: the sender's thread does all of it, for both layers; the receiving worker takes no part.  A
+    merge counts as a write: it raises the layer's version.
+
+    Attributes:
+        bytes: [writer], bytes put by each program, answers included.
+        merges, skipped, lost: [writer], messages merged, not sent (by the rule), dropped.
+    """
+
+    def __init__(self, exchange: Exchange, writers: int, memory: Memory) -> None:
+        self.exchange = exchange
+        self.bytes, self.merges, self.skipped, self.lost = (memory.integers(writers) for _ in range(4))
+
+    def put(self, mine: Replica, theirs: Replica, layer: int, writer: int, chance: random.Random) -> None:
+        """Put one layer of a replica into another's, as the exchange rule says.  Never waits.
+
+        writer: the program that does so.  chance: of what is random on the way.
+        """
+        message = self.exchange.send(mine.worker, theirs.worker, mine.layers[layer])
+        if message is None:
+            self.skipped[writer] += 1
+            return
+        self.bytes[writer] += message.flat.nbytes
+        self._carry(mine, theirs, layer, message, writer, chance)
+
+    def _carry(
+        self, mine: Replica, theirs: Replica, layer: int, message: Message, writer: int, chance: random.Random
+    ) -> None:
+        """Bring a message to the receiver, and the answer back."""
+        reply = self._receive(mine, theirs, layer, message, writer)
+        if reply is not None:
+            self._settle(mine, theirs, layer, reply, writer)
+
+    def _receive(self, mine: Replica, theirs: Replica, layer: int, message: Message, writer: int) -> Message | None:
+        reply = self.exchange.receive(mine.worker, theirs.worker, theirs.layers[layer], message)
+        self._merged(theirs.layers[layer], writer)
+        if reply is not None:
+            self.bytes[writer] += reply.flat.nbytes
+        return reply
+
+    def _settle(self, mine: Replica, theirs: Replica, layer: int, reply: Message, writer: int) -> None:
+        self.exchange.settle(mine.worker, theirs.worker, mine.layers[layer], reply)
+        self._merged(mine.layers[layer], writer)
+
+    def take(self, mine: Replica, writer: int) -> None:
+        """Merge what waits for a replica into it, where the exchange rule lets messages wait."""
+        for layer in mine.layers:
+            if self.exchange.take(mine.worker, layer):
+                layer.writes[writer] += 1
+                self.merges[writer] += 1
+
+    def _merged(self, layer: Layer, writer: int) -> None:
+        if not self.exchange.waits:  # else it is merged when it is taken
+            layer.writes[writer] += 1
+            self.merges[writer] += 1
+
+
+class LinkTransport(Transport):
     """Puts over a `Link`: whoever carries a message merges it when it arrives.
 
     Args:

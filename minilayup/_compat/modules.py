@@ -187,7 +187,7 @@ MOVED_MODULES = {
     "own_loop": "runtime.loops.layerwise",
     "parallel": "experiments.parallel",
     "peers": "runtime.comm",
-    "peers.exchanges": "exchange_rules",
+    "peers.exchanges": "gossip",
     "peers.gpu_puts": "runtime.comm.gpu_transport",
     "peers.inbox": "runtime.comm.inbox",
     "peers.link": "transport",

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..exchange_rules import EXCHANGES
+from ..gossip import EXCHANGES
 from ..methods import BY_NAME
 from .common import Device, Engine, devices, has_one_thread, method_of, output_folder, plain_errors
 

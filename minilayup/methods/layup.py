@@ -8,8 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ..errors import choose, number, positive_int
-from ..exchange_rules import EXCHANGES
-from ..gossip import Exchange
+from ..gossip import EXCHANGES, Exchange
 from ..hooks import Grads
 from ..replica import Layer
 from ..run import Run

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 import minilayup as lu
-from minilayup.exchange_rules import EXCHANGES
+from minilayup.gossip import EXCHANGES
 from minilayup.rules import SGD, AdamW, Cosine
 
 

@@ -17,8 +17,7 @@ from torch import nn
 
 import minilayup as lu
 from minilayup.clocks import RealClock, VirtualClock
-from minilayup.exchange_rules import EXCHANGES, PushSum
-from minilayup.gossip import GRAIN, Average
+from minilayup.gossip import EXCHANGES, GRAIN, Average, PushSum
 from minilayup.memory import Memory
 from minilayup.replica import Replica
 from minilayup.runtime.comm.inbox import Inbox

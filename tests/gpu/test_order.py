@@ -10,8 +10,7 @@ from gpus import ONE, OPTIONS, TWO, gpu, pretended, small_task
 
 import minilayup as lu
 from minilayup.clocks import RealClock
-from minilayup.exchange_rules import PushSum
-from minilayup.gossip import Average
+from minilayup.gossip import Average, PushSum
 from minilayup.memory import Memory
 from minilayup.replica import Replica
 from minilayup.runtime.engines import in_process as here

@@ -15,8 +15,7 @@ import torch
 from torch import nn
 
 from ...errors import choose
-from ...exchange_rules import PushSum
-from ...gossip import Average, Exchange, Message
+from ...gossip import Average, Exchange, Message, PushSum
 from ...memory import Memory
 from ...methods import LayUp
 from ...replica import Layer

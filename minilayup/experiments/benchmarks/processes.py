@@ -14,8 +14,7 @@ from torch import nn
 
 from ... import rules
 from ...clocks import RealClock
-from ...exchange_rules import PushSum
-from ...gossip import Puts
+from ...gossip import PushSum, Puts
 from ...memory import Memory, SharedMemory
 from ...methods import DDP, Hogwild, LayUp, Method
 from ...replica import Replica

@@ -6,8 +6,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from ...errors import positive_int
-from ...exchange_rules import PushSum
-from ...gossip import Exchange
+from ...gossip import Exchange, PushSum
 from ...hooks import Grads
 from ...replica import Layer
 from ...run import Run

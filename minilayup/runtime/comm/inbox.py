@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from ...exchange_rules import PushSum
-from ...gossip import Message
+from ...gossip import Message, PushSum
 from ...memory import Memory, SharedMemory
 from ...replica import Layer, Replica
 from ..gpu.streams import synchronize

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from ...clocks import RealClock
 from ...errors import ArgumentError, WorkerLost, choose, number
-from ...exchange_rules import write_off
+from ...gossip import write_off
 from ...memory import SharedMemory
 from ...methods.base import Method
 from ...plan import Plan

@@ -22,7 +22,7 @@ import torch
 from ...budget import AnnouncedBudget, Budget
 from ...clocks import RealClock
 from ...errors import ArgumentError, WorkerLost, number
-from ...exchange_rules import write_off
+from ...gossip import write_off
 from ...plan import Plan
 from ...run import Diverged, Run
 from ...threads import ProgramError

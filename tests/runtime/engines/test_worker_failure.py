@@ -10,8 +10,7 @@ import torch
 from forked import Forked
 
 from minilayup.errors import WorkerLost
-from minilayup.exchange_rules import PushSum, write_off
-from minilayup.gossip import GRAIN
+from minilayup.gossip import GRAIN, PushSum, write_off
 from minilayup.memory import Memory
 from minilayup.replica import Replica
 from minilayup.runtime.engines.processes import Crew

@@ -12,7 +12,7 @@ from torch.multiprocessing import ProcessRaisedException
 
 import minilayup as lu
 from minilayup.errors import ArgumentError
-from minilayup.exchange_rules import EXCHANGES
+from minilayup.gossip import EXCHANGES
 
 
 def at_once(*actions):

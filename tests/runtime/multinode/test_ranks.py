@@ -20,8 +20,7 @@ import minilayup as lu
 from minilayup.budget import AnnouncedBudget
 from minilayup.clocks import RealClock
 from minilayup.errors import ArgumentError, WorkerLost
-from minilayup.exchange_rules import EXCHANGES
-from minilayup.gossip import Puts
+from minilayup.gossip import EXCHANGES, Puts
 from minilayup.memory import Memory
 from minilayup.replica import Replica
 from minilayup.runtime.gpu.streams import SideStreams
