@@ -1,1 +1,1 @@
-"""What a run leaves: events, evaluations, the `Result`, and its tables, pictures and pages."""
+"""Results of a training run: event trace, evaluation, the `Result` class, tables and plots."""

@@ -1,8 +1,8 @@
-"""Evaluation that does not disturb the run: snapshots on the way, accuracy afterwards.
+"""Periodic evaluation that does not slow down training.
 
-Whoever crosses a sample count copies the replicas, stamped with the clock; copies are evaluated when the run is over.
-Where the copies would be large, or where the run is to end at a target, they are evaluated on the fly (the result says
-so, and real seconds then include it).
+The thread that completes an evaluation interval takes a timestamped snapshot of the replicas. Snapshots are scored
+after training. If they would use too much memory, or if the run stops at a target score, they are scored immediately
+("on the fly"). Wall-clock time then includes evaluation, and `Result.evaluated` records that.
 """
 
 from __future__ import annotations
@@ -23,199 +23,120 @@ from ...run import Diverged, Run
 from ...view import View
 from ..gpu.streams import synchronize
 from .result import Point, Result
-from .score import rows_at_once, score
-from .snapshot import Snapshot, in_shares, load, mean_buffers, mean_layers
+from .score import eval_batch_size, score
+from .snapshot import Snapshot, load, mean_buffers, mean_layers, normalize_weights
 
-KEEP_AT_MOST = 2**30  # bytes of snapshots
+MAX_SNAPSHOT_BYTES = 2**30  # Total size of the snapshots that may wait for evaluation.
 
 
 class Evaluator:
-    """Takes the snapshots of one run and turns them into `Point`s.
+    """The evaluator of one run. It tracks the training loss, takes snapshots and scores them.
 
     Args:
-        every: samples between two evaluations.
-        on_the_fly: evaluate at once.
+        run: The run to evaluate.
+        every: Evaluation interval, in training samples.
+        on_the_fly: Whether to score each snapshot immediately instead of after training.
+
+    Attributes:
+        points: The evaluations computed so far.
+        keep: Callback for each new snapshot. Defaults to `evaluate`; a worker process writes to a file instead.
+        unscored: The first error raised while scoring, or an empty string.
+        complete: Whether this process holds the whole state of the run. In a multi-node run only one rank does, and
+            only at the end.
     """
 
     def __init__(self, run: Run, every: int, on_the_fly: bool) -> None:
-        self.run, self.every, self.on_the_fly = run, every, on_the_fly
+        self.run = run
+        self.every = every
+        self.on_the_fly = on_the_fly
         self.points: list[Point] = []
-        self._snapshots: list[Snapshot] = []
-        self._due = run.memory.integers(1)  # 0: the first evaluation, after ``every`` samples
-        self._losses = run.memory.floats(run.writers)  # sum of the training losses, by program: one writer each
-        self._batches = run.memory.integers(run.writers)
-        self._before = run.memory.floats(2)  # losses and batches up to the last snapshot
-        # What becomes of a snapshot; a worker in a process of its own writes it to a file.
         self.keep: Callable[[Snapshot], None] = self.evaluate
-        self.unscored = ""  # why there is no score, if there is none
-        self.complete = True  # all that the run has made is here; on several machines it is so on one, at the end
+        self.unscored = ""
+        self.complete = True
+        self._snapshots: list[Snapshot] = []
 
-    def note(self, view: View, batch: Batch, loss: float) -> None:
-        """The loss of a view's batch is known (called by the observer).
+        self._due = run.memory.integers(1)  # Sample count of the next snapshot. The initial 0 stands for `every`.
+        self._losses = run.memory.floats(run.writers)  # Loss sums, one per thread so that no lock is needed.
+        self._batches = run.memory.integers(run.writers)
+        self._before = run.memory.floats(2)  # Loss sum and batch count before the last snapshot.
 
-        Raises: `Diverged` if it is not finite.
+    def record_loss(self, view: View, batch: Batch, loss: float) -> None:
+        """Add a batch's training loss to the running totals. The observer calls this for every batch.
+
+        Raises:
+            Diverged: If the loss is not finite.
         """
-        index = self.run.clock.program.index  # on a GPU another program may have the view by now
+        index = self.run.clock.program.index  # On a GPU, the view may already belong to another thread.
         self.run.seen[index] = self.run.clock.now()
         self._losses[index] += loss
         self._batches[index] += 1
         if not math.isfinite(loss):
-            raise Diverged(self._diagnosis(view, batch, loss))
+            raise Diverged(_describe_divergence(view, batch, loss))
 
-    def trained(self) -> tuple[float, int]:
-        """Sum of the training losses so far, and of how many batches."""
+    def loss_totals(self) -> tuple[float, int]:
+        """Return the sum of the training losses so far and the number of batches in that sum."""
         return sum(self._losses), sum(self._batches)
 
-    def _diagnosis(self, view: View, batch: Batch, loss: float) -> str:
-        bad = not_finite(view.layers)
-        largest = max(float(layer.flat.abs().max()) for layer in view.layers)
-        where = (
-            f"the first layer with weights that are not finite is '{bad[0]}'. Try a smaller learning rate, a warm-up "
-            "(rules.WarmUp) or fewer workers"
-            if bad
-            else f"all weights are finite, the largest is {largest:.2g}: if that is huge, try a smaller learning rate, "
-            "else look at the loss and at this batch's data"
-        )
-        return f"the loss is {loss} at {view.program}, batch {batch.index}, learning rate {batch.lr:g}; {where}."
-
-    def crossed(self) -> None:
-        """Called after each batch: take a snapshot if a multiple of ``every`` samples has been crossed."""
+    def snapshot_if_due(self) -> None:
+        """Take a snapshot if the sample count has passed a multiple of ``every``. Called after each batch."""
         with self.run.counting:
             if self.run.samples < (self._due[0] or self.every):
                 return
             self._due[0] = (self.run.samples // self.every + 1) * self.every
-        self.take()
+        self.take_snapshot()
 
-    def take(self) -> None:
-        """Take a snapshot of the replicas as they are now."""
+    def take_snapshot(self) -> None:
+        """Copy the replicas' current weights and pass the snapshot to `keep`."""
         self.keep(self._snapshot())
 
     def evaluate(self, snapshot: Snapshot) -> None:
-        """Keep a snapshot until the run is over, or evaluate it at once."""
-        copied: list[list[Any]] = [*snapshot.layers, *snapshot.buffers]
-        size = sum(tensor.nbytes for own in copied for tensor in own if tensor is not None)
-        if not self.on_the_fly and size * (len(self._snapshots) + 1) <= KEEP_AT_MOST:
+        """Queue a snapshot for scoring after training, or score it now if evaluation runs on the fly."""
+        if not self.on_the_fly and snapshot.nbytes * (len(self._snapshots) + 1) <= MAX_SNAPSHOT_BYTES:
             self._snapshots.append(snapshot)
             return
+
         self.on_the_fly = True
         self.points.append(self._evaluate(snapshot))
-        if self._arrived(self.points[-1]):
+        if self._has_reached_target(self.points[-1]):
             self.run.budget.close()
 
-    def _arrived(self, point: Any) -> bool:
-        """Whether the run was to end at a target, and is there."""
-        target = self.run.budget.target
-        return target is not None and bool(point.score >= target if self.run.task.accuracy else point.score <= target)
-
-    def _snapshot(self) -> Snapshot:
-        run, replicas = self.run, self._here()
-        losses, batches = self.trained()
-        new = batches - self._before[1]
-        loss = (losses - self._before[0]) / new if new else math.nan
-        self._before[0], self._before[1] = losses, float(batches)
-        devices = [replica.device for replica in replicas]
-        synchronize(devices)  # what counts as written may only be launched
-        snapshot = Snapshot(
-            run.samples,
-            run.updates,
-            run.clock.now() if run.updates else 0.0,
-            loss,
-            [[layer.flat.clone() for layer in replica.layers] for replica in replicas],
-            [self.changed(replica) for replica in replicas],
-            self._weights(),
-        )
-        synchronize(devices)  # others may write again
-        return snapshot
-
-    def changed(self, replica: Replica) -> list[Tensor | None]:
-        """Copies of what is not trained and yet has changed: a large frozen model is not copied for nothing."""
-        pairs = zip(replica.buffers(), untrained(self.run.model), strict=True)
-        return [None if torch.equal(own, first.to(own.device)) else own.detach().clone() for own, first in pairs]
-
-    def _here(self) -> list[Replica]:
-        return [replica for replica in self.run.replicas if replica.here]
-
-    def _weights(self) -> list[list[float]]:
-        """[replica][layer]: each replica's weight in the mean model, in proportion."""
-        exchange, replicas = self.run.transport.exchange, self._here()
-        there = [len(replicas) == 1 or not self.run.gone[r.worker] for r in replicas]
-        return [[there[k] * exchange.weight(la.index, r.worker) for la in r.layers] for k, r in enumerate(replicas)]
-
-    def _masses(self) -> list[list[float]]:
-        """[worker][layer]: each replica's share in the mean model; nothing for those that are lost."""
-        shares = iter(in_shares(self._weights()))
-        return [next(shares) if replica.here else [0.0] * len(replica.layers) for replica in self.run.replicas]
-
-    def _evaluate(self, snapshot: Snapshot) -> Point:
-        snapshot = snapshot.whole(self._here()[0].device, self.run.model)
-        replica = self._mean_model(snapshot)
-        mean = worker0 = self._score(replica)
-        there = [
-            own for own, weights in zip(snapshot.layers, snapshot.weights) if any(weights)
-        ]  # not those of the lost
-        distances = [
-            sum(squares(own[layer.index] - layer.flat) for own in there) / len(there) for layer in replica.layers
-        ]
-        norms = [max(squares(layer.flat), 1e-30) for layer in replica.layers]
-        if len(snapshot.layers) > 1:
-            alone = self.model_here()  # a new one: a model may assign weights to itself while it computes
-            load(alone, snapshot.layers[0], snapshot.buffers[0])
-            worker0 = self._score(alone)
-        drift_layers = tuple(distance / norm for distance, norm in zip(distances, norms))
-        at = (snapshot.samples, snapshot.updates, snapshot.seconds, snapshot.loss)
-        return Point(*at, mean, worker0, sum(distances) / sum(norms), drift_layers)
-
-    def _score(self, replica: Replica) -> float:
-        """The model's score; NaN if that fails, which is no reason to lose a trained model."""
-        plan = self.run.plan
-        try:
-            return score(replica.module, plan.task, rows_at_once(plan.task, plan.batch_size // plan.micro_batches))
-        except Exception as error:
-            self.unscored = self.unscored or f"{type(error).__name__}: {error}"
-            if self.run.budget.target is not None:
-                self.run.budget.close()  # nobody could tell when it is reached
-            return math.nan
-
-    def _mean_model(self, snapshot: Snapshot) -> Replica:
-        replica = self.model_here()
-        load(replica, mean_layers(snapshot), mean_buffers(snapshot))
-        return replica
-
-    def model_here(self) -> Replica:
-        """A replica of its own on this machine, with the initial weights, to be loaded."""
-        first = self._here()[0]
-        return Replica(copy.deepcopy(self.run.model), layers=first.cut, device=first.device)
-
-    def settle(self) -> None:
-        """Evaluate what was kept; then the run can be saved."""
-        self._snapshots.sort(key=lambda snapshot: snapshot.samples)  # two threads may have crossed close together
+    def evaluate_pending(self) -> None:
+        """Score all queued snapshots, so that a checkpoint can include their evaluations."""
+        self._sort_snapshots()
         self.points += [self._evaluate(snapshot) for snapshot in self._snapshots]
         self._snapshots = []
 
-    def result(self, method: Method, settings: dict[str, Any]) -> Result:
-        """Evaluate what is left, and put the result together.
+    def copy_changed_buffers(self, replica: Replica) -> list[Tensor | None]:
+        """Copy a replica's buffers and frozen parameters, with None for each that still has its initial value.
 
-        Raises: `Diverged` if the mean model is not finite.
+        Skipping unchanged tensors avoids copying a large frozen model into every snapshot.
         """
-        run, transport = self.run, self.run.transport
-        before = tuple(self._before)
-        last = self._snapshot()
-        self._before[0], self._before[1] = before  # a run that goes on has had no evaluation here
-        last.seconds = run.clock.ended
-        self._snapshots.sort(key=lambda snapshot: snapshot.samples)  # two threads may have crossed close together
-        done: list[Any] = [*self.points, *self._snapshots]
-        crossed = done[-1].samples == run.samples  # the last crossing was the end
-        if crossed:
-            last.loss = done[-1].loss
-        end = self._evaluate(last)
-        if crossed and self._arrived(end) == self._arrived(done[-1]):  # or others wrote, and led away from the target
-            (self._snapshots or self.points).pop()
-        self.points += [*map(self._evaluate, self._snapshots), end]
-        self._snapshots = []
-        with_losses(self.points)
-        model = self._mean_model(last.whole(self._here()[0].device, run.model))
-        if bad := not_finite(model.layers):
-            raise Diverged(f"weights of layer '{bad[0]}' are not finite at the end: try a smaller learning rate")
+        return [
+            None if torch.equal(buffer, initial.to(buffer.device)) else buffer.detach().clone()
+            for buffer, initial in zip(replica.buffers(), untrained(self.run.model), strict=True)
+        ]
+
+    def create_scratch_replica(self) -> Replica:
+        """Return a new local replica with the initial weights, into which a snapshot can be loaded."""
+        template = self._local_replicas()[0]
+        return Replica(copy.deepcopy(self.run.model), layers=template.cut, device=template.device)
+
+    def result(self, method: Method, settings: dict[str, Any]) -> Result:
+        """Score the queued snapshots and the final weights, and build the run's `Result`.
+
+        Raises:
+            Diverged: If the averaged model has non-finite weights.
+        """
+        run = self.run
+        transport = run.transport
+
+        final = self._finish_evaluations()
+        averaged = self._averaged_model(final.materialize(self._local_replicas()[0].device, run.model))
+        if names := find_non_finite_layers(averaged.layers):
+            raise Diverged(
+                f"The weights of layer '{names[0]}' are not finite at the end of training. Try a smaller learning rate."
+            )
+
         return Result(
             method=str(method),
             task=run.task.name,
@@ -235,30 +156,181 @@ class Evaluator:
             waiting=run.trace.waiting(run.clock.ended) if run.trace.on else [],
             masses=self._masses(),
             settings=settings,
-            model=model.module,
+            model=averaged.module,
             trace=run.trace,
             lost_workers=dict(run.lost),
             unscored=self.unscored,
         )
 
+    def _finish_evaluations(self) -> Snapshot:
+        """Complete `points` with the queued snapshots and the final weights, and return the final snapshot."""
+        # Restore the loss totals: a resumed run must behave as if it had not been evaluated here.
+        totals = tuple(self._before)
+        final = self._snapshot()
+        self._before[0], self._before[1] = totals
+        final.seconds = self.run.clock.ended
 
-def with_losses(points: list[Point]) -> None:
-    """Give a point that has no training loss that of the point before.
+        self._sort_snapshots()
+        previous = self._snapshots[-1] if self._snapshots else self.points[-1]
+        is_duplicate = previous.samples == self.run.samples
+        if is_duplicate:
+            final.loss = previous.loss
+        final_point = self._evaluate(final)
 
-    A loss is known before its batch is written. So when several batches are written close together, the first point
-    has the losses of all, and the next ones have none of their own.
+        # The final point replaces one at the same sample count, unless late updates moved the score across the target.
+        if is_duplicate and self._has_reached_target(final_point) == self._has_reached_target(previous):
+            (self._snapshots or self.points).pop()
+
+        self.points += [*map(self._evaluate, self._snapshots), final_point]
+        self._snapshots = []
+        fill_missing_losses(self.points)
+        return final
+
+    def _sort_snapshots(self) -> None:
+        # Two threads that take snapshots at nearly the same time may queue them out of order.
+        self._snapshots.sort(key=lambda snapshot: snapshot.samples)
+
+    def _has_reached_target(self, point: Any) -> bool:
+        """Return whether the run has a target score and the evaluation meets it."""
+        target = self.run.budget.target
+        if target is None:
+            return False
+        return bool(point.score >= target if self.run.task.accuracy else point.score <= target)
+
+    def _snapshot(self) -> Snapshot:
+        run = self.run
+        replicas = self._local_replicas()
+
+        loss_sum, batches = self.loss_totals()
+        previous_loss_sum, previous_batches = self._before
+        new_batches = batches - previous_batches
+        loss = (loss_sum - previous_loss_sum) / new_batches if new_batches else math.nan
+        self._before[0] = loss_sum
+        self._before[1] = float(batches)
+
+        devices = [replica.device for replica in replicas]
+        synchronize(devices)  # Updates that are already counted may still be queued on the GPU.
+        snapshot = Snapshot(
+            samples=run.samples,
+            updates=run.updates,
+            seconds=run.clock.now() if run.updates else 0.0,
+            loss=loss,
+            layers=[[layer.flat.clone() for layer in replica.layers] for replica in replicas],
+            buffers=[self.copy_changed_buffers(replica) for replica in replicas],
+            weights=self._averaging_weights(),
+        )
+        synchronize(devices)  # Finish the copies before the weights are updated again.
+        return snapshot
+
+    def _local_replicas(self) -> list[Replica]:
+        return [replica for replica in self.run.replicas if replica.here]
+
+    def _averaging_weights(self) -> list[list[float]]:
+        """Return each local replica's unnormalized weight in the averaged model, indexed [replica][layer]."""
+        exchange = self.run.transport.exchange
+        replicas = self._local_replicas()
+        weights = []
+        for replica in replicas:
+            is_included = len(replicas) == 1 or not self.run.gone[replica.worker]
+            weights.append([is_included * exchange.weight(layer.index, replica.worker) for layer in replica.layers])
+        return weights
+
+    def _masses(self) -> list[list[float]]:
+        """Return each replica's fraction of the averaged model, indexed [worker][layer]. Lost workers get 0."""
+        fractions = iter(normalize_weights(self._averaging_weights()))
+        return [next(fractions) if replica.here else [0.0] * len(replica.layers) for replica in self.run.replicas]
+
+    def _evaluate(self, snapshot: Snapshot) -> Point:
+        snapshot = snapshot.materialize(self._local_replicas()[0].device, self.run.model)
+        averaged = self._averaged_model(snapshot)
+        averaged_score = self._score(averaged)
+        drift, drift_layers = _measure_drift(snapshot, averaged)
+
+        worker0_score = averaged_score
+        if len(snapshot.layers) > 1:
+            # `averaged` cannot be reused, because a model may reassign its parameters during the forward pass.
+            worker0 = self.create_scratch_replica()
+            load(worker0, snapshot.layers[0], snapshot.buffers[0])
+            worker0_score = self._score(worker0)
+
+        return Point(
+            samples=snapshot.samples,
+            updates=snapshot.updates,
+            seconds=snapshot.seconds,
+            loss=snapshot.loss,
+            score=averaged_score,
+            score_worker0=worker0_score,
+            drift=drift,
+            drift_layers=drift_layers,
+        )
+
+    def _score(self, replica: Replica) -> float:
+        """Return a replica's test score, or NaN on failure so that an evaluation error never loses a trained model."""
+        plan = self.run.plan
+        try:
+            return score(replica.module, plan.task, eval_batch_size(plan.task, plan.batch_size // plan.micro_batches))
+        except Exception as error:
+            self.unscored = self.unscored or f"{type(error).__name__}: {error}"
+            if self.run.budget.target is not None:
+                self.run.budget.close()  # Without scores, the run cannot detect that it has reached the target.
+            return math.nan
+
+    def _averaged_model(self, snapshot: Snapshot) -> Replica:
+        replica = self.create_scratch_replica()
+        load(replica, mean_layers(snapshot), mean_buffers(snapshot))
+        return replica
+
+
+def _describe_divergence(view: View, batch: Batch, loss: float) -> str:
+    """Build the error message for a non-finite loss: where it occurred and what to try."""
+    if names := find_non_finite_layers(view.layers):
+        advice = (
+            f"The first layer with non-finite weights is '{names[0]}'. Try a smaller learning rate, a warm-up "
+            "(rules.WarmUp) or fewer workers."
+        )
+    else:
+        largest = max(float(layer.flat.abs().max()) for layer in view.layers)
+        advice = (
+            f"All weights are finite, and the largest magnitude is {largest:.2g}. If that is very large, try a smaller "
+            "learning rate. Otherwise check the loss function and the data in this batch."
+        )
+    location = f"{view.program}, batch {batch.index}, learning rate {batch.lr:g}"
+    return f"Training diverged: the loss is {loss} at {location}. {advice}"
+
+
+def _measure_drift(snapshot: Snapshot, averaged: Replica) -> tuple[float, tuple[float, ...]]:
+    """Return the replicas' drift from the averaged model, overall and per layer, as defined in `Point`."""
+    # Lost workers have zero weight and are left out.
+    replicas = [layers for layers, weights in zip(snapshot.layers, snapshot.weights) if any(weights)]
+    distances = []
+    norms = []
+    for layer in averaged.layers:
+        distances.append(sum(squared_norm(layers[layer.index] - layer.flat) for layers in replicas) / len(replicas))
+        norms.append(max(squared_norm(layer.flat), 1e-30))
+
+    per_layer = tuple(distance / norm for distance, norm in zip(distances, norms))
+    return sum(distances) / sum(norms), per_layer
+
+
+def fill_missing_losses(points: list[Point]) -> None:
+    """Replace each NaN training loss with the previous evaluation's loss, in place.
+
+    A batch's loss is recorded before its update is applied. When several updates complete close together, the first
+    evaluation therefore includes all of their losses, and the following ones have none.
     """
-    for k in range(1, len(points)):
-        if math.isnan(points[k].loss):
-            points[k] = replace(points[k], loss=points[k - 1].loss)
+    for index in range(1, len(points)):
+        if math.isnan(points[index].loss):
+            points[index] = replace(points[index], loss=points[index - 1].loss)
 
 
-def not_finite(layers: list[Layer]) -> list[str]:
-    """The names of layers that have a NaN or an infinity."""
+def find_non_finite_layers(layers: list[Layer]) -> list[str]:
+    """Return the names of the layers whose weights contain NaN or infinity."""
     return [layer.name for layer in layers if not bool(torch.isfinite(layer.flat).all())]
 
 
-def squares(flat: Tensor) -> float:
-    """The sum of the squares; float16 has none below 6e-8, and of complex numbers the absolute values count."""
+def squared_norm(flat: Tensor) -> float:
+    """Return the squared L2 norm of a real or complex tensor."""
     real = torch.view_as_real(flat) if flat.is_complex() else flat
-    return float((real.float() if real.dtype == torch.float16 else real).square().sum())
+    if real.dtype == torch.float16:
+        real = real.float()  # Squares below 6e-8 would underflow.
+    return float(real.square().sum())

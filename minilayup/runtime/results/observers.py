@@ -1,7 +1,8 @@
-"""What happens around each pass of a view: time passes, events are written, losses are checked.
+"""Observers of forward and backward passes. They record trace events, check losses and simulate compute time.
 
-`RealObserver` measures (and slows a worker down when asked to); `VirtualObserver` lets virtual time pass, by layer.
-On a GPU the times and versions of events are those of the launches; a batch is written when its last event says so.
+`RealObserver` measures wall-clock time and simulates stragglers by sleeping. `VirtualObserver` advances the virtual
+clock layer by layer. On a GPU, trace events carry the time and layer version at kernel launch, and a batch counts as
+complete once its last CUDA event has completed.
 """
 
 from __future__ import annotations
@@ -23,39 +24,50 @@ from ...run import Run
 from ...threads import Clock
 from ...view import Observer, View
 from ..gpu.view import GPUView
-from .auxiliary_cost import Beside
-from .trace import Trace
+from .auxiliary_cost import AuxiliaryCostMeter
+from .trace import AUXILIARY, INPUT_GRADIENTS, NO_LAYER, Trace
+
+LossCallback = Callable[[View, Batch, float], None]
 
 
 class TracedRun(Run):
-    """A run whose writes and puts are written down."""
+    """A run that records every layer update and every send in its trace."""
 
     def write(self, view: View, layer: Layer, grads: Grads, scale: float = 1.0, state: Any = None) -> None:
         start = self.clock.now()
         super().write(view, layer, grads, scale, state)
+
         assert view.batch is not None
-        read, version, program = view.notes.read[view.layers.index(layer)], layer.version, view.program
-        fields = program.worker, program.index, "write", layer.index, view.batch.index, read, version
-        self.trace.record((*fields, start, self.clock.now()))
+        program = view.program
+        batch = view.batch.index
+        read = view.notes.read[view.layers.index(layer)]
+        version = layer.version
+        end = self.clock.now()
+        self.trace.record((program.worker, program.index, "write", layer.index, batch, read, version, start, end))
 
     def put(self, worker: int, peer: int, layer: Layer) -> None:
         start = self.clock.now()
         super().put(worker, peer, layer)
-        program, version = self.clock.program, layer.version
-        fields = program.worker, program.index, "put", layer.index, program.step, version, version
-        self.trace.record((*fields, start, self.clock.now()))
+
+        program = self.clock.program
+        batch = program.step
+        version = layer.version
+        end = self.clock.now()
+        self.trace.record((program.worker, program.index, "put", layer.index, batch, version, version, start, end))
 
 
 @dataclass
-class Notes:
-    """What is noted of a view's batch.
+class PassState:
+    """A `Recorder`'s bookkeeping for the batch that a view is processing.
 
-    read: the version of each layer that the forward pass read; zeros where nothing is traced.
-    since: when what the view works on began.
-    first: whether the forward pass is that of the batch's first part.
-    entered: layers that it has come to.  inside: the one that it computes.
-    beside: how often something was computed beside the passes.
-    halved: whether a backward pass is only its second half; the first one computes the gradients of "inputs".
+    Attributes:
+        read: Version of each layer that the forward pass read. All zeros if tracing is off.
+        since: Start time of the current event, on the run's clock.
+        first: Whether the current forward pass belongs to the first micro-batch.
+        entered: Indices of the layers that the forward pass has reached.
+        inside: Index of the layer that the forward pass is computing, if any.
+        beside: Number of auxiliary computations, such as local losses, started for this batch.
+        halved: Whether the backward pass is split into an input-gradient pass and a weight-gradient pass.
     """
 
     read: list[int]
@@ -68,147 +80,188 @@ class Notes:
 
 
 class Recorder(Observer):
-    """Told of everything a view does; events and losses are the same on both clocks.
-
-    Attributes:
-        by_layer: whether views are to report layer by layer; with the trace on they also note the versions they read.
+    """An observer that records trace events and reports losses. It is the base class for both clocks.
 
     Args:
-        slow: factor by which each program computes slower than it could.
-        check: called with a view, its batch and the loss once that is known; raises if the loss is not finite.
+        clock: The run's clock.
+        trace: The trace that receives the events.
+        slow: Slowdown factor of each thread, where 1 is full speed.
+        check: Callback that receives the view, batch and value of each loss. It raises if the loss is not finite.
+
+    Attributes:
+        by_layer: Whether passes are observed layer by layer. With tracing on, layer versions are recorded too.
     """
 
-    def __init__(
-        self, clock: Clock, trace: Trace, slow: Sequence[float], check: Callable[[View, Batch, float], None]
-    ) -> None:
-        self.clock, self.trace, self.slow, self.check = clock, trace, slow, check
+    def __init__(self, clock: Clock, trace: Trace, slow: Sequence[float], check: LossCallback) -> None:
+        self.clock = clock
+        self.trace = trace
+        self.slow = slow
+        self.check = check
         self.by_layer = trace.on
 
     def joined(self, view: View) -> Callable[[int], None] | None:
-        view.notes = Notes([0] * len(view.layers))
+        view.notes = PassState(read=[0] * len(view.layers))
         if not self.by_layer:
             return None
+
         first = view.layers[0].index
         modules = [module for _, module, _ in trainable(view.module, view.replica.cut)]
         for index, module in enumerate(modules[first : first + len(view.layers)]):
-            module.register_forward_pre_hook(partial(self._comes_to, view, index))
-        return partial(self.computed, view, "backward")
+            module.register_forward_pre_hook(partial(self._on_enter_layer, view, index))
+        return partial(self.on_layer_computed, view, "backward")
 
     def takes(self, view: View) -> None:
-        view.notes.first, view.notes.beside = True, 0
+        state: PassState = view.notes
+        state.first = True
+        state.beside = 0
         if self.trace.on:
-            view.notes.read = [layer.version for layer in view.layers]
+            state.read = [layer.version for layer in view.layers]
 
     def began(self, view: View, kind: str) -> None:
         view.program = self.clock.program
         view.program.step = view.batch.index if view.batch else -1
-        view.notes.since = self.clock.now()
+
+        state: PassState = view.notes
+        state.since = self.clock.now()
         if kind == "forward":
-            view.notes.entered, view.notes.inside = set(), None
-        elif kind == "beside":
-            view.notes.beside += 1
-
-    def _comes_to(self, view: View, index: int, module: nn.Module, inputs: Any) -> None:
-        """The forward pass comes to a layer."""
-        notes: Notes = view.notes
-        if index in notes.entered:
-            return  # used twice, or recomputed in the backward pass: the first read counts
-        self._leave(view)  # read first, then let time pass: the time of the layer before passes now
-        notes.entered.add(index)
-        notes.inside = index
-        if self.trace.on and notes.first and not view.stashed:
-            notes.read[index] = view.layers[index].version
-
-    def _leave(self, view: View) -> None:
-        if view.notes.inside is not None:
-            inside, view.notes.inside = view.notes.inside, None
-            self.computed(view, "forward", inside)
-
-    def computed(self, view: View, kind: str, index: int) -> None:
-        """One layer's share of the pass is computed.  index: its place in the view."""
-        layer, read = view.layers[index], view.notes.read[index]
-        version = read if view.stashed or kind == "forward" else layer.version  # others may write while time passes
-        self.let_time_pass(view, kind, layer.index)
-        if self.trace.on:
-            program, since, now = view.program, view.notes.since, self.clock.now()
-            view.notes.since = now
-            batch = view.batch.index if view.batch else -1
-            self.trace.record((program.worker, program.index, kind, layer.index, batch, read, version, since, now))
-
-    def let_time_pass(self, view: View, kind: str, layer: int) -> None:
-        """As long as a layer's share of the pass takes, where time does not pass by itself."""
-
-    def through(self, view: View) -> None:
-        """The forward pass has come through all layers."""
-        if self.by_layer:
-            self._leave(view)
-            for index in range(len(view.layers)):
-                if index not in view.notes.entered:  # parameters that are used without their module's forward()
-                    view.notes.entered.add(index)
-                    self.computed(view, "forward", index)
-            view.notes.first = False
+            state.entered = set()
+            state.inside = None
+        elif kind == AUXILIARY:
+            state.beside += 1
 
     def ended(self, view: View, kind: str) -> None:
         if kind == "forward":
-            self.through(view)
-        elif kind == "inputs":
+            self.finish_forward(view)
+        elif kind == INPUT_GRADIENTS:
             view.notes.halved = True
             for index in reversed(range(len(view.layers))):
-                self.computed(view, kind, index)
-        elif kind == "beside" and self.trace.on:
-            program, batch = view.program, view.batch.index if view.batch else -1
-            fields = program.worker, program.index, kind, -1, batch, 0, 0
-            self.trace.record((*fields, view.notes.since, self.clock.now()))
+                self.on_layer_computed(view, kind, index)
+        elif kind == AUXILIARY:
+            self._record_interval(view, kind, view.notes.since, self.clock.now())
 
     def known(self, view: View, batch: Batch, loss: float) -> None:
         self.check(view, batch, loss)
 
+    def on_layer_computed(self, view: View, kind: str, index: int) -> None:
+        """Advance the clock and record an event for one layer's part of a pass.
+
+        Args:
+            view: The view that runs the pass.
+            kind: Event kind: "forward", "backward" or "inputs".
+            index: Position of the layer in ``view.layers``.
+        """
+        state: PassState = view.notes
+        layer = view.layers[index]
+        read = state.read[index]
+        # Read the version first, because other threads may update the layer while the clock advances.
+        version = read if view.stashed or kind == "forward" else layer.version
+        self.advance_clock(view, kind, layer.index)
+
+        if self.trace.on:
+            program = view.program
+            batch = view.batch.index if view.batch else -1
+            end = self.clock.now()
+            self.trace.record(
+                (program.worker, program.index, kind, layer.index, batch, read, version, state.since, end)
+            )
+            state.since = end
+
+    def advance_clock(self, view: View, kind: str, layer: int) -> None:
+        """Advance a virtual clock by the cost of one layer's part of a pass. The default does nothing."""
+
+    def finish_forward(self, view: View) -> None:
+        """Account for the last layer of a forward pass and for any layers whose forward hook never fired."""
+        if not self.by_layer:
+            return
+
+        state: PassState = view.notes
+        self._leave_layer(view)
+        for index in range(len(view.layers)):
+            if index not in state.entered:  # A model may use parameters without calling their module.
+                state.entered.add(index)
+                self.on_layer_computed(view, "forward", index)
+        state.first = False
+
+    def _on_enter_layer(self, view: View, index: int, module: nn.Module, inputs: Any) -> None:
+        """Finish the previous layer and note the version of the layer that the forward pass is about to read."""
+        state: PassState = view.notes
+        if index in state.entered:
+            return  # The layer is reused, or recomputed in the backward pass. Only the first read counts.
+
+        self._leave_layer(view)  # A layer is read first and charged afterward, so the previous layer is charged now.
+        state.entered.add(index)
+        state.inside = index
+        if self.trace.on and state.first and not view.stashed:
+            state.read[index] = view.layers[index].version
+
+    def _leave_layer(self, view: View) -> None:
+        index = view.notes.inside
+        if index is not None:
+            view.notes.inside = None
+            self.on_layer_computed(view, "forward", index)
+
+    def _record_interval(self, view: View, kind: str, start: float, end: float) -> None:
+        """Record a trace event that belongs to no particular layer."""
+        if self.trace.on:
+            program = view.program
+            batch = view.batch.index if view.batch else -1
+            self.trace.record((program.worker, program.index, kind, NO_LAYER, batch, 0, 0, start, end))
+
 
 class RealObserver(Recorder):
-    """Real time.  A slow worker sleeps (factor - 1) times the processor time of each of its passes (on a GPU: the time
-    until the GPU is done)."""
+    """The observer for runs in wall-clock time.
 
-    def __init__(
-        self, clock: Clock, trace: Trace, slow: Sequence[float], check: Callable[[View, Batch, float], None]
-    ) -> None:
+    A straggler with slowdown factor f sleeps after each pass for f - 1 times the CPU time of the pass. On a GPU, the
+    time until the GPU finishes is used instead.
+    """
+
+    def __init__(self, clock: Clock, trace: Trace, slow: Sequence[float], check: LossCallback) -> None:
         super().__init__(clock, trace, slow, check)
-        self._used = [0.0] * len(slow)
-        self._overslept = [0.0] * len(slow)  # paid back in the next sleep
+        self._pass_start = [0.0] * len(slow)
+        self._overslept = [0.0] * len(slow)  # Subtracted from the thread's next sleep.
 
     def began(self, view: View, kind: str) -> None:
         super().began(view, kind)
         if self.slow[view.program.index] != 1:
-            self._used[view.program.index] = seconds(view)
+            self._pass_start[view.program.index] = read_compute_timer(view)
 
     def ended(self, view: View, kind: str) -> None:
         super().ended(view, kind)
-        program = view.program.index
-        if self.slow[program] != 1:
-            wanted = (self.slow[program] - 1) * (seconds(view) - self._used[program]) - self._overslept[program]
-            before = self.clock.now()
-            self.clock.sleep(max(wanted, 0.0))
-            now = self.clock.now()
-            self._overslept[program] = now - before - wanted
-            if self.trace.on:
-                batch = view.batch.index if view.batch else -1
-                self.trace.record((view.program.worker, program, "slowed", -1, batch, 0, 0, before, now))
+        thread = view.program.index
+        if self.slow[thread] == 1:
+            return
+
+        duration = read_compute_timer(view) - self._pass_start[thread]
+        delay = (self.slow[thread] - 1) * duration - self._overslept[thread]
+        start = self.clock.now()
+        self.clock.sleep(max(delay, 0.0))
+        end = self.clock.now()
+
+        self._overslept[thread] = end - start - delay
+        self._record_interval(view, "slowed", start, end)
 
 
-def seconds(view: View) -> float:
-    """What a pass has taken, as a difference of two of these: processor time of the calling thread."""
+def read_compute_timer(view: View) -> float:
+    """Return the calling thread's CPU time, or a GPU view's timer, in seconds. Subtract two readings to time a pass."""
     return view.seconds() if isinstance(view, GPUView) else time.thread_time()
 
 
 class VirtualObserver(Recorder):
-    """Virtual time: each layer's share of a pass takes its cost, times the jitter, times the program's slowness.
+    """The observer for runs on the virtual clock.
+
+    Each layer's part of a pass takes its cost, multiplied by a random jitter factor and the thread's slowdown factor.
 
     Args:
-        costs: virtual seconds of one batch, layer by layer, for "forward" and "backward".
-        jitter: sigma of the log-normal factor on each time.
-        per: whether the factor is drawn for each "layer" or once for each pass of a "batch".
-        randoms: a source for each program.
-        operations: called for the floating-point operations of one batch, in both passes.  What is computed beside them
-            takes time in proportion.
+        clock: The run's virtual clock.
+        trace: The trace that receives the events.
+        slow: Slowdown factor of each thread, where 1 is full speed.
+        check: Callback for each loss, as in `Recorder`.
+        costs: Virtual seconds that each layer takes for one batch, under the keys "forward" and "backward".
+        jitter: Sigma of the log-normal jitter factor.
+        per: "layer" to draw a jitter factor for each layer, or "batch" to draw one for each pass.
+        randoms: Random number generator of each thread.
+        operations: Function that returns the FLOPs of one batch's forward and backward passes. Auxiliary computations
+            take time in proportion to their FLOPs.
     """
 
     def __init__(
@@ -216,7 +269,7 @@ class VirtualObserver(Recorder):
         clock: Clock,
         trace: Trace,
         slow: Sequence[float],
-        check: Callable[[View, Batch, float], None],
+        check: LossCallback,
         costs: dict[str, list[float]],
         jitter: float,
         per: str,
@@ -224,44 +277,51 @@ class VirtualObserver(Recorder):
         operations: Callable[[], int] = lambda: 1,
     ) -> None:
         super().__init__(clock, trace, slow, check)
-        self.by_layer = True  # layer by layer, also with the trace off: time passes there
-        self._costs, self._jitter, self._per_layer, self._randoms = costs, jitter, per == "layer", randoms
-        self._factor = [1.0] * len(slow)
-        self._beside = Beside(operations)
+        self.by_layer = True  # The clock advances layer by layer, even if tracing is off.
+        self._costs = costs
+        self._jitter = jitter
+        self._jitter_per_layer = per == "layer"
+        self._rngs = randoms
+        self._time_scale = [1.0] * len(slow)  # Multiplies the costs of each thread's current pass.
+        self._auxiliary_cost = AuxiliaryCostMeter(operations)
 
     def began(self, view: View, kind: str) -> None:
         super().began(view, kind)
-        program = view.program
-        factor = 1.0 if self._per_layer else jitter(self._randoms[program.index], self._jitter)
-        self._factor[program.index] = factor * self.slow[program.index] / view.micro_batches
-        if kind == "backward" and view.block is not None:
-            # Through the layers above the block: of each only the gradient of its input, half of the work.
-            above = sum(self._costs[kind][view.block.stop :]) / 2
-            self.clock.sleep(above * self._factor[program.index])
-        if kind == "beside":
-            self._beside.began((program.index, view.notes.beside))
+        thread = view.program.index
+        jitter = 1.0 if self._jitter_per_layer else draw_jitter(self._rngs[thread], self._jitter)
+        self._time_scale[thread] = jitter * self.slow[thread] / view.micro_batches
 
-    def let_time_pass(self, view: View, kind: str, layer: int) -> None:
-        program = view.program
-        seconds = self._costs["backward" if kind == "inputs" else kind][layer] * self._factor[program.index]
+        if kind == "backward" and view.block is not None:
+            # Layers after the trained block compute only input gradients, which is half of their backward cost.
+            cost = sum(self._costs[kind][view.block.stop :]) / 2
+            self.clock.sleep(cost * self._time_scale[thread])
+        if kind == AUXILIARY:
+            self._auxiliary_cost.start(key=(thread, view.notes.beside))
+
+    def advance_clock(self, view: View, kind: str, layer: int) -> None:
+        thread = view.program.index
+        costs = self._costs["backward" if kind == INPUT_GRADIENTS else kind]
+        seconds = costs[layer] * self._time_scale[thread]
         if view.notes.halved and kind != "forward":
             seconds /= 2
-        if self._per_layer:
-            seconds *= jitter(self._randoms[program.index], self._jitter)
+        if self._jitter_per_layer:
+            seconds *= draw_jitter(self._rngs[thread], self._jitter)
         self.clock.sleep(seconds)
 
     def ended(self, view: View, kind: str) -> None:
-        if kind == "beside":
-            share, program = self._beside.ended((view.program.index, view.notes.beside)), view.program.index
-            self.clock.sleep(share * sum(map(sum, self._costs.values())) * self._factor[program] * view.micro_batches)
+        if kind == AUXILIARY:
+            thread = view.program.index
+            fraction = self._auxiliary_cost.stop(key=(thread, view.notes.beside))
+            step_cost = sum(sum(costs) for costs in self._costs.values())
+            self.clock.sleep(fraction * step_cost * self._time_scale[thread] * view.micro_batches)
         super().ended(view, kind)
 
 
-def source(program: int, seed: int) -> random.Random:
-    """Where a program's jitter on the virtual clock is drawn from."""
+def make_jitter_rng(program: int, seed: int) -> random.Random:
+    """Create the generator from which the thread with index ``program`` draws its jitter on the virtual clock."""
     return random.Random(f"program {program} of seed {seed}")
 
 
-def jitter(source: random.Random, sigma: float) -> float:
-    """A log-normal factor on the time of a pass; 1 for sigma = 0, without a draw."""
+def draw_jitter(source: random.Random, sigma: float) -> float:
+    """Draw a log-normal factor for a duration. If ``sigma`` is 0, return 1 without advancing the generator."""
     return math.exp(sigma * source.gauss(0, 1)) if sigma else 1.0

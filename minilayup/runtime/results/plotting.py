@@ -1,4 +1,4 @@
-"""From matplotlib to inline SVG: colours that both themes can carry, real text, and a name for who cannot see it."""
+"""Matplotlib plots as accessible inline SVG: colors for light and dark themes, real text and a screen reader label."""
 
 from __future__ import annotations
 
@@ -16,26 +16,25 @@ from matplotlib.collections import PolyCollection
 from matplotlib.figure import Figure as Canvas
 from matplotlib.lines import Line2D
 
-Place = tuple[float, float]  # x and y
+Position = tuple[float, float]  # (x, y)
 
-# Okabe-Ito colours that keep 3:1 against white and against the dark theme's background, each with a marker, a dash and
-# a hatch of its own, so that none is told by its colour alone.  (Its yellow, orange and sky blue fail on white.)
-COLOURS = ["#0072B2", "#D55E00", "#009E73", "#CC79A7", "#7F7F7F"]
+# The Okabe-Ito colors with at least 3:1 contrast on both theme backgrounds. Its yellow, orange and sky blue fail on
+# white. Each color has its own marker, dash and hatch, so that no series is identified by color alone.
+COLORS = ["#0072B2", "#D55E00", "#009E73", "#CC79A7", "#7F7F7F"]
 MARKERS = ["o", "s", "^", "D", "v"]
 DASHES: list[Any] = ["-", "--", "-.", ":", (0, (5, 1))]
-STYLES = list(zip(COLOURS, MARKERS, DASHES))
+STYLES = list(zip(COLORS, MARKERS, DASHES))
 HATCHES = ["///", "", "|||", "\\\\\\", "xxx"]
 
-DRAWING = (
-    threading.RLock()
-)  # matplotlib's settings are one for all threads, and a live run draws from a thread of its own
+# Matplotlib's settings are global, and a live figure draws from a background thread.
+DRAW_LOCK = threading.RLock()
 
-BACKGROUNDS = {"light": "#ffffff", "dark": "#111111"}  # behind an output in JupyterLab's two themes
+BACKGROUNDS = {"light": "#ffffff", "dark": "#111111"}  # Output backgrounds of JupyterLab's two themes.
 
-INK = "#123456"  # stands for the page's text colour while matplotlib draws, and is replaced by currentColor
+INK = "#123456"  # Placeholder for the page's text color. `render` replaces it with currentColor.
 STYLE: dict[Any, Any] = {
-    "svg.fonttype": "none",  # text stays text
-    "svg.hashsalt": "minilayup",  # the same picture is the same file
+    "svg.fonttype": "none",  # Keep text as text instead of converting it to paths.
+    "svg.hashsalt": "minilayup",  # Make the output reproducible.
     "font.size": 10.0,
     "text.color": INK,
     "axes.labelcolor": INK,
@@ -43,7 +42,7 @@ STYLE: dict[Any, Any] = {
     "axes.titlelocation": "left",
     "axes.titlesize": 10.0,
     "axes.titleweight": "bold",
-    "axes.titley": 1.0,  # always right above: looking for a better place takes a sixth of the drawing time
+    "axes.titley": 1.0,  # Automatic title placement takes a sixth of the drawing time.
     "axes.spines.top": False,
     "axes.spines.right": False,
     "xtick.color": INK,
@@ -56,87 +55,105 @@ STYLE: dict[Any, Any] = {
 
 
 def canvas(width: float = 7.2, height: float = 3.6) -> Canvas:
-    """An empty picture, in inches; 7.2 fills a notebook's column, and its text is then 13 pixels high."""
+    """Create an empty figure, sized in inches. The default width fills a notebook column with 13-pixel text."""
     return Canvas(figsize=(width, height))
 
 
 def render(figure: Canvas, label: str, prefix: str = "m", upper: float = 1.0) -> str:
-    """The picture as inline SVG, named ``label``, in the page's text colour.
+    """Render a figure as inline SVG that inherits the page's text color.
 
     Args:
-        prefix: put before every id, so that two pictures on one page do not take each other's clip paths.
-        upper: the share of its height that is shown, from the top.
+        figure: The Matplotlib figure.
+        label: Description for screen readers.
+        prefix: Prefix for all element IDs, so that the clip paths of two plots on one page do not collide.
+        upper: Fraction of the figure's height to show, measured from the top.
     """
+
+    def crop(view_box: re.Match[str]) -> str:
+        width, height = view_box.groups()
+        return f'viewBox="0 0 {width} {float(height) * upper:g}"'
+
     buffer = io.StringIO()
-    with DRAWING, matplotlib.rc_context(STYLE):
+    with DRAW_LOCK, matplotlib.rc_context(STYLE):
         figure.savefig(buffer, format="svg", metadata={"Date": None, "Creator": None})
     text = buffer.getvalue()
+
     svg = re.sub(r"<metadata>.*?</metadata>", "", text[text.index("<svg") :], flags=re.DOTALL)
-    svg = re.sub(r'(\bid="|url\(#|href="#)', rf"\1{prefix}-", svg).replace(INK, "currentColor")
+    svg = re.sub(r'(\bid="|url\(#|href="#)', rf"\1{prefix}-", svg)
+    svg = svg.replace(INK, "currentColor")
+    svg = re.sub(r'viewBox="0 0 ([\d.]+) ([\d.]+)"', crop, svg, count=1)
+
+    # Replace the fixed size with CSS, so that the plot shrinks on narrow pages.
     svg = re.sub(r'(<svg [^>]*?)width="[\d.]+pt" height="[\d.]+pt"', r"\1", svg, count=1)
-    svg = re.sub(
-        r'viewBox="0 0 ([\d.]+) ([\d.]+)"', lambda m: f'viewBox="0 0 {m[1]} {float(m[2]) * upper:g}"', svg, count=1
-    )
-    width = figure.get_size_inches()[0] * 96
-    named = html.escape(label, quote=True)
-    look = f"display:block;width:100%;max-width:{width:.0f}px;height:auto"
-    return svg.replace("<svg ", f'<svg role="img" aria-label="{named}" style="{look}" ', 1)
+    max_width = figure.get_size_inches()[0] * 96
+    style = f"display:block;width:100%;max-width:{max_width:.0f}px;height:auto"
+    return svg.replace("<svg ", f'<svg role="img" aria-label="{html.escape(label)}" style="{style}" ', 1)
 
 
-def alone(svg: str) -> str:
-    """The same picture as a file of its own: dark ink on a white card, legible on pages of any colour."""
-    box = re.search(r'viewBox="([\d. ]+)"', svg)
-    if box is None:
-        raise ValueError("this is no picture of `render`: it has no viewBox")
-    _, _, width, height = box[1].split()
-    card = f'<rect width="{width}" height="{height}" fill="{BACKGROUNDS["light"]}"/>'
-    start = svg.index(">") + 1
-    return svg[:start].replace("currentColor", "#1b1b1b") + card + svg[start:].replace("currentColor", "#1b1b1b") + "\n"
+def to_standalone(svg: str) -> str:
+    """Convert the output of `render` to a standalone SVG with dark text on white, legible on any background."""
+    view_box = re.search(r'viewBox="([\d. ]+)"', svg)
+    if view_box is None:
+        raise ValueError("The SVG has no viewBox attribute. Pass the output of plotting.render().")
+
+    _, _, width, height = view_box[1].split()
+    background = f'<rect width="{width}" height="{height}" fill="{BACKGROUNDS["light"]}"/>'
+    svg = svg.replace("currentColor", "#1b1b1b")
+    content_start = svg.index(">") + 1
+    return svg[:content_start] + background + svg[content_start:] + "\n"
 
 
 def line(axes: Axes, k: int, label: str = "", **options: Any) -> Line2D:
-    """An empty line in the ``k``-th colour, marker and dash, to be filled by ``set_data``."""
-    style = {"color": COLOURS[k], "marker": MARKERS[k], "linestyle": DASHES[k], "markersize": 5, "label": label}
+    """Add an empty line with the ``k``-th color, marker and dash pattern. Fill it with ``set_data``."""
+    style = {"color": COLORS[k], "marker": MARKERS[k], "linestyle": DASHES[k], "markersize": 5, "label": label}
     return axes.plot([], [], **{**style, **options})[0]
 
 
-def segments(pairs: Iterable[tuple[Place, Place]]) -> tuple[list[float], list[float]]:
-    """Lines from place to place for the ``set_data`` of a single artist: their xs and ys, with a gap after each."""
-    places = [place for start, end in pairs for place in (start, end, (math.nan, math.nan))]
-    return [x for x, _ in places], [y for _, y in places]
+def segments(pairs: Iterable[tuple[Position, Position]]) -> tuple[list[float], list[float]]:
+    """Convert (start, end) pairs to NaN-separated x and y lists, so that one ``Line2D`` can draw all the segments."""
+    points = [point for start, end in pairs for point in (start, end, (math.nan, math.nan))]
+    return [x for x, _ in points], [y for _, y in points]
 
 
 class Bars:
-    """Horizontal bars in the ``k``-th colour and hatch, all of one kind, that can be moved: lanes of work and waiting.
+    """A set of movable horizontal bars in one style, such as the busy or idle intervals of a timeline.
 
-    They are one artist however many there are, so drawing them again is fast.
+    All bars form a single Matplotlib artist, so redrawing is fast.
+
+    Args:
+        axes: The axes to draw on.
+        k: Index of the color and hatch.
+        label: Legend label.
+        height: Height of each bar, in data coordinates.
+        hollow: Whether to draw outlines only, as for idle time or hypothetical work.
     """
 
     def __init__(self, axes: Axes, k: int, label: str = "", height: float = 0.6, hollow: bool = False) -> None:
-        """hollow: outlines only, for what did not happen (waiting, a ghost)."""
-        look: dict[str, Any] = {"edgecolors": COLOURS[k], "linewidths": 1.0, "label": label}
-        look |= {"facecolors": "none"} if hollow else {"facecolors": COLOURS[k]}
+        style: dict[str, Any] = {"edgecolors": COLORS[k], "linewidths": 1.0, "label": label}
+        style |= {"facecolors": "none"} if hollow else {"facecolors": COLORS[k]}
         if HATCHES[k] and not hollow:
-            look |= {"hatch": HATCHES[k], "edgecolors": INK}
-        self._bars = PolyCollection([], **look)
+            style |= {"hatch": HATCHES[k], "edgecolors": INK}
+        self._bars = PolyCollection([], **style)
         self._height = height
         axes.add_collection(self._bars, autolim=False)
 
     def set(self, rows: Sequence[float], starts: Sequence[float], ends: Sequence[float]) -> None:
-        """Bars from ``starts`` to ``ends`` in the middle of ``rows``."""
-        half = self._height / 2
-        self._bars.set_verts(
-            [[(s, r - half), (s, r + half), (e, r + half), (e, r - half)] for r, s, e in zip(rows, starts, ends)]
-        )
+        """Replace all bars. Bar i spans ``starts[i]`` to ``ends[i]`` and is centered at ``y = rows[i]``."""
+        rectangles = []
+        for row, start, end in zip(rows, starts, ends):
+            bottom = row - self._height / 2
+            top = row + self._height / 2
+            rectangles.append([(start, bottom), (start, top), (end, top), (end, bottom)])
+        self._bars.set_verts(rectangles)
 
 
-def contrast(colour: str, background: str) -> float:
-    """WCAG 2 contrast ratio of two colours as "#rrggbb", from 1 to 21."""
+def contrast(color: str, background: str) -> float:
+    """Return the WCAG 2 contrast ratio, from 1 to 21, of two colors given as "#rrggbb"."""
 
     def luminance(text: str) -> float:
-        parts = [int(text[i : i + 2], 16) / 255 for i in (1, 3, 5)]
-        r, g, b = (c / 12.92 if c <= 0.04045 else ((c + 0.055) / 1.055) ** 2.4 for c in parts)
+        channels = [int(text[i : i + 2], 16) / 255 for i in (1, 3, 5)]
+        r, g, b = (c / 12.92 if c <= 0.04045 else ((c + 0.055) / 1.055) ** 2.4 for c in channels)
         return 0.2126 * r + 0.7152 * g + 0.0722 * b
 
-    one, two = sorted((luminance(colour), luminance(background)), reverse=True)
-    return (one + 0.05) / (two + 0.05)
+    lighter, darker = sorted((luminance(color), luminance(background)), reverse=True)
+    return (lighter + 0.05) / (darker + 0.05)

@@ -1,4 +1,4 @@
-"""The score of a model on the test rows, in parts of about a training batch: what the run could do, this can."""
+"""Scoring a model on the test set, in batches small enough to fit wherever training fits."""
 
 from __future__ import annotations
 
@@ -13,75 +13,95 @@ from ...data.batches import to_device
 from ...errors import ArgumentError
 from ...task import Task
 
-AT_ONCE = 500  # test rows of a ready-made task
+BUILTIN_EVAL_BATCH_SIZE = 500
 
 
-def rows_at_once(task: Task, batch_size: int) -> int:
-    """About how many test rows are scored together: a batch, as the run has shown that it can compute one.  More would
-    be faster, but only of the ready-made tasks it is known that there is room, and that the score stays the same."""
-    return batch_size if task.recipe is None else max(AT_ONCE, batch_size)
+def eval_batch_size(task: Task, batch_size: int) -> int:
+    """Return the approximate batch size for evaluation, given the training batch size.
+
+    Custom tasks use the training batch size, which is known to fit in memory. Larger batches are faster, but only for
+    the built-in tasks are they known to fit and to leave the score unchanged.
+    """
+    return batch_size if task.recipe is None else max(BUILTIN_EVAL_BATCH_SIZE, batch_size)
 
 
-def parts(rows: int, size: int) -> list[Tensor]:
-    """All row numbers, in parts of about ``size`` whose lengths differ by one at most: int64 tensors.
+def split_indices(rows: int, size: int) -> list[Tensor]:
+    """Split the indices of a dataset into batches whose sizes differ by at most one.
 
-    Which rows are together is drawn, always alike, so that rows in order of their length or class make equal parts.
+    Samples are assigned at random with a fixed seed, so that a dataset sorted by length or class still gives
+    comparable batches.
+
+    Args:
+        rows: Number of samples in the dataset.
+        size: Approximate batch size.
+
+    Returns:
+        One sorted int64 tensor of sample indices per batch.
     """
     order = torch.randperm(rows, generator=torch.Generator().manual_seed(0))
-    return [part.sort().values for part in order.tensor_split(max(1, round(rows / size)))]
+    batches = order.tensor_split(max(1, round(rows / size)))
+    return [indices.sort().values for indices in batches]
 
 
 def device_of(model: nn.Module) -> torch.device:
-    """Where a model's weights lie."""
+    """Return the device of a model's first parameter, or the CPU if it has no parameters."""
     return next((parameter.device for parameter in model.parameters()), torch.device("cpu"))
 
 
 def score(model: nn.Module, task: Task, size: int) -> float:
-    """Accuracy on the test rows (the loss for tasks without an accuracy), in evaluation mode: the mean over `parts` of
-    about ``size`` rows, weighted by their rows."""
-    device, total = device_of(model), 0.0
-    with evaluating(model):
-        for part in parts(len(task.test), size):
-            total += len(part) * rated(task, model, to_device(task.test.batch(part), device))
+    """Compute a model's test accuracy, or its test loss if the task defines no accuracy.
+
+    The model runs in evaluation mode on batches of about ``size`` samples. Each batch is weighted by its size.
+    """
+    device = device_of(model)
+    total = 0.0
+    with eval_mode(model):
+        for indices in split_indices(len(task.test), size):
+            total += len(indices) * score_batch(task, model, to_device(task.test.batch(indices), device))
     return total / len(task.test)
 
 
 @contextmanager
-def evaluating(model: nn.Module) -> Iterator[None]:
-    """Inside, the model is in evaluation mode; afterwards each of its modules is in the mode that it was in."""
-    before = [(module, module.training) for module in model.modules()]
+def eval_mode(model: nn.Module) -> Iterator[None]:
+    """Switch a model to evaluation mode, and restore each submodule's previous mode on exit."""
+    modes = [(module, module.training) for module in model.modules()]
     model.eval()
     try:
         yield
     finally:
-        for module, training in before:
+        for module, training in modes:
             module.training = training
 
 
-def rated(task: Task, model: nn.Module, data: Any) -> float:
-    """The accuracy of one batch, or its loss for tasks without an accuracy.
+def score_batch(task: Task, model: nn.Module, data: Any) -> float:
+    """Compute the accuracy on one batch, or the loss if the task defines no accuracy.
 
-    Raises: `ArgumentError` when an accuracy is no share of the rows.
+    Raises:
+        ArgumentError: If the accuracy is an integer tensor or lies outside [0, 1].
     """
-    found = measured(task.accuracy or task.loss, model, data)
-    counted = isinstance(found, Tensor) and not found.is_floating_point()
-    if task.accuracy is not None and (counted or not 0 <= float(found) <= 1):
+    value = call_metric(task.accuracy or task.loss, model, data)
+    is_count = isinstance(value, Tensor) and not value.is_floating_point()
+    if task.accuracy is not None and (is_count or not 0 <= float(value) <= 1):
         raise ArgumentError(
-            f"the accuracy of some test rows is {float(found):g}: accuracy(module, batch) must return the share of the "
-            "batch that is right, 0 to 1, such as right.float().mean()"
+            f"accuracy(module, batch) returned {float(value):g} for a test batch. Return the fraction of correct "
+            "predictions as a float between 0 and 1, such as correct.float().mean()."
         )
-    return float(found)
+    return float(value)
 
 
-def measured(measure: Callable[[nn.Module, Any], Any], model: nn.Module, data: Any) -> Any:
-    """What a function says of a batch, without a graph, unless it differentiates by its inputs itself, as a gradient
-    penalty does, or forces that are the slope of a potential."""
+def call_metric(metric: Callable[[nn.Module, Any], Any], model: nn.Module, data: Any) -> Any:
+    """Call ``metric(model, data)`` under ``torch.no_grad()``, and retry with gradients enabled if it needs them.
+
+    Some metrics differentiate with respect to their inputs, such as a gradient penalty or forces derived from a
+    potential.
+    """
     try:
         with torch.no_grad():
-            return measure(model, data)
+            return metric(model, data)
     except RuntimeError as error:
         if "does not require grad" not in str(error):
             raise
+
     with torch.enable_grad():
-        found = measure(model, data)
-    return found.detach() if isinstance(found, Tensor) else found
+        value = metric(model, data)
+    return value.detach() if isinstance(value, Tensor) else value

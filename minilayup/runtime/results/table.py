@@ -1,4 +1,4 @@
-"""A table that prints as text and shows as HTML in a notebook."""
+"""Tables for terminals and notebooks."""
 
 from __future__ import annotations
 
@@ -7,14 +7,20 @@ import textwrap
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+COLUMN_GAP = "  "
+MAX_UNWRAPPED_HEADING = 10  # Longer headings may wrap to keep their column narrow.
+
 
 @dataclass(frozen=True)
 class Table:
-    """A table that prints as text and shows as HTML in a notebook.
+    """A table that prints as plain text and renders as HTML in a notebook.
 
     Attributes:
-        notes: sentences below it.
-        brief: the columns that `fitted` shows, the most important first; empty for all.
+        title: Caption above the table.
+        columns: Column headings.
+        rows: Formatted cells, indexed [row][column].
+        notes: Sentences shown below the table.
+        brief: Headings of the columns that `fitted` shows, most important first. Empty means all columns.
     """
 
     title: str
@@ -25,37 +31,61 @@ class Table:
 
     def __str__(self) -> str:
         widths = [max(map(len, column)) for column in zip(self.columns, *self.rows)]
-        lines = [self.columns, ["-" * w for w in widths], *self.rows]
-        return "\n".join([self.title, "", *aligned(lines, widths), *(["", *self.notes] if self.notes else [])])
+        rule = ["-" * width for width in widths]
+        lines = [self.title, "", *align_columns([self.columns, rule, *self.rows], widths)]
+        if self.notes:
+            lines += ["", *self.notes]
+        return "\n".join(lines)
 
     def fitted(self, width: int) -> str:
-        """The text for a terminal ``width`` characters wide: as many of the `brief` columns as fit, at least one."""
-        cells = dict(zip(self.columns, zip(*self.rows))) if self.rows else {}
-        shown: dict[str, tuple[list[str], int]] = {}  # each column's heading, in lines, and its width
-        for column in self.brief or self.columns:
-            widest = max(min(10, len(column)), *map(len, (*cells.get(column, ()), *column.split())))
-            shown[column] = textwrap.wrap(column, widest), widest
-            if len(shown) > 1 and sum(own + 2 for _, own in shown.values()) - 2 > width:
-                del shown[column]
+        """Format the table for a terminal ``width`` characters wide.
+
+        The output has as many of the `brief` columns as fit, and at least one.
+        """
+        cells = dict(zip(self.columns, zip(*self.rows)))
+        widths = self._fit_columns(cells, width)
+        headings = {name: textwrap.wrap(name, column_width) for name, column_width in widths.items()}
+        header_height = max(map(len, headings.values()))
+
+        columns = []
+        for name, heading in headings.items():
+            padding = [""] * (header_height - len(heading))
+            columns.append([*padding, *heading, "-" * widths[name], *cells.get(name, ())])
+        body = align_columns(list(zip(*columns)), list(widths.values()))
+
+        lines = [*textwrap.wrap(self.title, width), "", *body]
+        if notes := [line for note in self.notes for line in textwrap.wrap(note, width)]:
+            lines += ["", *notes]
+        return "\n".join(lines)
+
+    def _fit_columns(self, cells: dict[str, tuple[str, ...]], max_width: int) -> dict[str, int]:
+        """Select the leading columns that fit in ``max_width`` characters, and return their widths by heading."""
+        widths: dict[str, int] = {}
+        for name in self.brief or self.columns:
+            unbreakable = [name[:MAX_UNWRAPPED_HEADING], *name.split(), *cells.get(name, ())]
+            width = max(map(len, unbreakable))
+            used = sum(widths.values()) + len(COLUMN_GAP) * len(widths)
+            if widths and used + width > max_width:
                 break
-        height = max(len(heading) for heading, _ in shown.values())
-        lines = [[([""] * height + heading)[-height:][k] for heading, _ in shown.values()] for k in range(height)]
-        lines += [["-" * own for _, own in shown.values()], *map(list, zip(*(cells.get(c, ()) for c in shown)))]
-        widths = [own for _, own in shown.values()]
-        notes = [line for note in self.notes for line in textwrap.wrap(note, width)]
-        return "\n".join([*textwrap.wrap(self.title, width), "", *aligned(lines, widths), *[""] * bool(notes), *notes])
+            widths[name] = width
+        return widths
 
     def _repr_html_(self) -> str:
         head = "".join(f'<th scope="col">{html.escape(column)}</th>' for column in self.columns)
         body = ""
-        for first, *others in self.rows:
-            cells = "".join(f"<td>{html.escape(cell)}</td>" for cell in others)
-            body += f'<tr><th scope="row">{html.escape(first)}</th>{cells}</tr>\n'
+        for label, *values in self.rows:
+            cells = "".join(f"<td>{html.escape(value)}</td>" for value in values)
+            body += f'<tr><th scope="row">{html.escape(label)}</th>{cells}</tr>\n'
+
         notes = "".join(f"<p>{html.escape(note)}</p>" for note in self.notes)
         caption = f"<caption>{html.escape(self.title)}</caption>"
         return f"<table>{caption}<thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>{notes}"
 
 
-def aligned(lines: Sequence[Sequence[str]], widths: Sequence[int]) -> list[str]:
-    """Lines of cells as text: the first column begins, and the others end, at the same place in each."""
-    return ["  ".join([first.ljust(widths[0]), *map(str.rjust, own, widths[1:])]) for first, *own in lines]
+def align_columns(lines: Sequence[Sequence[str]], widths: Sequence[int]) -> list[str]:
+    """Join each row of cells into a line of text, with the first column left-aligned and the rest right-aligned."""
+    aligned = []
+    for label, *values in lines:
+        cells = [label.ljust(widths[0]), *map(str.rjust, values, widths[1:])]
+        aligned.append(COLUMN_GAP.join(cells))
+    return aligned

@@ -1,7 +1,7 @@
-"""Every event is written down: who computed, wrote or put which layer of which batch, when, and at which version.
+"""The event trace: which thread computed, updated or sent each layer, at what time and at which layer version.
 
-Each program appends to lists of its own, so there is no lock.  Events are kept in a bounded ring; the staleness of
-every write is counted in histograms beside it, which never overflow.
+Each thread appends to its own ring buffer, so recording needs no lock. The staleness of every update is also counted in
+histograms, which stay complete when the ring buffers drop old events.
 """
 
 from __future__ import annotations
@@ -14,15 +14,34 @@ from typing import Any, NamedTuple
 
 from ...threads import Program
 
+# Names for the event kinds whose stored strings do not explain themselves. See `Event`.
+AUXILIARY = "beside"
+INPUT_GRADIENTS = "inputs"
+
+NO_LAYER = -1
+
 
 class Event(NamedTuple):
-    """One stretch of work.  ``layer`` is -1 where no layer is meant; times in the clock's seconds.
+    """One interval of work by one thread.
 
-    kind: "forward" or "backward" (one layer's share of the pass), "write" or "put"; "inputs": the gradients of inputs,
-    where "backward" has only those of weights; "beside": something else, such as a local loss; "slowed": on real
-    threads, how long a worker that is to be slow has slept after a pass.
-    read: the layer's version that the batch's forward pass read.
-    version: the layer's version that a pass has computed with; of a write or a put: the one after it.
+    Attributes:
+        worker: Index of the worker.
+        program: Index of the thread.
+        kind: The type of work:
+
+            * "forward", "backward": one layer's part of a pass.
+            * "write": an update of a layer.
+            * "put": a send of a layer to a peer.
+            * "inputs": the input gradients of a split backward pass. "backward" then covers only weight gradients.
+            * "beside": an auxiliary computation, such as a local loss.
+            * "slowed": the sleep of a simulated straggler after a pass, in wall-clock runs.
+
+        layer: Index of the layer, or -1 if the event belongs to no layer.
+        batch: Index of the batch.
+        read: Version of the layer that the batch's forward pass read.
+        version: Version of the layer that a pass used, or its version after an update or send.
+        start: Start time, in seconds on the run's clock.
+        end: End time, in seconds on the run's clock.
     """
 
     worker: int
@@ -37,35 +56,36 @@ class Event(NamedTuple):
 
     @property
     def staleness(self) -> int:
-        """Of a write: writes to the layer between this batch's read of it and this write."""
+        """Staleness of a "write" event: the number of other updates to the layer since the forward pass read it."""
         return self.version - 1 - self.read
 
 
-Fields = tuple[int, int, str, int, int, int, int, float, float]  # what an `Event` is made of
+RawEvent = tuple[int, int, str, int, int, int, int, float, float]  # The fields of an `Event`, in order.
 
 
 class Trace:
-    """The events of one run.
+    """The events and staleness histograms of one run.
 
     Args:
-        programs: who writes events.
-        layers: the layers' names.
-        capacity: events kept for each program; older ones are dropped (`dropped` counts them).
-        on: False records nothing at all.
+        programs: Number of threads that record events.
+        layers: Names of the model's layers.
+        capacity: Maximum number of events kept per thread. Older events are discarded and counted in `dropped`.
+        on: Whether tracing is enabled.
     """
 
     def __init__(self, programs: int, layers: Sequence[str], capacity: int = 20_000, on: bool = True) -> None:
-        self.on, self.layers = on, list(layers)
+        self.on = on
+        self.layers = list(layers)
         self.programs: list[Program] = []
-        self._rings: list[deque[Fields]] = [deque(maxlen=capacity) for _ in range(programs)]
+        self._rings: list[deque[RawEvent]] = [deque(maxlen=capacity) for _ in range(programs)]
         self._counts = [0] * programs
         self._staleness: list[list[Counter[int]]] = [[Counter() for _ in layers] for _ in range(programs)]
 
-    def record(self, event: Fields) -> None:
-        """Append an event to the ring of its program, whose thread is the only one that may call this.
+    def record(self, event: RawEvent) -> None:
+        """Append an event to its thread's ring buffer. Only that thread may make this call.
 
-        A plain tuple in the order of `Event`: the garbage collector soon forgets it, a named one it visits again and
-        again.
+        The event is a plain tuple in the field order of `Event`. The garbage collector soon stops tracking plain
+        tuples, whereas it would keep scanning named tuples.
         """
         _, program, kind, layer, _, read, version, _, _ = event
         self._rings[program].append(event)
@@ -73,79 +93,90 @@ class Trace:
         if kind == "write":
             self._staleness[program][layer][version - 1 - read] += 1
 
-    def export(self, program: int) -> tuple[list[Fields], int, list[Counter[int]]]:
-        """What one program has recorded: events, how many there were, staleness by layer."""
+    def export(self, program: int) -> tuple[list[RawEvent], int, list[Counter[int]]]:
+        """Return one thread's retained events, total event count and per-layer staleness histograms."""
         return list(self._rings[program]), self._counts[program], self._staleness[program]
 
-    def absorb(self, program: int, recorded: tuple[list[Fields], int, list[Counter[int]]]) -> None:
-        """Take over what a program has recorded in another process."""
+    def absorb(self, program: int, recorded: tuple[list[RawEvent], int, list[Counter[int]]]) -> None:
+        """Import the records of a thread that ran in another process, as returned by `export`."""
         events, self._counts[program], self._staleness[program] = recorded
         self._rings[program].extend(events)
 
     def save(self) -> list[Any]:
-        """The counts and the staleness of each program, without the events."""
-        return [[self._counts[p], [list(c.items()) for c in self._staleness[p]]] for p in range(len(self._counts))]
+        """Return each thread's event count and staleness histograms in serializable form, without the events."""
+        saved = []
+        for count, histograms in zip(self._counts, self._staleness):
+            saved.append([count, [list(histogram.items()) for histogram in histograms]])
+        return saved
 
     def load(self, saved: list[Any]) -> None:
-        """Go on counting from what `save` gave."""
+        """Restore the event counts and staleness histograms returned by `save`."""
         for program, (count, staleness) in enumerate(saved):
             self._counts[program] = count
             self._staleness[program] = [Counter(dict(histogram)) for histogram in staleness]
 
     def events(self, kind: str | None = None) -> list[Event]:
-        """All events that were kept (of one kind), in order of their start."""
-        kept = (event for ring in self._rings for event in map(Event._make, tuple(ring)) if kind in (None, event.kind))
-        return sorted(kept, key=lambda event: (event.start, event.end))
+        """Return the retained events sorted by start time, optionally only those of one ``kind``."""
+        events = (Event._make(fields) for ring in self._rings for fields in tuple(ring))
+        selected = (event for event in events if kind in (None, event.kind))
+        return sorted(selected, key=lambda event: (event.start, event.end))
 
     @property
     def dropped(self) -> int:
-        """Events that the rings no longer hold."""
+        """Number of recorded events that are no longer in the ring buffers."""
         return sum(self._counts) - sum(map(len, self._rings))
 
     def staleness(self, layer: int | None = None) -> Counter[int]:
-        """How many writes had which staleness, of one layer or of all."""
+        """Return the number of updates at each staleness, for one layer or, by default, all layers."""
         total: Counter[int] = Counter()
-        for program in self._staleness:
-            for index, histogram in enumerate(program):
+        for histograms in self._staleness:
+            for index, histogram in enumerate(histograms):
                 if layer in (None, index):
-                    total.update(dict(histogram))  # a copy in one go: its thread may be counting
+                    total.update(dict(histogram))  # Copy atomically: the owning thread may be updating it.
         return total
 
     def mean_staleness(self, layer: int | None = None) -> float:
-        """Mean staleness of the writes, NaN without any."""
+        """Return the mean staleness of the updates to one layer or all layers, or NaN if there are none."""
         histogram = self.staleness(layer)
-        writes = sum(histogram.values())
-        return sum(tau * count for tau, count in histogram.items()) / writes if writes else float("nan")
+        updates = sum(histogram.values())
+        return sum(tau * count for tau, count in histogram.items()) / updates if updates else float("nan")
 
     def max_staleness(self, layer: int | None = None) -> int:
-        """Largest staleness of a write, 0 without any."""
+        """Return the largest staleness of any update to one layer or all layers, or 0 if there are none."""
         return max(self.staleness(layer), default=0)
 
     def waiting(self, end: float) -> list[float]:
-        """The share of the time in which each program did nothing: it waited for others, a message or its next batch.
+        """Return the fraction of time that each thread spent waiting for other threads, messages or batches.
 
-        Counted from when all have begun (and all events are kept) until ``end``, in the clock's seconds.
+        The measurement starts once every thread has started and no later event has been dropped.
+
+        Args:
+            end: End of the measurement, in seconds on the run's clock.
         """
-        rings = [sorted((event[-2], event[-1]) for event in tuple(ring)) for ring in self._rings]
-        start = max((ring[0][0] for ring in rings if ring), default=0.0)
-        shares = []
-        for ring in rings:
-            busy, until = 0.0, start
-            for begun, ended in ring:  # a write may lie inside of a pass
-                busy += max(0.0, ended - max(begun, until))
-                until = max(until, ended)
-            shares.append(1 - busy / (end - start) if end > start else 0.0)
-        return shares
+        timelines = [sorted((begin, finish) for *_, begin, finish in tuple(ring)) for ring in self._rings]
+        first_intervals = [timeline[0] for timeline in timelines if timeline]
+        start = max((begin for begin, _ in first_intervals), default=0.0)
+
+        fractions = []
+        for timeline in timelines:
+            busy = 0.0
+            counted_until = start  # Intervals can overlap, because an update may happen during a pass.
+            for begin, finish in timeline:
+                busy += max(0.0, finish - max(begin, counted_until))
+                counted_until = max(counted_until, finish)
+            fractions.append(1 - busy / (end - start) if end > start else 0.0)
+        return fractions
 
     def to_json(self, path: str | Path) -> Path:
-        """Write the events as Chrome trace JSON, which ui.perfetto.dev opens: a row for each program."""
-        rows: list[dict[str, object]] = []
+        """Write the events as Chrome trace JSON, with one track per thread. Open the file at ui.perfetto.dev."""
+        records: list[dict[str, object]] = []
         for program in self.programs:
             name = {"name": f"worker {program.worker} {program.group}"}
-            rows.append({"ph": "M", "name": "thread_name", "pid": 0, "tid": program.index, "args": name})
+            records.append({"ph": "M", "name": "thread_name", "pid": 0, "tid": program.index, "args": name})
+
         for event in self.events():
             layer = self.layers[event.layer] if event.layer >= 0 else ""
-            rows.append(
+            records.append(
                 {
                     "ph": "X",
                     "name": f"{event.kind} {layer}".rstrip(),
@@ -157,6 +188,7 @@ class Trace:
                     "args": {"batch": event.batch, "read": event.read, "version": event.version},
                 }
             )
+
         path = Path(path)
-        path.write_text(json.dumps({"traceEvents": rows, "displayTimeUnit": "ms"}), encoding="utf-8")
+        path.write_text(json.dumps({"traceEvents": records, "displayTimeUnit": "ms"}), encoding="utf-8")
         return path
