@@ -1,8 +1,6 @@
-"""The models of the course: small enough to train in a notebook, and written out so that each layer can be seen."""
+"""Built-in models, small enough to train in a notebook and written out layer by layer."""
 
 from __future__ import annotations
-
-from typing import Any
 
 import torch
 import torch.nn.functional as F
@@ -14,12 +12,19 @@ __all__ = ["GPT", "Block", "CausalAttention", "cnn", "gpt", "mlp", "resnet18"]
 
 
 def mlp(width: int = 256, hidden: int = 3, inputs: int = 784, classes: int = 10) -> nn.Sequential:
-    """A multilayer perceptron: `hidden` layers of `width` ReLUs, then the logits. [B, ...] -> [B, classes].
+    """Build a multilayer perceptron with ReLU activations that maps inputs [B, ...] to logits [B, classes].
 
-    Each row is flattened to `inputs` numbers. `hidden=0` is softmax regression, which is convex.
+    Args:
+        width: Units per hidden layer.
+        hidden: Number of hidden layers. With 0, the model is softmax regression, whose loss is convex.
+        inputs: Features per sample, after flattening.
+        classes: Number of classes.
     """
-    positive_int("width", width), positive_int("hidden", hidden, at_least=0)
-    positive_int("inputs", inputs), positive_int("classes", classes)
+    positive_int("width", width)
+    positive_int("hidden", hidden, at_least=0)
+    positive_int("inputs", inputs)
+    positive_int("classes", classes)
+
     layers: list[nn.Module] = [nn.Flatten()]
     for _ in range(hidden):
         layers += [nn.Linear(inputs, width), nn.ReLU()]
@@ -28,14 +33,19 @@ def mlp(width: int = 256, hidden: int = 3, inputs: int = 784, classes: int = 10)
 
 
 def cnn(classes: int = 10, channels: int = 1) -> nn.Sequential:
-    """Three strided convolutions and a linear layer for small pictures, [B, channels, H, W] -> [B, classes].
+    """Build a small CNN of three strided convolutions and a linear layer.
 
-    H and W from 25 to 32: both 28 and 32 shrink to 4. No max-pooling, because its forward pass is so slow on a CPU that
-    backward would take 0.8 times as long as forward and not the 2 that theory takes for granted; here it is about 2.2
-    (lesson 01 measures both). No BatchNorm, because its running statistics are not gradients: every way of exchanging
-    weights would need a rule for them.
+    It maps images [B, channels, H, W] to logits [B, classes]. H and W must be between 25 and 32, so that the last
+    feature map is 4x4.
+
+    There is no max pooling, because its forward pass is so slow on a CPU that the backward pass would take 0.8 times
+    as long as the forward pass. Theory assumes a ratio of 2, and this model has about 2.2 (lesson 01 measures both).
+    There is no BatchNorm, because its running statistics are not updated by gradients, so every exchange rule would
+    have to handle them separately.
     """
-    positive_int("classes", classes), positive_int("channels", channels)
+    positive_int("classes", classes)
+    positive_int("channels", channels)
+
     model = nn.Sequential(
         nn.Conv2d(channels, 16, kernel_size=5, stride=2, padding=2),
         nn.ReLU(),
@@ -46,8 +56,9 @@ def cnn(classes: int = 10, channels: int = 1) -> nn.Sequential:
         nn.Flatten(),
         nn.Linear(64 * 4 * 4, classes),
     )
-    # Without normalisation torch's default start lets the signal fade from layer to layer, and plain SGD at the default
-    # rate needs twice the epochs. This one keeps its size: He et al. 2015, arXiv 1502.01852.
+
+    # Kaiming initialization (He et al. 2015, arXiv 1502.01852) preserves the scale of the activations. With PyTorch's
+    # default and no normalization they shrink at every layer, and SGD at the default rate needs twice the epochs.
     for layer in model:
         if isinstance(layer, nn.Conv2d) and layer.bias is not None:
             nn.init.kaiming_normal_(layer.weight, nonlinearity="relu")
@@ -56,22 +67,26 @@ def cnn(classes: int = 10, channels: int = 1) -> nn.Sequential:
 
 
 def resnet18(classes: int = 10, channels: int = 1) -> nn.Module:
-    """torchvision's ResNet-18 with a 3x3 first convolution for small pictures, [B, channels, H, W] -> [B, classes].
+    """Build torchvision's ResNet-18 with a 3x3 stem for small images.
 
-    The original first layer (7x7, stride 2, then max-pooling) would throw 15 of 16 pixels of a 32x32 picture away.
-    Source: He et al. 2015, arXiv 1512.03385; the small first layer is its section 4.2's.
+    It maps images [B, channels, H, W] to logits [B, classes]. The original stem (a 7x7 convolution with stride 2,
+    then max pooling) would reduce a 32x32 image to a sixteenth of its pixels.
+
+    Source: He et al. 2015, arXiv 1512.03385. The 3x3 stem is from section 4.2.
     """
-    from torchvision.models import resnet18 as original
+    import torchvision
 
-    positive_int("classes", classes), positive_int("channels", channels)
-    model: nn.Module = original(num_classes=classes)
+    positive_int("classes", classes)
+    positive_int("channels", channels)
+
+    model: nn.Module = torchvision.models.resnet18(num_classes=classes)
     model.conv1 = nn.Conv2d(channels, 64, kernel_size=3, stride=1, padding=1, bias=False)
     model.maxpool = nn.Identity()
     return model
 
 
 class CausalAttention(nn.Module):
-    """Multi-head self-attention in which a position sees itself and those before it. [B, T, width] -> the same."""
+    """Causal multi-head self-attention. Input and output have shape [B, T, width]."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
@@ -80,18 +95,20 @@ class CausalAttention(nn.Module):
         self.out = nn.Linear(width, width)
 
     def forward(self, x: Tensor) -> Tensor:
-        batch, time, width = x.shape
-        q, k, v = self.qkv(x).view(batch, time, 3, self.heads, width // self.heads).permute(2, 0, 3, 1, 4)
+        batch, length, width = x.shape
+        qkv = self.qkv(x).view(batch, length, 3, self.heads, width // self.heads)
+        q, k, v = qkv.permute(2, 0, 3, 1, 4)
         y = F.scaled_dot_product_attention(q, k, v, is_causal=True)  # [B, heads, T, width / heads]
-        return self.out(y.transpose(1, 2).reshape(batch, time, width))  # type: ignore[no-any-return]
+        return self.out(y.transpose(1, 2).reshape(batch, length, width))  # type: ignore[no-any-return]
 
 
 class Block(nn.Module):
-    """One decoder block, normalised before each half: attention, then a perceptron. [B, T, width] -> the same."""
+    """A pre-norm transformer decoder block: attention, then an MLP. Input and output have shape [B, T, width]."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
-        self.norm1, self.attention = nn.LayerNorm(width), CausalAttention(width, heads)
+        self.norm1 = nn.LayerNorm(width)
+        self.attention = CausalAttention(width, heads)
         self.norm2 = nn.LayerNorm(width)
         self.mlp = nn.Sequential(nn.Linear(width, 4 * width), nn.GELU(), nn.Linear(4 * width, width))
 
@@ -101,45 +118,52 @@ class Block(nn.Module):
 
 
 class GPT(nn.Module):
-    """A small decoder-only language model: int64 tokens [B, T] -> logits [B, T, vocabulary], T <= context.
+    """A small decoder-only language model that maps int64 tokens [B, T] to logits [B, T, vocabulary].
 
-    Source: Radford et al. 2019 (GPT-2), without dropout. `tied`: the output layer is the token embedding.
+    It follows GPT-2 (Radford et al. 2019), without dropout. The function `gpt` documents the arguments.
     """
 
     def __init__(self, vocabulary: int, layers: int, width: int, heads: int, context: int, tied: bool) -> None:
         super().__init__()
         self.context = context
-        self.tokens, self.positions = nn.Embedding(vocabulary, width), nn.Embedding(context, width)
+        self.tokens = nn.Embedding(vocabulary, width)
+        self.positions = nn.Embedding(context, width)
         self.blocks = nn.Sequential(*(Block(width, heads) for _ in range(layers)))
         self.norm = nn.LayerNorm(width)
         self.head = nn.Linear(width, vocabulary, bias=False)
-        # GPT-2's start. torch's (standard deviation 1) would make a tied output layer's first logits huge.
+
+        # GPT-2's initialization. PyTorch's default, std=1, would give a tied output layer huge initial logits.
         for embedding in (self.tokens, self.positions):
             nn.init.normal_(embedding.weight, std=0.02)
         if tied:
             self.head.weight = self.tokens.weight
 
     def embed(self, tokens: Tensor) -> Tensor:
-        """What the first block sees, [B, T, width]."""
-        time = tokens.shape[1]
-        if time > self.context:
-            raise ArgumentError(f"{time} tokens are too many: this model's context is {self.context}.")
-        return self.tokens(tokens) + self.positions(torch.arange(time, device=tokens.device))  # type: ignore[no-any-return]
+        """Return the sum of the token and position embeddings, [B, T, width]."""
+        length = tokens.shape[1]
+        if length > self.context:
+            raise ArgumentError(
+                f"A sequence of {length} tokens exceeds the model's context length of {self.context}. "
+                "Shorten it, or build the model with a larger context=."
+            )
+        positions = torch.arange(length, device=tokens.device)
+        return self.tokens(tokens) + self.positions(positions)  # type: ignore[no-any-return]
 
     def forward(self, tokens: Tensor) -> Tensor:
         return self.head(self.norm(self.blocks(self.embed(tokens))))  # type: ignore[no-any-return]
 
     def in_order(self) -> list[nn.Module]:
-        """The modules that are applied one after the other, for methods that cut a model into blocks."""
+        """Return the modules in execution order, for training methods that partition a model into blocks."""
         return [Embedded(self), *self.blocks, self.norm, self.head]
 
 
 class Embedded(nn.Module):
-    """The beginning of a `GPT`, as a module of its own."""
+    """The embedding stage of a `GPT` as a separate module that shares its parameters."""
 
     def __init__(self, gpt: GPT) -> None:
         super().__init__()
-        self.tokens, self.positions = gpt.tokens, gpt.positions
+        self.tokens = gpt.tokens
+        self.positions = gpt.positions
         self._embed = gpt.embed
 
     def forward(self, tokens: Tensor) -> Tensor:
@@ -149,10 +173,22 @@ class Embedded(nn.Module):
 def gpt(
     vocabulary: int = 256, layers: int = 4, width: int = 128, heads: int = 4, context: int = 128, tied: bool = False
 ) -> GPT:
-    """A `GPT`: int64 tokens [B, T] -> logits [B, T, vocabulary]. `width` must be a multiple of `heads`."""
-    sizes: dict[str, Any] = {"vocabulary": vocabulary, "layers": layers, "width": width, "heads": heads}
-    for name, size in {**sizes, "context": context}.items():
-        positive_int(name, size)
+    """Build a `GPT` that maps int64 tokens [B, T] to logits [B, T, vocabulary].
+
+    Args:
+        vocabulary: Vocabulary size.
+        layers: Number of transformer blocks.
+        width: Embedding dimension. Must be a multiple of ``heads``.
+        heads: Number of attention heads.
+        context: Maximum sequence length T.
+        tied: Whether the output layer shares its weight with the token embedding.
+    """
+    positive_int("vocabulary", vocabulary)
+    positive_int("layers", layers)
+    positive_int("width", width)
+    positive_int("heads", heads)
+    positive_int("context", context)
     if width % heads:
         raise ArgumentError(f"width={width} is not allowed: it must be a multiple of heads={heads}.")
-    return GPT(vocabulary, layers, width, heads, context, tied)
+
+    return GPT(vocabulary=vocabulary, layers=layers, width=width, heads=heads, context=context, tied=tied)

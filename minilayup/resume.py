@@ -1,4 +1,4 @@
-"""`resume`: a saved run goes on."""
+"""Resuming training from a checkpoint."""
 
 from __future__ import annotations
 
@@ -6,22 +6,23 @@ import ast
 import math
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
+
+import torch
 
 from .budget import Budget
 from .errors import ArgumentError, DataError, check_type, choose
 from .methods.base import Method
 from .rules import Rule, Schedule
-from .runtime.checkpoint.config import make_plan, make_task
+from .runtime.checkpoint.config import deserialize_plan, make_task
 from .runtime.checkpoint.file import read
 from .runtime.engines.devices import check_devices
 from .runtime.engines.in_process import Virtual
-from .runtime.engines.process_state import seeded
 from .runtime.engines.watch import Watch
 from .runtime.gpu.formats import model_pixel_by_pixel
 from .runtime.results.result import Result, machine
 from .task import Task
-from .threads import STREAMS
-from .train import ENGINES, Engine, run_plan
+from .train import ENGINES, Engine, initialize_model, run_plan
 
 
 def resume(
@@ -40,62 +41,113 @@ def resume(
     progress: bool = True,
     watch: Callable[[Watch], None] | None = None,
 ) -> Result:
-    """Let a saved run go on: weights, momentum, versions, masses, random streams, clock and counts are as they were.
+    """Resume training from a checkpoint.
 
-    On the virtual clock the result is that of the run that was not interrupted, with the same ``save_every``, bit for
-    bit; the trace has only the events since.
+    Restores the weights, optimizer state, layer versions, push-sum weights, RNG states, clock and counters. On the
+    virtual clock, the result is bitwise identical to that of an uninterrupted run with the same ``save_every``,
+    except that the trace contains only the events since the checkpoint.
+
+    The checkpoint's stopping conditions apply by default. Passing any of ``samples``, ``seconds`` and ``target``
+    replaces all three.
 
     Args:
-        path: what ``train(..., save=path)`` or `Result.save` has written.
-        samples, seconds, target: a new budget, counted from the very beginning; default the saved one.
-        task, method, rule, schedule: only needed where the saved run had some of the user's own.
-        devices: as for `train`; default those of the saved run, which another machine may not have.
-        save, save_every, progress, watch: as for `train`.
+        path: A checkpoint written by ``train(..., save=path)`` or `Result.save`.
+        samples: Stop after this many training samples in total, including those before the checkpoint.
+        seconds: Stop after this many seconds in total, including those before the checkpoint.
+        target: Stop when the averaged model reaches this test accuracy (0 to 1), or this test loss if the task has
+            no accuracy function.
+        task: The original task. Required only for a custom task, because checkpoints contain no code or datasets.
+        method: The original training method. Required only for a custom method.
+        rule: The original optimizer. Required only for a custom optimizer.
+        schedule: The original learning rate schedule. Required only for a custom schedule.
+        devices: Devices for replicas and data. Default: those of the original run, which this machine may lack.
+        save: Path of a new checkpoint. It is written at the end of the run, or after the first Ctrl-C.
+        save_every: Training samples between intermediate checkpoints.
+        progress: Whether to show a progress bar. Without a terminal, progress is printed as occasional lines.
+        watch: Callback that receives a `Watch` about ten times per second, on the calling thread.
+
+    Returns:
+        The result of the whole run, including the evaluations and counts from before the checkpoint.
 
     Raises:
-        DataError: for a file that is damaged, not ours, or does not fit.
-        ArgumentError: for what must be given again, or a budget that is already spent.
+        DataError: If the file is missing, corrupt or not a checkpoint, or does not match the model.
+        ArgumentError: If a custom object was not passed again, the devices are unavailable, or the sample or time
+            limit has already been reached.
     """
     state = read(path)
     if not isinstance(state, dict) or "what" not in state:
-        raise DataError(f"{path} is not a saved run")
-    what = state["what"]
-    given = samples is not None or seconds is not None or target is not None
-    budget = (samples, seconds, target) if given else (what["samples"], what["seconds"], what["target"])
-    Budget(budget[0], budget[1], budget[2], what["batch_size"])
-    if (budget[0] or math.inf) <= state["samples"] or (budget[1] or math.inf) <= state["seconds"]:
-        raise ArgumentError(
-            f"the budget of this run is spent after {state['samples']:,} samples and {state['seconds']:.2f} s: "
-            f"give a larger one, counted from the beginning, such as samples={2 * state['samples']}"
-        )
-    task = make_task(what["task"], what["task_name"]) if task is None else task
-    check_type("task", task, Task, "the task that was trained")
-    kind = engine_of(what["engine"])
-    try:
-        places = check_devices(what["devices"] if devices is None else devices, isinstance(kind, Virtual))
-    except ArgumentError as error:
-        if devices is not None:
-            raise
-        raise ArgumentError(
-            f"the run was trained on another machine: give devices=['cpu'], or --device cpu ({error})"
-        ) from None
-    with STREAMS, seeded(what["seed"], places):
-        model = task.model().to(places[0])
-    if what["channels_last"]:
-        model = model_pixel_by_pixel(model)
-    own = {"method": method, "rule": rule, "schedule": schedule}
-    own = {name: value for name, value in own.items() if value is not None}
-    spent = dict(zip(("samples", "seconds", "target"), budget))
-    plan = make_plan(what, task=task, model=model, devices=places, **spent, **own)
-    settings = {**what, "resumed": str(path), "machine": machine()}
-    settings = {**settings, "lr": plan.rule.lr, "rule": repr(plan.rule), "schedule": repr(plan.schedule)}
-    return run_plan(plan, kind, settings, Path(save) if save is not None else None, save_every, state, progress, watch)
+        raise DataError(f"{path} is not a minilayup checkpoint. Pass a file written by train(save=...) or Result.save.")
+    config = state["what"]
+
+    if samples is None and seconds is None and target is None:
+        samples = config["samples"]
+        seconds = config["seconds"]
+        target = config["target"]
+    _check_remaining_budget(Budget(samples, seconds, target, config["batch_size"]), state)
+
+    if task is None:
+        task = make_task(config["task"], config["task_name"])
+    check_type("task", task, Task, "the Task that the checkpoint was trained on")
+    engine = parse_engine(config["engine"])
+    torch_devices = _resolve_devices(devices, config["devices"], engine)
+
+    model = initialize_model(task, config["seed"], torch_devices)
+    overrides = {"method": method, "rule": rule, "schedule": schedule}
+    plan = deserialize_plan(
+        config,
+        task=task,
+        model=model_pixel_by_pixel(model) if config["channels_last"] else model,
+        devices=torch_devices,
+        samples=samples,
+        seconds=seconds,
+        target=target,
+        **{name: value for name, value in overrides.items() if value is not None},
+    )
+
+    settings = {
+        **config,
+        "resumed": str(path),
+        "machine": machine(),
+        "lr": plan.rule.lr,
+        "rule": repr(plan.rule),
+        "schedule": repr(plan.schedule),
+    }
+    return run_plan(
+        plan, engine, settings, save=save, save_every=save_every, state=state, progress=progress, watch=watch
+    )
 
 
-def engine_of(text: str) -> Engine:
-    """The engine of a saved run, from the text of its constructor call; nothing in it is executed."""
+def parse_engine(text: str) -> Engine:
+    """Rebuild an engine from its ``repr``, such as "Virtual(jitter=0)", without executing the text."""
     call = ast.parse(text, mode="eval").body
     if not isinstance(call, ast.Call) or not isinstance(call.func, ast.Name):
-        raise DataError(f"the saved run names an engine that is not known here: {text}")
+        raise DataError(f"The checkpoint refers to an unknown engine: {text}.")
+
     name = choose("engine", call.func.id.lower(), ENGINES)
-    return ENGINES[name](**{k.arg: ast.literal_eval(k.value) for k in call.keywords if k.arg})
+    options = {keyword.arg: ast.literal_eval(keyword.value) for keyword in call.keywords if keyword.arg}
+    return ENGINES[name](**options)
+
+
+def _check_remaining_budget(budget: Budget, state: dict[str, Any]) -> None:
+    """Raise `ArgumentError` if the checkpoint ``state`` has already reached the sample or time limit."""
+    samples = state["samples"]
+    seconds = state["seconds"]
+    if samples >= (budget.samples or math.inf) or seconds >= (budget.seconds or math.inf):
+        raise ArgumentError(
+            f"The checkpoint already meets the stopping condition, after {samples:,} samples and {seconds:.2f} s. "
+            f"Pass a higher limit, counted from the start of the original run, such as samples={2 * samples}."
+        )
+
+
+def _resolve_devices(requested: Sequence[str] | None, original: Sequence[str], engine: Engine) -> list[torch.device]:
+    """Return the devices to resume on: the requested ones, or else those of the original run."""
+    is_virtual = isinstance(engine, Virtual)
+    if requested is not None:
+        return check_devices(requested, is_virtual)
+    try:
+        return check_devices(original, is_virtual)
+    except ArgumentError as error:
+        raise ArgumentError(
+            f"The checkpoint's devices {original} are not available on this machine. "
+            f"Pass devices=['cpu'], or --device cpu on the command line. Details: {error}"
+        ) from None

@@ -1,4 +1,4 @@
-"""What is to be learnt: a model, training rows, test rows and a loss, in one `Task`."""
+"""`Task`: a model, its training and test data, and a loss."""
 
 from __future__ import annotations
 
@@ -20,21 +20,29 @@ from .errors import ArgumentError, number
 
 @dataclass
 class Task:
-    """A learning problem.
+    """A learning problem: a model, its training and test data, and a loss.
 
-    model: makes a fresh `nn.Module` when called without arguments; a module is accepted too, and copied at each call.
-    One that is in evaluation mode, as ``from_pretrained`` returns it, is put into training mode as a whole; else parts
-    that you have frozen by ``.eval()`` stay frozen.
-    train, test: anything that `Rows` takes; they become `Rows`.
-    loss: (module, batch) -> the mean loss of the batch, 0-d.
-    accuracy: (module, batch) -> the fraction of the batch that is right, 0-d; None: only the loss is evaluated. A run's
-    score is the mean over parts of about a batch, weighted by their rows. F1 and AUC are no such means: compute them
-    with the trained model.
-    skew: how different the workers' shares of the training rows are, 0 to 1 (see `data.shards`).
-    augment: (batch, seed, index) -> the batch as it is trained on, see `minilayup.data.augment`; None: as it is. It is
-    given the run's seed and the batch's number in the run, and nothing else may decide what it does.
-    collate_fn: makes a batch of a Dataset's items, as in a `DataLoader`; default `torch.utils.data.default_collate`.
-    Raises `ArgumentError` for what cannot work.
+    Attributes:
+        model: Function without arguments that returns a new `nn.Module`. A module is also accepted and is copied for
+            each run. A model in evaluation mode, as ``from_pretrained`` returns it, is switched to training mode
+            entirely. In a model in training mode, submodules frozen with ``.eval()`` stay frozen.
+        train: Training data: tensors, a list of samples or a map-style Dataset. It is wrapped in `Rows`.
+        test: Test data, in any of the same forms.
+        loss: Function ``(module, batch)`` that returns the mean loss of the batch as a scalar tensor.
+        accuracy: Function ``(module, batch)`` that returns the fraction of correct predictions as a scalar tensor.
+            If None, evaluation reports the loss. Evaluation averages over test batches, weighted by their sizes.
+            Metrics such as F1 and AUC cannot be averaged this way, so compute them from the trained model.
+        name: Name to display in results.
+        skew: How non-IID the workers' shards are, from 0 (IID) to 1 (sorted by label). See `minilayup.data.shards`.
+        augment: Function ``(batch, seed, index)`` that returns an augmented training batch, or None. It receives the
+            run's seed and the batch index and must depend on its arguments only. See `minilayup.data.augment`.
+        collate_fn: Function that merges Dataset items into a batch, as in a `DataLoader`. Default:
+            `torch.utils.data.default_collate`.
+        recipe: Name and arguments of a built-in task, from which `resume` rebuilds it. None for a custom task and
+            for a copy made with `dataclasses.replace`.
+
+    Raises:
+        ArgumentError: If an argument is invalid.
     """
 
     model: Callable[[], nn.Module]
@@ -46,55 +54,69 @@ class Task:
     skew: float = 0.0
     augment: Callable[[Any, int, int], Any] | None = None
     collate_fn: Callable[[list[Any]], Any] | None = None
-    # What a ready-made task was made with; a copy that `replace` has changed has none.
     recipe: dict[str, Any] | None = field(default=None, init=False, repr=False)
 
     def __post_init__(self) -> None:
         if not isinstance(self.model, ModelMaker):
             self.model = ModelMaker(self.model)
-        _check_callable("loss", self.loss, "classification_loss")
+
+        _check_metric("loss", self.loss)
         if self.accuracy is not None:
-            _check_callable("accuracy", self.accuracy, "classification_accuracy")
+            _check_metric("accuracy", self.accuracy)
         if self.augment is not None:
             _check_augment(self.augment)
-        self.skew = number("skew", self.skew, 0, 1)
-        for part in ("train", "test"):
+        self.skew = number("skew", self.skew, low=0, high=1)
+
+        for split in ("train", "test"):
             try:
-                setattr(self, part, Rows(getattr(self, part), self.collate_fn))
+                setattr(self, split, Rows(getattr(self, split), self.collate_fn))
             except ArgumentError as error:
-                raise ArgumentError(f"{part}: {error}") from None
+                raise ArgumentError(f"{split}: {error}") from None
 
     def skewed(self, skew: float) -> Task:
-        """A copy whose workers' shares differ by `skew`, 0 to 1."""
-        copy = replace(self, skew=skew)
-        copy.recipe = None if self.recipe is None else {**self.recipe, "skew": skew}
-        return copy
+        """Return a copy of the task with another label skew, from 0 (IID shards) to 1 (shards sorted by label)."""
+        task = replace(self, skew=skew)
+        if self.recipe is not None:
+            task.recipe = {**self.recipe, "skew": skew}
+        return task
 
     def to(self, device: torch.device | str) -> Task:
-        """A copy with the rows on `device`; the model is moved by whoever makes it."""
+        """Return a copy of the task with its data on ``device``. The caller must move the model separately."""
         return replace(self, train=self.train.to(device), test=self.test.to(device))
 
     def batch(self, rows: Tensor, device: torch.device, seed: int, index: int) -> Any:
-        """Batch `index` of a run with this seed, on `device`, as it is trained on: these rows, augmented."""
+        """Load a training batch and apply the task's augmentation.
+
+        Args:
+            rows: Sample indices, int64 [B].
+            device: Device to put the batch on.
+            seed: Seed of the run.
+            index: Index of the batch in the run. Together with ``seed``, it determines the augmentation.
+        """
         batch = self.train.on(device).batch(rows)
         return batch if self.augment is None else self.augment(batch, seed, index)
 
     def shards(self, workers: int, seed: int) -> list[Tensor]:
-        """Row numbers of each worker's share of the training rows: int64 tensors, a partition of all rows."""
+        """Partition the training set, and return one int64 tensor of sample indices per worker."""
         labels = self.train.labels() if self.skew > 0 else None
         return shards(len(self.train) if labels is None else labels, workers, self.skew, seed)
 
     def streams(self, workers: int, batch_size: int, seed: int, shuffle: bool) -> list[Stream]:
-        """The order in which rows are visited: one for all workers, or one for each, over rows of its own."""
+        """Create the batch samplers: a single shared one for IID data, or one per worker's shard if ``skew > 0``."""
         if self.skew == 0:
             return [Stream(self.train, batch_size, seed, shuffle)]
-        shares = enumerate(self.shards(workers, seed))
-        return [Stream(share, batch_size, seed + worker, shuffle) for worker, share in shares]
+        return [
+            Stream(shard, batch_size, seed + worker, shuffle) for worker, shard in enumerate(self.shards(workers, seed))
+        ]
 
 
 @dataclass(frozen=True)
 class ModelMaker:
-    """A checked way to a fresh model: calls `source`, or copies it if it is a module."""
+    """A validated model factory. Each call returns a new model in training mode.
+
+    Attributes:
+        source: A function without arguments that returns a module, or a module to copy.
+    """
 
     source: Any
 
@@ -103,72 +125,90 @@ class ModelMaker:
             return
         if not callable(self.source):
             raise ArgumentError(
-                f"model={self.source!r} is not allowed: it must be a function without arguments that returns an "
-                "nn.Module, or an nn.Module. For example: model=lambda: mlp(width=64)."
+                f"model={self.source!r} is not callable. Pass an nn.Module, or a function without arguments that "
+                "returns one, such as model=lambda: mlp(width=64)."
             )
+
         try:
             inspect.signature(self.source).bind()
         except TypeError as error:
             raise ArgumentError(
-                f"model is called without arguments, and {self.source!r} does not allow that ({error}). "
-                "Wrap it: model=lambda: Net(...)."
+                f"model={self.source!r} cannot be called without arguments ({error}). "
+                "Wrap it in a function, such as model=lambda: Net(...)."
             ) from None
-        except ValueError:  # a callable that cannot say what it takes
+        except ValueError:  # Some callables have no signature to inspect.
             pass
 
     def __call__(self) -> nn.Module:
-        given = isinstance(self.source, nn.Module)
-        module = self.source if given else self.source()
+        is_template = isinstance(self.source, nn.Module)
+        module = self.source if is_template else self.source()
         if not isinstance(module, nn.Module):
-            raise ArgumentError(f"model() must return an nn.Module; it returned a {type(module).__name__}.")
-        # A model that was used may keep what it has computed as an attribute, with a graph that cannot be copied.
-        kept = {id(t): t.detach() for part in module.modules() for t in tensors(vars(part)) if t.grad_fn is not None}
-        if given or kept:
-            module = _copy(module, kept)
+            raise ArgumentError(f"model() must return an nn.Module, not {type(module).__name__}.")
+
+        # A model may cache activations in attributes, and deepcopy fails on tensors that are part of a graph.
+        detached = {}
+        for submodule in module.modules():
+            for tensor in tensors(vars(submodule)):
+                if tensor.grad_fn is not None:
+                    detached[id(tensor)] = tensor.detach()
+
+        if is_template or detached:
+            module = _copy_module(module, memo=detached)
         return module if module.training else module.train()
 
 
-def _copy(module: nn.Module, memo: dict[int, Any]) -> nn.Module:
-    """Raises: `ArgumentError` that names what cannot be copied."""
+def _copy_module(module: nn.Module, memo: dict[int, Any]) -> nn.Module:
+    """Deep-copy a module, substituting the objects in ``memo``, which is keyed by the ``id`` of the originals.
+
+    Raises:
+        ArgumentError: If an attribute cannot be copied. The message names it.
+    """
     try:
         return copy.deepcopy(module, dict(memo))
     except Exception as error:
-        for name, part in module.named_modules():
-            for attribute, value in vars(part).items():
-                try:
-                    copy.deepcopy(value, dict(memo))
-                except Exception:
-                    if attribute == "_modules":
-                        continue
-                    where = f"{name}.{attribute}".lstrip(".")
+        for name, submodule in module.named_modules():
+            for attribute, value in vars(submodule).items():
+                if attribute != "_modules" and not _is_copyable(value, memo):
+                    path = f"{name}.{attribute}".lstrip(".")
                     raise ArgumentError(
-                        f"the model cannot be copied for the workers, because of its attribute '{where}', a "
-                        f"{type(value).__name__} ({error}). Give a function that makes it: model=lambda: Net(...)"
+                        f"The model cannot be copied for the workers because of its attribute '{path}' of type "
+                        f"{type(value).__name__} ({error}). Pass a function that builds the model, such as "
+                        "model=lambda: Net(...)."
                     ) from error
         raise
 
 
-def _check_callable(what: str, given: Any, example: str) -> None:
-    """Refuse what is not called as (module, batch), above all PyTorch's losses, which take (logits, labels)."""
-    of_torch = isinstance(given, nn.Module) and type(given).__module__.startswith("torch.")
-    takes_logits = of_torch or getattr(given, "__module__", "") == F.__name__
-    if callable(given) and not takes_logits:
+def _is_copyable(value: Any, memo: dict[int, Any]) -> bool:
+    """Return whether `copy.deepcopy` succeeds on a value."""
+    try:
+        copy.deepcopy(value, dict(memo))
+    except Exception:
+        return False
+    return True
+
+
+def _check_metric(name: str, function: Any) -> None:
+    """Reject a loss or accuracy that is not callable or is a PyTorch loss, which takes ``(predictions, labels)``."""
+    is_torch_module = isinstance(function, nn.Module) and type(function).__module__.startswith("torch.")
+    is_torch_loss = is_torch_module or getattr(function, "__module__", "") == F.__name__
+    if callable(function) and not is_torch_loss:
         return
-    reason = "takes predictions and labels" if takes_logits else "cannot be called"
+
+    problem = "takes predictions and labels" if is_torch_loss else "is not callable"
     raise ArgumentError(
-        f"{what} is called as {what}(module, batch), but {given!r} {reason}. Use tasks.{example}, or write "
-        f"for example: lambda module, batch: F.cross_entropy(module(batch[0]), batch[1])."
+        f"{name} is called as {name}(module, batch), but {function!r} {problem}. Use tasks.classification_{name}, or "
+        "a function of the form lambda module, batch: F.cross_entropy(module(batch[0]), batch[1])."
     )
 
 
-def _check_augment(given: Any) -> None:
-    """Refuse what is not called as (batch, seed, index), above all torchvision's transforms, which take pictures."""
+def _check_augment(augment: Any) -> None:
+    """Reject an augmentation that does not take ``(batch, seed, index)``, such as a torchvision transform."""
     try:
-        if isinstance(given, nn.Module):
-            raise TypeError("a module takes pictures")
-        inspect.signature(given).bind(None, 0, 0)
+        if isinstance(augment, nn.Module):
+            raise TypeError("a transform module takes images")
+        inspect.signature(augment).bind(None, 0, 0)
     except TypeError as error:
         raise ArgumentError(
-            f"augment is called as augment(batch, seed, index), and {given!r} does not allow that ({error}). "
-            "Use augment.flip_and_crop, or write such a function."
+            f"augment={augment!r} cannot be called as augment(batch, seed, index): {error}. "
+            "Use minilayup.data.augment.flip_and_crop, or a function with the same signature."
         ) from None

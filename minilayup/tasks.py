@@ -1,7 +1,9 @@
-"""Tasks that are ready-made, and the losses and measures that one's own can use.
+"""Built-in tasks, and loss and accuracy functions for custom tasks.
 
-task = fashion_mnist(model="cnn")                                  # ships with the library
-task = Task(lambda: mlp(64), (x, y), (x2, y2), classification_loss)  # your own
+Example::
+
+    built_in = fashion_mnist(model="cnn")
+    custom = Task(lambda: mlp(64), (train_x, train_y), (test_x, test_y), classification_loss)
 """
 
 from __future__ import annotations
@@ -17,9 +19,15 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from . import models
-from .data import datasets as sets
 from .data.augment import flip_and_crop
-from .data.datasets import load_fashion_mnist, load_python_source, load_shakespeare, load_torchvision
+from .data.datasets import (
+    CHARACTERS,
+    WINDOW,
+    load_fashion_mnist,
+    load_python_source,
+    load_shakespeare,
+    load_torchvision,
+)
 from .errors import ArgumentError, choose, number, positive_int
 from .task import ModelMaker, Task
 
@@ -44,87 +52,118 @@ __all__ = [
 
 P = ParamSpec("P")
 EIGENVALUES = tuple(torch.linspace(0.1, 1.0, 20, dtype=torch.float64).tolist())
-"""The default curvatures of `quadratic`: 20 of them, evenly from 0.1 to 1."""
+"""The default Hessian eigenvalues of `quadratic`: 20 evenly spaced values from 0.1 to 1."""
 
 
-def _recorded(name: str) -> Callable[[Callable[P, Task]], Callable[P, Task]]:
-    """The task remembers what it was made with, so that a saved run can make it again."""
+def _record_recipe(name: str) -> Callable[[Callable[P, Task]], Callable[P, Task]]:
+    """Return a decorator that records a task factory's name and arguments in `Task.recipe`, for checkpoints."""
 
-    def decorate(maker: Callable[P, Task]) -> Callable[P, Task]:
-        @wraps(maker)
-        def make(*given: P.args, **named: P.kwargs) -> Task:
-            task = maker(*given, **named)
-            arguments = inspect.signature(maker).bind(*given, **named).arguments
-            plain = {k: list(v) if k == "eigenvalues" else v for k, v in arguments.items()}
-            task.recipe = {"task": name, **{k: str(v) if isinstance(v, Path) else v for k, v in plain.items()}}
+    def decorate(factory: Callable[P, Task]) -> Callable[P, Task]:
+        @wraps(factory)
+        def wrapper(*args: P.args, **kwargs: P.kwargs) -> Task:
+            task = factory(*args, **kwargs)
+            task.recipe = {"task": name}
+            for key, value in inspect.signature(factory).bind(*args, **kwargs).arguments.items():
+                # A checkpoint can store only plain values.
+                if key == "eigenvalues":
+                    value = list(value)
+                elif isinstance(value, Path):
+                    value = str(value)
+                task.recipe[key] = value
             return task
 
-        return make
+        return wrapper
 
     return decorate
 
 
 def classification_loss(module: nn.Module, batch: Any) -> Tensor:
-    """Mean cross-entropy of a batch (x, y): y int64 [B], module(x) the logits [B, classes], or an object with them as
-    ``.logits``. 0-d, in nats."""
+    """Compute the mean cross-entropy of a batch, in nats, as a scalar tensor.
+
+    Args:
+        module: A model that returns logits [B, classes], or an object with a ``logits`` attribute.
+        batch: Inputs and int64 class labels [B].
+    """
     x, y = batch
-    return F.cross_entropy(_logits(module(x)), y)
+    return F.cross_entropy(_get_logits(module(x)), y)
 
 
-def _logits(output: Any) -> Tensor:
-    """The models of transformers return an object."""
+def _get_logits(output: Any) -> Tensor:
+    """Return the logits from a model's output, which is a tensor or a Hugging Face Transformers output object."""
     return output if isinstance(output, Tensor) else output.logits
 
 
 def classification_accuracy(module: nn.Module, batch: Any) -> Tensor:
-    """The fraction of a batch (x, y) whose largest logit is the label's. 0-d, 0 to 1.
+    """Compute the top-1 accuracy on a batch of inputs and labels, as a scalar tensor between 0 and 1.
 
-    Raises: `ArgumentError` unless there is a logit for each of several classes, and one label for these.
+    Raises:
+        ArgumentError: If the model outputs fewer than two classes, or the shapes of logits and labels do not match.
     """
     x, y = batch
-    logits = _logits(module(x))
+    logits = _get_logits(module(x))
     if logits.dim() < 2 or logits.shape[1] < 2 or logits[:, 0].shape != y.shape:
         raise ArgumentError(
-            f"classification_accuracy compares logits [B, classes] with labels [B]; the model returned "
-            f"{list(logits.shape)} for labels {list(y.shape)}. With one output for two classes write, for example: "
+            f"classification_accuracy expects logits [B, classes] and labels [B], but the model returned "
+            f"{list(logits.shape)} for labels {list(y.shape)}. For binary classification with one logit, pass "
             "accuracy=lambda module, batch: ((module(batch[0]).squeeze(1) > 0) == batch[1]).float().mean()"
         )
-    right: Tensor = logits.argmax(dim=1) == y
-    return right.float().mean()
+    is_correct: Tensor = logits.argmax(dim=1) == y
+    return is_correct.float().mean()
 
 
 def language_model_loss(module: nn.Module, batch: Any) -> Tensor:
-    """Mean cross-entropy of each next token, 0-d, in nats. The batch is tokens, whole numbers [B, T + 1], or a
-    tuple that begins with them.
+    """Compute the mean next-token cross-entropy, in nats, as a scalar tensor.
 
-    The module sees the first T, as int64, and its logits [B, T, vocabulary] are held against the last T.
+    Args:
+        module: A model that maps int64 tokens [B, T] to logits [B, T, vocabulary].
+        batch: Integer tokens [B, T + 1], or a tuple that starts with them. The first T tokens of each sample are the
+            inputs, and the last T are the targets.
     """
     tokens = (batch if isinstance(batch, Tensor) else batch[0]).long()
-    return F.cross_entropy(module(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten())
+    logits = module(tokens[:, :-1])
+    targets = tokens[:, 1:]
+    return F.cross_entropy(logits.flatten(0, 1), targets.flatten())
 
 
-@_recorded("fashion-mnist")
+@_record_recipe("fashion-mnist")
 def fashion_mnist(
     model: str = "mlp", full: bool = False, skew: float = 0.0, folder: str | Path | None = None, download: bool = False
 ) -> Task:
-    """Clothes in 10 classes, 1x28x28: 10,000 training and 2,000 test pictures, shipped with the library.
+    """Create the Fashion-MNIST task: classify 1x28x28 images of clothing into 10 classes.
 
-    `model` is "small-mlp", "mlp", "cnn" or "resnet18". `full=True`: all 60,000 and 10,000, through torchvision, fetched
-    only if `download`. `folder`: where the data lies, if not in the usual place (`datasets.data_folder`).
+    Args:
+        model: "small-mlp", "mlp", "cnn" or "resnet18".
+        full: Whether to load all 60,000 training and 10,000 test images through torchvision, instead of the bundled
+            subset of 10,000 and 2,000.
+        skew: How non-IID the workers' shards are, from 0 (IID) to 1 (sorted by label).
+        folder: Dataset folder. Default: ``$MINILAYUP_DATA``, or else the bundled data folder.
+        download: Whether to download the full dataset if it is missing. Requires ``full=True``.
     """
-    small = partial(models.mlp, width=64, hidden=2)  # an epoch takes a quarter of a second
-    kinds: dict[str, Callable[..., nn.Module]] = {
-        "small-mlp": small, "mlp": models.mlp, "cnn": models.cnn, "resnet18": models.resnet18,
-    }  # fmt: skip
-    make = kinds[choose("model", model, kinds)]
+    factories: dict[str, Callable[..., nn.Module]] = {
+        "small-mlp": partial(models.mlp, width=64, hidden=2),  # An epoch takes a quarter of a second.
+        "mlp": models.mlp,
+        "cnn": models.cnn,
+        "resnet18": models.resnet18,
+    }
+    choose("model", model, factories)
     if download and not full:
-        raise ArgumentError("download=True goes with full=True: the subset ships with the library.")
+        raise ArgumentError(
+            "download=True requires full=True, because the Fashion-MNIST subset is bundled. Pass both or neither."
+        )
+
     train, test = load_torchvision("FashionMNIST", folder, download) if full else load_fashion_mnist(folder)
-    name = f"Fashion-MNIST{'' if full else ' subset'}, {model}"
-    return Task(make, train, test, classification_loss, classification_accuracy, name, skew)
+    return Task(
+        model=factories[model],
+        train=train,
+        test=test,
+        loss=classification_loss,
+        accuracy=classification_accuracy,
+        name=f"Fashion-MNIST, {model}" if full else f"Fashion-MNIST subset, {model}",
+        skew=skew,
+    )
 
 
-@_recorded("cifar10")
+@_record_recipe("cifar10")
 def cifar10(
     model: str = "resnet18",
     skew: float = 0.0,
@@ -132,15 +171,21 @@ def cifar10(
     download: bool = False,
     augment: bool = False,
 ) -> Task:
-    """CIFAR-10: 3x32x32, 10 classes, 50,000 training and 10,000 test pictures, read through torchvision.
+    """Create the CIFAR-10 task: classify 3x32x32 images into 10 classes.
 
-    `model` is "resnet18" or "cnn". Fetched only if `download`. `augment`: training pictures are flipped and cut out at
-    random (`minilayup.data.augment.flip_and_crop`). Source: Krizhevsky 2009.
+    The 50,000 training and 10,000 test images are loaded through torchvision. Source: Krizhevsky 2009.
+
+    Args:
+        model: "resnet18" or "cnn".
+        skew: How non-IID the workers' shards are, from 0 (IID) to 1 (sorted by label).
+        folder: Dataset folder. Default: ``$MINILAYUP_DATA``, or else the bundled data folder.
+        download: Whether to download the dataset if it is missing.
+        augment: Whether to randomly flip and crop training images, with `minilayup.data.augment.flip_and_crop`.
     """
-    return _cifar("CIFAR10", 10, model, skew, folder, download, augment)
+    return _make_cifar("CIFAR10", classes=10, model=model, skew=skew, folder=folder, download=download, augment=augment)
 
 
-@_recorded("cifar100")
+@_record_recipe("cifar100")
 def cifar100(
     model: str = "resnet18",
     skew: float = 0.0,
@@ -148,53 +193,78 @@ def cifar100(
     download: bool = False,
     augment: bool = False,
 ) -> Task:
-    """CIFAR-100: as `cifar10`, with 100 classes."""
-    return _cifar("CIFAR100", 100, model, skew, folder, download, augment)
+    """Create the CIFAR-100 task: classify 3x32x32 images into 100 classes. See `cifar10` for the arguments."""
+    return _make_cifar(
+        "CIFAR100", classes=100, model=model, skew=skew, folder=folder, download=download, augment=augment
+    )
 
 
-def _cifar(
+def _make_cifar(
     name: str, classes: int, model: str, skew: float, folder: str | Path | None, download: bool, augment: bool
 ) -> Task:
-    kinds: dict[str, Callable[..., nn.Module]] = {"resnet18": models.resnet18, "cnn": models.cnn}
-    make = partial(kinds[choose("model", model, kinds)], classes=classes, channels=3)
+    factories: dict[str, Callable[..., nn.Module]] = {"resnet18": models.resnet18, "cnn": models.cnn}
+    choose("model", model, factories)
+
     train, test = load_torchvision(name, folder, download)
-    change = flip_and_crop if augment else None
-    title = f"{name}{' augmented' if augment else ''}, {model}"
-    return Task(make, train, test, classification_loss, classification_accuracy, title, skew, change)
+    return Task(
+        model=partial(factories[model], classes=classes, channels=3),
+        train=train,
+        test=test,
+        loss=classification_loss,
+        accuracy=classification_accuracy,
+        name=f"{name} augmented, {model}" if augment else f"{name}, {model}",
+        skew=skew,
+        augment=flip_and_crop if augment else None,
+    )
 
 
-@_recorded("python-source")
+@_record_recipe("python-source")
 def python_source(model: str = "gpt", skew: float = 0.0) -> Task:
-    """A language model, character by character, on source files of Python's own standard library: nothing to download.
+    """Create a character-level language modeling task on Python's standard library. It needs no download.
 
-    A row is 64 characters and the next one; 4,375 for training and, from other files, 571 for testing. `model` is "gpt"
-    (4 blocks, width 128) or "small-gpt" (2 blocks, width 32). `skew`: each worker has files of its own. A result's
-    `perplexity` is exp(loss).
+    A sample is 64 characters plus the next one. There are 4,375 training samples, and 571 test samples from other
+    files. `Result.perplexity` gives exp(test loss).
 
-    The text is the same on all machines with the same version of Python, and in 3.10 to 3.13 altogether; it will change
-    where a later Python changes these files, and losses on it then are not comparable.
+    The text is identical on all machines with the same Python version, and across Python 3.10 to 3.13. If a later
+    version changes these files, its losses will not be comparable.
+
+    Args:
+        model: "gpt" (4 blocks, width 128) or "small-gpt" (2 blocks, width 32).
+        skew: How non-IID the workers' shards are, from 0 (IID) to 1 (sorted by source file).
     """
     train, test = load_python_source()
-    return Task(_gpt(model), train, test, language_model_loss, name=f"Python source, {model}", skew=skew)
+    return Task(_get_gpt_factory(model), train, test, language_model_loss, name=f"Python source, {model}", skew=skew)
 
 
-@_recorded("shakespeare")
+@_record_recipe("shakespeare")
 def shakespeare(model: str = "gpt", folder: str | Path | None = None, download: bool = False) -> Task:
-    """The same on Shakespeare's plays: 15,685 rows and 1,742. The 1.1 MB are fetched only if `download`."""
+    """Create a character-level language modeling task on Tiny Shakespeare: 15,685 training and 1,742 test samples.
+
+    Args:
+        model: "gpt" (4 blocks, width 128) or "small-gpt" (2 blocks, width 32).
+        folder: Dataset folder. Default: ``$MINILAYUP_DATA``, or else the bundled data folder.
+        download: Whether to download the text (1.1 MB) if it is missing.
+    """
     train, test = load_shakespeare(folder, download)
-    return Task(_gpt(model), train, test, language_model_loss, name=f"tiny Shakespeare, {model}")
+    return Task(_get_gpt_factory(model), train, test, language_model_loss, name=f"tiny Shakespeare, {model}")
 
 
-def _gpt(model: str) -> Callable[[], nn.Module]:
-    full = partial(models.gpt, vocabulary=sets.CHARACTERS, context=sets.WINDOW)
-    kinds = {"gpt": full, "small-gpt": partial(full, layers=2, width=32, heads=2)}
-    return kinds[choose("model", model, kinds)]
+def _get_gpt_factory(model: str) -> Callable[[], nn.Module]:
+    gpt = partial(models.gpt, vocabulary=CHARACTERS, context=WINDOW)
+    factories = {"gpt": gpt, "small-gpt": partial(gpt, layers=2, width=32, heads=2)}
+    return factories[choose("model", model, factories)]
 
 
 class Quadratic(nn.Module):
-    """Loss of a batch xi [B, d]: 1/2 theta' H theta + noise * theta . mean(xi), 0-d. theta [d] is the one parameter.
+    """A quadratic objective with additive gradient noise and a single parameter, ``theta`` [d].
 
-    So the gradient is H theta + noise * mean(xi) and the curvature is H, the buffer `hessian` [d, d], everywhere.
+    For a batch of noise vectors ``xi`` [B, d], the forward pass returns the scalar loss
+    ``theta @ H @ theta / 2 + noise * theta @ mean(xi)``. Its gradient is ``H @ theta + noise * mean(xi)``.
+
+    Args:
+        hessian: The constant Hessian H, [d, d].
+        start: Initial value of ``theta``, [d].
+        noise: Scale of the gradient noise.
     """
 
     def __init__(self, hessian: Tensor, start: Tensor, noise: float) -> None:
@@ -209,45 +279,72 @@ class Quadratic(nn.Module):
 
 
 def quadratic_loss(module: nn.Module, batch: Any) -> Tensor:
-    """The loss that the module itself returns for the batch, 0-d."""
+    """Return ``module(batch)``, for a module such as `Quadratic` whose forward pass computes the scalar loss."""
     loss: Tensor = module(batch)
     return loss
 
 
-@_recorded("quadratic")
+@_record_recipe("quadratic")
 def quadratic(
     eigenvalues: Iterable[float] = EIGENVALUES,
     noise: float = 0.0,
     rows: int = 512,
     seed: int = 0,
 ) -> Task:
-    """A quadratic bowl whose gradients and curvature are known exactly, to hold theory against.
+    """Create a quadratic task whose gradients and Hessian H are known exactly, for comparing experiments with theory.
 
-    `eigenvalues` (d of them, >= 0) are H's, in an orthogonal basis drawn with `seed`, as are the start theta ~ N(0, I)
-    and the training rows xi ~ N(0, I), float32 [rows, d], centred: over all rows the noise cancels. `noise` >= 0 is the
-    standard deviation of one row's gradient, per coordinate. The test row is 0: the test loss is 1/2 theta' H theta.
+    The training samples are noise vectors drawn from N(0, I), float32 [rows, d]. They are centered, so the noise
+    cancels over the training set. The only test sample is zero, so the test loss is ``theta @ H @ theta / 2``.
+
+    Args:
+        eigenvalues: The d nonnegative eigenvalues of H.
+        noise: Standard deviation of each coordinate of a single sample's gradient.
+        rows: Number of training samples.
+        seed: Seed for the orthogonal eigenbasis of H, the initial ``theta`` ~ N(0, I) and the training samples.
     """
     values = [number("eigenvalues", value, low=0) for value in eigenvalues]
-    noise, d = number("noise", noise, low=0), positive_int("the number of eigenvalues", len(values))
+    noise = number("noise", noise, low=0)
+    dim = positive_int("len(eigenvalues)", len(values))
     positive_int("rows", rows)
-    random = torch.Generator().manual_seed(positive_int("seed", seed, at_least=0))
-    basis = torch.linalg.qr(torch.randn(d, d, dtype=torch.float64, generator=random)).Q
-    half = basis * torch.tensor(values, dtype=torch.float64).sqrt()
-    hessian = (half @ half.T).float()
-    start, xi = torch.randn(d, generator=random), torch.randn(rows, d, generator=random)
-    make = partial(Quadratic, hessian, start, noise)
-    return Task(make, xi - xi.mean(dim=0), torch.zeros(1, d), quadratic_loss, name=f"quadratic, d = {d}")
+    rng = torch.Generator().manual_seed(positive_int("seed", seed, at_least=0))
+
+    basis = torch.linalg.qr(torch.randn(dim, dim, dtype=torch.float64, generator=rng)).Q
+    factor = basis * torch.tensor(values, dtype=torch.float64).sqrt()
+    hessian = (factor @ factor.T).float()
+    start = torch.randn(dim, generator=rng)
+    samples = torch.randn(rows, dim, generator=rng)
+
+    return Task(
+        model=partial(Quadratic, hessian, start, noise),
+        train=samples - samples.mean(dim=0),
+        test=torch.zeros(1, dim),
+        loss=quadratic_loss,
+        name=f"quadratic, d = {dim}",
+    )
 
 
 def make(name: str, model: str | None = None, skew: float = 0.0, download: bool = False, augment: bool = False) -> Task:
-    """A ready-made task by the name it has on the command line; ``model=None`` is the task's own default."""
-    maker = by_name[choose("task", name, by_name)]
-    given = {"model": model, "skew": skew or None, "download": download or None, "augment": augment or None}
-    options = {key: value for key, value in given.items() if value is not None}
-    unknown = options.keys() - inspect.signature(maker).parameters.keys()
-    if unknown:
-        raise ArgumentError(f"task {name!r} has no {' and no '.join(sorted(unknown))} to choose.")
-    return maker(**options)
+    """Create a built-in task from its command-line name.
+
+    Args:
+        name: A key of `by_name`, such as "fashion-mnist".
+        model: Name of the model, or None for the task's default.
+        skew: How non-IID the workers' shards are, from 0 (IID) to 1 (sorted by label).
+        download: Whether to download the dataset if it is missing.
+        augment: Whether to augment the training images.
+
+    Raises:
+        ArgumentError: If the task is unknown or does not support one of the options that were set.
+    """
+    factory = by_name[choose("task", name, by_name)]
+    # Tasks take different options, so forward only those that differ from their defaults.
+    options = {"model": model, "skew": skew or None, "download": download or None, "augment": augment or None}
+    options = {key: value for key, value in options.items() if value is not None}
+
+    unsupported = ", ".join(sorted(options.keys() - inspect.signature(factory).parameters.keys()))
+    if unsupported:
+        raise ArgumentError(f"Task {name!r} does not support these options: {unsupported}. Remove them.")
+    return factory(**options)
 
 
 by_name: dict[str, Callable[..., Task]] = {
@@ -258,4 +355,4 @@ by_name: dict[str, Callable[..., Task]] = {
     "python-source": python_source,
     "shakespeare": shakespeare,
 }
-"""The tasks as the command line names them."""
+"""The factories of the built-in tasks, by command-line name."""

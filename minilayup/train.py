@@ -1,36 +1,25 @@
-"""`train`: put a run together, let its programs go on one of the clocks, and collect what it leaves."""
+"""The main entry point: `train` validates its arguments, builds a `Plan` and runs it on an engine."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
+from torch import nn
 
-from .budget import Budget
-from .clocks import RealClock
-from .errors import ArgumentError, answering, check_type, choose, number, positive_int
+from . import validation
+from .errors import answering, choose, positive_int
 from .methods.base import Method
-from .methods.baselines.ddp import DDP
 from .plan import Plan
-from .rules import SGD, Constant, Rule, Schedule
-from .runtime.checkpoint.config import settings_of
-from .runtime.engines.assembly import Assembly
+from .rules import Rule, Schedule
+from .runtime.checkpoint.config import summarize_plan
 from .runtime.engines.devices import check_devices
 from .runtime.engines.in_process import Threads, Virtual, run_here
-from .runtime.engines.preflight import (
-    check_formats,
-    check_loss,
-    check_model,
-    check_rows,
-    check_rule,
-    check_schedule,
-    check_score,
-)
+from .runtime.engines.preflight import check_formats, check_model
 from .runtime.engines.process_state import seeded
 from .runtime.engines.processes import Processes, run_in_processes
 from .runtime.engines.segments import run_segments
@@ -39,7 +28,6 @@ from .runtime.gpu.formats import backward_weights, model_pixel_by_pixel
 from .runtime.gpu.streams import give_back
 from .runtime.multinode.engine import Torchrun, run_on_hosts
 from .runtime.results.result import Result, machine
-from .runtime.results.score import rows_at_once
 from .task import Task
 from .threads import STREAMS
 from .transport import Link
@@ -51,27 +39,9 @@ ENGINES: dict[str, type[Engine]] = {
     "processes": Processes,
     "torchrun": Torchrun,
 }
-ELSEWHERE = {  # what other trainers call it
-    "optimizer": "rule=lu.rules.AdamW(lr=1e-3), for example",
-    "learning_rate": "lr=",
-    "scheduler": "schedule=, such as lu.rules.Cosine(60_000)",
-    "num_epochs": "epochs=",
-    "max_epochs": "epochs=",
-    "steps": "samples=, the steps times batch_size",
-    "max_steps": "samples=, the steps times batch_size",
-    "workers": "it to the method, as in lu.LayUp(workers=2)",
-    "device": "devices=, such as ['cuda:0'], or lu.gpus()",
-    "model": "a lu.Task(model, train, test, loss)",
-    "loss": "a lu.Task(model, train, test, loss)",
-    "callbacks": "watch=, a function that is called about ten times a second",
-    "verbose": "progress=",
-    "gradient_accumulation_steps": "micro_batches=, the parts in which a batch is computed",
-    "fp16": "autocast='bfloat16'",
-    "bf16": "autocast='bfloat16'",
-}
 
 
-@answering(ELSEWHERE)
+@answering(validation.KEYWORD_HINTS)
 def train(
     task: Task,
     method: Method,
@@ -101,136 +71,162 @@ def train(
     progress: bool = True,
     watch: Callable[[Watch], None] | None = None,
 ) -> Result:
-    """Train a task with a method until the first of the given budgets is spent.
+    """Train a task's model with a training method.
+
+    Pass at least one stopping condition: ``epochs``, ``samples``, ``seconds`` or ``target``. Training stops as soon
+    as one of them is met.
 
     Args:
-        samples, seconds, target: the budget, at least one: training samples, the clock's seconds, test accuracy (or
-            loss) of the mean model.  epochs: samples by how often each training row is seen.
-        batch_size: rows of one worker's batch.
-        rule: how gradients change weights; default `rules.SGD(lr=0.05)`.  lr: its learning rate, if it is to have
-            another one.
-        schedule: samples seen -> factor on the learning rate; default constant.
-        engine: "threads", "virtual", "processes", "torchrun" (this is one of the ranks it has started), or an object
-            with settings, such as ``Virtual(jitter=0)``.
-        devices: where replicas and data lie, worker w on device w % how many there are; default the CPU.
-        seed: of everything random: initial weights, order of the rows, peers, jitter, dropout.
-        shuffle: False visits the rows in order.
-        slow: {worker number or program group: factor}: these compute so many times slower.
-        link: latency, bandwidth and loss between workers; default a put is there at once.
-        trace: whether to record events and staleness.
-        evaluate_every: samples between two evaluations; default a tenth of the budget, or half an epoch.
-        micro_batches: equal parts in which a batch is computed before it is written.
-        layers: how a model is cut into layers: "module", "parameter", "block" (each block of a GPT is one layer), or a
-            list of names of blocks.
-        autocast: "bfloat16" computes products in it; the backward pass then uses the forward pass's copy of the
-            weights.
-        channels_last: whether pictures and their weights lie in memory pixel by pixel.
-        save: a file that the run is saved in at its end (also after one Ctrl-C), for `resume`.
-        save_every: samples between two saves on the way.  At each, all programs finish their batches and begin anew.
-        progress: show a bar on a terminal, or print a line now and then where there is none.
-        watch: called about ten times a second, from the calling thread, with a `Watch` on the run.
+        task: The model, data and loss, such as ``tasks.fashion_mnist()`` or a custom `Task`.
+        method: The training method, such as ``LayUp(workers=2)``.
+        epochs: Stop after this many passes over the training set. Cannot be combined with ``samples``.
+        samples: Stop after this many training samples, summed over all workers.
+        seconds: Stop after this many seconds: virtual seconds on the virtual engine, wall-clock time on the others.
+        target: Stop when the averaged model reaches this test accuracy (0 to 1), or this test loss if the task has
+            no accuracy function.
+        batch_size: Samples per batch, for each worker.
+        lr: Learning rate. Overrides the learning rate of ``rule``.
+        rule: The optimizer, from `minilayup.rules`. Default: ``rules.SGD(lr=0.05)``.
+        schedule: Function from the number of samples seen to a learning rate multiplier. Default: constant.
+        engine: How the workers are executed: "threads", "virtual" (on a simulated clock), "processes" or "torchrun"
+            (in a script launched by torchrun). To set options, pass an instance such as ``Virtual(jitter=0)``.
+        devices: Devices for replicas and data. Worker ``w`` uses ``devices[w % len(devices)]``. Default: the CPU.
+        seed: Seed for initialization, data order, peer selection, timing jitter and dropout.
+        shuffle: Whether to reshuffle the training samples every epoch. If False, they are visited in order.
+        slow: Simulated stragglers, as slowdown factors by worker index or thread group. ``{0: 4.0}`` makes worker 0
+            compute four times slower.
+        link: Simulated latency, bandwidth and message loss between workers. By default, messages arrive instantly.
+        trace: Whether to record events and staleness.
+        evaluate_every: Training samples between evaluations. Default: a tenth of the run if it is limited by
+            ``epochs`` or ``samples`` and not by ``seconds``, otherwise half an epoch; at least one batch.
+        micro_batches: Number of equal parts to split each batch into. Their gradients accumulate into one update.
+        layers: How to group parameters into layers, the units that are updated and sent: "module", "parameter",
+            "block" (for example, one layer per GPT block), or a list of the names of the blocks.
+        autocast: Pass "bfloat16" to compute under `torch.autocast`. The backward pass then uses the copy of the
+            weights that the forward pass made, not the latest weights.
+        channels_last: Whether to use `torch.channels_last` for inputs and weights.
+        save: Path of a checkpoint for `resume`. It is written at the end of the run, or after the first Ctrl-C.
+        save_every: Training samples between intermediate checkpoints. At each one, all threads finish their
+            batches and are restarted.
+        progress: Whether to show a progress bar. Without a terminal, progress is printed as occasional lines.
+        watch: Callback that receives a `Watch` about ten times per second, on the calling thread.
+
+    Returns:
+        The averaged model, evaluation history, counters and trace.
 
     Raises:
-        ArgumentError: before anything starts, for what cannot work.
-        Diverged: when a loss or weight is no longer finite.
-        ProgramError: for the first exception in a program.
-        WorkerLost: when the process of a worker ends or hangs and the others cannot go on without it.
-        KeyboardInterrupt: Ctrl-C, when all threads have ended.
+        ArgumentError: If an argument, the model or the data is invalid. Raised before training starts.
+        Diverged: If a loss or a weight becomes NaN or infinite.
+        ProgramError: If a training thread raises an exception. Wraps the first one.
+        WorkerLost: If a worker process exits or hangs and the method cannot continue without it.
+        KeyboardInterrupt: After Ctrl-C, once all threads have stopped.
     """
-    rule = SGD() if rule is None else rule
-    schedule = Constant() if schedule is None else schedule
-    check_type(
-        "task", task, Task, "minilayup.tasks.fashion_mnist(), for example, or minilayup.Task(model, train, test, loss)"
-    )
-    check_type("method", method, Method, "minilayup.LayUp(workers=2), for example")
-    check_rule(rule)
-    if lr is not None:
-        rule = replace(rule, lr=number("lr", lr, 0))
-    if epochs is not None:
-        if samples is not None:
-            raise ArgumentError(f"epochs={epochs} and samples={samples} say the same thing: give one of them")
-        samples = round(number("epochs", epochs, 0, open_low=True) * len(task.train))
-    check_type("link", link, (Link, type(None)), "minilayup.Link(latency=0.1), for example")
-    check_type("slow", slow, (Mapping, type(None)), "{worker or group: factor}, such as {0: 4.0}")
-    check_schedule(schedule)
-    kind = _engine(engine, method, link)
-    places = check_devices(devices, isinstance(kind, Virtual), method.threads, method.workers, method.replicas)
+    # Validate the arguments and fill in defaults.
+    validation.check_types(task=task, method=method, link=link, slow=slow)
+    rule = validation.resolve_rule(rule, lr)
+    samples = validation.resolve_samples(task, epochs=epochs, samples=samples)
+    schedule = validation.resolve_schedule(schedule)
+    engine = _resolve_engine(engine)
+    validation.check_engine(method, link, is_multiprocess=isinstance(engine, (Processes, Torchrun)))
+    torch_devices = check_devices(devices, isinstance(engine, Virtual), method.threads, method.workers, method.replicas)
     check_formats(autocast, channels_last)
-    if save_every is not None:
-        positive_int("save_every", save_every)
-        if save is None:
-            raise ArgumentError(f"save_every={save_every} needs a file to save in: give save=")
-    budget = Budget(samples, seconds, target, positive_int("batch_size", batch_size))
-    if task.accuracy and target is not None:
-        number("target", target, 0, 1, open_low=True)
-    if batch_size % positive_int("micro_batches", micro_batches):
-        raise ArgumentError(
-            f"batch_size={batch_size} cannot be cut into micro_batches={micro_batches} equal parts: give a divisor"
-        )
-    with STREAMS, seeded(positive_int("seed", seed, at_least=0), places):  # other runs may begin at the same time
-        model = task.model().to(places[0])
+    validation.check_checkpointing(save, save_every)
+    validation.check_batch_size(batch_size, micro_batches)
+    budget = validation.resolve_budget(task, samples=samples, seconds=seconds, target=target, batch_size=batch_size)
+    evaluate_every = validation.resolve_evaluation_interval(task, budget, evaluate_every)
+
+    # Build the plan.
+    model = initialize_model(task, seed, torch_devices)
     check_model(model)
-    weights = backward_weights(getattr(method, "weights", "live"), autocast, model.parameters())
-    if channels_last:
-        model = model_pixel_by_pixel(model)
     plan = Plan(
-        task, method, model, rule, schedule, samples, seconds, target, batch_size, places, seed, shuffle, slow or {},
-        link, trace, _every(evaluate_every, budget, len(task.train)), micro_batches, layers, autocast, channels_last,
-    )  # fmt: skip
-    Assembly(plan, RealClock())  # what a run refuses is refused here
-    check_rows(task, model, batch_size)
-    stashed = getattr(method, "weights", "live") == "stashed"
-    first = task.batch(torch.arange(batch_size), places[0], seed, 0)
-    unused = check_loss(task, model, first, autocast, stashed)
-    if unused and isinstance(method, DDP):  # which would wait for their gradients
-        plan = replace(plan, method=replace(method, find_unused_parameters=True))
-    check_score(task, model, rows_at_once(task, batch_size // micro_batches))
-    settings = {**settings_of(plan), "engine": repr(kind), "weights": weights, "machine": machine()}
-    return run_plan(plan, kind, settings, Path(save) if save is not None else None, save_every, None, progress, watch)
+        task=task,
+        method=method,
+        model=model_pixel_by_pixel(model) if channels_last else model,
+        rule=rule,
+        schedule=schedule,
+        samples=samples,
+        seconds=seconds,
+        target=target,
+        batch_size=batch_size,
+        devices=torch_devices,
+        seed=seed,
+        shuffle=shuffle,
+        slow=slow or {},
+        link=link,
+        trace=trace,
+        every=evaluate_every,
+        micro_batches=micro_batches,
+        layers=layers,
+        autocast=autocast,
+        channels_last=channels_last,
+    )
+    plan = validation.dry_run(plan)
+
+    # Run it.
+    settings = {
+        **summarize_plan(plan),
+        "engine": repr(engine),
+        "weights": backward_weights(getattr(method, "weights", "live"), autocast, model.parameters()),
+        "machine": machine(),
+    }
+    return run_plan(
+        plan, engine, settings, save=save, save_every=save_every, state=None, progress=progress, watch=watch
+    )
+
+
+def initialize_model(task: Task, seed: int, devices: list[torch.device]) -> nn.Module:
+    """Create the task's model from ``seed``, on the first device, without changing the caller's RNG state."""
+    seed = positive_int("seed", seed, at_least=0)
+    # The global RNG is locked because other threads may be starting runs too.
+    with STREAMS, seeded(seed, devices):
+        return task.model().to(devices[0])
 
 
 def run_plan(
     plan: Plan,
-    kind: Engine,
+    engine: Engine,
     settings: dict[str, Any],
-    save: Path | None,
+    save: str | Path | None,
     save_every: int | None,
     state: dict[str, Any] | None,
     progress: bool,
     watch: Callable[[Watch], None] | None,
 ) -> Result:
-    """Run a plan on an engine, segment by segment."""
-    # On the virtual clock all random numbers are the run's own: another one waits for its end.
-    with STREAMS if isinstance(kind, Virtual) else nullcontext(), seeded(plan.seed, plan.devices):
-        if isinstance(kind, Torchrun):
-            result = run_on_hosts(plan, kind, settings, save, save_every, state, progress, watch)
+    """Run a validated plan on an engine, from the start or from a checkpoint.
+
+    Args:
+        plan: The training configuration and the initial model.
+        engine: The engine that executes the workers.
+        settings: Description of the run, to be returned as `Result.settings`.
+        save: Path to write checkpoints to, or None.
+        save_every: Training samples between intermediate checkpoints, or None to save only at the end.
+        state: Contents of the checkpoint to resume from, or None to start a new run.
+        progress: Whether to show progress.
+        watch: Callback that receives a `Watch` about ten times per second.
+    """
+    path = None if save is None else Path(save)
+    # A virtual run is reproducible only if no other run draws from the global RNG, so it holds the lock throughout.
+    rng_lock = STREAMS if isinstance(engine, Virtual) else nullcontext()
+
+    with rng_lock, seeded(plan.seed, plan.devices):
+        if isinstance(engine, Virtual):
+            torch.set_num_threads(1)  # Results must not depend on the caller's number of intra-op threads.
+
+        if isinstance(engine, Torchrun):
+            result = run_on_hosts(plan, engine, settings, path, save_every, state, progress, watch)
         else:
-            if isinstance(kind, Virtual):  # with one thread throughout: the same bits, whatever number the caller has
-                torch.set_num_threads(1)
-            run_one = run_in_processes if isinstance(kind, Processes) else run_here
-            go = partial(run_one, plan, kind, progress, watch)  # type: ignore[arg-type]
-            result = run_segments(plan, repr(kind), settings, go, save, save_every, state)
+            if isinstance(engine, Processes):
+                run_segment = partial(run_in_processes, plan, engine, progress, watch)
+            else:
+                run_segment = partial(run_here, plan, engine, progress, watch)
+            result = run_segments(plan, repr(engine), settings, run_segment, path, save_every, state)
+
     give_back(plan.devices)
     return result
 
 
-def _engine(engine: str | Engine, method: Method, link: Link | None) -> Engine:
-    if isinstance(engine, str):
-        engine = ENGINES[choose("engine", engine, ENGINES)]()
-    if not isinstance(engine, tuple(ENGINES.values())):
-        raise ArgumentError(
-            f"engine={engine!r} is not known: give 'threads', 'virtual', 'processes', 'torchrun' or Virtual(jitter=0), "
-            "say"
-        )
-    if isinstance(engine, (Processes, Torchrun)) and link is not None:
-        raise ArgumentError("link= is simulated on threads and on the virtual clock; between processes it is not")
-    if method.needs_processes and not isinstance(engine, (Processes, Torchrun)):
-        raise ArgumentError(f"{method.name} needs one process for each worker: give engine='processes'")
-    return engine
-
-
-def _every(given: int | None, budget: Budget, rows: int) -> int:
-    """Samples between two evaluations."""
-    if given is not None:
-        return positive_int("evaluate_every", given)
-    return max(budget.batch_size, budget.samples // 10 if budget.samples and not budget.seconds else rows // 2)
+def _resolve_engine(engine: str | Engine) -> Engine:
+    """Return the engine instance for the ``engine`` argument of `train`."""
+    if isinstance(engine, Engine):
+        return engine
+    return ENGINES[choose("engine", engine, ENGINES, "an engine instance, such as Virtual(jitter=0)")]()

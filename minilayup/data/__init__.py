@@ -1,4 +1,4 @@
-"""What is trained on: rows and their order, ready-made data sets, augmentation."""
+"""Training data: indexed samples, batch samplers, sharding, built-in datasets and augmentation."""
 
 from .batches import map_tensors, split, to_device
 from .datasets import load_fashion_mnist, load_torchvision

@@ -1,7 +1,7 @@
-"""Pictures that are shown a little differently each time: flipped, and cut out at another place.
+"""Reproducible data augmentation.
 
-An augmentation is a function (batch, seed, index) -> batch for `minilayup.Task`.  It draws from a generator of its own,
-so that batch ``index`` of a run with this seed is the same whoever forms it, and when it is formed again.
+An augmentation for `minilayup.Task` is a function ``(batch, seed, index) -> batch``. It draws from a generator seeded
+with the run's seed and the batch index, so a batch is the same whichever worker loads it, and when it is replayed.
 """
 
 from __future__ import annotations
@@ -15,36 +15,41 @@ from torch import Tensor
 
 
 def generator(seed: int, index: int) -> torch.Generator:
-    """The source of random numbers for batch ``index`` of a run with this seed.
+    """Create the random number generator for augmenting batch ``index`` of a run with this seed.
 
-    It draws on the CPU: the numbers are few, and the same ones whatever device the batch lies on.
+    It is a CPU generator, because few numbers are needed and they must not depend on the batch's device.
     """
-    # torch's CPU generator reads only the lowest 32 bits of a seed: hash both numbers into those.  The string keeps
-    # these draws apart from the order of the rows, which is drawn from the same seed.
-    mixed = np.random.SeedSequence(seed, spawn_key=(index, *b"augment")).generate_state(1).item()
-    return torch.Generator().manual_seed(mixed)
+    # PyTorch's CPU generator uses only the low 32 bits of a seed, so hash both numbers into 32 bits. The string makes
+    # these draws independent of the data order, which derives from the same seed.
+    batch_seed = np.random.SeedSequence(seed, spawn_key=(index, *b"augment")).generate_state(1).item()
+    return torch.Generator().manual_seed(batch_seed)
 
 
 def flip_and_crop(batch: Any, seed: int, index: int, padding: int = 4) -> Any:
-    """Each picture is mirrored in half of the cases, padded on all sides, and cut out at a random place.
+    """Flip each image horizontally with probability 0.5, pad it, and take a random crop of the original size.
 
-    The usual augmentation of CIFAR (He et al. 2016, arXiv 1512.03385, section 4.2), on the batch's own device.  Nothing
-    here waits for the device.  (torchvision's transforms draw once for all pictures of a batch.)
+    This is the standard CIFAR augmentation (He et al. 2016, arXiv 1512.03385, section 4.2). It runs on the batch's
+    device without synchronizing. It draws separately for each image, whereas torchvision's transforms draw once per
+    batch.
 
     Args:
-        batch: (x, …) with x [B, C, H, W]; what else is in it stays as it is.
-        padding: pixels; they are 0, which in normalised pictures is the mean colour.
+        batch: A tuple or list that starts with images [B, C, H, W]. Its other items are passed through.
+        seed: Seed of the run.
+        index: Index of the batch in the run.
+        padding: Pixels of zero padding on each side. In normalized images, zero is the mean color.
     """
-    x, *rest = batch
-    return type(batch)([_flipped_and_cropped(x, generator(seed, index), padding), *rest])
+    images, *rest = batch
+    images = _flip_and_crop_images(images, generator(seed, index), padding)
+    return type(batch)([images, *rest])
 
 
-def _flipped_and_cropped(x: Tensor, random: torch.Generator, padding: int) -> Tensor:
-    count, _, height, width = x.shape
-    flip = torch.rand(count, generator=random) < 0.5
-    place = torch.randint(2 * padding + 1, (2, count), generator=random)
-    flip, place = flip.to(x.device, non_blocking=True), place.to(x.device, non_blocking=True)
-    x = torch.where(flip[:, None, None, None], x.flip(3), x)
-    # All places at which a picture could be cut out, without a copy: [B, C, 2 padding + 1, 2 padding + 1, H, W].
-    cuts = F.pad(x, [padding] * 4).unfold(2, height, 1).unfold(3, width, 1)
-    return cuts[torch.arange(count, device=x.device), :, place[0], place[1]]
+def _flip_and_crop_images(images: Tensor, rng: torch.Generator, padding: int) -> Tensor:
+    count, _, height, width = images.shape
+    device = images.device
+    is_flipped = (torch.rand(count, generator=rng) < 0.5).to(device, non_blocking=True)
+    top, left = torch.randint(2 * padding + 1, (2, count), generator=rng).to(device, non_blocking=True)
+
+    images = torch.where(is_flipped[:, None, None, None], images.flip(3), images)
+    # A view of all possible crops: [B, C, 2 * padding + 1, 2 * padding + 1, H, W].
+    crops = F.pad(images, [padding] * 4).unfold(2, height, 1).unfold(3, width, 1)
+    return crops[torch.arange(count, device=device), :, top, left]

@@ -1,4 +1,4 @@
-"""A batch is tensors in nested tuples, lists and dicts, each with a row along its first dimension."""
+"""Utilities for batches: nested tuples, lists and dicts of tensors whose first dimension indexes the samples."""
 
 from __future__ import annotations
 
@@ -14,75 +14,88 @@ from ..errors import ArgumentError, positive_int
 
 
 def split(batch: Any, parts: int) -> list[Any]:
-    """Cut every tensor of a batch (nested tuples, lists, dicts; all [B, ...]) into `parts` equal micro-batches."""
+    """Split a nested batch along its first dimension into ``parts`` equal micro-batches with the same structure."""
     positive_int("parts", parts)
-    count = common_length(batch)
+    count = count_samples(batch)
     if count == 0 or count % parts:
         raise ArgumentError(
-            f"A batch of {count} rows cannot be cut into {parts} equal parts: use a divisor of {count}."
+            f"A batch of {count} samples cannot be split into {parts} equal micro-batches. Use a divisor of {count}."
         )
+
     size = count // parts
-    return [apply(itemgetter(slice(start, start + size)), batch) for start in range(0, count, size)]
+    return [map_leaves(itemgetter(slice(start, start + size)), batch) for start in range(0, count, size)]
 
 
 def to_device(batch: Any, device: torch.device | str) -> Any:
-    """The batch with every tensor on `device`; whatever is not a tensor stays as it is."""
+    """Return a nested batch with all tensors on ``device``. Other values are passed through."""
     return map_tensors(lambda tensor: tensor.to(device), batch)
 
 
 def map_tensors(change: Callable[[Tensor], Tensor], batch: Any) -> Any:
-    """Apply `change` to each tensor of nested tuples, lists and dicts; whatever else is in them stays as it is."""
-    return apply(lambda leaf: change(leaf) if isinstance(leaf, Tensor) else leaf, batch)
+    """Apply the function ``change`` to each tensor of a nested batch. Other values are passed through."""
+    return map_leaves(lambda leaf: change(leaf) if isinstance(leaf, Tensor) else leaf, batch)
+
+
+def map_leaves(function: Callable[[Any], Any], batch: Any) -> Any:
+    """Apply a function to each leaf of nested tuples, lists and dicts, preserving the structure."""
+    if isinstance(batch, Mapping):
+        return {key: map_leaves(function, value) for key, value in batch.items()}
+    if isinstance(batch, (tuple, list)):
+        items = [map_leaves(function, value) for value in batch]
+        is_named_tuple = hasattr(batch, "_fields")
+        return type(batch)(*items) if is_named_tuple else type(batch)(items)
+    return function(batch)
 
 
 def tensors(batch: Any) -> list[Tensor]:
-    """All tensors of a batch."""
+    """Return all tensors of a nested batch as a flat list."""
     if isinstance(batch, Tensor):
         return [batch]
-    inside = batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, (tuple, list)) else ()
-    return [tensor for part in inside for tensor in tensors(part)]
-
-
-def apply(change: Callable[[Any], Any], batch: Any) -> Any:
-    """Apply `change` to each leaf of nested tuples, lists and dicts; the structure stays."""
     if isinstance(batch, Mapping):
-        return {key: apply(change, value) for key, value in batch.items()}
+        return [tensor for value in batch.values() for tensor in tensors(value)]
     if isinstance(batch, (tuple, list)):
-        items = [apply(change, value) for value in batch]
-        return type(batch)(*items) if hasattr(batch, "_fields") else type(batch)(items)
-    return change(batch)
+        return [tensor for item in batch for tensor in tensors(item)]
+    return []
 
 
-def describe(value: Any) -> str:
-    """A thing that should be a tensor, for a message."""
-    is_tensor = isinstance(value, Tensor)
-    return f"a {value.dtype} tensor of shape {tuple(value.shape)}" if is_tensor else type(value).__name__
+def count_samples(batch: Any) -> int:
+    """Return the size of the first dimension, which all tensors of a nested batch must share.
 
-
-def common_length(batch: Any) -> int:
-    """The number of rows that all tensors of a structure share; `ArgumentError` if they do not."""
+    Raises:
+        ArgumentError: If the sizes differ, or if a leaf is not a tensor with at least one dimension.
+    """
     leaves: list[Any] = []
-    apply(leaves.append, batch)
+    map_leaves(leaves.append, batch)
     for leaf in leaves:
         if isinstance(leaf, np.ndarray):
-            raise ArgumentError("NumPy arrays are no tensors: give torch.as_tensor(array).")
+            raise ArgumentError("NumPy arrays are not supported as data. Convert them with torch.as_tensor(array).")
         if not isinstance(leaf, Tensor) or leaf.dim() == 0:
-            raise ArgumentError(f"Rows are counted along a tensor's first dimension; {describe(leaf)} has none.")
+            raise ArgumentError(
+                f"Data must consist of tensors whose first dimension indexes the samples, but got {describe(leaf)}."
+            )
+
     counts = {len(leaf) for leaf in leaves}
     if len(counts) != 1:
         raise ArgumentError(
-            f"All tensors must have the same number of rows (first size); given: {sorted(counts)}. If each is a "
-            "row, as a sentence is, say how a batch is made of them: Task(collate_fn=...)."
+            f"All tensors must have the same number of samples (first dimension), but got {sorted(counts)}. If each "
+            "tensor is one variable-length sample, such as a sentence, batch them with Task(collate_fn=...)."
         )
-    return int(counts.pop())
+    return counts.pop()
 
 
-def in_words(data: Any) -> str:
-    """A (nested) batch by the types and shapes of its tensors, such as "(float32 [64, 1, 28, 28], int64 [64])"."""
+def describe(value: Any) -> str:
+    """Describe a value for an error message: a tensor by its dtype and shape, anything else by its type."""
+    if isinstance(value, Tensor):
+        return f"a {value.dtype} tensor of shape {tuple(value.shape)}"
+    return type(value).__name__
+
+
+def describe_batch(data: Any) -> str:
+    """Describe a nested batch by its dtypes and shapes, such as "(float32 [64, 1, 28, 28], int64 [64])"."""
     if isinstance(data, Tensor):
         return f"{str(data.dtype).removeprefix('torch.')} {list(data.shape)}"
     if isinstance(data, Mapping):
-        return "{" + ", ".join(f"{key!r}: {in_words(value)}" for key, value in data.items()) + "}"
+        return "{" + ", ".join(f"{key!r}: {describe_batch(value)}" for key, value in data.items()) + "}"
     if isinstance(data, (tuple, list)):
-        return f"({', '.join(map(in_words, data))})"
+        return "(" + ", ".join(map(describe_batch, data)) + ")"
     return type(data).__name__

@@ -1,4 +1,4 @@
-"""The order in which rows are visited, and who owns which."""
+"""Batch sampling, and IID and non-IID sharding of a dataset across workers."""
 
 from __future__ import annotations
 
@@ -9,102 +9,147 @@ from torch import Tensor
 
 from ..errors import ArgumentError, number, positive_int
 from .batches import describe
-from .samples import Rows, whole_numbers
+from .samples import Rows, to_labels
 
 IntArray = NDArray[np.int64]
 
+CACHED_EPOCHS = 4
+
 
 class Stream:
-    """The endless order in which rows are visited: every row once an epoch, each epoch shuffled anew.
+    """An infinite batch sampler with random access.
 
-    `rows_or_indices` is a `Rows`, the number of rows, or the row numbers of a shard (int64 [N]). The epochs follow one
-    another without a gap and are cut into batches of exactly `batch_size` rows, across their borders too. Batch k
-    depends on the seed and k alone, so threads may ask in any order. `shuffle=False`: the rows in the order given,
-    again and again. Raises `ArgumentError` if a batch is larger than an epoch.
+    Each epoch visits every sample once. Epochs are concatenated, so a batch may span two of them and always has
+    exactly ``batch_size`` samples. Batch ``k`` depends only on the seed and ``k``, so threads may request batches
+    in any order.
+
+    Args:
+        rows_or_indices: A dataset, its number of samples, or the sample indices of a shard (int64 [N]).
+        batch_size: Samples per batch.
+        seed: Seed for shuffling.
+        shuffle: Whether to reshuffle every epoch. If False, every epoch has the original order.
+
+    Raises:
+        ArgumentError: If ``batch_size`` exceeds the number of samples.
     """
 
     def __init__(self, rows_or_indices: Rows | Tensor | int, batch_size: int, seed: int, shuffle: bool = True) -> None:
-        given = len(rows_or_indices) if isinstance(rows_or_indices, Rows) else rows_or_indices
-        self._indices = given.cpu() if isinstance(given, Tensor) else torch.arange(positive_int("rows", given))
+        if isinstance(rows_or_indices, Tensor):
+            self._indices = rows_or_indices.cpu()
+        elif isinstance(rows_or_indices, Rows):
+            self._indices = torch.arange(len(rows_or_indices))
+        else:
+            self._indices = torch.arange(positive_int("rows", rows_or_indices))
         self.batch_size = positive_int("batch_size", batch_size)
         self.seed = positive_int("seed", seed, at_least=0)
         self.shuffle = shuffle
+        self._epoch_cache: dict[int, Tensor] = {}
+
         if self._indices.dim() != 1 or self._indices.dtype != torch.int64:
-            raise ArgumentError(f"Row numbers are a 1-D int64 tensor; given: {describe(self._indices)}.")
+            raise ArgumentError(f"Sample indices must be a 1-D int64 tensor, but got {describe(self._indices)}.")
         if self.batch_size > len(self._indices):
             raise ArgumentError(
-                f"batch_size={batch_size} is not allowed: there are only {len(self._indices)} rows to draw from."
+                f"batch_size={batch_size} exceeds the {len(self._indices)} samples that a worker can draw from. "
+                "Use a smaller batch size."
             )
-        self._recent: dict[int, Tensor] = {}
 
     def rows(self, k: int) -> Tensor:
-        """Row numbers of batch k (0, 1, 2, ...): int64 [batch_size]. Not to be written into: it may be a view."""
+        """Return the sample indices of batch ``k`` (from 0), int64 [batch_size]. Treat the result as read-only."""
         epoch, start = divmod(k * self.batch_size, len(self._indices))
-        batch = self._epoch(epoch)[start : start + self.batch_size]
+        batch = self._get_epoch_order(epoch)[start : start + self.batch_size]
         missing = self.batch_size - len(batch)
-        return batch if missing == 0 else torch.cat([batch, self._epoch(epoch + 1)[:missing]])
+        if missing == 0:
+            return batch
+        return torch.cat([batch, self._get_epoch_order(epoch + 1)[:missing]])
 
-    def _epoch(self, epoch: int) -> Tensor:
+    def _get_epoch_order(self, epoch: int) -> Tensor:
+        """Return all sample indices in the order in which an epoch visits them."""
         if not self.shuffle:
             return self._indices
-        order = self._recent.get(epoch)
+
+        order = self._epoch_cache.get(epoch)
         if order is None:
-            # torch's CPU generator reads only the lowest 32 bits of a seed: hash seed and epoch into those.
-            mixed = np.random.SeedSequence(self.seed, spawn_key=(epoch,)).generate_state(1).item()
-            order = self._indices[torch.randperm(len(self._indices), generator=torch.Generator().manual_seed(mixed))]
-            # The dict is replaced, never changed, so threads need no lock; two that race merely do the work twice.
-            self._recent = {**dict(list(self._recent.items())[-3:]), epoch: order}
+            # PyTorch's CPU generator uses only the low 32 bits of a seed, so hash the seed and the epoch into 32 bits.
+            epoch_seed = np.random.SeedSequence(self.seed, spawn_key=(epoch,)).generate_state(1).item()
+            rng = torch.Generator().manual_seed(epoch_seed)
+            order = self._indices[torch.randperm(len(self._indices), generator=rng)]
+
+            # The cache is replaced rather than mutated, so it needs no lock. A race only repeats the shuffle.
+            entries = [*self._epoch_cache.items(), (epoch, order)]
+            self._epoch_cache = dict(entries[-CACHED_EPOCHS:])
         return order
 
 
 def shards(labels: Tensor | int, workers: int, skew: float, seed: int) -> list[Tensor]:
-    """Deal all rows out to the workers: one int64 tensor of row numbers each, ascending, no row twice.
+    """Partition a dataset into one shard per worker, with adjustable label skew.
 
-    `labels` is every row's class (whole numbers, [N]), or just N if the rows have none. `skew` says how different the
-    shares are. 0: a random split into equal parts. 1: the rows sorted by label and cut into equal parts. Between: each
-    label's rows are shared out by a draw from a symmetric Dirichlet distribution over the workers with concentration
-    alpha = (1 - skew) / skew, so 0.5 means alpha = 1, and sizes differ too; a worker that the draws starve gets rows
-    from the largest, up to 1/(4 workers) of all and at least one. Source for alpha as a dial of skew: Hsu, Qi and Brown
-    2019, arXiv 1909.06335 (one draw a worker, over labels); for one draw a label: Yurochkin et al. 2019, arXiv
-    1905.12022.
+    For ``0 < skew < 1``, the samples of each class are divided in proportions drawn from a symmetric Dirichlet
+    distribution over the workers, with concentration ``alpha = (1 - skew) / skew``. Shard sizes then differ too.
+    Small shards are filled up from the largest one to a quarter of the average size, and to at least one sample.
+
+    Controlling skew through alpha follows Hsu, Qi and Brown 2019, arXiv 1909.06335, who draw once per worker, over
+    the classes. Drawing once per class follows Yurochkin et al. 2019, arXiv 1905.12022.
+
+    Args:
+        labels: Integer class labels [N], or just N for unlabeled data, which requires ``skew=0``.
+        workers: Number of shards.
+        skew: From 0, a random (IID) split into equal shards, to 1, equal shards of the samples sorted by label.
+            A skew of 0.5 corresponds to alpha = 1.
+        seed: Seed for the split.
+
+    Returns:
+        One sorted int64 tensor of sample indices per worker. Every sample is in exactly one shard.
     """
-    workers, skew = positive_int("workers", workers), number("skew", skew, 0, 1)
-    random = np.random.default_rng(positive_int("seed", seed, at_least=0))
+    workers = positive_int("workers", workers)
+    skew = number("skew", skew, low=0, high=1)
+    rng = np.random.default_rng(positive_int("seed", seed, at_least=0))
     count = len(labels) if isinstance(labels, Tensor) and labels.dim() else positive_int("labels", labels)
-    classes = whole_numbers(labels, count)
+    classes = to_labels(labels, count)
     if workers > count:
-        raise ArgumentError(f"workers={workers} is not allowed: there are only {count} rows to share.")
-    order = random.permutation(np.arange(count, dtype=np.int64))
+        raise ArgumentError(f"workers={workers} exceeds the {count} samples to shard. Use fewer workers.")
+
+    order = rng.permutation(np.arange(count, dtype=np.int64))
     if skew == 0:
-        parts = np.array_split(order, workers)
+        partition = np.array_split(order, workers)
     elif classes is None:
         raise ArgumentError(
-            f"skew={skew} needs labels, because it says how unevenly they are shared out; these rows have none. Use "
-            "skew=0, or rows whose last part is one whole number (the class) a row."
+            f"skew={skew} needs labels to build non-IID shards, but the data has none. "
+            "Use skew=0, or samples whose last element is an integer class label."
         )
     elif skew == 1:
-        parts = np.array_split(order[np.argsort(classes.numpy()[order], kind="stable")], workers)
+        sorted_by_label = order[np.argsort(classes.numpy()[order], kind="stable")]
+        partition = np.array_split(sorted_by_label, workers)
     else:
-        parts = _dirichlet(classes.numpy()[order], order, workers, (1 - skew) / skew, random)
-    return [torch.from_numpy(np.sort(part)) for part in parts]
+        partition = _split_dirichlet(order, classes.numpy()[order], workers, alpha=(1 - skew) / skew, rng=rng)
+        _fill_small_shards(partition, min_size=max(1, count // (4 * workers)))
+    return [torch.from_numpy(np.sort(shard)) for shard in partition]
 
 
-def _dirichlet(
-    classes: IntArray, order: IntArray, workers: int, alpha: float, random: np.random.Generator
+def _split_dirichlet(
+    indices: IntArray, labels: IntArray, workers: int, alpha: float, rng: np.random.Generator
 ) -> list[IntArray]:
-    """Deal out the shuffled rows `order`, whose classes are `classes`, label by label."""
-    pieces: list[list[IntArray]] = [[] for _ in range(workers)]
-    for label in np.unique(classes):
-        mine = order[classes == label]
-        # The bounds keep a skew next to 0 or 1 from over- or underflowing inside the draw.
-        shares = random.dirichlet(np.full(workers, min(max(alpha, 1e-6), 1e9)))
-        cuts = np.rint(np.cumsum(shares)[:-1] * len(mine)).astype(np.int64)
-        for worker, piece in enumerate(np.split(mine, cuts)):
-            pieces[worker].append(piece)
-    parts = [random.permutation(np.concatenate(piece)) for piece in pieces]
-    least = max(1, len(order) // (4 * workers))
-    while (need := least - min(map(len, parts))) > 0:
-        # The largest has at least the mean, four times `least` (or 2 rows if that is 1): it cannot starve in turn.
-        poor, rich = min(range(workers), key=lambda w: len(parts[w])), max(range(workers), key=lambda w: len(parts[w]))
-        parts[poor], parts[rich] = np.concatenate([parts[poor], parts[rich][:need]]), parts[rich][need:]
-    return parts
+    """Divide each class among the workers in Dirichlet proportions. ``labels[i]`` is the class of ``indices[i]``."""
+    alpha = min(max(alpha, 1e-6), 1e9)  # Avoids overflow and underflow for a skew very close to 0 or 1.
+    chunks_by_worker: list[list[IntArray]] = [[] for _ in range(workers)]
+    for label in np.unique(labels):
+        members = indices[labels == label]
+        proportions = rng.dirichlet(np.full(workers, alpha))
+        boundaries = np.rint(np.cumsum(proportions)[:-1] * len(members)).astype(np.int64)
+        for worker, chunk in enumerate(np.split(members, boundaries)):
+            chunks_by_worker[worker].append(chunk)
+    return [rng.permutation(np.concatenate(chunks)) for chunks in chunks_by_worker]
+
+
+def _fill_small_shards(partition: list[IntArray], min_size: int) -> None:
+    """Move samples from the largest shard to the smallest, in place, until every shard has ``min_size`` samples."""
+    while True:
+        sizes = [len(shard) for shard in partition]
+        missing = min_size - min(sizes)
+        if missing <= 0:
+            return
+
+        # The largest shard has at least 4 * min_size samples (or 2 if min_size is 1), so it stays large enough.
+        smallest = sizes.index(min(sizes))
+        largest = sizes.index(max(sizes))
+        partition[smallest] = np.concatenate([partition[smallest], partition[largest][:missing]])
+        partition[largest] = partition[largest][missing:]

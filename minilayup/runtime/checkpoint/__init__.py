@@ -1,1 +1,1 @@
-"""Runs in files: written whole or not at all, and continued."""
+"""Checkpoints: the file format, and the serialization of a run's configuration and buffers."""

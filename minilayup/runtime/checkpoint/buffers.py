@@ -1,4 +1,4 @@
-"""The numbers of a run as they are saved: weights, momentum, counts, but not frozen weights that have not changed."""
+"""Saving and restoring the buffers of a run: weights, optimizer state and counters."""
 
 from __future__ import annotations
 
@@ -10,33 +10,43 @@ from torch import Tensor, nn
 from ...run import Run
 
 
-def numbers_of(run: Run) -> list[Any]:
-    """Copies of all pieces of the run's memory; None for frozen weights that are as in the initial model."""
-    first = _frozen(run.model)
-    unchanged = {
-        own.data_ptr()
-        for replica in run.replicas
-        if replica.here
-        for own, initial in zip(_frozen(replica.module), first, strict=True)
-        if torch.equal(own, initial.to(own.device))
-    }
+def save_buffers(run: Run) -> list[Any]:
+    """Copy all buffers of a run's `Memory` for a checkpoint, in allocation order.
+
+    Frozen parameters that still equal those of the initial model are not copied. Their entries are None.
+    """
+    initial_parameters = _get_frozen_parameters(run.model)
+    unchanged = set()
+    for module in _get_local_modules(run):
+        for parameter, initial in zip(_get_frozen_parameters(module), initial_parameters, strict=True):
+            if torch.equal(parameter, initial.to(parameter.device)):
+                unchanged.add(parameter.data_ptr())
     return run.memory.save(unchanged)
 
 
-def put_back(run: Run, saved: list[Any]) -> None:
-    """Put what `numbers_of` has copied into a run that has just been put together.
+def load_buffers(run: Run, saved: list[Any]) -> None:
+    """Load the output of `save_buffers` into a newly constructed run.
 
-    Runs that were saved in format 1 have no place for frozen weights.
-
-    Raises: as `minilayup.memory.Memory.load`.
+    Raises:
+        DataError: If the saved buffers do not match those of the run.
     """
-    frozen = {own.data_ptr() for replica in run.replicas if replica.here for own in _frozen(replica.module)}
-    apart = [isinstance(piece, Tensor) and piece.data_ptr() in frozen for piece in run.memory.pieces]
-    if len(saved) == len(apart) - sum(apart):
-        rest = iter(saved)
-        saved = [None if is_frozen else next(rest) for is_frozen in apart]
+    frozen_pointers: set[int] = set()
+    for module in _get_local_modules(run):
+        frozen_pointers.update(parameter.data_ptr() for parameter in _get_frozen_parameters(module))
+    frozen_mask = [isinstance(buffer, Tensor) and buffer.data_ptr() in frozen_pointers for buffer in run.memory.pieces]
+
+    # Checkpoints in format 1 have no entries for frozen parameters.
+    if len(saved) == frozen_mask.count(False):
+        entries = iter(saved)
+        saved = [None if is_frozen else next(entries) for is_frozen in frozen_mask]
     run.memory.load(saved)
 
 
-def _frozen(model: nn.Module) -> list[nn.Parameter]:
-    return [p for p in model.parameters() if not p.requires_grad and p.numel()]
+def _get_local_modules(run: Run) -> list[nn.Module]:
+    """Return the modules of the replicas whose weights this process can access."""
+    return [replica.module for replica in run.replicas if replica.here]
+
+
+def _get_frozen_parameters(model: nn.Module) -> list[nn.Parameter]:
+    """Return the nonempty parameters that do not require gradients."""
+    return [parameter for parameter in model.parameters() if not parameter.requires_grad and parameter.numel()]

@@ -1,6 +1,7 @@
-"""A plan and what it is made of as plain values, and back: what a saved run says about itself.
+"""Conversion of a training configuration (`Plan`) to and from the plain values that a checkpoint stores.
 
-Only what is in `KINDS` can be made: a file names none but these.
+Loading instantiates only graphs, built-in tasks and the classes in `SERIALIZABLE_CLASSES`, so a checkpoint cannot
+run arbitrary code. Class names, field names and the keys used here are part of the checkpoint format.
 """
 
 from __future__ import annotations
@@ -15,64 +16,85 @@ from ...plan import Plan
 from ...task import Task
 from ...transport import Link
 
-KINDS: dict[str, type[Any]] = {
-    **{f"method {kind.__name__}": kind for kind in BY_NAME.values()},
-    **{f"rule {kind.__name__}": kind for kind in (rules.SGD, rules.AdamW)},
-    **{f"schedule {kind.__name__}": kind for kind in (rules.Constant, rules.WarmUp, rules.Step, rules.Cosine)},
+SERIALIZABLE_CLASSES: dict[str, type[Any]] = {
+    **{f"method {cls.__name__}": cls for cls in BY_NAME.values()},
+    **{f"rule {cls.__name__}": cls for cls in (rules.SGD, rules.AdamW)},
+    **{f"schedule {cls.__name__}": cls for cls in (rules.Constant, rules.WarmUp, rules.Step, rules.Cosine)},
     "link Link": Link,
 }
+CUSTOM_TAG = "own"  # Marks a user-defined object, which cannot be rebuilt.
 
 
-def describe(thing: Any) -> Any:
-    """Plain values from which `make` makes an equal object; what is one's own gets {"kind": "own"} and its name."""
-    if hasattr(thing, "is_directed"):  # a networkx graph; importing it takes a moment, so who has none need not
-        edges = [[int(a), int(b)] for a, b in thing.edges]
-        return {"kind": "graph", "nodes": [int(n) for n in thing], "edges": edges, "directed": thing.is_directed()}
-    if thing is None or isinstance(thing, (bool, int, float, str)):
-        return thing
-    if isinstance(thing, (list, tuple)):
-        return [describe(item) for item in thing]
-    for name, kind in KINDS.items():
-        if type(thing) is kind:
-            fields = {f.name: describe(getattr(thing, f.name)) for f in dataclasses.fields(thing)}
-            return {"kind": name, **fields}
-    return {"kind": "own", "name": repr(thing)}
+def serialize(value: Any) -> Any:
+    """Convert a method, optimizer, schedule, link or graph to plain values, from which `deserialize` rebuilds it.
+
+    An object becomes a dict with its fields and a type tag under "kind". Only the ``repr`` of a user-defined object
+    is stored. Scalars and strings are returned unchanged, and sequences become lists.
+    """
+    if hasattr(value, "is_directed"):  # Detects a networkx graph without the slow import of networkx.
+        return {
+            "kind": "graph",
+            "nodes": [int(node) for node in value],
+            "edges": [[int(source), int(target)] for source, target in value.edges],
+            "directed": value.is_directed(),
+        }
+    if value is None or isinstance(value, (bool, int, float, str)):
+        return value
+    if isinstance(value, (list, tuple)):
+        return [serialize(item) for item in value]
+
+    for tag, cls in SERIALIZABLE_CLASSES.items():
+        if type(value) is cls:
+            fields = {field.name: serialize(getattr(value, field.name)) for field in dataclasses.fields(value)}
+            return {"kind": tag, **fields}
+    return {"kind": CUSTOM_TAG, "name": repr(value)}
 
 
-def make(plain: Any, what: str) -> Any:
-    """The object that `describe` has described.
+def deserialize(data: Any, argument: str) -> Any:
+    """Rebuild an object from the output of `serialize`.
+
+    Args:
+        data: The serialized object. Lists are rebuilt as tuples.
+        argument: The argument of `train` that the object was passed as, such as "schedule", for error messages.
 
     Raises:
-        ArgumentError: if it was the user's own, who must give it as ``what``.
-        DataError: if there is no such object.
+        ArgumentError: If the object is user-defined, so that the user has to pass it again.
+        DataError: If this version of minilayup does not have its class or its fields.
     """
-    if isinstance(plain, list):
-        return tuple(make(item, what) for item in plain)
-    if not isinstance(plain, dict):
-        return plain
-    fields = {name: make(value, what) for name, value in plain.items() if name != "kind"}
-    if plain.get("kind") == "own":
-        raise ArgumentError(f"this run had a {what} of its own, {plain['name']}: give it again, as {what}=")
-    if plain.get("kind") == "graph":
+    if isinstance(data, list):
+        return tuple(deserialize(item, argument) for item in data)
+    if not isinstance(data, dict):
+        return data
+
+    tag = data.get("kind")
+    fields = {name: deserialize(value, argument) for name, value in data.items() if name != "kind"}
+    if tag == CUSTOM_TAG:
+        raise ArgumentError(
+            f"The run used a custom {argument}, {data['name']}, which a checkpoint cannot store. "
+            f"Pass it again as {argument}=."
+        )
+    if tag == "graph":
         import networkx
 
         graph = networkx.DiGraph() if fields["directed"] else networkx.Graph()
         graph.add_nodes_from(fields["nodes"])
         graph.add_edges_from(fields["edges"])
         return graph
-    if plain.get("kind") not in KINDS:
-        raise DataError(f"the saved run names a {what} that is not known here: {plain.get('kind')!r}")
+
+    fix = "Resume with the version of minilayup that wrote the checkpoint."
+    if tag not in SERIALIZABLE_CLASSES:
+        raise DataError(f"The checkpoint refers to an unknown {argument}, {tag!r}. {fix}")
     try:
-        return KINDS[plain["kind"]](**fields)
+        return SERIALIZABLE_CLASSES[tag](**fields)
     except TypeError as error:
-        raise DataError(f"the saved {what} does not fit this version of minilayup ({error})") from None
+        raise DataError(f"The checkpoint's {argument} has incompatible options ({error}). {fix}") from None
 
 
-def describe_plan(plan: Plan) -> dict[str, Any]:
-    """Plain values from which `make_plan` makes the plan again, a new model in it."""
+def serialize_plan(plan: Plan) -> dict[str, Any]:
+    """Convert a plan, without its model, to plain values for a checkpoint."""
     return {
-        **{name: describe(value) for name, value in _rest(plan).items()},
-        "method": describe(plan.method),
+        **{name: serialize(value) for name, value in _get_simple_fields(plan).items()},
+        "method": serialize(plan.method),
         "devices": [str(device) for device in plan.devices],
         "slow": [[key, float(factor)] for key, factor in plan.slow.items()],
         "task": plan.task.recipe,
@@ -80,39 +102,64 @@ def describe_plan(plan: Plan) -> dict[str, Any]:
     }
 
 
-def settings_of(plan: Plan) -> dict[str, Any]:
-    """What a result says about its run: each argument as a value or as it is written, and the learning rate."""
-    plain = bool, int, float, str, list, type(None)
-    rest = {name: value if isinstance(value, plain) else repr(value) for name, value in _rest(plan).items()}
-    slow = {str(key): factor for key, factor in plan.slow.items()}
-    more = {"lr": plan.rule.lr, "devices": [str(device) for device in plan.devices], "slow": slow}
-    return {**rest, **more, "link": repr(plan.link), "skew": plan.task.skew}
+def deserialize_plan(config: dict[str, Any], **overrides: Any) -> Plan:
+    """Rebuild a plan from the output of `serialize_plan`.
 
+    Args:
+        config: The serialized plan.
+        **overrides: Fields of `Plan` to use instead of the stored ones. Must include task, model and devices.
 
-def _rest(plan: Plan) -> dict[str, Any]:
-    """The fields that say all by themselves."""
-    apart = "task", "method", "model", "devices", "slow"
-    return {field.name: getattr(plan, field.name) for field in dataclasses.fields(Plan) if field.name not in apart}
-
-
-def make_plan(what: dict[str, Any], **given: Any) -> Plan:
-    """The plan that `describe_plan` has described, but for what is given: its fields by their names.
-
-    Raises: as `make`.
+    Raises:
+        ArgumentError: If a user-defined object is missing from ``overrides``.
+        DataError: If this version of minilayup cannot rebuild a stored object.
     """
-    names = {field.name for field in dataclasses.fields(Plan)} & set(what) - set(given)
-    made = {name: make(what[name], name) if isinstance(what[name], dict) else what[name] for name in names}
-    if "slow" in made:
-        made["slow"] = {key: factor for key, factor in what["slow"]}
-    return Plan(**made, **given)
+    fields: dict[str, Any] = {}
+    for field in dataclasses.fields(Plan):
+        if field.name in config and field.name not in overrides:
+            value = config[field.name]
+            fields[field.name] = deserialize(value, field.name) if isinstance(value, dict) else value
+
+    if "slow" in fields:
+        fields["slow"] = dict(config["slow"])
+    return Plan(**fields, **overrides)
+
+
+def summarize_plan(plan: Plan) -> dict[str, Any]:
+    """Return a plan's options for `Result.settings`: plain values as they are, and objects as their ``repr``."""
+    settings = {}
+    for name, value in _get_simple_fields(plan).items():
+        is_plain = value is None or isinstance(value, (bool, int, float, str, list))
+        settings[name] = value if is_plain else repr(value)
+
+    return {
+        **settings,
+        "lr": plan.rule.lr,
+        "devices": [str(device) for device in plan.devices],
+        "slow": {str(key): factor for key, factor in plan.slow.items()},
+        "link": repr(plan.link),
+        "skew": plan.task.skew,
+    }
 
 
 def make_task(recipe: dict[str, Any] | None, name: str) -> Task:
-    """The ready-made task of a saved run.
+    """Rebuild a built-in task from its recorded arguments.
 
-    Raises: `ArgumentError` if it was one of the user's own.
+    Args:
+        recipe: The task's `Task.recipe`, which is None for a custom task.
+        name: The task's display name, for the error message.
+
+    Raises:
+        ArgumentError: If the task is a custom one.
     """
     if recipe is None:
-        raise ArgumentError(f"this run trained a task of your own, '{name}': give it again, as task=")
+        raise ArgumentError(
+            f"The run used a custom task, '{name}', which a checkpoint cannot store. Pass it again as task=."
+        )
     options = {key: value for key, value in recipe.items() if key != "task"}
     return tasks.by_name[recipe["task"]](**options)
+
+
+def _get_simple_fields(plan: Plan) -> dict[str, Any]:
+    """Return the fields of a plan that need no special handling to be serialized or summarized."""
+    special = ("task", "method", "model", "devices", "slow")
+    return {field.name: getattr(plan, field.name) for field in dataclasses.fields(Plan) if field.name not in special}

@@ -1,7 +1,7 @@
-"""The file a run is saved in: written whole or not at all, checked when read, and never executed.
+"""Checkpoint files: atomic writes, and verified reads that never execute code.
 
-A file is what ``torch.save`` makes of the state and the number of its format: a zip, which has a checksum for each
-record.  In format 1 a head of 60 bytes stands before it.
+A checkpoint is the output of `torch.save` for the state and a format version. This is a zip archive, which has a
+checksum for each record. In format 1, a 60-byte header precedes the archive.
 """
 
 from __future__ import annotations
@@ -25,101 +25,96 @@ from ...errors import ArgumentError, DataError
 __all__ = ["FORMAT", "random_state", "read", "set_random_state", "write"]
 
 FORMAT = 2
-FIRST, HEAD = b"minilayup-run\r\n\x1a", 60  # how a file of format 1 begins, and where its zip does
-DEPTH = 100  # levels of a state; one that holds itself is refused here
-FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+FORMAT_1_MAGIC = b"minilayup-run\r\n\x1a"
+FORMAT_1_HEADER_BYTES = 60
+ZIP_MAGIC = b"PK"
+MAX_DEPTH = 100  # Limit on the nesting of a state, which catches reference cycles.
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 def write(path: str | Path, state: Any) -> None:
-    """Write a state to a file, in the place of what is there.
+    """Write a checkpoint atomically, replacing any existing file.
 
-    Whatever happens on the way, there is either the old file or the new one, whole and on the disk.  Several writers of
-    one path do not disturb each other: the last one to end wins.  Takes memory of the file's size.
+    If the write fails or is interrupted, either the old or the new file is on disk, complete. Concurrent writes to
+    one path are safe, and the last one to finish wins. The whole file is first serialized in memory.
 
     Args:
-        state: nested dicts (keys: strings and whole numbers), lists and tuples of tensors, numbers, strings, bools and
-            None.  Tensors come back on the CPU, contiguous, each with a storage of its own and without a gradient.
+        path: The destination. If it is a symbolic link, its target is replaced.
+        state: Nested dicts (with string or integer keys), lists and tuples of tensors, numbers, strings, booleans
+            and None. Tensors are stored detached, contiguous and on the CPU. A view is stored without the rest of
+            its base tensor.
 
     Raises:
-        ArgumentError: for anything else in the state, with its place there.
-        DataError: if the file cannot be written, with the reason and, on a full disk, the bytes that were needed.
+        ArgumentError: If the state contains any other type. The message gives its location.
+        DataError: If the file cannot be written. The message gives the reason and, if the disk is full, the size.
     """
-    path = Path(os.path.realpath(_path(path)))  # the file behind a link is replaced, not the link
-    _refuse_special(path)
+    path = Path(os.path.realpath(_to_path(path)))
+    _check_regular_file(path)
     if not os.path.isdir(path.parent):
-        raise DataError(f"{path} could not be written: the folder {path.parent} is missing. Make it first.")
-    payload = io.BytesIO()
-    torch.save({"format": FORMAT, "state": _plain(state, "state")}, payload)
-    body = payload.getbuffer()
-    part = path.with_name(f".{path.name}.{secrets.token_hex(8)}.part")
+        raise DataError(f"Cannot write the checkpoint {path}: the folder {path.parent} is missing. Create it first.")
+
+    buffer = io.BytesIO()
+    torch.save({"format": FORMAT, "state": _sanitize(state, "state")}, buffer)
+    content = buffer.getbuffer()
+
     try:
-        _remove_left_over(path)  # now: a disk may be full of them
-        with _locked(part) as file:
-            file.write(body)
-            file.flush()
-            os.fsync(file.fileno())
-            if not _lock(file, wait=True):  # on Windows, which has no such locks, and renames no file that is open
-                file.close()
-            os.replace(part, path)
+        _replace_atomically(path, content)
     except OSError as error:
-        before = "What was there before is untouched." if os.path.exists(path) else "Nothing was left there."
-        room = f": there is no room for the {len(body):,} bytes it needs" if error.errno in FULL else ""
+        reason = error.strerror or str(error)
+        if error.errno in DISK_FULL_ERRNOS:
+            reason += f" ({len(content):,} bytes needed)"
+        outcome = "The existing file is unchanged." if os.path.exists(path) else "No file was created."
         raise DataError(
-            f"{path} could not be written{room} ({error.strerror or error}). {before} Save elsewhere, or try again."
+            f"Cannot write the checkpoint {path}: {reason}. {outcome} Save to another path, or try again."
         ) from error
-    finally:
-        with suppress(OSError):
-            part.unlink(missing_ok=True)
-    with suppress(OSError):  # some file systems cannot; the file is whole in any case
-        folder = os.open(path.parent, os.O_RDONLY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+    _sync_directory(path.parent)
 
 
 def read(path: str | Path) -> Any:
-    """The state that `write` put into a file.  Nothing in the file is executed.
+    """Read the state that `write` stored in a checkpoint, without executing any code from the file.
 
-    Raises: `DataError` for a file that is missing, cut off, damaged, of a newer format, or not one of ours.
+    Raises:
+        DataError: If the file is missing, truncated, corrupt, in a newer format, or not a minilayup checkpoint.
     """
-    path = _path(path)
-    _refuse_special(path)
-    again = "Copy it again from where it was made, or resume from another save."
+    path = _to_path(path)
+    _check_regular_file(path)
     try:
-        with open(path, "rb") as file:
-            content = memoryview(file.read())
+        content = path.read_bytes()
     except OSError as error:
-        raise DataError(f"{path} cannot be read ({error.strerror or error}). Check the path.") from error
+        raise DataError(f"The checkpoint {path} cannot be read ({error.strerror or error}). Check the path.") from error
+
+    fix = "Copy the file again from its source, or resume from another checkpoint."
     if not content:
-        raise DataError(f"{path} is empty. {again}")
-    first = bytes(content[: len(FIRST)]) == FIRST
-    body = content[HEAD:] if first else content
-    if bytes(body[:2]) != b"PK":  # as every zip begins
-        raise DataError(f"{path} is not a saved run, or its beginning is damaged. {again}")
+        raise DataError(f"The checkpoint {path} is empty. {fix}")
+
+    is_format_1 = content.startswith(FORMAT_1_MAGIC)
+    archive = content[FORMAT_1_HEADER_BYTES:] if is_format_1 else content
+    if not archive.startswith(ZIP_MAGIC):
+        raise DataError(f"{path} is not a minilayup checkpoint, or its header is corrupt. {fix}")
+    if not _has_valid_checksums(archive):
+        raise DataError(f"The checkpoint {path} is truncated or corrupt: checksum verification failed. {fix}")
+
     try:
-        with zipfile.ZipFile(io.BytesIO(body)) as records:
-            whole = records.testzip() is None
-    except Exception:  # zipfile and zlib each have their own ways to stumble over bad bytes
-        whole = False
-    if not whole:
-        raise DataError(f"{path} is cut off or damaged: its bytes do not add up to their checksums. {again}")
-    try:
-        loaded = torch.load(io.BytesIO(body), map_location="cpu", weights_only=True)
-        version, state = (1, loaded) if first else (loaded["format"], loaded["state"])
-        if version <= FORMAT:
-            return _plain(state, "state")
-    except Exception as error:  # the checksums are right, so somebody made it like this; what torch raises then varies
-        reason = str(error).split("\n")[0]
-        raise DataError(f"{path} holds what no saved run does, and is not read ({reason}).") from error
+        loaded = torch.load(io.BytesIO(archive), map_location="cpu", weights_only=True)
+        if is_format_1:
+            loaded = {"format": 1, "state": loaded}
+        if loaded["format"] <= FORMAT:
+            return _sanitize(loaded["state"], "state")
+    except Exception as error:  # The archive is intact but foreign. The exception type depends on its contents.
+        reason = str(error).partition("\n")[0]
+        raise DataError(
+            f"{path} has contents that are not valid in a minilayup checkpoint ({reason}). "
+            "Pass a file written by train(save=...) or Result.save."
+        ) from error
+
     raise DataError(
-        f"{path} was made by a newer version of minilayup: its format is {version}, this version reads up to {FORMAT}. "
-        "Resume with the version that made it, or a newer one."
+        f"The checkpoint {path} has format {loaded['format']}, but this version of minilayup reads formats up to "
+        f"{FORMAT}. Upgrade to the version that wrote it, or a newer one."
     )
 
 
 def random_state(source: random.Random | torch.Generator) -> Any:
-    """Where a random stream stands, as a state that `write` takes."""
+    """Return the RNG state of a Python or PyTorch generator, in a form that a checkpoint can store."""
     if isinstance(source, torch.Generator):
         return source.get_state()
     version, words, gauss = source.getstate()
@@ -127,71 +122,122 @@ def random_state(source: random.Random | torch.Generator) -> Any:
 
 
 def set_random_state(source: random.Random | torch.Generator, saved: Any) -> None:
-    """Let a random stream go on from where `random_state` found it.
+    """Restore a generator to an RNG state that `random_state` returned.
 
-    Raises: `DataError` for what is no such state, or one of another kind of stream.
+    Raises:
+        DataError: If ``saved`` is not an RNG state for this type of generator.
     """
     try:
         if isinstance(source, torch.Generator):
             source.set_state(saved)
         else:
             source.setstate((saved["version"], tuple(saved["words"].tolist()), saved["gauss"]))
-    except Exception as error:  # which one depends on what is there instead
-        raise DataError(f"the saved state of a random stream does not fit a {type(source).__name__}") from error
+    except Exception as error:  # The exception type depends on the invalid value.
+        raise DataError(
+            f"An RNG state in the checkpoint is not valid for a generator of type {type(source).__name__}."
+        ) from error
 
 
-def _path(path: str | Path) -> Path:
+def _to_path(path: str | Path) -> Path:
+    """Validate a path argument and expand "~" in it."""
     if not isinstance(path, (str, Path)) or "\0" in str(path):
-        raise ArgumentError(f"path={path!r} is not allowed: give the path of a file, such as 'run.save'")
+        raise ArgumentError(f"path={path!r} is not a valid path. Pass a checkpoint file name, such as 'run.pt'.")
     return Path(path).expanduser()
 
 
-def _refuse_special(path: Path) -> None:
-    """Refuse folders, and pipes and devices, which a read may wait for and a write would replace."""
+def _check_regular_file(path: Path) -> None:
+    """Reject a folder, pipe or device. Reading a pipe or device could block, and writing would replace it."""
     if os.path.exists(path) and not os.path.isfile(path):
-        what = "a folder" if os.path.isdir(path) else "a device or a pipe"
-        raise DataError(f"{path} is {what}, not a file. Give the path of a file, such as 'run.save'.")
+        file_type = "a folder" if os.path.isdir(path) else "a device or a pipe"
+        raise DataError(f"{path} is {file_type}, not a file. Pass a checkpoint file name, such as 'run.pt'.")
 
 
-def _plain(value: Any, place: str, depth: int = 0) -> Any:
-    """A copy of a state in which each tensor has a storage of just its size (large ones are not copied for nothing).
+def _has_valid_checksums(archive: bytes) -> bool:
+    """Return whether a zip archive is readable and every record matches its checksum."""
+    try:
+        with zipfile.ZipFile(io.BytesIO(archive)) as records:
+            return records.testzip() is None
+    except Exception:  # zipfile and zlib raise many exception types for corrupt input.
+        return False
 
-    Raises: `ArgumentError` with the place of what does not belong into a state.
+
+def _sanitize(value: Any, location: str, depth: int = 0) -> Any:
+    """Check the types in a nested state and return it with compact CPU tensors, copying tensors only if necessary.
+
+    Args:
+        value: The state, or a part of it.
+        location: Expression for ``value`` in error messages, such as "state['memory'][0]".
+        depth: Nesting level of ``value``.
+
+    Raises:
+        ArgumentError: If the state contains a value that a checkpoint cannot store.
     """
-    kind = type(value)  # subclasses (a Counter, a named tuple, np.float64) would not come back as what they were
-    if value is None or kind in (bool, int, float, str):
+    # Compare exact types: subclasses such as Counter, named tuples and np.float64 would not survive a round trip.
+    cls = type(value)
+    if value is None or cls in (bool, int, float, str):
         return value
-    if depth == DEPTH:
-        raise ArgumentError(f"{place} is more than {DEPTH} levels deep: does it hold itself?")
-    if kind in (list, tuple):
-        return kind([_plain(item, f"{place}[{k}]", depth + 1) for k, item in enumerate(value)])
-    if kind is dict:
+    if depth == MAX_DEPTH:
+        raise ArgumentError(f"Cannot save {location}: it is nested over {MAX_DEPTH} levels deep. Check for a cycle.")
+
+    if cls in (list, tuple):
+        return cls([_sanitize(item, f"{location}[{index}]", depth + 1) for index, item in enumerate(value)])
+    if cls is dict:
         for key in value:
             if type(key) not in (str, int):
-                raise ArgumentError(f"{place} has the key {key!r}: only strings and whole numbers can be saved")
-        return {key: _plain(item, f"{place}[{key!r}]", depth + 1) for key, item in value.items()}
-    if kind not in (Tensor, nn.Parameter):
-        raise ArgumentError(f"{place} is a {kind.__name__}, which cannot be saved: use plain values and tensors")
+                raise ArgumentError(f"Cannot save the key {key!r} of {location}. Use string or integer keys.")
+        return {key: _sanitize(item, f"{location}[{key!r}]", depth + 1) for key, item in value.items()}
+
+    if cls not in (Tensor, nn.Parameter):
+        raise ArgumentError(f"Cannot save {location} of type {cls.__name__}. Use tensors and plain Python values.")
     if value.layout != torch.strided or value.is_meta or value.is_quantized:
-        raise ArgumentError(f"{place} is a sparse, quantized or meta tensor, which cannot be saved: use a plain one")
+        raise ArgumentError(f"Cannot save {location}: it is a sparse, quantized or meta tensor. Use a dense tensor.")
+
     tensor = value.detach().cpu().resolve_conj().resolve_neg().contiguous()
+    # For a view, torch.save would write the whole underlying storage.
     return tensor if tensor.nbytes == tensor.untyped_storage().nbytes() else tensor.clone()
 
 
-def _locked(part: Path) -> BinaryIO:
-    """A new file, locked for as long as it is open: a sign that its writer lives."""
+def _replace_atomically(path: Path, content: memoryview) -> None:
+    """Write ``content`` to a temporary file, flush it to disk and rename it to ``path``."""
+    _remove_abandoned_files(path)  # Do this first, because they may be what fills the disk.
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}.part")
+    try:
+        with _create_locked(temporary) as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+            if not _lock(file, wait=True):  # Windows has no flock and cannot rename an open file.
+                file.close()
+            os.replace(temporary, path)
+    finally:
+        with suppress(OSError):
+            temporary.unlink(missing_ok=True)
+
+
+def _sync_directory(directory: Path) -> None:
+    """Flush a directory to disk to make a rename durable, if the file system supports it."""
+    with suppress(OSError):
+        descriptor = os.open(directory, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+def _create_locked(path: Path) -> BinaryIO:
+    """Create a file that stays locked while it is open, so that other writers do not delete it as abandoned."""
     while True:
-        file = open(part, "xb")
+        file = open(path, "xb")
         _lock(file, wait=True)
-        if part.exists():
+        if path.exists():
             return file
-        file.close()  # another writer took it for a left-over before it was locked
+        file.close()  # Another writer deleted the file before it was locked.
 
 
 def _lock(file: BinaryIO, wait: bool) -> bool:
-    """Whether the file is locked now; False where there are no locks."""
+    """Try to lock a file exclusively and return whether that succeeded. Always fails on systems without flock."""
     try:
-        import fcntl  # Linux and macOS have it
+        import fcntl  # Available on Linux and macOS.
 
         fcntl.flock(file, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
     except (ImportError, OSError):
@@ -199,11 +245,15 @@ def _lock(file: BinaryIO, wait: bool) -> bool:
     return True
 
 
-def _remove_left_over(path: Path) -> None:
-    """Remove what killed writers of this path have left; without locks it could be a living one's, and stays."""
+def _remove_abandoned_files(path: Path) -> None:
+    """Delete the temporary files of processes that were killed while writing ``path``.
+
+    On systems without file locks nothing is deleted, because the writer of a file might still be running.
+    """
     pattern = re.compile(rf"\.{re.escape(path.name)}\.[0-9a-f]{{16}}\.part")
     with suppress(OSError):
         for name in filter(pattern.fullmatch, os.listdir(path.parent)):
-            with suppress(OSError), open(path.with_name(name), "r+b") as file:
+            temporary = path.with_name(name)
+            with suppress(OSError), open(temporary, "r+b") as file:
                 if _lock(file, wait=False):
-                    path.with_name(name).unlink(missing_ok=True)
+                    temporary.unlink(missing_ok=True)

@@ -1,4 +1,8 @@
-"""Before anything starts: one batch, once, on a copy of the model; whatever would go wrong later is said here."""
+"""Checks that run before training, so that mistakes fail early and on the calling thread.
+
+The ``check_*`` functions raise `ArgumentError`. Those that call the user's loss or accuracy use a copy of the model
+and leave the RNG state unchanged.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +15,9 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.parameter import UninitializedParameter, is_lazy
+from torch.nn.parameter import is_lazy
 
-from ...data.batches import in_words, tensors, to_device
+from ...data.batches import describe_batch, tensors, to_device
 from ...errors import ArgumentError, check_type, choose, number, positive_int
 from ...rules import Rule
 from ...task import Task
@@ -23,222 +27,294 @@ from .process_state import undisturbed
 
 
 def check_rule(rule: Any) -> None:
-    """Refuse what is no `Rule`, above all torch's optimisers."""
-    kind = rule if isinstance(rule, type) else type(rule)
-    if issubclass(kind, torch.optim.Optimizer):
-        alike = "AdamW(lr=1e-3)" if "Adam" in kind.__name__ else "SGD(lr=0.05, momentum=0.9)"
+    """Check that an optimizer is a `Rule`, and suggest a replacement for a `torch.optim` optimizer."""
+    cls = rule if isinstance(rule, type) else type(rule)
+    if issubclass(cls, torch.optim.Optimizer):
+        replacement = "AdamW(lr=1e-3)" if "Adam" in cls.__name__ else "SGD(lr=0.05, momentum=0.9)"
         raise ArgumentError(
-            f"rule={kind.__name__} is an optimiser of torch, which writes all weights after the backward pass; here "
-            f"each layer is written when its gradient is there: give minilayup.rules.{alike}"
+            f"rule={cls.__name__} is a torch.optim optimizer, which updates all weights after the backward pass, but "
+            f"minilayup updates each layer as soon as its gradient is ready. Pass minilayup.rules.{replacement}."
         )
-    check_type("rule", rule, Rule, "minilayup.rules.SGD(lr=0.05), for example")
+    check_type("rule", rule, Rule, "an optimizer, such as minilayup.rules.SGD(lr=0.05)")
 
 
 def check_schedule(schedule: Any) -> None:
-    """Refuse what does not turn a number of samples into a factor on the learning rate."""
-    check_type("schedule", schedule, Callable, "a function of the samples seen, such as rules.Cosine(60_000)")
-    number("schedule(0)", schedule(0), 0)
+    """Check that a schedule is a function from a sample count to a nonnegative learning rate multiplier."""
+    check_type("schedule", schedule, Callable, "a function of the number of samples seen, such as rules.Cosine(60_000)")
+    number("schedule(0)", schedule(0), low=0)
 
 
 def check_slow(slow: Mapping[Any, float], allowed: Set[int | str]) -> None:
-    """Refuse to slow down what is neither a worker nor a group of programs, and factors below 1."""
+    """Check that each simulated straggler exists and has a slowdown factor of at least 1.
+
+    Args:
+        slow: Slowdown factors by worker index or thread group.
+        allowed: The worker indices and thread group names of the run.
+    """
     for key, factor in slow.items():
-        number(f"slow[{key!r}]", factor, 1)
+        number(f"slow[{key!r}]", factor, low=1)
         if isinstance(key, str):
             choose("slow", key, sorted(name for name in allowed if isinstance(name, str)))
         elif isinstance(key, bool) or key not in allowed:
-            workers = max(worker for worker in allowed if isinstance(worker, int))
-            raise ArgumentError(f"slow={key!r} is not a worker; there are workers 0 to {workers}")
+            last_worker = max(worker for worker in allowed if isinstance(worker, int))
+            raise ArgumentError(f"The key {key!r} of slow= is not a worker. Use an index from 0 to {last_worker}.")
 
 
 def check_seeds(seeds: int | Sequence[int]) -> tuple[int, ...]:
-    """How many (0, 1, …), or which, as a tuple of seeds."""
+    """Validate a sequence of seeds and return it as a tuple. A count ``n`` stands for the seeds 0 to ``n - 1``."""
     if not isinstance(seeds, Sequence) or isinstance(seeds, str):
         return tuple(range(positive_int("seeds", seeds)))
     if not seeds:
-        raise ArgumentError("seeds=[] is empty: give how many, or which")
+        raise ArgumentError("seeds=[] is empty. Pass the number of seeds, or a list with at least one seed.")
     return tuple(positive_int("seeds", seed, at_least=0) for seed in seeds)
 
 
 def check_formats(autocast: str | None, channels_last: bool) -> None:
-    """Refuse number and memory formats that `minilayup.runtime.gpu.formats` does not have.
-
-    Raises: `ArgumentError`.
-    """
+    """Check that ``autocast`` is None or names a supported dtype, and that ``channels_last`` is a boolean."""
     if autocast is not None:
         choose("autocast", autocast, NUMBERS)
     check_type("channels_last", channels_last, bool, "True or False")
 
 
 def check_model(model: nn.Module) -> None:
-    """Refuse models that cannot be trained layer by layer.
+    """Check that a model supports layer-wise updates, and warn if it was compiled as a whole."""
+    if any(is_lazy(tensor) for tensor in (*model.parameters(), *model.buffers())):
+        raise ArgumentError("The model has uninitialized lazy modules. Run one batch through it first.")
+    if not any(parameter.requires_grad for parameter in model.parameters()):
+        raise ArgumentError("The model has no trainable parameters. It needs at least one with requires_grad=True.")
 
-    Raises: `ArgumentError` with the reason and the way out.
-    """
-    if any(isinstance(p, UninitializedParameter) or is_lazy(p) for p in (*model.parameters(), *model.buffers())):
-        raise ArgumentError("the model has lazy modules that are not yet initialised: run one batch through it first")
-    if not any(p.requires_grad for p in model.parameters()):
-        raise ArgumentError(
-            "the model has no trainable parameters: every one has requires_grad=False, or there is none"
-        )
     for name, module in model.named_modules():
         if getattr(module, "sparse", False):
-            raise ArgumentError(f"'{name}' makes sparse gradients, which no rule here writes: use sparse=False")
+            raise ArgumentError(
+                f"Module '{name}' produces sparse gradients, which minilayup's optimizers do not support. "
+                "Create it with sparse=False."
+            )
         if any(type(hook).__name__ == "WeightNorm" for hook in module._forward_pre_hooks.values()):
             raise ArgumentError(
-                f"'{name}' uses the old torch.nn.utils.weight_norm, whose weight is not a parameter: "
-                "use torch.nn.utils.parametrizations.weight_norm"
+                f"Module '{name}' uses the deprecated torch.nn.utils.weight_norm, whose weight is not a parameter. "
+                "Use torch.nn.utils.parametrizations.weight_norm."
             )
+
     if hasattr(model, "_orig_mod"):
         warnings.warn(
-            "torch.compile of a whole model fires every gradient hook at the end of the backward pass, so nothing is "
-            "written layer by layer; compile the model's blocks instead",
+            "Applying torch.compile to the whole model delays all gradient hooks until the end of the backward pass, "
+            "which prevents layer-wise updates. Compile the model's blocks separately instead.",
             stacklevel=3,
         )
 
 
-def check_rows(task: Task, model: nn.Module, size: int) -> None:
-    """Refuse training or test data with values that are not finite, unless the loss leaves them out, as NaN for a label
-    that nobody knows.  A Dataset's rows are not read for it.
+def check_data(task: Task, model: nn.Module, batch_size: int) -> None:
+    """Reject training or test data whose NaN or infinite values make the loss non-finite.
 
-    Args:
-        size: rows of a batch.
-
-    Raises: `ArgumentError` with the first bad row.
+    Such values are allowed if the loss masks them, as with NaN for a missing label. Only tensors are scanned; a
+    Dataset is not read.
     """
     device = device_of(model)
-    for part, rows in (("train", task.train), ("test", task.test)):
-        if rows.is_dataset or not has_bad_values(rows.source):
+    for split, samples in (("train", task.train), ("test", task.test)):
+        if samples.is_dataset or not has_nonfinite_values(samples.source):
             continue
-        parts = [tensor for tensor in tensors(rows.source) if tensor.is_floating_point()]
-        bad = torch.stack([~torch.isfinite(tensor).reshape(len(rows), -1).all(1) for tensor in parts]).any(0)
-        first = bad.to(torch.uint8).argsort(descending=True, stable=True)[:size]
-        data = to_device(rows.batch(first), device)
-        with _trying(f"the loss of {part} rows with values that are not finite", data, device):
-            loss = float(measured(task.loss, copy.deepcopy(model), data))
+
+        masks = [
+            ~torch.isfinite(tensor).reshape(len(samples), -1).all(dim=1)
+            for tensor in tensors(samples.source)
+            if tensor.is_floating_point()
+        ]
+        is_nonfinite = torch.stack(masks).any(dim=0)
+        # Form a full batch that starts with the affected samples.
+        indices = is_nonfinite.to(torch.uint8).argsort(descending=True, stable=True)[:batch_size]
+        batch = to_device(samples.batch(indices), device)
+
+        with _trial_call(f"the loss of {split} samples with NaN or infinite values", batch, device):
+            loss = float(measured(task.loss, copy.deepcopy(model), batch))
         if not math.isfinite(loss):
             raise ArgumentError(
-                f"{part}: the data has values that are not finite (NaN, infinity), first in row {first[0]}, and with "
-                f"them the loss is {loss}. If they stand for what is not known, let the loss leave them out: "
-                "known = ~y.isnan(), then compare prediction[known] with y[known]"
+                f"The {split} data has NaN or infinite values, first in sample {indices[0]}, and they make the loss "
+                f"{loss}. If they mark missing labels, mask them in the loss: set known = ~y.isnan(), then compare "
+                "prediction[known] with y[known]."
             )
 
 
 def check_loss(
     task: Task, model: nn.Module, data: Any, autocast: str | None = None, stashed: bool = False
 ) -> list[str]:
-    """Compute the loss of one batch on a copy of the model, and refuse what cannot be trained.
+    """Compute the loss of one batch on a copy of the model, and check that the model can be trained with it.
+
+    Exceptions from the loss function propagate.
 
     Args:
-        autocast: the number format that the run will compute in, see `minilayup.runtime.gpu.formats`.
-        stashed: whether each batch will have a copy of the weights.
+        task: The task that provides the loss function.
+        model: The initial model.
+        data: One training batch.
+        autocast: Name of the run's autocast dtype, or None.
+        stashed: Whether the run uses weight stashing, where each batch computes on a separate copy of the weights.
 
-    Returns: the names of trainable parameters that it does not depend on.
+    Returns:
+        The names of the trainable parameters that the loss does not depend on.
 
-    Raises: `ArgumentError` when the loss is no scalar tensor, is not finite, does not depend on the model, or depends
-        on trainable parameters that the model does not own; and what the loss itself raises.
+    Raises:
+        ArgumentError: If the loss is not a finite scalar tensor, does not depend on the model, or depends on trainable
+            tensors outside it. Also if the forward pass replaces a parameter, or modifies a stashed one.
     """
-    trial = copy.deepcopy(model)
-    owned = {id(parameter) for parameter in trial.parameters()}
+    model_copy = copy.deepcopy(model)
+    parameter_ids = {id(parameter) for parameter in model_copy.parameters()}
     device = device_of(model)
-    with _trying("the loss of the first batch", data, device), autocasting(device, autocast):
-        loss = task.loss(trial, data)
-    if not isinstance(loss, Tensor) or loss.numel() != 1 or loss.dim() != 0:
-        shape = tuple(loss.shape) if isinstance(loss, Tensor) else type(loss).__name__
-        take = ".loss, as in module(**batch).loss" if hasattr(loss, "loss") else ".mean(), say"
-        raise ArgumentError(f"the loss must be a scalar tensor, not {shape}: return its {take}")
-    if not torch.isfinite(loss):
-        bad = "the data has values that are not finite" if has_bad_values(data) else "the data is finite"
-        raise ArgumentError(f"the loss of the first batch is {loss.item()}, before any training: {bad}")
-    if not loss.requires_grad:
-        raise ArgumentError("the loss does not depend on the model's trainable parameters")
-    replaced = [name for name, parameter in trial.named_parameters() if id(parameter) not in owned]
-    if replaced:
-        raise ArgumentError(
-            f"the model puts a new parameter in the place of '{replaced[0]}' while it computes, and no optimiser would "
-            f"train that one: write into the old one, with torch.no_grad(): self.{replaced[0]}.copy_(...)"
-        )
+
+    def compute_loss(description: str) -> Tensor:
+        with _trial_call(description, data, device), autocasting(device, autocast):
+            return task.loss(model_copy, data)
+
+    loss = compute_loss("the loss of the first batch")
+    _check_loss_value(loss, data)
+    _check_parameters_not_replaced(model_copy, parameter_ids)
     if stashed:
-        pairs = zip(trial.named_parameters(), model.parameters())
-        if written := [name for (name, weight), before in pairs if not torch.equal(weight, before)]:
+        _check_parameters_not_modified(before=model, after=model_copy)
+    _warn_about_resized_buffers(before=model, after=model_copy)
+
+    used = {id(leaf): leaf for leaf in leaves(loss)}
+    external = [leaf for leaf in used.values() if id(leaf) not in parameter_ids]
+    if external:
+        # A loss may differentiate with respect to the batch, or to temporary tensors, which are new on every call.
+        second_loss = compute_loss("the loss of the first batch a second time")
+        persistent_ids = {id(leaf) for leaf in leaves(second_loss)} - {id(tensor) for tensor in tensors(data)}
+        external = [leaf for leaf in external if id(leaf) in persistent_ids]
+    if external:
+        shapes = ", ".join(str(tuple(leaf.shape)) for leaf in external)
+        raise ArgumentError(
+            f"The loss depends on trainable tensors outside the model, of shape {shapes}, which would never be "
+            "updated. Make them parameters of the model, or call .detach() on them if they should not be trained."
+        )
+
+    return [
+        name
+        for name, parameter in model_copy.named_parameters()
+        if parameter.requires_grad and id(parameter) not in used
+    ]
+
+
+def check_score(task: Task, model: nn.Module, batch_size: int) -> None:
+    """Evaluate a copy of the model on one test batch of each size that evaluation will use.
+
+    Evaluation normally runs after training, so a broken metric would otherwise be noticed only at the end.
+
+    Args:
+        task: The task that provides the test data and the metric.
+        model: The initial model.
+        batch_size: Approximate number of samples per test batch.
+
+    Raises:
+        ArgumentError: If the accuracy is not a fraction between 0 and 1.
+    """
+    device = device_of(model)
+    model_copy = copy.deepcopy(model)
+    metric = "loss" if task.accuracy is None else "accuracy"
+
+    test_batches = parts(len(task.test), batch_size)
+    selected = [test_batches[0]]
+    if len(test_batches[-1]) != len(test_batches[0]):
+        selected.append(test_batches[-1])
+
+    for indices in selected:
+        batch = to_device(task.test.batch(indices), device)
+        with _trial_call(f"the {metric} of {len(indices)} test samples", batch, device), evaluating(model_copy):
+            rated(task, model_copy, batch)
+
+
+def leaves(loss: Tensor) -> list[Tensor]:
+    """Return the leaf tensors whose gradients ``loss.backward()`` would compute."""
+    result = []
+    visited = set()
+    stack = [loss.grad_fn]
+    while stack:
+        node = stack.pop()
+        if node is None or node in visited:
+            continue
+        visited.add(node)
+        if hasattr(node, "variable"):
+            result.append(node.variable)
+        stack += [next_node for next_node, _ in node.next_functions]
+    return result
+
+
+def has_nonfinite_values(data: Any) -> bool:
+    """Return whether any floating-point tensor in a nested batch contains a NaN or an infinity."""
+    for tensor in tensors(data):
+        # The sum needs no extra memory, so test it first. It can also overflow, so confirm element by element.
+        if tensor.is_floating_point() and not math.isfinite(tensor.detach().sum()) and not tensor.isfinite().all():
+            return True
+    return False
+
+
+def _check_loss_value(loss: Any, batch: Any) -> None:
+    """Check that the loss of the first batch is a finite scalar tensor that requires gradients."""
+    if not isinstance(loss, Tensor) or loss.dim() != 0:
+        actual = f"a tensor of shape {tuple(loss.shape)}" if isinstance(loss, Tensor) else type(loss).__name__
+        if hasattr(loss, "loss"):
+            fix = "Return its .loss attribute, as in module(**batch).loss."
+        else:
+            fix = "Return the mean over the batch, as in losses.mean()."
+        raise ArgumentError(f"The loss must be a scalar tensor, not {actual}. {fix}")
+
+    if not torch.isfinite(loss):
+        if has_nonfinite_values(batch):
+            hint = "The batch has NaN or infinite values, so check the data."
+        else:
+            hint = "The data is finite, so check the model and the loss function."
+        raise ArgumentError(f"The loss of the first batch is {loss.item()} before any training. {hint}")
+
+    if not loss.requires_grad:
+        raise ArgumentError(
+            "The loss does not depend on the model's trainable parameters. "
+            "Compute it from the output of the module argument, without detaching it."
+        )
+
+
+def _check_parameters_not_replaced(model: nn.Module, original_ids: set[int]) -> None:
+    """Check that a forward pass has not assigned a new `nn.Parameter` to the model."""
+    for name, parameter in model.named_parameters():
+        if id(parameter) not in original_ids:
             raise ArgumentError(
-                f"the model writes its weight '{written[0]}' while it computes, and with weights='stashed' each batch "
-                "has a copy, so nobody would see it: use weights='live'"
+                f"The model replaces its parameter '{name}' during the forward pass, and the optimizer would not train "
+                f"the new one. Modify it in place instead: with torch.no_grad(): self.{name}.copy_(...)."
             )
-    forms = [{name: (b.shape, b.dtype) for name, b in one.named_buffers()} for one in (model, trial)]
-    if forms[0] != forms[1]:
-        changed = sorted(name for name, _ in forms[0].items() ^ forms[1].items())
+
+
+def _check_parameters_not_modified(before: nn.Module, after: nn.Module) -> None:
+    """Check that a forward pass has not changed any weights, because weight stashing would discard the change."""
+    for (name, parameter), original in zip(after.named_parameters(), before.parameters()):
+        if not torch.equal(parameter, original):
+            raise ArgumentError(
+                f"The model modifies its parameter '{name}' during the forward pass. With weights='stashed', each "
+                "batch uses a copy of the weights, so the change would be lost. Use weights='live'."
+            )
+
+
+def _warn_about_resized_buffers(before: nn.Module, after: nn.Module) -> None:
+    """Warn if a forward pass has added or removed a module buffer, or changed its shape or dtype."""
+    old = {(name, buffer.shape, buffer.dtype) for name, buffer in before.named_buffers()}
+    new = {(name, buffer.shape, buffer.dtype) for name, buffer in after.named_buffers()}
+    if old != new:
+        changed = min(name for name, _, _ in old ^ new)
         warnings.warn(
-            f"the model's buffer '{changed[0]}' changes its form while it computes: each worker keeps one of its own, "
-            "and the trained model has the first one. If that is no mere cache, give it its final form beforehand",
+            f"The model's buffer '{changed}' changes its shape or dtype during the forward pass. Each worker keeps a "
+            "separate copy, and the trained model gets the initial one. Unless the buffer is only a cache, create it "
+            "with its final shape and dtype.",
             stacklevel=3,
         )
-    used = {id(parameter): parameter for parameter in leaves(loss)}
-    strangers = [parameter for parameter in used.values() if id(parameter) not in owned]
-    if strangers:  # those that the loss makes itself, to differentiate by them, are others the next time
-        with _trying("the loss of the first batch, once more", data, device), autocasting(device, autocast):
-            again = {id(p) for p in leaves(task.loss(trial, data))}
-        given = {id(tensor) for tensor in tensors(data)}
-        strangers = [p for p in strangers if id(p) in again - given]
-    if strangers:
-        shapes = ", ".join(str(tuple(p.shape)) for p in strangers)
-        raise ArgumentError(
-            f"the loss has trainable parameters that the model does not own, of shape {shapes}: nobody would write "
-            "them. Make them part of the model, or, if they are not to be trained, use them with .detach()"
-        )
-    return [name for name, p in trial.named_parameters() if p.requires_grad and id(p) not in used]
-
-
-def check_score(task: Task, model: nn.Module, size: int) -> None:
-    """Compute the score of a few test rows on a copy of the model: a run's scores are computed when it is over.
-
-    Args:
-        size: about how many rows a part has, see `minilayup.runtime.results.score.parts`.
-
-    Raises: as `minilayup.runtime.results.score.rated`.
-    """
-    device, trial = device_of(model), copy.deepcopy(model)
-    what, found = "loss" if task.accuracy is None else "accuracy", parts(len(task.test), size)
-    for part in found[:1] if len(found[0]) == len(found[-1]) else (found[0], found[-1]):
-        data = to_device(task.test.batch(part), device)
-        with _trying(f"the {what} of {len(part)} test rows", data, device), evaluating(trial):
-            rated(task, trial, data)
 
 
 @contextmanager
-def _trying(what: str, data: Any, device: torch.device) -> Iterator[None]:
-    """Inside, a function of the user's is called once.  What it raises has the best traceback; the batch is added."""
+def _trial_call(description: str, batch: Any, device: torch.device) -> Iterator[None]:
+    """Preserve the RNG state around a call to a user's function, and add the batch's shapes to any exception.
+
+    The exception is annotated rather than wrapped, because its traceback points to the user's code.
+    """
     try:
         with undisturbed([device]):
             yield
     except Exception as error:
-        if hasattr(error, "add_note"):  # since Python 3.11
+        if hasattr(error, "add_note"):  # Python 3.11 and later.
             error.add_note(
-                f"This was {what}, before any training, called with (module, batch). The batch: {in_words(data)}"
+                f"Raised before training, while computing {description}. "
+                f"The function was called with (module, batch), where batch is {describe_batch(batch)}."
             )
         raise
-
-
-def leaves(loss: Tensor) -> list[Tensor]:
-    """The leaf tensors whose gradients a backward pass would compute."""
-    found, seen, todo = [], set(), [loss.grad_fn]
-    while todo:
-        node = todo.pop()
-        if node is None or node in seen:
-            continue
-        seen.add(node)
-        if hasattr(node, "variable"):
-            found.append(node.variable)
-        todo += [following for following, _ in node.next_functions]
-    return found
-
-
-def has_bad_values(data: Any) -> bool:
-    """Whether any floating-point tensor of a (nested) batch has a NaN or an infinity."""
-    if isinstance(data, Tensor):
-        # The sum is not finite if a value is not, and takes no memory; only then look at each value.
-        data = data.detach()
-        return data.is_floating_point() and not math.isfinite(data.sum()) and not bool(torch.isfinite(data).all())
-    if isinstance(data, Mapping):
-        return any(has_bad_values(value) for value in data.values())
-    return isinstance(data, (tuple, list)) and any(has_bad_values(value) for value in data)
