@@ -1,4 +1,4 @@
-"""How much a run may train: so many samples, so many seconds, until a target is reached."""
+"""The stopping conditions of a run (samples, seconds, target score) and the counter that assigns batches to threads."""
 
 from __future__ import annotations
 
@@ -13,11 +13,15 @@ from .threads import Clock
 
 @dataclass(frozen=True)
 class Batch:
-    """One batch of a run.
+    """One training batch and its position in the run.
 
-    index: its number in the run, from 0.  samples: how many samples were taken before it (for schedules; the same for
-    all workers' batches of one step).  data: what the task's loss takes.  left: batches that its worker still has in
-    the same round.  lr: the learning rate that it is written with.
+    Attributes:
+        index: Index of the batch in the run, from 0.
+        samples: Number of samples taken before this batch, the input of the learning rate schedule. In a round (see
+            `Run.rounds`), it is the same for all workers' batches of one step.
+        data: Input of the task's loss function.
+        left: Number of batches that the worker has left in the current round.
+        lr: Scheduled learning rate for this batch.
     """
 
     index: int
@@ -28,18 +32,26 @@ class Batch:
 
     @property
     def last(self) -> bool:
-        """Whether a round ends with it."""
+        """Whether this is the worker's last batch of the round."""
         return self.left == 0
 
 
 class Budget:
-    """Counts batches out, until the first of the given limits is reached.
+    """A shared counter that hands out batch numbers until the first stopping condition is met.
 
-    A run takes whole batches: ``samples`` is rounded up to them (with rounds to whole steps of all workers).
+    At least one of ``samples``, ``seconds`` and ``target`` is required.
 
     Args:
-        samples, seconds, target: at least one of them; ``target`` is an accuracy between 0 and 1 (a loss for tasks
-            without an accuracy), reached when an evaluation says so.
+        samples: Number of training samples. It is rounded up to whole batches, or to whole steps of all workers for
+            methods that train in rounds.
+        seconds: Training time, in the clock's seconds.
+        target: Accuracy between 0 and 1, or loss for a task without an accuracy. It is checked at each evaluation.
+        batch_size: Number of samples in one worker's batch.
+        memory: Allocator for the counters. Defaults to process-local memory.
+
+    Attributes:
+        segment_end: Sample count at which training pauses for the next checkpoint, or None. A segment is the part of a
+            run between two checkpoints.
     """
 
     def __init__(
@@ -51,26 +63,38 @@ class Budget:
         memory: Memory | None = None,
     ) -> None:
         if samples is None and seconds is None and target is None:
-            raise ArgumentError("nothing says when to end: give samples=, seconds= or target=")
+            raise ArgumentError("No stopping condition. Pass epochs=, samples=, seconds= or target=.")
         if samples is not None:
             positive_int("samples", samples)
         if seconds is not None:
             number("seconds", seconds, 0, open_low=True)
         if target is not None:
             number("target", target, 0, open_low=True)
-        self.samples, self.seconds, self.target, self.batch_size = samples, seconds, target, batch_size
-        self.until: int | None = None  # a segment of the run ends at so many samples, to be saved
+
+        self.samples = samples
+        self.seconds = seconds
+        self.target = target
+        self.batch_size = batch_size
+        self.segment_end: int | None = None
+
         memory = Memory() if memory is None else memory
-        self._taken, self._closed, self._lock = memory.integers(1), memory.integers(1), memory.lock
+        self._taken = memory.integers(1)
+        self._closed = memory.integers(1)
+        self._lock = memory.lock
 
     def take(self, clock: Clock, batches: int = 1, first: int | None = None) -> int | None:
-        """The number of the next batch (of the first of ``batches``), or None when the budget is spent.
+        """Reserve consecutive batches.
 
-        A program that never waits for anything learns here that the run is stopped.
+        Args:
+            clock: Clock of the run.
+            batches: Number of batches to reserve.
+            first: Number of the first batch of a round that all workers share. The first worker to ask reserves the
+                whole round, and the other workers get the same answer.
 
-        first: the batch that a round of all workers begins with.  Who asks first takes the round for all.
+        Returns:
+            The number of the first reserved batch, or None if the budget is spent.
         """
-        clock.check()
+        clock.check()  # The only cancellation point of a thread that never waits.
         with self._lock:
             if first is not None and self._taken[0] > first:
                 return first
@@ -80,57 +104,60 @@ class Budget:
             return self._taken[0] - batches
 
     def is_spent(self, clock: Clock) -> bool:
-        """Whether nobody gets another batch."""
-        out = self._taken[0] * self.batch_size >= self.limit
-        return self.closed or out or clock.now() >= (math.inf if self.seconds is None else self.seconds)
+        """Return whether no batch is left before the next checkpoint or the end of the run."""
+        if self.closed or self._taken[0] * self.batch_size >= self.limit:
+            return True
+        return self.seconds is not None and clock.now() >= self.seconds
 
-    def follow(self, taken: int) -> None:
-        """Another process counts for all, and has counted out so many."""
+    def advance_to(self, taken: int) -> None:
+        """Raise the batch count to ``taken``, as reported by the process that reserves batches for all workers."""
         self._taken[0] = max(self._taken[0], taken)
 
     def index(self, taken: int) -> int:
-        """The number of the rows of a batch that `take` has counted out."""
+        """Map a batch number from `take` to the index of the batch in the data order."""
         return taken
 
     @property
     def limit(self) -> float:
-        """Samples after which this segment of the run ends; infinity if nothing says so."""
-        return min(math.inf if limit is None else limit for limit in (self.samples, self.until))
+        """The sample count of the next checkpoint or the end of the run; infinity if neither is set."""
+        return min(math.inf if limit is None else limit for limit in (self.samples, self.segment_end))
 
     def steps_left(self, first: int, workers: int) -> float:
-        """Batches that each worker can take from number ``first`` on before the samples are spent."""
-        return math.ceil((self.limit / self.batch_size - first) / workers) if self.limit < math.inf else math.inf
+        """Return how many batches each worker can take, from batch ``first`` on, before the sample limit."""
+        if self.limit == math.inf:
+            return math.inf
+        return math.ceil((self.limit / self.batch_size - first) / workers)
 
     @property
     def taken(self) -> int:
-        """Batches counted out so far."""
+        """The number of batches reserved so far."""
         return self._taken[0]
 
     @property
     def closed(self) -> bool:
-        """Whether it was closed before it was spent."""
+        """Whether `close` has ended the run early."""
         return bool(self._closed[0])
 
     def close(self) -> None:
-        """The target is reached, or somebody ends the run in good order: nobody gets another batch."""
+        """Stop handing out batches, because the target is reached or a graceful stop was requested."""
         self._closed[0] = 1
 
     def reopen(self) -> None:
-        """A run that was ended in good order goes on."""
+        """Undo `close`, to resume a run that was stopped gracefully."""
         self._closed[0] = 0
 
-    def spent(self, seconds: float) -> bool:
-        """Whether the whole run is over after so many of the clock's seconds, and not only a segment of it."""
-        done = self.samples is not None and self.taken * self.batch_size >= self.samples
-        return self.closed or done or (self.seconds is not None and seconds >= self.seconds)
+    def is_run_finished(self, seconds: float) -> bool:
+        """Return whether the run is over at clock time ``seconds``, rather than paused for a checkpoint."""
+        out_of_samples = self.samples is not None and self.taken * self.batch_size >= self.samples
+        out_of_time = self.seconds is not None and seconds >= self.seconds
+        return self.closed or out_of_samples or out_of_time
 
 
-class AnnouncedBudget(Budget):
-    """The budget of one rank among several machines, which tell one another how many batches they have taken.
+class RankBudget(Budget):
+    """The budget of one rank in an asynchronous multi-node run, where ranks send each other their batch counts.
 
-    Nobody waits for an answer, so the ranks may take a few batches too many: those of the moment that news takes.  Rank
-    r visits rows r, r + n, r + 2n, … of the run's order, at its own pace.
-
+    No rank waits for a reply, so the run can overshoot by the batches taken while a count is in transit. Rank r of n
+    trains on batches r, r + n, r + 2n, ... of the data order, at its own pace.
     """
 
     def __init__(
@@ -146,19 +173,21 @@ class AnnouncedBudget(Budget):
     ) -> None:
         memory = Memory() if memory is None else memory
         super().__init__(samples, seconds, target, batch_size, memory)
-        self._rank, self._ranks, self._own = rank, ranks, memory.integers(1)
+        self._rank = rank
+        self._ranks = ranks
+        self._local_batches = memory.integers(1)
 
     @property
-    def own(self) -> int:
-        """Batches that this rank has taken."""
-        return self._own[0]
+    def local_batches(self) -> int:
+        """The number of batches that this rank has taken."""
+        return self._local_batches[0]
 
     def index(self, taken: int) -> int:
-        """The number of the rows of this rank's next batch."""
-        self._own[0] += 1
-        return self._rank + self._ranks * (self._own[0] - 1)
+        """Advance to this rank's next batch and return its index in the data order."""
+        self._local_batches[0] += 1
+        return self._rank + self._ranks * (self._local_batches[0] - 1)
 
-    def hear(self, batches: int) -> None:
-        """Another rank has taken so many more."""
+    def add_remote_batches(self, batches: int) -> None:
+        """Add batches that another rank has taken to the total."""
         with self._lock:
             self._taken[0] += batches

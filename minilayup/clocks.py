@@ -1,9 +1,10 @@
-"""The two clocks.
+"""The two schedulers for training threads: wall-clock time and deterministic virtual time.
 
-`RealClock`: threads run freely and computing takes the time it takes.
+On the `RealClock`, threads run concurrently and the operating system decides how they interleave.
 
-`VirtualClock`: the same threads, one at a time, always the one whose virtual time is lowest.  The baton is passed on in
-every wait, also from inside autograd hooks, so order and arithmetic are a function of the seed alone.
+The `VirtualClock` is a discrete-event simulation with the same threads. Only the thread with the lowest virtual time
+runs. Control can switch at every wait, also inside autograd hooks, so the order of operations and their results depend
+only on the seed.
 """
 
 from __future__ import annotations
@@ -21,47 +22,59 @@ import torch
 
 from .threads import Clock, Deadlock, Program, Stop
 
+DEADLOCK_MESSAGE = (
+    "Every remaining thread waits for another one. "
+    "Check that each queue is filled or closed, and that all threads reach each barrier."
+)
+
 
 class RealClock(Clock):
-    """Threads run freely; seconds are seconds."""
+    """A clock that runs threads concurrently, in wall-clock time.
+
+    Attributes:
+        rng_state: State of PyTorch's default generator, which all threads share. It is restored when `run` starts
+            (unless it is None) and recorded when `run` ends, for checkpoints.
+    """
 
     def __init__(self) -> None:
         super().__init__()
-        self.lock = self._mutex = threading.RLock()
-        self._given: float | None = None
-        self._before = 0.0
+        self._mutex = threading.RLock()
+        self.lock = self._mutex
+        self._shared_start: float | None = None
+        self._offset = 0.0
         self._start = time.perf_counter()
-        self.stream: Any = None  # torch's default generator, which all programs draw from, between two segments
+        self.rng_state: Any = None
         self._stopping = threading.Event()
         self._blocked = 0
-        self._courier = Courier(self)
+        self._delivery = DeliveryThread(self)
 
     def start_at(self, start: float) -> None:
-        """Let time begin at ``time.perf_counter() == start``, which processes of one machine share."""
-        self._given = self._start = start
+        """Measure time from the ``time.perf_counter()`` value ``start``, so that the processes of one node agree."""
+        self._shared_start = start
+        self._start = start
 
     def now(self) -> float:
-        return time.perf_counter() - self._start + self._before
+        return time.perf_counter() - self._start + self._offset
 
     def continue_at(self, seconds: float) -> None:
-        self._before = seconds
+        self._offset = seconds
 
     def sleep(self, seconds: float) -> None:
         if self._stopping.wait(seconds):
             raise Stop
 
     def call_later(self, seconds: float, action: Callable[[], None]) -> None:
-        self._courier.send(time.perf_counter() + seconds, action)
+        self._delivery.send(time.perf_counter() + seconds, action)
 
     def block(self, key: object) -> None:
         self.check()
         if self._blocked + 1 == self._alive:
-            raise Deadlock("every program waits for another one")
-        me = self.program
+            raise Deadlock(DEADLOCK_MESSAGE)
+        current = self.program
         self._blocked += 1
-        self._waiting.setdefault(key, deque()).append(me)
+        self._waiting.setdefault(key, deque()).append(current)
         self._mutex.release()
-        me.baton.acquire()
+        current.baton.acquire()
         self._mutex.acquire()
         self.check()
 
@@ -72,10 +85,10 @@ class RealClock(Clock):
             for key in list(self._waiting):
                 self.wake(key)
 
-    def _begin(self, programs: list[Program]) -> None:
-        self._start = time.perf_counter() if self._given is None else self._given
-        if self.stream is not None:
-            torch.default_generator.set_state(self.stream)
+    def _start_programs(self, programs: list[Program]) -> None:
+        self._start = time.perf_counter() if self._shared_start is None else self._shared_start
+        if self.rng_state is not None:
+            torch.default_generator.set_state(self.rng_state)
         for program in programs:
             program.baton.release()
 
@@ -83,37 +96,37 @@ class RealClock(Clock):
         self._blocked -= 1
         program.baton.release()
 
-    def _leave(self) -> None:
+    def _on_program_end(self) -> None:
         if self._alive and self._blocked == self._alive and not self.stopped:
-            self._fail(f"after {self.program} had ended", Deadlock("every program that is left waits for another one"))
+            self._fail(f"after {self.program} had ended", Deadlock(DEADLOCK_MESSAGE))
 
-    def _end(self) -> None:
-        self._courier.close()
-        self.stream = torch.default_generator.get_state()
+    def _on_run_end(self) -> None:
+        self._delivery.close()
+        self.rng_state = torch.default_generator.get_state()
 
 
-class Courier:
-    """The thread that carries delayed messages on the real clock; it starts with the first one."""
+class DeliveryThread:
+    """The background thread that delivers delayed messages on the real clock. It starts with the first message."""
 
     def __init__(self, clock: RealClock) -> None:
         self._clock = clock
         self._changed = threading.Condition()
-        self._messages: list[tuple[float, int, Callable[[], None]]] = []
+        self._messages: list[tuple[float, int, Callable[[], None]]] = []  # Heap of (due time, order, action).
         self._order = itertools.count()
         self._thread: threading.Thread | None = None
         self._closing = False
 
     def send(self, at: float, action: Callable[[], None]) -> None:
-        """Have ``action`` run at ``time.perf_counter() == at``."""
+        """Schedule ``action`` to run when ``time.perf_counter()`` reaches ``at``."""
         with self._changed:
             heapq.heappush(self._messages, (at, next(self._order), action))
             if self._thread is None:
-                self._thread = threading.Thread(target=self._run, name="minilayup-courier")
+                self._thread = threading.Thread(target=self._run, name="minilayup-delivery")
                 self._thread.start()
             self._changed.notify()
 
     def close(self) -> None:
-        """Deliver what is on its way (unless the run was stopped) and end the thread."""
+        """Deliver all pending messages, unless the run was stopped, and join the thread."""
         with self._changed:
             self._closing = True
             self._changed.notify()
@@ -126,23 +139,30 @@ class Courier:
             while (action := self._next()) is not None:
                 action()
         except BaseException as error:
-            self._clock._fail("a message", error)
+            self._clock._fail("while delivering a message", error)
 
     def _next(self) -> Callable[[], None] | None:
+        """Wait for the next due action. Return None once the run is stopped, or closed with nothing left to deliver."""
         with self._changed:
             while not self._clock.stopped:
-                if self._messages and (self._closing or self._messages[0][0] <= time.perf_counter()):
-                    return heapq.heappop(self._messages)[2]
-                if self._closing:
-                    return None
-                self._changed.wait(self._messages[0][0] - time.perf_counter() if self._messages else None)
+                if self._messages:
+                    due, _, action = self._messages[0]
+                    remaining = due - time.perf_counter()
+                    if self._closing or remaining <= 0:
+                        heapq.heappop(self._messages)
+                        return action
+                    self._changed.wait(remaining)
+                elif self._closing:
+                    break
+                else:
+                    self._changed.wait()
             return None
 
 
 class VirtualClock(Clock):
-    """One thread at a time, always the one whose virtual time is lowest (first come, first served on ties).
+    """A deterministic clock that runs one thread at a time: the one with the lowest virtual time, FIFO on ties.
 
-    Each program has its own random stream: torch's default generator changes hands together with the baton.
+    Each thread has a separate RNG state, which is swapped into PyTorch's default generator while the thread runs.
     """
 
     unit = "virtual s"
@@ -151,6 +171,7 @@ class VirtualClock(Clock):
         super().__init__()
         self._time = 0.0
         self._order = itertools.count()
+        # Heap of (due time, order, program to resume or action to call).
         self._ready: list[tuple[float, int, Program | Callable[[], None]]] = []
 
     def now(self) -> float:
@@ -158,12 +179,14 @@ class VirtualClock(Clock):
 
     def sleep(self, seconds: float) -> None:
         self.check()
-        at = self._time + seconds
-        if self._ready and self._ready[0][0] <= at:
-            heapq.heappush(self._ready, (at, next(self._order), self.program))
-            self._give_way()
-        else:  # nobody is due before
-            self._time = at
+        wake_time = self._time + seconds
+        if self._ready:
+            next_due, _, _ = self._ready[0]
+            if next_due <= wake_time:
+                heapq.heappush(self._ready, (wake_time, next(self._order), self.program))
+                self._switch()
+                return
+        self._time = wake_time  # Nothing is due earlier, so this thread keeps running.
 
     def continue_at(self, seconds: float) -> None:
         self._time = seconds
@@ -176,55 +199,55 @@ class VirtualClock(Clock):
         waiting = self._waiting.setdefault(key, deque())
         waiting.append(self.program)
         try:
-            self._give_way()
+            self._switch()
         except Deadlock:
             waiting.remove(self.program)
             raise
 
-    def _begin(self, programs: list[Program]) -> None:
+    def _start_programs(self, programs: list[Program]) -> None:
         for program in programs:
             self._resume(program)
         first = self._next()
         assert first is not None
         first.baton.release()
 
-    def _enter(self, program: Program) -> None:
-        if program.stream is None:
+    def _on_program_start(self, program: Program) -> None:
+        if program.rng_state is None:
             torch.default_generator.manual_seed(program.seed)
         else:
-            torch.default_generator.set_state(program.stream)
+            torch.default_generator.set_state(program.rng_state)
         if hasattr(os, "sched_setaffinity"):
-            # One at a time, so on one core: passing the baton to another core takes longer than most layers do.
+            # Only one thread runs at a time, so pin all to one core. A switch across cores costs more than most layers.
             cores = sorted(os.sched_getaffinity(0))
             os.sched_setaffinity(0, {cores[os.getpid() % len(cores)]})
 
     def _resume(self, program: Program) -> None:
         heapq.heappush(self._ready, (self._time, next(self._order), program))
 
-    def _give_way(self) -> None:
-        """Pass the baton on, and wait to have it back."""
-        me = self.program
+    def _switch(self) -> None:
+        """Yield to the thread that is due next, and wait until the calling thread is scheduled again."""
+        current = self.program
         successor = self._next()
         if successor is None:
-            raise Deadlock("every program waits for another one")
-        if successor is not me:
-            random_state = torch.default_generator.get_state()
+            raise Deadlock(DEADLOCK_MESSAGE)
+        if successor is not current:
+            rng_state = torch.default_generator.get_state()
             successor.baton.release()
-            me.baton.acquire()
-            torch.default_generator.set_state(random_state)
+            current.baton.acquire()
+            torch.default_generator.set_state(rng_state)
         self.check()
 
-    def _leave(self) -> None:
-        self.program.stream = torch.default_generator.get_state()
+    def _on_program_end(self) -> None:
+        self.program.rng_state = torch.default_generator.get_state()
         successor = self._next()
         if successor is None and self._alive and not self.stopped:
-            self._fail(f"after {self.program} had ended", Deadlock("every program that is left waits for another one"))
+            self._fail(f"after {self.program} had ended", Deadlock(DEADLOCK_MESSAGE))
             successor = self._next()
         if successor is not None:
             successor.baton.release()
 
     def _next(self) -> Program | None:
-        """The program whose turn it is, or None; messages that are due before it are delivered on the way."""
+        """Advance time to the next due program and return it, or None. Deliver the messages that are due before it."""
         while self._ready:
             self._time, _, entry = heapq.heappop(self._ready)
             if isinstance(entry, Program):
@@ -233,8 +256,8 @@ class VirtualClock(Clock):
                 try:
                     entry()
                 except BaseException as error:
-                    self._fail("a message", error)
-        if self.stopped:  # wake those who wait, one after the other, so that each can end
+                    self._fail("while delivering a message", error)
+        if self.stopped:  # Resume the blocked threads one by one, so that each can raise Stop and exit.
             for waiting in self._waiting.values():
                 if waiting:
                     return waiting.popleft()

@@ -1,11 +1,14 @@
-"""Gossip: what two replicas exchange, and who has a say.
+"""Exchange rules for gossip: what a worker sends to a peer, and how the peer merges it into its replica.
 
-An *exchange rule* says what a put carries and how the receiver merges it.  Each rule conserves something, with a weight
-p_i for each replica; worker i's share of the progress is its rate times p_i.  Symmetric exchange has p = 1/n, uniform
-push-sum has p proportional to 1/rate: the slow worker gathers mass and everyone gets equal say.
+`Average` (LayUp's default), `PushSum` and `Relaxed` send weights. `Increment` and `Cumulative` send optimizer steps.
 
-A rule never sees threads or clocks.  `Puts` calls ``send`` for the sender, ``receive`` for the receiver when the
-message is there, and ``settle`` for the sender if the receiver had something to answer.
+A rule that conserves a weighted sum of the replicas, with weight p_i for replica i, gives worker i a share of the
+training progress proportional to its throughput times p_i. Pairwise averaging has p_i = 1/n, so fast workers contribute
+more. Push-sum with uniformly drawn peers has p_i proportional to 1/throughput: a straggler accumulates push-sum weight,
+and all workers contribute equally.
+
+Rules know nothing about threads, clocks or networks; `minilayup.transport` delivers their messages. To add a rule,
+subclass `Exchange` and register it in `EXCHANGES`.
 """
 
 from __future__ import annotations
@@ -20,25 +23,43 @@ from torch import Tensor
 from .memory import Memory
 from .replica import Layer, Replica
 
-GRAIN = 2.0**-30  # float64 adds multiples of it without rounding up to 2**22, some eight million puts of a layer
+# Push-sum weights (``mass`` in code) are multiples of GRAIN. float64 adds these exactly up to a total of 2**22, which
+# is about eight million sends of one layer.
+GRAIN = 2.0**-30
+# Every send halves the sender's push-sum weight. It skips the send if the half would be smaller than this.
+MASS_FLOOR = 1e-6
+# Fraction of the distance to 1 by which `Relaxed` moves a push-sum weight at each send and each receive.
+RELAXATION = 0.2
 
 
 class Message(NamedTuple):
-    """One layer on its way: its flat storage (or a step), and the mass that travels with it."""
+    """One layer in transit between two workers.
+
+    Attributes:
+        flat: Weights, steps or a difference of weights, with the layout of `Layer.flat`.
+        mass: Push-sum weight that the message transfers.
+    """
 
     flat: Tensor
     mass: float = 0.0
 
 
 class Exchange:
-    """Base of the exchange rules: no masses, nothing to answer.
+    """The base class of exchange rules. A subclass implements at least `send` and `receive`.
+
+    When worker ``i`` sends a layer to worker ``j``, the transport calls:
+
+    1. `send` with the sender's layer (``mine``), to build the message.
+    2. `receive` with the receiver's layer (``theirs``), when the message arrives.
+    3. `settle` with the sender's layer, if `receive` returned a reply.
 
     Attributes:
-        conserves: what the rule keeps, in words.
-        sends_steps: whether it sends steps rather than weights; then each layer keeps the sum of its own.
-        waits: whether what is received waits until the receiver takes it.
-        in_order: whether merges must be computed in the order in which they were asked for, because masses are counted
-            then.  On a GPU that takes some waiting of the workers' streams for one another.
+        conserves: Description of the quantity that the rule conserves.
+        sends_steps: Whether the rule sends optimizer steps instead of weights, which requires `Layer.steps`.
+        waits: Whether received messages are buffered until the receiver calls `take`.
+        in_order: Whether merges must execute in launch order, because push-sum weights are updated at launch. On a GPU,
+            this makes the workers' CUDA streams wait for each other.
+        ledger: Push-sum weights of all workers. They stay at 1 under rules that do not use them.
     """
 
     conserves = "nothing"
@@ -47,60 +68,62 @@ class Exchange:
     in_order = False
 
     def begin(self, layers: int, workers: int, memory: Memory) -> None:
-        """A run with so many layers and workers begins."""
+        """Allocate the rule's state for a run with the given numbers of layers and workers."""
         self.ledger = Ledger(layers, workers, memory)
 
     def join(self, replica: Replica, memory: Memory) -> None:
-        """A replica is there: keep what the rule needs beside its layers."""
+        """Allocate the per-layer buffers that the rule needs for a new replica."""
         if self.sends_steps:
             for layer in replica.layers:
                 layer.steps = memory.zeros(layer.flat.shape, layer.flat.dtype, layer.flat.device)
 
     def send(self, i: int, j: int, mine: Layer) -> Message | None:
-        """What worker i's put to j carries; None: nothing now."""
+        """Build the message from worker ``i`` to worker ``j``, or return None to skip this send."""
         raise NotImplementedError
 
     def receive(self, i: int, j: int, theirs: Layer, message: Message) -> Message | None:
-        """Merge i's message into j's layer; what goes back to i, or None."""
+        """Merge a message from worker ``i`` into the layer of worker ``j``. Return the reply to ``i``, if any."""
         raise NotImplementedError
 
     def settle(self, i: int, j: int, mine: Layer, reply: Message) -> None:
-        """Merge j's answer into i's layer."""
+        """Merge the reply from worker ``j`` into the layer of worker ``i``, the original sender."""
 
     def take(self, j: int, mine: Layer) -> bool:
-        """Merge what waits for j into its layer; whether there was anything."""
+        """Merge the buffered messages for worker ``j`` into its layer. Return whether there were any."""
         return False
 
     def lost(self, i: int, j: int, mine: Layer, message: Message) -> None:
-        """The message was dropped on its way and nobody will send it again."""
+        """Account for a message that was dropped in transit and will not be resent."""
 
     def returned(self, i: int, j: int, mine: Layer, message: Message) -> None:
-        """The message was dropped, and the sender takes back what it held."""
+        """Give the contents of a dropped message back to its sender, worker ``i``."""
         self.lost(i, j, mine, message)
 
     def weight(self, layer: int, worker: int) -> float:
-        """The worker's weight in the mean model (they need not sum to 1)."""
+        """Return the unnormalized weight of a worker's layer in the averaged model."""
         return 1.0
 
 
 class Average(Exchange):
-    """Pair average: both sides go to the midpoint, as AD-PSGD's averaging step (Lian et al. 2018, arXiv 1710.06952).
+    """Pairwise averaging: both layers move to their midpoint, as in AD-PSGD (Lian et al. 2018, arXiv 1710.06952).
 
-    The receiver's layer takes half the difference, and the answer is that difference, for the sender's: so the sum of
-    the replicas is kept though others write meanwhile (but for the same number at the same instant, which is rare).
-    One exchange of a layer is open at a time: with latency, a second one would correct twice.
+    The receiver adds half the difference between the layers and replies with that difference, and the sender subtracts
+    half of it. Unlike assigning the midpoint, this preserves concurrent updates and conserves the sum of the replicas,
+    except in the rare case that two threads write the same element at the same instant.
+
+    A worker has at most one pending exchange per layer. With latency, a second one would apply the correction twice.
     """
 
     conserves = "the sum of the replicas"
 
     def begin(self, layers: int, workers: int, memory: Memory) -> None:
         super().begin(layers, workers, memory)
-        self._open = [[False] * layers for _ in range(workers)]
+        self._awaiting_reply = [[False] * layers for _ in range(workers)]
 
     def send(self, i: int, j: int, mine: Layer) -> Message | None:
-        if self._open[i][mine.index]:
+        if self._awaiting_reply[i][mine.index]:
             return None
-        self._open[i][mine.index] = True
+        self._awaiting_reply[i][mine.index] = True
         return Message(mine.flat)
 
     def receive(self, i: int, j: int, theirs: Layer, message: Message) -> Message | None:
@@ -110,74 +133,18 @@ class Average(Exchange):
 
     def settle(self, i: int, j: int, mine: Layer, reply: Message) -> None:
         mine.flat.sub_(reply.flat, alpha=0.5)
-        self._open[i][mine.index] = False
+        self._awaiting_reply[i][mine.index] = False
 
     def lost(self, i: int, j: int, mine: Layer, message: Message) -> None:
-        self._open[i][mine.index] = False
-
-
-def source(worker: int, seed: int) -> random.Random:
-    """Where a worker's peers (and which of its messages are lost) are drawn from."""
-    return random.Random(f"worker {worker} of seed {seed}")
-
-
-class Ledger:
-    """The masses of all layers of all workers, for push-sum.  Every cell has one writer, so no mass is lost in a race.
-
-    Mass of i = 1 + taken by i - sent by i + relaxed.  All masses are multiples of `GRAIN`, so sums of them are exact.
-
-    Attributes:
-        sent, taken, lost: [layer, from, to], float64.  ``lost``: messages that were dropped on the way.
-        relaxed: [layer, whose mass, who changed it]; the last column is whoever writes off a lost worker.
-        cells: [layer, whose mass, …], all that makes the masses, side by side.
-    """
-
-    def __init__(self, layers: int, workers: int, memory: Memory) -> None:
-        n = workers
-        # [layer, whose, taken from|sent to|relaxed by]: a mass is one product.
-        self.cells = memory.zeros((layers, n, 3 * n + 1), torch.float64).numpy()
-        self._signs = torch.tensor([1.0] * n + [-1.0] * n + [1.0] * (n + 1), dtype=torch.float64).numpy()
-        self.taken, self.sent = self.cells[:, :, :n].transpose(0, 2, 1), self.cells[:, :, n : 2 * n]
-        self.relaxed = self.cells[:, :, 2 * n :]
-        self.lost = memory.zeros((layers, n, n), torch.float64).numpy()
-
-    def mass(self, layer: int, worker: int) -> float:
-        """Push-sum weight of one worker's layer."""
-        return 1.0 + float(self.cells[layer, worker].dot(self._signs))  # `@` takes longer to say the same
-
-    def in_flight(self, layer: int) -> float:
-        """Mass that was sent and has neither arrived nor been lost."""
-        return float(self.sent[layer].sum() - self.taken[layer].sum() - self.lost[layer].sum())
-
-    def row(self, worker: int) -> torch.Tensor:
-        """What makes a worker's masses: [layer, cell], a copy."""
-        return torch.from_numpy(self.cells[:, worker].copy())
-
-    def set_row(self, worker: int, row: torch.Tensor) -> None:
-        """Take over what makes the masses of a worker on another machine."""
-        self.cells[:, worker] = row.numpy()
-
-    def write_off(self, lost: int, living: list[int]) -> float:
-        """So many workers are lost, and with them their masses and what was on its way to them: scale those of the
-        living until they sum to their number again, each in proportion.  Returns the mean mass of a layer that is
-        gone."""
-        layers, gone = len(self.sent), 0.0
-        for layer in range(layers):
-            masses = [self.mass(layer, i) for i in living]
-            gone += (len(living) + lost - sum(masses)) / layers
-            scale = len(living) / sum(masses) if sum(masses) > 0 else 1.0
-            for i, mass in zip(living, masses):
-                self.relaxed[layer, i, -1] += round(mass * (scale - 1) / GRAIN) * GRAIN
-        return gone
-
-
-MASS_FLOOR = 1e-6  # a worker that only sends halves its mass each time: below this it keeps what it has
-RELAXATION = 0.2  # of the way to 1, at each send and each receive
+        self._awaiting_reply[i][mine.index] = False
 
 
 class PushSum(Exchange):
-    """Push-sum per layer, as GoSGD's sum-weights (Blot et al. 2019, arXiv 1804.01852): the sender halves its mass and
-    sends its weights with it, the receiver takes the mean weighted by mass."""
+    """Push-sum per layer, like GoSGD's sum-weight gossip (Blot et al. 2019, arXiv 1804.01852).
+
+    Each layer of each worker has a push-sum weight (``mass``), initially 1. The sender transfers half of its mass along
+    with its layer. The receiver takes the mass-weighted average of the two layers and adds the masses.
+    """
 
     conserves = "the mass and the mass-weighted sum"
     in_order = True
@@ -206,8 +173,11 @@ class PushSum(Exchange):
 
 
 class Relaxed(PushSum):
-    """Push-sum whose masses relax towards 1 by a fifth at each send and each receive (ours): a slow worker no longer
-    gathers mass, and nothing is kept exactly.  For wires over which nothing can be written back to the sender."""
+    """A variant of push-sum (ours) that moves push-sum weights a fifth of the way to 1 at each send and each receive.
+
+    A straggler no longer accumulates push-sum weight, but nothing is conserved exactly. The rule is meant for
+    transports that cannot reply to the sender.
+    """
 
     conserves = "nothing exactly; masses stay near 1"
 
@@ -231,9 +201,11 @@ class Relaxed(PushSum):
 
 
 class Increment(Exchange):
-    """Push the steps made since the last put of this layer; the receiver adds them.  Each step reaches one peer.
+    """An exchange rule that sends the optimizer steps made since the layer's last send, which the receiver adds.
 
-    Keeps the sum of all steps sent, but differences between replicas never decay: reported as drift."""
+    Each step reaches one peer. The total of the steps sent is conserved, but differences between replicas never decay.
+    They are reported as drift.
+    """
 
     conserves = "the total of the steps sent"
     sends_steps = True
@@ -254,32 +226,36 @@ class Increment(Exchange):
 
 
 class Cumulative(Exchange):
-    """Push the running sum of one's own steps; the receiver adds what is new since the last time (ours).  Each step
-    reaches everyone once, also when messages are lost.  Costs one more copy of the layer per peer."""
+    """An exchange rule (ours) that sends the running sum of all of a worker's optimizer steps.
 
-    conserves = "every step, once at each replica that hears of it"
+    The receiver adds the part that it has not applied yet, so each step reaches every peer once, even if messages are
+    dropped. This costs one extra copy of the layer per peer.
+    """
+
+    conserves = "every step, once at each replica that receives it"
     sends_steps = True
 
     def begin(self, layers: int, workers: int, memory: Memory) -> None:
         super().begin(layers, workers, memory)
-        self._seen: dict[tuple[int, int], Tensor] = {}  # (receiver, layer): [sender, …], one writer each
+        # Maps (receiver, layer) to the steps applied so far, shape [sender, elements]. Each row has a single writer.
+        self._applied: dict[tuple[int, int], Tensor] = {}
 
     def join(self, replica: Replica, memory: Memory) -> None:
         super().join(replica, memory)
         workers = self.ledger.sent.shape[1]
         for layer in replica.layers:
             shape = (workers, *layer.flat.shape)
-            self._seen[replica.worker, layer.index] = memory.zeros(shape, layer.flat.dtype, layer.flat.device)
+            self._applied[replica.worker, layer.index] = memory.zeros(shape, layer.flat.dtype, layer.flat.device)
 
     def send(self, i: int, j: int, mine: Layer) -> Message | None:
         assert mine.steps is not None
         return Message(mine.steps)
 
     def receive(self, i: int, j: int, theirs: Layer, message: Message) -> Message | None:
-        seen = self._seen[j, theirs.index][i]
-        new = message.flat - seen
-        theirs.flat.add_(new)
-        seen.add_(new)
+        applied = self._applied[j, theirs.index][i]
+        delta = message.flat - applied
+        theirs.flat.add_(delta)
+        applied.add_(delta)
         return None
 
 
@@ -292,4 +268,75 @@ EXCHANGES: dict[str, type[Exchange]] = {
 }
 
 
-write_off = Ledger.write_off
+class Ledger:
+    """The push-sum weights of all layers and workers, as used by `PushSum` and `Relaxed`.
+
+    Concurrent senders would lose updates to a single number per worker. The ledger instead keeps running totals, each
+    with a single writer, and derives ``mass = 1 + taken - sent + relaxed``. All totals are float64 multiples of
+    `GRAIN`, so their sums are exact.
+
+    Attributes:
+        sent: Mass sent, shape [layer, sender, receiver].
+        taken: Mass received, shape [layer, sender, receiver].
+        lost: Mass dropped in transit, shape [layer, sender, receiver].
+        relaxed: Adjustments, shape [layer, worker, adjusting worker], with an extra last column for `write_off`.
+        cells: Storage of ``taken``, ``sent`` and ``relaxed``, shape [layer, worker, 3 * workers + 1].
+    """
+
+    def __init__(self, layers: int, workers: int, memory: Memory) -> None:
+        n = workers
+        # A worker's totals are adjacent, so that its mass takes one dot product.
+        self.cells = memory.zeros((layers, n, 3 * n + 1), torch.float64).numpy()
+        self._signs = torch.tensor([1.0] * n + [-1.0] * n + [1.0] * (n + 1), dtype=torch.float64).numpy()
+        self.taken = self.cells[:, :, :n].transpose(0, 2, 1)
+        self.sent = self.cells[:, :, n : 2 * n]
+        self.relaxed = self.cells[:, :, 2 * n :]
+        self.lost = memory.zeros((layers, n, n), torch.float64).numpy()
+
+    def mass(self, layer: int, worker: int) -> float:
+        """Return the push-sum weight of one worker's layer."""
+        return 1.0 + float(self.cells[layer, worker].dot(self._signs))  # dot() is faster than `@`.
+
+    def in_flight(self, layer: int) -> float:
+        """Return the push-sum weight of a layer that has been sent but neither received nor dropped."""
+        return float(self.sent[layer].sum() - self.taken[layer].sum() - self.lost[layer].sum())
+
+    def row(self, worker: int) -> torch.Tensor:
+        """Return a copy of the totals that determine a worker's push-sum weights, shape [layer, 3 * workers + 1]."""
+        return torch.from_numpy(self.cells[:, worker].copy())
+
+    def set_row(self, worker: int, row: torch.Tensor) -> None:
+        """Replace a remote worker's push-sum totals with the `row` that its rank reported."""
+        self.cells[:, worker] = row.numpy()
+
+    def write_off(self, lost: int, living: list[int]) -> float:
+        """Rescale the push-sum weights of the surviving workers so that they sum to the number of survivors.
+
+        A failed worker takes its push-sum weight with it, along with any that was in transit to it.
+
+        Args:
+            lost: Number of workers that failed.
+            living: Indices of the surviving workers.
+
+        Returns:
+            The push-sum weight that was lost, averaged over layers.
+        """
+        layers = len(self.sent)
+        lost_mass = 0.0
+        for layer in range(layers):
+            masses = [self.mass(layer, i) for i in living]
+            lost_mass += (len(living) + lost - sum(masses)) / layers
+            scale = len(living) / sum(masses) if sum(masses) > 0 else 1.0
+            for i, mass in zip(living, masses):
+                self.relaxed[layer, i, -1] += round(mass * (scale - 1) / GRAIN) * GRAIN
+        return lost_mass
+
+
+def write_off(ledger: Ledger, lost: int, living: list[int]) -> float:
+    """Rescale the push-sum weights after a worker failure. This is the function form of `Ledger.write_off`."""
+    return ledger.write_off(lost, living)
+
+
+def make_worker_rng(worker: int, seed: int) -> random.Random:
+    """Create the RNG that selects a worker's peers and decides which of its messages are dropped."""
+    return random.Random(f"worker {worker} of seed {seed}")

@@ -1,8 +1,8 @@
-"""The hook is where the method happens: a layer's gradients are written as soon as autograd has finished them.
+"""Autograd hooks that update each layer as soon as its gradients are ready, in the middle of the backward pass.
 
-``register_post_accumulate_grad_hook`` fires for each parameter, last layer first, bias before weight, in the thread
-that called ``backward()`` (CPU).  `Gradients` counts: when the last parameter of a layer has its gradient, the layer is
-written at once (``update="layer"``) or kept until the whole backward pass is done (``update="block"``).
+``register_post_accumulate_grad_hook`` fires once per parameter: last layer first, bias before weight, and on the CPU in
+the thread that called ``backward()``. `Gradients` counts these calls. When all parameters of a layer have gradients,
+the layer is updated immediately (``update="layer"``) or after the whole backward pass (``update="block"``).
 """
 
 from __future__ import annotations
@@ -12,18 +12,21 @@ from collections.abc import Callable
 
 from torch import Tensor, nn
 
-Grads = list["Tensor | None"]  # one a parameter of the layer; None where the batch did not use it
+Grads = list["Tensor | None"]  # One entry per parameter of a layer; None if the batch did not use the parameter.
 
 
 class Gradients:
-    """The gradients of one view, collected layer by layer and handed on when they are to be written.
+    """A set of hooks that groups the gradients of one module by layer and passes each layer's to a callback.
 
     Args:
-        leaves: the view's own parameters, layer by layer.
-        names: the layers' names, for messages.
-        computed: called with a layer's index when its gradients are there; None: nobody wants to know.
-        write: called with a layer's index and its gradients when they are to be written.
-        update: "layer" (at once) or "block" (after the backward pass, last layer first).
+        leaves: Parameters to hook, grouped by layer.
+        names: Name of each layer, for error messages.
+        computed: Optional callback that receives a layer's index as soon as its gradients are computed.
+        write: Callback that receives a layer's index and gradients when the layer is due for its update.
+        update: When to call ``write``: "layer" during the backward pass, or "block" after it, last layer first.
+
+    Attributes:
+        accumulating: Whether another micro-batch follows, in which case gradients stay in ``.grad``.
     """
 
     def __init__(
@@ -34,71 +37,83 @@ class Gradients:
         write: Callable[[int, Grads], None],
         update: str = "layer",
     ) -> None:
-        self._leaves, self._names, self._computed, self._write = leaves, names, computed, write
-        self._at_once = update == "layer"
-        self._missing = [len(own) for own in leaves]  # parameters of each layer without a gradient yet
-        self.accumulating = False  # True: another micro-batch follows, gradients stay in .grad
+        self._leaves = leaves
+        self._names = names
+        self._on_computed = computed
+        self._write = write
+        self._per_layer = update == "layer"
+        self._missing = [len(layer_leaves) for layer_leaves in leaves]  # Gradients that each layer still waits for.
+        self.accumulating = False
         self._handles = [
-            leaf.register_post_accumulate_grad_hook(self._hook(index))
-            for index, own in enumerate(leaves)
-            for leaf in own
+            leaf.register_post_accumulate_grad_hook(self._make_hook(index))
+            for index, layer_leaves in enumerate(leaves)
+            for leaf in layer_leaves
         ]
 
     def remove(self) -> None:
-        """Take the hooks off the leaves."""
+        """Remove the hooks from the parameters."""
         for handle in self._handles:
             handle.remove()
 
-    def _hook(self, index: int) -> Callable[[Tensor], None]:
-        missing, weak = self._missing, weakref.ref(self)  # a leaf holds its hooks where no garbage collector looks
+    def _make_hook(self, index: int) -> Callable[[Tensor], None]:
+        missing = self._missing
+        # The garbage collector cannot see a tensor's hooks, so a strong reference would leak the module.
+        weak_self = weakref.ref(self)
 
-        def arrived(leaf: Tensor) -> None:
-            gradients = weak()
+        def on_gradient(leaf: Tensor) -> None:
+            gradients = weak_self()
             assert gradients is not None
             missing[index] -= 1
             if missing[index] == 0:
                 gradients._complete(index)
             elif missing[index] < 0:
                 raise RuntimeError(
-                    f"layer '{gradients._names[index]}' had its gradients completed twice in one backward pass. "
-                    "Activation checkpointing must be called with use_reentrant=False, and backward() once for each "
-                    "forward pass."
+                    f"The gradients of layer '{gradients._names[index]}' were completed twice in one backward pass. "
+                    "Pass use_reentrant=False to activation checkpointing, and call backward() once per forward pass."
                 )
 
-        return arrived
+        return on_gradient
 
     def _complete(self, index: int) -> None:
-        if self._computed is not None:
-            self._computed(index)
-        if self._at_once and not self.accumulating:
-            self._hand_on(index)
+        if self._on_computed is not None:
+            self._on_computed(index)
+        if self._per_layer and not self.accumulating:
+            self._flush(index)
 
-    def _hand_on(self, index: int) -> None:
-        own = self._leaves[index]
-        grads: Grads = [leaf.grad for leaf in own]
-        for leaf in own:
+    def _flush(self, index: int) -> None:
+        """Move a layer's gradients out of ``.grad`` and pass them to the ``write`` callback."""
+        layer_leaves = self._leaves[index]
+        grads: Grads = [leaf.grad for leaf in layer_leaves]
+        for leaf in layer_leaves:
             leaf.grad = None
         self._write(index, grads)
 
     def finish(self) -> None:
-        """After a backward pass: write what is still in ``.grad``, a layer that is only partly there or the whole
-        block.  As in ``torch.optim``, a parameter without a gradient is left alone."""
-        left = [k for k, own in enumerate(self._leaves) if any(leaf.grad is not None for leaf in own)]
-        for index in reversed(left):
-            if self._missing[index] > 0 and self._computed is not None:
-                self._computed(index)
-        for index in reversed(left):
-            self._hand_on(index)
+        """Flush the gradients that remain in ``.grad`` after a backward pass.
+
+        These belong to layers of which the batch used only some parameters, or to all layers with ``update="block"``.
+        As in ``torch.optim``, a parameter without a gradient is not updated.
+        """
+        pending = [
+            index
+            for index, layer_leaves in enumerate(self._leaves)
+            if any(leaf.grad is not None for leaf in layer_leaves)
+        ]
+        for index in reversed(pending):
+            if self._missing[index] > 0 and self._on_computed is not None:
+                self._on_computed(index)
+        for index in reversed(pending):
+            self._flush(index)
 
     def rewind(self) -> None:
-        """Another micro-batch of the same batch begins: count anew, keep ``.grad``."""
-        for index, own in enumerate(self._leaves):
-            self._missing[index] = len(own)
+        """Reset the gradient counts for the next micro-batch, keeping ``.grad``."""
+        for index, layer_leaves in enumerate(self._leaves):
+            self._missing[index] = len(layer_leaves)
 
     def clear(self) -> None:
-        """Forget everything of the batch before, also one that ended in the middle with an exception."""
+        """Discard the gradients and counts of the previous batch, even if an exception interrupted it."""
         self.accumulating = False
         self.rewind()
-        for own in self._leaves:
-            for leaf in own:
+        for layer_leaves in self._leaves:
+            for leaf in layer_leaves:
                 leaf.grad = None

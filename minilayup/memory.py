@@ -1,8 +1,8 @@
-"""Where the numbers of a run lie: weights, momentum, versions, masses, counts.
+"""The allocator for the mutable state of a run: weights, optimizer state, versions, push-sum weights and counters.
 
-A run asks its `Memory` for each piece while it is put together, always in the same order.  So the pieces in that order
-are the numbers of a run, as they are written to a file; and processes that put the same run together over the same
-blocks of `SharedMemory` find each piece at the same place.
+A run allocates its buffers from one `Memory` during setup, always in the same order. A checkpoint is therefore the list
+of buffers in that order, and processes that set up the same run on the same `SharedMemory` blocks find each buffer at
+the same offset. Changing the order of allocations breaks existing checkpoints.
 """
 
 from __future__ import annotations
@@ -20,109 +20,125 @@ from torch import Tensor
 
 from .errors import DataError
 
-ALIGNMENT = 64  # bytes: where torch puts a tensor of its own; products can round differently elsewhere
+ALIGNMENT = 64  # Bytes, as in PyTorch's allocator. Matrix products can round differently at other alignments.
 
 
 class Memory:
-    """The memory of one process.
+    """An allocator of process-local buffers that records them for checkpoints.
 
     Attributes:
-        fresh: whether the pieces are new, so that whoever asks for one writes its first values.
-        pieces: all that were dealt out, in order: tensors and lists of numbers.
-        lock: held by whoever counts something that several programs count.
+        fresh: Whether the caller must write the initial values of its buffers. False if another process has done so.
+        buffers: All allocated tensors and lists of scalars, in allocation order.
+        lock: Lock for counters that several threads increment.
     """
 
     fresh = True
 
     def __init__(self) -> None:
-        self.pieces: list[Tensor | list[Any]] = []
+        self.buffers: list[Tensor | list[Any]] = []
         self.lock: AbstractContextManager[Any] = threading.Lock()
 
     def zeros(
         self, shape: Sequence[int], dtype: torch.dtype = torch.float32, device: str | torch.device = "cpu"
     ) -> Tensor:
-        """A tensor of zeros.  On the device "meta" it has no numbers, and is no piece."""
+        """Allocate a tensor of zeros. A tensor on the "meta" device has no data and is not recorded."""
         device = torch.device(device)
         if device.type == "meta":
             return torch.zeros(shape, dtype=dtype, device=device)
-        piece = self._tensor(tuple(shape), dtype, device)
-        self.pieces.append(piece)
-        return piece
+        buffer = self._tensor(tuple(shape), dtype, device)
+        self.buffers.append(buffer)
+        return buffer
 
     def integers(self, count: int) -> list[int]:
-        """``count`` whole numbers, 0 at first.  Each is to have one writer."""
-        return self._numbers(count, torch.int64)
+        """Allocate ``count`` integers, set to 0. Each needs a single writing thread or the protection of ``lock``."""
+        return self._scalars(count, torch.int64)
 
     def floats(self, count: int) -> list[float]:
-        """``count`` float64 numbers, 0 at first.  Each is to have one writer."""
-        return self._numbers(count, torch.float64)
+        """Allocate ``count`` float64 values, set to 0. Each needs a single writing thread."""
+        return self._scalars(count, torch.float64)
 
     def _tensor(self, shape: tuple[int, ...], dtype: torch.dtype, device: torch.device) -> Tensor:
         return torch.zeros(shape, dtype=dtype, device=device)
 
-    def _numbers(self, count: int, dtype: torch.dtype) -> list[Any]:
-        piece: list[Any] = [0 if dtype == torch.int64 else 0.0] * count  # in one process a list is the fastest
-        self.pieces.append(piece)
-        return piece
+    def _scalars(self, count: int, dtype: torch.dtype) -> list[Any]:
+        buffer: list[Any] = [0 if dtype == torch.int64 else 0.0] * count  # Within one process, a list is fastest.
+        self.buffers.append(buffer)
+        return buffer
 
     def sizes(self) -> dict[str, int]:
-        """The bytes that `SharedMemory` needs for the same pieces, by device."""
+        """Return the bytes per device that `SharedMemory` needs for the same buffers."""
         total: dict[str, int] = {}
-        for piece in self.pieces:
-            device = str(piece.device) if isinstance(piece, Tensor) else "cpu"
-            size = piece.nbytes if isinstance(piece, Tensor) else 8 * len(piece)
+        for buffer in self.buffers:
+            device = str(buffer.device) if isinstance(buffer, Tensor) else "cpu"
+            size = buffer.nbytes if isinstance(buffer, Tensor) else 8 * len(buffer)
             total[device] = total.get(device, 0) + _aligned(size)
         return total
 
     def save(self, known: Container[int] = ()) -> list[Any]:
-        """Copies of all pieces, on the CPU; None for tensors at an address that is ``known``."""
-        return [
-            list(p) if not isinstance(p, Tensor) else None if p.data_ptr() in known else p.detach().cpu().clone()
-            for p in self.pieces
-        ]
+        """Return CPU copies of all buffers, in allocation order.
+
+        Args:
+            known: Addresses (``data_ptr()``) of tensors to skip. Their entries are None.
+        """
+        saved: list[Any] = []
+        for buffer in self.buffers:
+            if not isinstance(buffer, Tensor):
+                saved.append(list(buffer))
+            elif buffer.data_ptr() in known:
+                saved.append(None)
+            else:
+                saved.append(buffer.detach().cpu().clone())
+        return saved
 
     def load(self, saved: list[Any]) -> None:
-        """Put copies back into the pieces; where there is None, the piece stays as it is.
+        """Copy the result of `save` back into the buffers. An entry of None leaves its buffer unchanged.
 
-        Raises: `DataError` if they are those of a run that is put together differently.
+        Raises:
+            DataError: If the saved buffers differ in number, shape or dtype.
         """
-        fits = [copy is None or alike(piece, copy) for piece, copy in zip(self.pieces, saved)]
-        if len(saved) != len(self.pieces) or not all(fits):
-            raise DataError("the saved numbers do not fit this run: its model, workers or rule are different")
-        for piece, copy in zip(self.pieces, saved):
-            if copy is None:
+        matches = [values is None or is_compatible(buffer, values) for buffer, values in zip(self.buffers, saved)]
+        if len(saved) != len(self.buffers) or not all(matches):
+            raise DataError(
+                "The checkpoint does not match this model, worker count or optimizer. "
+                "Resume with the settings that it was saved with."
+            )
+
+        for buffer, values in zip(self.buffers, saved):
+            if values is None:
                 continue
-            if isinstance(piece, Tensor):
-                piece.copy_(copy)
+            if isinstance(buffer, Tensor):
+                buffer.copy_(values)
             else:
-                for k, value in enumerate(copy):
-                    piece[k] = value
+                for k, value in enumerate(values):
+                    buffer[k] = value
 
 
-def alike(piece: Tensor | list[Any], saved: Any) -> bool:
-    """Whether something saved fits a piece."""
-    if isinstance(piece, Tensor):
-        return isinstance(saved, Tensor) and saved.shape == piece.shape and saved.dtype == piece.dtype
-    return isinstance(saved, list) and len(saved) == len(piece)
+def is_compatible(buffer: Tensor | list[Any], saved: Any) -> bool:
+    """Return whether a saved value has the type, shape and dtype to be loaded into ``buffer``."""
+    if isinstance(buffer, Tensor):
+        return isinstance(saved, Tensor) and saved.shape == buffer.shape and saved.dtype == buffer.dtype
+    return isinstance(saved, list) and len(saved) == len(buffer)
 
 
 def _aligned(size: int) -> int:
+    """Round a size in bytes up to a multiple of `ALIGNMENT`."""
     return -(-size // ALIGNMENT) * ALIGNMENT
 
 
 class SharedMemory(Memory):
-    """Pieces of blocks that several processes see.
+    """An allocator that slices its buffers out of blocks shared between processes.
 
     Args:
-        blocks: for each device one uint8 tensor, of the size that `Memory.sizes` says: on the CPU in shared memory, on
-            a GPU opened once by each process (CUDA IPC).
-        lock: path of a file whose lock is held while counting; the kernel takes it from a process that is killed.
-        fresh: True in the process that made the blocks.
+        blocks: One uint8 tensor per device, sized by `Memory.sizes`. The CPU block is in shared memory. Each process
+            opens a GPU block once, through CUDA IPC.
+        lock: Path of the lock file that protects shared counters, see `FileLock`.
+        fresh: True in the process that created the blocks.
     """
 
     def __init__(self, blocks: dict[str, Tensor], lock: str, fresh: bool) -> None:
         super().__init__()
-        self.fresh, self._blocks = fresh, blocks
+        self.fresh = fresh
+        self._blocks = blocks
         self._used = dict.fromkeys(blocks, 0)
         self.lock = FileLock(lock)
 
@@ -132,23 +148,27 @@ class SharedMemory(Memory):
         self._used[str(device)] = start + _aligned(size)
         return self._blocks[str(device)][start : start + size].view(dtype).view(shape)
 
-    def _numbers(self, count: int, dtype: torch.dtype) -> list[Any]:
-        piece = cast("list[Any]", self._tensor((count,), dtype, torch.device("cpu")).numpy().data)
-        self.pieces.append(piece)  # a memoryview: indexed and added up like a list, without numpy's scalars
-        return piece
+    def _scalars(self, count: int, dtype: torch.dtype) -> list[Any]:
+        tensor = self._tensor((count,), dtype, torch.device("cpu"))
+        # A memoryview can be indexed and summed like a list, and yields Python numbers rather than NumPy scalars.
+        buffer = cast("list[Any]", tensor.numpy().data)
+        self.buffers.append(buffer)
+        return buffer
 
 
 class FileLock:
-    """A lock between processes, and between the threads of each.
+    """A mutex across processes and their threads.
 
-    Unlike a semaphore in shared memory it is not lost with a process that is killed while it holds it.
+    Unlike a semaphore in shared memory, it is released by the kernel if the process that holds it is killed.
     """
 
     def __init__(self, path: str) -> None:
-        import fcntl  # Linux and macOS have it
+        import fcntl  # Available only on Linux and macOS.
 
-        self._lockf, self._exclusive, self._free = fcntl.lockf, fcntl.LOCK_EX, fcntl.LOCK_UN
-        self._mutex = threading.Lock()  # a file's lock belongs to the whole process
+        self._lockf = fcntl.lockf
+        self._exclusive = fcntl.LOCK_EX
+        self._unlock = fcntl.LOCK_UN
+        self._mutex = threading.Lock()  # A file lock belongs to the whole process, so it does not exclude threads.
         self._file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
 
     def __enter__(self) -> None:
@@ -156,9 +176,9 @@ class FileLock:
         self._lockf(self._file, self._exclusive)
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._lockf(self._file, self._free)
+        self._lockf(self._file, self._unlock)
         self._mutex.release()
 
     def __del__(self) -> None:

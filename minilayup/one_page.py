@@ -1,12 +1,13 @@
 """LayUp on one page, in plain PyTorch.
 
-Each worker is a thread with a copy of the model, its replica.  There is no server, no barrier, no lock and no
-``optimizer.step()``: as soon as the backward pass has a layer's gradient, this layer takes its step and meets the same
-layer of another replica halfway, while the pass goes on to the layers before it.
+Each worker is a thread with a copy of the model, its replica. There is no server, no barrier, no lock and no
+``optimizer.step()``. As soon as the backward pass has computed a layer's gradient, that layer is updated and averaged
+with the same layer of another replica. The pass then continues with the preceding layers.
 
     python minilayup/one_page.py
 
-The method: Fokam et al., arXiv 2410.05985.  `minilayup.methods.layup` does the same, with what an experiment needs.
+The method is reconstructed from the abstract of Fokam et al., arXiv 2410.05985. `minilayup.methods.layup` implements
+the same algorithm with options for experiments.
 """
 
 import copy
@@ -25,43 +26,45 @@ Loss = Callable[[nn.Module, Any], Tensor]  # (model, batch) -> the batch's mean 
 
 
 def worker(i: int, replicas: list[nn.Module], loss_of: Loss, batches: Iterator[Any], lr: float) -> None:
-    """Thread i trains replica i until no batch is left."""
-    torch.set_num_threads(1)  # in this thread: the other cores are for its neighbours
-    layers = [list(replica.parameters()) for replica in replicas]  # each weight or bias is a "layer" here
-    others = [j for j in range(len(replicas)) if j != i]
-    chance = random.Random(f"worker {i} of seed 0")
-    peer: int | None = None  # the replica to meet during this backward pass
+    """Train replica i until no batch is left."""
+    torch.set_num_threads(1)  # Leave the other cores to the other workers.
+    layers = [list(replica.parameters()) for replica in replicas]  # Each weight or bias is a "layer" here.
+    peers = [j for j in range(len(replicas)) if j != i]
+    rng = random.Random(f"worker {i} of seed 0")
+    peer: int | None = None  # The replica to average with during this backward pass.
 
-    def gradient_is_ready(k: int, layer: Any) -> None:
-        """Autograd calls this in the middle of the backward pass, for the last layer first."""
-        x = layer.data  # .data: autograd would object to weights that change while it uses them
-        x.add_(layer.grad, alpha=-lr)  # the step of SGD
-        layer.grad = None  # it has served, and its memory is free
+    def on_gradient(k: int, layer: Any) -> None:
+        """Update and average layer k. Autograd calls this during the backward pass, last layer first."""
+        x = layer.data  # .data bypasses autograd's check for in-place changes.
+        x.add_(layer.grad, alpha=-lr)  # The SGD step.
+        layer.grad = None  # Free the gradient's memory.
         if peer is not None:
-            y = layers[peer][k].data  # the peer may be using it right now
+            y = layers[peer][k].data  # The peer may be using this layer right now.
+            # Applying a difference, rather than assigning the midpoint, preserves concurrent updates and
+            # the sum x + y (unless two threads write the same element at the same instant, which is rare).
             half = (x - y) / 2
-            x -= half  # both move by a difference: what somebody else has just written stays (but for the same
-            y += half  # number at the same instant, which is rare), and so does the sum of the two
+            x -= half
+            y += half
 
     for k, layer in enumerate(layers[i]):
-        layer.register_post_accumulate_grad_hook(partial(gradient_is_ready, k))
+        layer.register_post_accumulate_grad_hook(partial(on_gradient, k))
     for batch in batches:
-        peer = chance.choice(others) if others and chance.random() < 0.5 else None
+        peer = rng.choice(peers) if peers and rng.random() < 0.5 else None
         loss = loss_of(replicas[i], batch)
         loss.backward()
 
 
 def layup(model: nn.Module, loss_of: Loss, batches: list[Any], workers: int, lr: float) -> nn.Module:
-    """Train copies of a model, one a thread; returns their mean."""
+    """Train one copy of the model per thread and return the averaged model."""
     replicas = [copy.deepcopy(model) for _ in range(workers)]
-    shared = iter(batches)  # each batch goes to whoever asks next
+    shared = iter(batches)  # Each batch goes to the next free worker.
     with ThreadPoolExecutor(workers) as threads:
         list(threads.map(lambda i: worker(i, replicas, loss_of, shared, lr), range(workers)))
     return mean_of(replicas)
 
 
 def mean_of(replicas: list[nn.Module]) -> nn.Module:
-    """A model whose weights are the means of the replicas' weights."""
+    """Return a model whose weights are the mean of the replicas' weights."""
     weights, _ = torch.func.stack_module_state(replicas)
     mean = copy.deepcopy(replicas[0])
     mean.load_state_dict({name: copies.mean(dim=0) for name, copies in weights.items()}, strict=False)
@@ -70,7 +73,7 @@ def mean_of(replicas: list[nn.Module]) -> nn.Module:
 
 if __name__ == "__main__":
     torch.manual_seed(0)
-    x = torch.randn(50_000, 64)  # points; which of ten directions does each lie in?
+    x = torch.randn(50_000, 64)  # Random points, labeled by a random linear classifier with ten classes.
     y = (x @ torch.randn(64, 10)).argmax(dim=1)
     batches = list(zip(x[:48_000].split(64), y[:48_000].split(64)))
     model = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 256), nn.ReLU(), nn.Linear(256, 10))
@@ -80,8 +83,8 @@ if __name__ == "__main__":
 
     for workers in (1, 2, 4):
         start = time.perf_counter()
-        # A step of one worker moves the mean of n replicas by 1/n of it, so the steps are n times as long.
+        # One worker's step moves the mean of n replicas by only 1/n of its length, so scale the learning rate by n.
         mean = layup(model, loss_of, batches, workers, lr=0.05 * workers)
         seconds = time.perf_counter() - start
-        right = (mean(x[48_000:]).argmax(dim=1) == y[48_000:]).float().mean()
-        print(f"{workers} worker(s): {right:.1%} right after {len(batches)} batches, {seconds:.1f} s")
+        accuracy = (mean(x[48_000:]).argmax(dim=1) == y[48_000:]).float().mean()
+        print(f"{workers} worker(s): {accuracy:.1%} accuracy after {len(batches)} batches, {seconds:.1f} s")

@@ -1,12 +1,12 @@
 """Block-local learning on one page, in plain PyTorch.
 
-A model in blocks, each with a thread of its own.  No gradient passes from one block to another: beside each block a few
-feedback weights say what every label looks like in its output, and the block makes its output look more like that.
+The model is split into blocks with one thread each, and no gradient flows between blocks. Instead, a small feedback
+layer maps each label to a target direction in the block's output, and the block learns to align its output with it.
 
     python minilayup/one_page_bll.py
 
-The method: Kappel, Nazeer, Fokam, Mayr and Subramoney, arXiv 2305.14974, in its simplest form.  `minilayup.methods.blockwise.bll`
-has the others, and says what of them is the paper's.
+This is the simplest form of the method by Kappel, Nazeer, Fokam, Mayr and Subramoney, arXiv 2305.14974.
+`minilayup.methods.blockwise.bll` has the other variants and says which parts come from the paper.
 """
 
 import time
@@ -25,7 +25,7 @@ Thread = partial(ThreadPoolExecutor, 1, initializer=torch.set_num_threads, inita
 
 
 def step(weights: nn.Module, lr: float) -> None:
-    """SGD."""
+    """Apply one SGD step to a module and clear its gradients."""
     for parameter in weights.parameters():
         if parameter.grad is not None:
             parameter.data.add_(parameter.grad, alpha=-lr)
@@ -35,40 +35,42 @@ def step(weights: nn.Module, lr: float) -> None:
 def bll(
     blocks: Sequence[nn.Module], feedback: list[nn.Linear], batches: list[tuple[Tensor, Tensor]], lr: float
 ) -> None:
-    """Train blocks that follow one another; ``feedback`` has a layer for each but the last, from labels to features."""
+    """Train a sequence of blocks in place. ``feedback`` has a label-to-features layer for each block but the last."""
 
     def learn(k: int, x: Tensor, y: Tensor) -> Future[Any] | None:
         output = blocks[k](x)
         if k + 1 == len(blocks):
             F.cross_entropy(output, y).backward()
-            above = None
+            downstream = None
         else:
-            above = threads[k + 1].submit(learn, k + 1, output.detach(), y)  # it need not wait for what we learn
+            # The next block starts right away, without waiting for this block's backward pass.
+            downstream = threads[k + 1].submit(learn, k + 1, output.detach(), y)
             z = output.detach().requires_grad_()
-            F.cross_entropy(z @ feedback[k].weight, y).backward()  # does the output look like its label?
+            F.cross_entropy(z @ feedback[k].weight, y).backward()  # The block's local loss.
             output.backward(z.grad)
             step(feedback[k], lr)
         step(blocks[k], lr)
-        return above
+        return downstream
 
-    def finish(block: Future[Any] | None) -> None:
-        while block is not None:
-            block = block.result()  # or its error
+    def finish(future: Future[Any] | None) -> None:
+        """Wait until a batch has passed through all blocks, and re-raise any block's exception."""
+        while future is not None:
+            future = future.result()
 
-    under_way: deque[Future[Any]] = deque()
+    in_flight: deque[Future[Any]] = deque()
     with ExitStack() as stack:
         threads = [stack.enter_context(Thread()) for _ in blocks]
         for x, y in batches:
-            under_way.append(threads[0].submit(learn, 0, x, y))
-            if len(under_way) > len(blocks):
-                finish(under_way.popleft())
-        while under_way:
-            finish(under_way.popleft())
+            in_flight.append(threads[0].submit(learn, 0, x, y))
+            if len(in_flight) > len(blocks):
+                finish(in_flight.popleft())
+        while in_flight:
+            finish(in_flight.popleft())
 
 
 if __name__ == "__main__":
     torch.manual_seed(0)
-    x = torch.randn(50_000, 64)  # points; which of ten directions does each lie in?
+    x = torch.randn(50_000, 64)  # Random points, labeled by a random linear classifier with ten classes.
     y = (x @ torch.randn(64, 10)).argmax(dim=1)
     batches = list(zip(x[:48_000].split(64), y[:48_000].split(64)))
 
@@ -79,5 +81,5 @@ if __name__ == "__main__":
         start = time.perf_counter()
         bll(blocks, feedback, batches, lr=0.05)
         seconds = time.perf_counter() - start
-        right = (nn.Sequential(*blocks)(x[48_000:]).argmax(dim=1) == y[48_000:]).float().mean()
-        print(f"{count} blocks: {right:.1%} right, {seconds:.1f} s")
+        accuracy = (nn.Sequential(*blocks)(x[48_000:]).argmax(dim=1) == y[48_000:]).float().mean()
+        print(f"{count} blocks: {accuracy:.1%} accuracy, {seconds:.1f} s")

@@ -1,28 +1,29 @@
-"""What a run is to be: the arguments of `minilayup.train`, checked."""
+"""The validated arguments of `minilayup.train`, from which an engine builds a run."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
 
+from .methods.base import Method
 from .rules import Rule, Schedule
 from .task import Task
-
-if TYPE_CHECKING:
-    from .methods.base import Method
-    from .transport import Link
+from .transport import Link
 
 
 @dataclass(frozen=True)
 class Plan:
-    """Everything that a run is put together from, with the initial model.  Processes are sent it, and each puts the
-    same run together.  `minilayup.train` describes the fields.
+    """The complete configuration of a run. Worker processes receive a copy, and each builds the same run from it.
 
-    every: samples between two evaluations.
+    The fields not listed here are the arguments of `minilayup.train` with the same names.
+
+    Attributes:
+        model: Model with the initial weights.
+        every: Number of samples between two evaluations.
     """
 
     task: Task

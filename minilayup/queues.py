@@ -1,48 +1,62 @@
-"""What programs wait at: a queue and a barrier, written once over a clock's ``block`` and ``wake``."""
+"""A queue and a barrier between training threads, built on ``block`` and ``wake`` so that they work on both clocks."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Generic, TypeVar
-
-if TYPE_CHECKING:
-    from .threads import Clock, Program
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import AbstractContextManager
+from typing import Generic, Protocol, TypeVar
 
 Item = TypeVar("Item")
 
 
-class Queue(Generic[Item]):
-    """First in, first out.  Iterating ends when every producer has closed the queue and it is drained."""
+class Scheduler(Protocol):
+    """The part of `minilayup.threads.Clock` that queues and barriers need to suspend and resume threads."""
 
-    def __init__(self, clock: Clock, producers: int) -> None:
-        self._clock, self._producers = clock, producers
+    lock: AbstractContextManager[object]
+    stopped: bool
+
+    @property
+    def program(self) -> Hashable: ...
+
+    def block(self, key: object) -> None: ...
+
+    def wake(self, key: object) -> None: ...
+
+
+class Queue(Generic[Item]):
+    """An unbounded FIFO queue. Iteration ends when every producer has closed the queue and it is empty."""
+
+    def __init__(self, clock: Scheduler, producers: int) -> None:
+        self._clock = clock
+        self._producers = producers
         self._items: deque[Item] = deque()
 
     def put(self, item: Item) -> None:
-        """Append an item; never waits (what bounds a run is the pool of views)."""
+        """Append an item without blocking. Methods limit the batches in flight with a fixed pool of views instead."""
         with self._clock.lock:
             self._items.append(item)
             self._clock.wake(self)
 
     def __len__(self) -> int:
-        """Items that wait."""
+        """Return the number of queued items."""
         return len(self._items)
 
     def get(self) -> Item:
-        """Take the oldest item, waiting for one.
+        """Remove and return the oldest item, blocking until there is one.
 
-        Raises: EOFError when the queue is closed and empty.
+        Raises:
+            EOFError: If the queue is closed and empty.
         """
         with self._clock.lock:
             while not self._items:
                 if self._producers == 0:
-                    raise EOFError("the queue is closed and empty")
+                    raise EOFError("The queue is closed and empty.")
                 self._clock.block(self)
             return self._items.popleft()
 
     def close(self) -> None:
-        """One producer has put its last item."""
+        """Signal that one producer has put its last item."""
         with self._clock.lock:
             self._producers -= 1
             self._clock.wake(self)
@@ -56,16 +70,18 @@ class Queue(Generic[Item]):
 
 
 class Barrier:
-    """Everyone waits for the last one.  A program that ends after having used the barrier no longer counts."""
+    """A reusable barrier. A thread that ends after using the barrier no longer counts as a party."""
 
-    def __init__(self, clock: Clock, parties: int) -> None:
-        self._clock, self._parties = clock, parties
-        self._members: set[Program] = set()
-        self._arrived = self._generation = 0
+    def __init__(self, clock: Scheduler, parties: int) -> None:
+        self._clock = clock
+        self._parties = parties
+        self._members: set[Hashable] = set()
+        self._arrived = 0
+        self._generation = 0
         self._action: Callable[[], None] = lambda: None
 
     def wait(self, action: Callable[[], None] = lambda: None) -> None:
-        """Wait for all parties; the last to arrive runs ``action`` before anyone goes on."""
+        """Wait for all parties. The last thread to arrive runs ``action`` before any thread continues."""
         with self._clock.lock:
             self._members.add(self._clock.program)
             self._arrived += 1
@@ -75,8 +91,8 @@ class Barrier:
             while generation == self._generation:
                 self._clock.block(self)
 
-    def leave(self, program: Program) -> None:
-        """``program`` has ended (called by the clock)."""
+    def leave(self, program: Hashable) -> None:
+        """Remove a finished program from the barrier's parties. The clock calls this."""
         if program in self._members:
             self._members.discard(program)
             self._parties -= 1

@@ -1,10 +1,11 @@
-"""The storage: a `Replica` is the weights of one model, layer by layer.  To *write* a layer is to change them in place.
+"""Weight storage: a `Replica` is one copy of the model's weights, divided into layers that are updated in place.
 
-Programs never compute on it directly; each batch in flight has a `minilayup.view.View` over it.
+Threads never run a replica's module directly. Each batch in flight uses a `minilayup.view.View` of the replica.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from typing import Any
 
@@ -16,54 +17,66 @@ from .memory import ALIGNMENT, Memory
 
 
 class Layer:
-    """The trainable parameters that are written together, as tensors over one flat piece of storage.
+    """A group of trainable parameters that are updated and sent together, stored in one flat tensor.
 
     Attributes:
-        index: place in the replica, input side first.
-        name, parameters: of the module (or block, or parameter) that this is.
-        flat: 1-D storage of all parameters (padded with zeros to the alignment); a merge is one operation on it.
-        tensors: the parameters, in the model's shapes, over ``flat``.
-        state: the update rule's own (momentum, …); None until a rule begins.
-        writes: how often each writer has written this layer; each counter has one writer, so none is lost.
-        steps: running sum of this worker's own steps, kept only for exchange rules that send steps.
+        index: Position in the replica, counted from the input side.
+        name: Name of the module, block or parameter that forms the layer.
+        parameters: The layer's parameters in the replica's module.
+        flat: 1-D storage of all parameters, each zero-padded to `ALIGNMENT`, so a merge is a single tensor operation.
+        shapes: Shape and stride of each parameter.
+        tensors: One tensor per parameter, in that parameter's shape, sharing the storage of ``flat``.
+        state: Optimizer state, such as momentum buffers. None until it is set from `Rule.begin`.
+        writes: Number of updates and merges by each thread. Separate counters lose no increment in a race.
+        steps: Running sum of this worker's optimizer steps. None unless the exchange rule sends steps.
     """
 
     def __init__(
         self, index: int, name: str, parameters: list[nn.Parameter], writers: int, device: torch.device, memory: Memory
     ) -> None:
-        if len({p.dtype for p in parameters}) > 1:
-            raise ArgumentError(
-                f"layer '{name}' mixes {sorted(str(p.dtype) for p in parameters)}: use one dtype a layer"
-            )
-        self.index, self.name, self.parameters = index, name, parameters
-        step = ALIGNMENT // parameters[0].element_size()
-        starts = [0]
-        for p in parameters:
-            starts.append(starts[-1] + -(-p.numel() // step) * step)
-        self.flat = memory.zeros((starts[-1],), parameters[0].dtype, device)
-        self.shapes = [(p.shape, p.stride() if is_dense(p) else p.contiguous().stride()) for p in parameters]
-        self._starts = starts
+        if len({parameter.dtype for parameter in parameters}) > 1:
+            dtypes = sorted({str(parameter.dtype) for parameter in parameters})
+            raise ArgumentError(f"Layer '{name}' mixes the dtypes {dtypes}. Use one dtype per layer.")
+
+        self.index = index
+        self.name = name
+        self.parameters = parameters
+
+        alignment = ALIGNMENT // parameters[0].element_size()  # In elements.
+        self.shapes: list[tuple[torch.Size, tuple[int, ...]]] = []
+        self._offsets: list[int] = []
+        size = 0
+        for parameter in parameters:
+            stride = parameter.stride() if is_dense(parameter) else parameter.contiguous().stride()
+            self.shapes.append((parameter.shape, stride))
+            self._offsets.append(size)
+            size += math.ceil(parameter.numel() / alignment) * alignment
+
+        self.flat = memory.zeros((size,), parameters[0].dtype, device)
         self.tensors = self.over(self.flat)
         if memory.fresh:
-            for tensor, p in zip(self.tensors, parameters, strict=True):
-                tensor.copy_(p.detach())
+            for tensor, parameter in zip(self.tensors, parameters, strict=True):
+                tensor.copy_(parameter.detach())
+
         self.state: Any = None
         self.writes = memory.integers(writers)
         self.steps: Tensor | None = None
 
     def over(self, flat: Tensor) -> list[Tensor]:
-        """The parameters' shapes over another piece of storage laid out like ``flat``."""
-        at = flat.storage_offset()  # as_strided counts from the start of the storage
-        return [flat.as_strided(shape, stride, at + start) for (shape, stride), start in zip(self.shapes, self._starts)]
+        """Split a tensor with the layout of ``self.flat`` into one tensor per parameter, without copying."""
+        base = flat.storage_offset()  # as_strided() counts from the start of the underlying storage.
+        return [
+            flat.as_strided(shape, stride, base + offset) for (shape, stride), offset in zip(self.shapes, self._offsets)
+        ]
 
     @property
     def version(self) -> int:
-        """Writes this layer has taken, merges from peers included."""
+        """The number of updates and merges applied to this layer. Staleness is measured in versions."""
         return sum(self.writes)
 
 
 def is_dense(tensor: Tensor) -> bool:
-    """Whether the elements fill their storage without holes or overlaps (channels-last weights do)."""
+    """Return whether a tensor fills its storage without gaps or overlaps, as channels-last weights do."""
     expected = 1
     for stride, size in sorted((stride, size) for stride, size in zip(tensor.stride(), tensor.shape) if size > 1):
         if stride != expected:
@@ -75,64 +88,87 @@ def is_dense(tensor: Tensor) -> bool:
 def trainable(
     model: nn.Module, layers: str | list[str] = "module"
 ) -> Iterator[tuple[str, nn.Module, list[nn.Parameter]]]:
-    """Cut a model into layers, input side first: (name, module that reads it, its parameters).
+    """Divide a model's trainable parameters into layers, input side first. A tied parameter counts once.
 
     Args:
-        layers: "module": one module's own trainable parameters; "parameter": each one alone; or names of blocks
-            (modules), whose parameters form one layer each, everything else by module.  "block" finds them: what a
-            `Sequential` or `ModuleList` holds and has parts itself, as in a GPT or a ResNet.  A tied parameter counts
-            once.
+        model: Model to divide.
+        layers: What forms a layer. "module": the direct parameters of one module. "parameter": a single parameter.
+            A list of module names: all parameters of each named block, with the rest divided by module. "block": the
+            same, for every child of a `Sequential` or `ModuleList` that has submodules, as in a GPT or a ResNet.
 
-    Raises: `ArgumentError` for a block that the model does not have.
+    Yields:
+        The name of each layer, the module that reads it, and its parameters.
+
+    Raises:
+        ArgumentError: If ``layers`` is invalid or names a module that the model does not have.
     """
     modules = dict(model.named_modules())
-    blocks: list[str] = []
-    if isinstance(layers, str):
-        choose("layers", layers, ("module", "parameter", "block"), "a list of names")
-        if layers == "block":
-            blocks = [
-                f"{name}.{child}".lstrip(".")
-                for name, module in modules.items()
-                if isinstance(module, (nn.Sequential, nn.ModuleList))
-                for child, part in module.named_children()
-                if any(part.children())
-            ]
-    elif isinstance(layers, (list, tuple)):
-        blocks = [choose("layers", block, filter(None, modules)) for block in layers]
-    else:
-        raise ArgumentError(
-            f"layers={layers!r} is not allowed: give 'module', 'parameter', 'block' or a list of names."
-        )
+    blocks = _find_blocks(modules, layers)
     seen: set[int] = set()
-    inside: tuple[str, ...] = ()
+    block_prefixes: tuple[str, ...] = ()
+
     for name, module in modules.items():
-        if inside and name.startswith(inside):
-            continue
+        if name.startswith(block_prefixes):
+            continue  # Already covered by an enclosing block.
         is_block = name in blocks
         if is_block:
-            inside += (name + ".",)
-        own = [(n, p) for n, p in module.named_parameters(recurse=is_block) if p.requires_grad and id(p) not in seen]
-        seen |= {id(p) for _, p in own}
+            block_prefixes += (name + ".",)
+
+        parameters = {
+            key: parameter
+            for key, parameter in module.named_parameters(recurse=is_block)
+            if parameter.requires_grad and id(parameter) not in seen
+        }
+        seen.update(map(id, parameters.values()))
+
         if layers == "parameter":
-            yield from ((f"{name}.{n}".lstrip("."), module, [p]) for n, p in own)
-        elif own:
-            yield name or "(root)", module, [p for _, p in own]
+            for key, parameter in parameters.items():
+                yield f"{name}.{key}".lstrip("."), module, [parameter]
+        elif parameters:
+            yield name or "(root)", module, list(parameters.values())
 
 
-def untrained(model: nn.Module) -> list[Tensor]:
-    """The model's buffers (BatchNorm statistics, …), then its frozen parameters, which it may write itself."""
-    return [*model.buffers(), *(p for p in model.parameters() if not p.requires_grad)]
+def _find_blocks(modules: dict[str, nn.Module], layers: str | list[str]) -> list[str]:
+    """Validate ``layers`` and return the names of the modules that form one layer together with their submodules."""
+    if isinstance(layers, (list, tuple)):
+        return [choose("layers", block, filter(None, modules)) for block in layers]
+    if not isinstance(layers, str):
+        raise ArgumentError(
+            f"layers={layers!r} is not allowed. Pass 'module', 'parameter', 'block' or a list of names."
+        )
+    choose("layers", layers, ("module", "parameter", "block"), "a list of names")
+    if layers != "block":
+        return []
+
+    blocks = []
+    for name, module in modules.items():
+        if isinstance(module, (nn.Sequential, nn.ModuleList)):
+            for child_name, child in module.named_children():
+                if any(child.children()):
+                    blocks.append(f"{name}.{child_name}".lstrip("."))
+    return blocks
+
+
+def non_trainable_tensors(model: nn.Module) -> list[Tensor]:
+    """Return a model's buffers (such as BatchNorm statistics), then its frozen parameters, which it may also modify."""
+    return [*model.buffers(), *(parameter for parameter in model.parameters() if not parameter.requires_grad)]
 
 
 class Replica:
-    """The weights of one worker (or the one replica that all workers share).
+    """One copy of the model's weights, owned by one worker or shared by all.
 
     Args:
-        model: a fresh model; it becomes the replica's own, its parameters are laid over the layers' storage.
-        worker: whose replica this is.
-        writers: how many programs may write to it; those of peers do, too.
-        layers: how it is cut, see `trainable`.
-        memory: where its numbers lie; default this process's own.
+        model: Model to take ownership of. Its parameters and buffers are moved into ``memory``.
+        worker: Index of the worker that owns the replica.
+        writers: Number of threads that may update the replica, including those of peers.
+        layers: How to divide the model into layers, see `trainable`.
+        device: Device that stores the weights.
+        memory: Allocator for weights and counters. Defaults to process-local memory.
+
+    Attributes:
+        module: The model, whose parameters share the storage of the layers.
+        layers: The `Layer` objects, input side first.
+        layer_spec: The ``layers`` argument.
     """
 
     def __init__(
@@ -145,48 +181,52 @@ class Replica:
         memory: Memory | None = None,
     ) -> None:
         memory = Memory() if memory is None else memory
-        self.module, self.worker, self.cut = model.to(device), worker, layers
+        self.module = model.to(device)
+        self.worker = worker
+        self.layer_spec = layers
         self.layers: list[Layer] = []
         self._batches = memory.integers(1)
+
         for index, (name, _, parameters) in enumerate(trainable(model, layers)):
             layer = Layer(index, name, parameters, writers, torch.device(device), memory)
             for parameter, tensor in zip(parameters, layer.tensors, strict=True):
                 parameter.data = tensor
             self.layers.append(layer)
+
         for buffer in self.buffers():
-            piece = memory.zeros(buffer.shape, buffer.dtype, buffer.device)
+            storage = memory.zeros(buffer.shape, buffer.dtype, buffer.device)
             if memory.fresh:
-                piece.copy_(buffer)
-            buffer.data = piece
+                storage.copy_(buffer)
+            buffer.data = storage
 
     @property
     def batches(self) -> int:
-        """Batches written by this replica's own worker: how far it is."""
+        """The number of batches that this replica's worker has completed."""
         return self._batches[0]
 
-    def wrote(self) -> None:
-        """One more of them."""
+    def count_batch(self) -> None:
+        """Increment the completed-batch count."""
         self._batches[0] += 1
 
-    def hear(self, batches: int) -> None:
-        """A replica on another machine: its worker has written so many."""
+    def set_batch_count(self, batches: int) -> None:
+        """Set the completed-batch count of a remote replica, as reported by its rank."""
         self._batches[0] = batches
 
     @property
     def flats(self) -> list[Tensor]:
-        """The storage of each layer."""
+        """The flat storage of each layer."""
         return [layer.flat for layer in self.layers]
 
     @property
     def device(self) -> torch.device:
-        """Where its weights lie; "meta" if that is another machine."""
+        """The device of the weights, or "meta" for a replica on a remote rank."""
         return self.layers[0].flat.device
 
     @property
-    def here(self) -> bool:
-        """Whether its weights are on this machine."""
+    def is_local(self) -> bool:
+        """Whether the weights are accessible in this process, rather than stored on a remote rank."""
         return self.device.type != "meta"
 
     def buffers(self) -> list[Tensor]:
-        """What is not trained, and shared by all views of this replica, see `untrained`."""
-        return untrained(self.module)
+        """Return the module's buffers and frozen parameters, which all views of this replica share."""
+        return non_trainable_tensors(self.module)

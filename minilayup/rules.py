@@ -1,7 +1,10 @@
-"""Update rules, one layer at a time, through ``torch.optim``'s functional forms.
+"""Optimizers that update one layer at a time, built on the functional API of ``torch.optim``.
 
-A rule writes a layer's storage in place: ``x^l -= lr * opt(g^l)``.  Its state (momentum, …) belongs to the layer, so
-all programs that write one replica share it, without a lock, as they share the weights.
+An optimizer (a `Rule`) updates a layer's storage in place: ``x^l -= lr * opt(g^l)``. Its state, such as momentum,
+belongs to the layer. All threads that update one replica therefore share the state like the weights, without a lock.
+
+To add an optimizer, subclass `Rule` as a frozen dataclass, implement `Rule.begin` and `Rule.apply`, and pass an
+instance to ``train(rule=...)``.
 """
 
 from __future__ import annotations
@@ -9,7 +12,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor
 from torch.optim.adamw import adamw
@@ -26,43 +29,86 @@ __all__ = ["SGD", "AdamW", "Constant", "Cosine", "Rule", "Schedule", "Step", "Wa
 
 @dataclass(frozen=True)
 class Rule(ABC):
-    """How a layer's gradients change its weights.  ``lr`` is the learning rate that a schedule scales."""
+    """The base class of optimizers. It holds only hyperparameters; the state is stored with each layer.
+
+    Attributes:
+        lr: Base learning rate, which the schedule scales.
+    """
 
     lr: float
 
     @abstractmethod
     def begin(self, layer: Layer, memory: Memory) -> Any:
-        """The layer's state before the first step: one entry a parameter, over pieces of the memory."""
+        """Create the initial optimizer state of a layer, as a list with one entry per parameter.
+
+        Allocate the state from ``memory``, so that it is checkpointed and shared between processes.
+        """
 
     @abstractmethod
     def apply(self, tensors: list[Tensor], grads: list[Tensor], state: list[Any], lr: float) -> None:
-        """Change ``tensors`` in place, and ``state`` with them."""
+        """Perform one optimizer step, updating ``tensors`` and ``state`` in place.
+
+        Args:
+            tensors: Parameters of one layer that have a gradient.
+            grads: Gradient of each parameter.
+            state: Entry from `begin` for each parameter.
+            lr: Scheduled learning rate. Use it instead of ``self.lr``.
+        """
 
     def step(self, layer: Layer, grads: Grads, lr: float, state: Any = None) -> None:
-        """Write one layer.  Parameters without a gradient are left alone, as in ``torch.optim``.
+        """Update one layer. As in ``torch.optim``, parameters without a gradient are skipped.
 
-        state: of a writer that has its own; default the layer's, which all its writers share.
+        Args:
+            layer: Layer to update in place.
+            grads: Gradient of each parameter, or None.
+            lr: Scheduled learning rate.
+            state: Thread-private optimizer state. Defaults to the shared ``layer.state``.
         """
-        if layer.steps is not None:  # the sum of this worker's own steps: after minus before
+        if layer.steps is not None:  # Add this step to the running sum, as (weights after) - (weights before).
             layer.steps.sub_(layer.flat)
         self._step(layer, grads, lr, layer.state if state is None else state)
         if layer.steps is not None:
             layer.steps.add_(layer.flat)
 
     def _step(self, layer: Layer, grads: Grads, lr: float, state: Any) -> None:
-        if all(grad is not None for grad in grads):  # `None in grads` would compare tensors, for 30 µs each
+        if all(grad is not None for grad in grads):  # `None in grads` would compare tensors, at 30 µs each.
             self.apply(layer.tensors, grads, state, lr)  # type: ignore[arg-type]
             return
-        if there := [k for k, grad in enumerate(grads) if grad is not None]:
-            given = [grad for grad in grads if grad is not None]
-            self.apply([layer.tensors[k] for k in there], given, [state[k] for k in there], lr)
+
+        used = {index: grad for index, grad in enumerate(grads) if grad is not None}
+        if used:
+            tensors = [layer.tensors[index] for index in used]
+            slots = [state[index] for index in used]
+            self.apply(tensors, list(used.values()), slots, lr)
+
+
+def _allocate_like(layer: Layer, memory: Memory) -> list[Tensor]:
+    """Allocate one tensor of zeros per parameter of a layer, in a single buffer."""
+    return layer.over(memory.zeros(layer.flat.shape, layer.flat.dtype, layer.flat.device))
+
+
+class SGDState(NamedTuple):
+    """The state of SGD with momentum for one parameter.
+
+    Attributes:
+        momentum: Momentum buffer.
+        initialized: One-element flag, set once the first step has filled the buffer. It is allocated from the run's
+            memory so that it is checkpointed.
+    """
+
+    momentum: Tensor
+    initialized: list[int]
 
 
 @dataclass(frozen=True)
 class SGD(Rule):
-    """Stochastic gradient descent, bit for bit ``torch.optim.SGD``.
+    """Stochastic gradient descent, bitwise identical to ``torch.optim.SGD`` with the same arguments.
 
-    ``v = momentum v + (1 - dampening) (g + weight_decay x)``; ``x -= lr v``; Nesterov: ``x -= lr (g + momentum v)``.
+    With gradient ``g`` and momentum buffer ``v``, one step on the weights ``x`` is::
+
+        g += weight_decay * x
+        v = momentum * v + (1 - dampening) * g
+        x -= lr * (g + momentum * v if nesterov else v)
     """
 
     lr: float = 0.05
@@ -77,29 +123,50 @@ class SGD(Rule):
         number("weight_decay", self.weight_decay, 0, math.inf)
         number("dampening", self.dampening, 0, 1)
         if self.nesterov and (self.momentum == 0 or self.dampening != 0):
-            raise ArgumentError(f"nesterov=True needs momentum > 0 and dampening = 0; momentum is {self.momentum}")
+            raise ArgumentError(
+                f"nesterov=True needs momentum > 0 and dampening = 0, but got momentum={self.momentum} and "
+                f"dampening={self.dampening}. Change these values or pass nesterov=False."
+            )
 
-    def begin(self, layer: Layer, memory: Memory) -> list[tuple[Tensor, list[int]]] | list[None]:
-        """For each parameter its momentum buffer, and whether it has been used: the first step fills it."""
+    def begin(self, layer: Layer, memory: Memory) -> list[SGDState] | list[None]:
+        """Allocate a momentum buffer for each parameter. Without momentum, every entry is None."""
         if not self.momentum:
             return [None] * len(layer.tensors)
-        buffers = layer.over(memory.zeros(layer.flat.shape, layer.flat.dtype, layer.flat.device))
-        return [(buffer, memory.integers(1)) for buffer in buffers]
+        return [SGDState(buffer, initialized=memory.integers(1)) for buffer in _allocate_like(layer, memory)]
 
     def apply(self, tensors: list[Tensor], grads: list[Tensor], state: list[Any], lr: float) -> None:
-        if not self.momentum and not self.weight_decay:  # what sgd() below comes to, without its preparations
+        if not self.momentum and not self.weight_decay:  # Same result as sgd() below, without its overhead.
             for tensor, grad in zip(tensors, grads):
                 tensor.add_(grad, alpha=-lr)
             return
-        buffers = [own[0] if own and own[1][0] else None for own in state]
+
+        # On the first step, sgd() expects None and replaces it with a new momentum buffer.
+        buffers = [slot.momentum if slot and slot.initialized[0] else None for slot in state]
         sgd(
-            tensors, grads, buffers, foreach=False, fused=False, maximize=False, lr=lr, weight_decay=self.weight_decay,
-            momentum=self.momentum, dampening=self.dampening, nesterov=self.nesterov,
-        )  # fmt: skip
-        for own, buffer in zip(state, buffers):
-            if own and not own[1][0]:
-                own[0].copy_(buffer)
-                own[1][0] = 1
+            tensors,
+            grads,
+            buffers,
+            foreach=False,
+            fused=False,
+            maximize=False,
+            lr=lr,
+            weight_decay=self.weight_decay,
+            momentum=self.momentum,
+            dampening=self.dampening,
+            nesterov=self.nesterov,
+        )
+        for slot, buffer in zip(state, buffers):
+            if slot and not slot.initialized[0]:
+                slot.momentum.copy_(buffer)
+                slot.initialized[0] = 1
+
+
+class AdamWState(NamedTuple):
+    """The state of AdamW for one parameter: moving averages of the gradient and its square, and the step count."""
+
+    exp_avg: Tensor
+    exp_avg_sq: Tensor
+    step: Tensor
 
 
 @dataclass(frozen=True)
@@ -116,19 +183,31 @@ class AdamW(Rule):
         number("weight_decay", self.weight_decay, 0, math.inf)
         number("eps", self.eps, 0, math.inf)
         if not isinstance(self.betas, (tuple, list)) or len(self.betas) != 2:
-            raise ArgumentError(f"betas={self.betas!r} is not allowed: give two numbers, such as (0.9, 0.999).")
+            raise ArgumentError(f"betas={self.betas!r} is not allowed. Pass two numbers, such as (0.9, 0.999).")
         for beta in self.betas:
             number("betas", beta, 0, 1, open_high=True)
 
-    def begin(self, layer: Layer, memory: Memory) -> list[tuple[Tensor, Tensor, Tensor]]:
-        """For each parameter the running means of the gradient and of its square, and the number of steps."""
-        flat = layer.flat
-        means, squares = (layer.over(memory.zeros(flat.shape, flat.dtype, flat.device)) for _ in range(2))
-        return [(mean, square, memory.zeros(())) for mean, square in zip(means, squares)]
+    def begin(self, layer: Layer, memory: Memory) -> list[AdamWState]:
+        """Allocate both moment estimates and a step count for each parameter."""
+        exp_avgs = _allocate_like(layer, memory)
+        exp_avg_sqs = _allocate_like(layer, memory)
+        return [AdamWState(avg, avg_sq, step=memory.zeros(())) for avg, avg_sq in zip(exp_avgs, exp_avg_sqs)]
 
     def apply(self, tensors: list[Tensor], grads: list[Tensor], state: list[Any], lr: float) -> None:
-        means, squares, steps = (list(column) for column in zip(*state))
         adamw(
-            tensors, grads, means, squares, [], steps, foreach=False, fused=False, amsgrad=False, maximize=False, lr=lr,
-            beta1=self.betas[0], beta2=self.betas[1], weight_decay=self.weight_decay, eps=self.eps,
-        )  # fmt: skip
+            tensors,
+            grads,
+            exp_avgs=[slot.exp_avg for slot in state],
+            exp_avg_sqs=[slot.exp_avg_sq for slot in state],
+            max_exp_avg_sqs=[],
+            state_steps=[slot.step for slot in state],
+            foreach=False,
+            fused=False,
+            amsgrad=False,
+            maximize=False,
+            lr=lr,
+            beta1=self.betas[0],
+            beta2=self.betas[1],
+            weight_decay=self.weight_decay,
+            eps=self.eps,
+        )

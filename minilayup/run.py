@@ -1,220 +1,160 @@
-"""What a method sees of a run: replicas, views, batches, writes, puts.  Nothing else."""
+"""`Run`: the interface through which a method gets replicas, views and batches, updates layers and communicates."""
 
 from __future__ import annotations
 
 import copy
 import random
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from .budget import Batch, Budget
-from .gossip import Puts, source
+from .gossip import make_worker_rng
 from .hooks import Grads
 from .memory import Memory
-from .plan import Plan
 from .replica import Layer, Replica
+from .rules import Rule, Schedule
+from .task import Task
 from .threads import Clock
+from .transport import Link, Transport
 from .view import Observer, View
 
-if TYPE_CHECKING:  # what only methods with rounds ask for, and what is written down of a run
+if TYPE_CHECKING:  # The engine supplies the collectives and the trace.
     from .runtime.comm.collectives import MaybeTensor, Meeting, Steps
     from .runtime.comm.pending import Reduction
     from .runtime.comm.push import Push
     from .runtime.results.trace import Trace
 
 
-def nothing() -> None:
-    """Nobody wants to know."""
+def _noop() -> None:
+    pass
 
 
 class Diverged(RuntimeError):
-    """A loss or a weight is no longer finite."""
+    """The error raised when a loss or a weight becomes NaN or infinite."""
+
+
+@dataclass(frozen=True, match_args=False)  # Makes the fields read-only, so that a frozen dataclass conforms.
+class RunConfig(Protocol):
+    """The fields of `minilayup.plan.Plan` that a run reads. Plans and methods depend on `Run`, not the reverse."""
+
+    method: Any
+    task: Task
+    model: nn.Module
+    rule: Rule
+    schedule: Schedule
+    link: Link | None
+    layers: str | list[str]
+    seed: int
+    shuffle: bool
+    micro_batches: int
 
 
 class Run:
-    """One training run, as its programs see it.
+    """The state of one training run, and the operations that a method's threads perform on it.
+
+    Methods do not construct a run. `minilayup.train` validates its arguments into a `Plan` and calls an engine. The
+    engine constructs the run in `minilayup.runtime.engines.assembly`, passes it to `Method.programs`, and runs the
+    returned programs on its clock. With ``trace=True``, the default, it uses a subclass that also records each `write`
+    and `put`.
+
+    A typical method creates weights with `replica`, wraps them in a `view` and loops over `batches`. In the view's
+    callback, it updates each layer with `write` and may send it to a peer with `put`.
 
     Args:
-        budget, memory, trace: this run's own.
-        devices: where the replicas lie, worker w's on device w % how many there are.
-        meeting, transport, view: make what workers meet in, what puts layers, and the views; an engine has its own.
+        plan: Configuration of the run. Its task, model, rule, schedule, link, layers and seed become attributes.
+        clock: Clock that schedules the threads and provides queues and barriers.
+        budget: Stopping conditions and batch counter.
+        memory: Allocator for all state that is checkpointed or shared between processes.
+        trace: Event log.
+        devices: Devices of the replicas, assigned to workers round-robin.
+        meeting: Factory ``(workers, memory)`` for the collectives.
+        transport: Factory ``(exchange, writers, memory)`` for the gossip transport.
+        view: Factory for views, which takes the arguments of `View` positionally.
 
     Attributes:
-        workers: how many there are.  synchronous, identical: as the method says, see `Method`.
-        clock: what programs wait with.
-        model: with the initial weights; replicas are copies of it.
-        samples, updates: trained so far.  Each batch is one update; where replicas are identical, each round is.
-        seen: [program], the clock's time at which each last gave a sign of life.
-        gone: [worker], 1 for those that were lost with their processes.
+        workers: Number of workers.
+        synchronous: Whether workers wait for each other.
+        identical: Whether all replicas are equal after each round.
+        model: Model with the initial weights, which `replica` copies.
+        replicas: Replicas created so far.
+        writers: Length of per-thread counters: one entry per thread, and one for delayed message deliveries.
+        observer: Observer that views notify of their passes.
+        on_progress: Callback after each increase of `updates`. The engine uses it to trigger evaluations.
+        counter_lock: Lock that protects the sample and update counts.
+        heartbeats: Clock time at which each thread last reported progress.
+        is_lost: Per-worker flag, shared between processes: 1 if the worker's process has failed.
+        failures: Description of each failure, by worker: its cause and the push-sum weight lost with it.
     """
 
     def __init__(
         self,
-        plan: Plan,
+        plan: RunConfig,
         clock: Clock,
         budget: Budget,
         memory: Memory,
         trace: Trace,
         devices: Sequence[torch.device],
         meeting: Callable[[int, Memory], Meeting],
-        transport: Callable[..., Puts] = Puts,
+        transport: Callable[..., Transport] = Transport,
         view: Callable[..., View] = View,
     ) -> None:
-        method, self.plan, self.clock, self.budget, self.memory = plan.method, plan, clock, budget, memory
-        self.task, self.model, self.rule, self.seed, self.trace = plan.task, plan.model, plan.rule, plan.seed, trace
-        self.workers, self.synchronous, self.identical = method.workers, method.synchronous, method.identical
+        self.plan = plan
+        self.task = plan.task
+        self.model = plan.model
+        self.rule = plan.rule
+        self.schedule = plan.schedule
+        self.link = plan.link
+        self.layers = plan.layers
+        self.seed = plan.seed
+
+        method = plan.method
+        self.workers: int = method.workers
+        self.writers: int = method.threads + 1
+        self.synchronous: bool = method.synchronous
+        self.identical: bool = method.identical
+
+        self.clock = clock
+        self.budget = budget
+        self.memory = memory
+        self.trace = trace
+        self.counter_lock = memory.lock
+        self._devices = devices
+        self._make_view = view
+
         self.replicas: list[Replica] = []
-        self._samples, self._updates = memory.integers(1), memory.integers(1)
-        self.observer, self.crossed = Observer(), nothing
-        self.writers = method.threads + 1  # one counter each, and one for whoever carries messages
+        self.failures: dict[int, str] = {}
+        self.observer = Observer()
+        self.on_progress: Callable[[], None] = _noop
+        self._rngs = [make_worker_rng(worker, self.seed) for worker in range(self.workers)]
+        self._samplers = plan.task.streams(self.workers, budget.batch_size, self.seed, plan.shuffle)
+
+        # Checkpoints store buffers in allocation order, so the order of these lines must not change.
+        self._samples = memory.integers(1)
+        self._updates = memory.integers(1)
         self.transport = transport(method.exchange_rule(), self.writers, memory)
         self.transport.exchange.begin(len(trace.layers), self.workers, memory)
-        self.meeting = meeting(self.workers, memory)
-        self.lost: dict[int, str] = {}  # worker: why its process is gone, and the mass that went with it
-        self.seen, self.gone = memory.floats(method.threads), memory.integers(self.workers)
-        self._devices, self._view = devices, view
-        self._randoms = [source(worker, self.seed) for worker in range(self.workers)]
-        self._streams = plan.task.streams(self.workers, budget.batch_size, self.seed, plan.shuffle)
-        self._drawn = memory.integers(self.workers)  # batches that each worker has drawn from a stream of its own
-        self.counting = memory.lock
+        self.collectives = meeting(self.workers, memory)
+        self.heartbeats = memory.floats(method.threads)
+        self.is_lost = memory.integers(self.workers)
+        self._shard_positions = memory.integers(self.workers)  # Batches that each worker has drawn from its shard.
 
-    def watched_by(self, observer: Observer, crossed: Callable[[], None] = nothing) -> None:
-        """Before there are views: who is told of their passes, and what is called after each batch or round."""
-        self.observer, self.crossed = observer, crossed
+    # Replicas, views and method state
 
-    @property
-    def samples(self) -> int:
-        """Samples trained so far."""
-        return self._samples[0]
-
-    @property
-    def updates(self) -> int:
-        """Updates made so far: batches, or rounds of identical replicas."""
-        return self._updates[0]
-
-    # -- data --------------------------------------------------------------------------------------------------------
-    def _batch(self, worker: int, index: int, samples: int, left: int = 0) -> Batch:
-        """With identical shares batch k is the same rows whoever takes it; else each worker has rows of its own."""
-        if len(self._streams) == 1:
-            rows = self._streams[0].rows(index)
-        else:
-            rows = self._streams[worker].rows(self._drawn[worker])
-            self._drawn[worker] += 1
-        self.clock.program.step = index
-        data = self.task.batch(rows, self.device(worker), self.seed, index)
-        return Batch(index, samples, data, left, self.rule.lr * self.plan.schedule(samples))
-
-    def device(self, worker: int) -> torch.device:
-        """Where a worker's replica and data lie."""
-        return self._devices[worker % len(self._devices)]
-
-    def batches(self, worker: int) -> Iterator[Batch]:
-        """The worker's batches, until the budget is spent or the run is stopped."""
-        while (taken := self.budget.take(self.clock)) is not None:
-            yield self._batch(worker, self.budget.index(taken), taken * self.budget.batch_size)
-        self.meeting.leave()
-
-    def rounds(self, worker: int, steps: int | Steps = 1) -> Iterator[Batch]:
-        """As `batches`, but in rounds: in each, every worker gets ``steps`` batches or none, so that nobody who waits
-        for the others at the end of a round (``batch.last``) waits in vain.
-
-        steps: how many, or how many after so many samples.  Where the samples are spent, the last round is shorter.
-        """
-        size = self.budget.batch_size
-        in_round = steps if callable(steps) else lambda samples: steps
-        while (taken := self.meeting.next_round(worker, self.budget, in_round)) is not None:
-            first, count = taken
-            for k in range(count):
-                step = first + k * self.workers  # the first batch of all workers' k-th step
-                yield self._batch(worker, step + worker, step * size, left=count - 1 - k)
-            if self.identical and self.meeting.ends_round():
-                self._count(self.workers)
-        self.meeting.leave()
-
-    def begin_all_reduce(self, worker: int, tensors: Sequence[Tensor]) -> Reduction:
-        """An all-reduce in the background, to be waited for later: ``begin_all_reduce(i, tensors).wait()`` is
-        `all_reduce`.  The tensors must stay as they are until then."""
-        return self.meeting.begin_all_reduce(worker, tensors)
-
-    def all_reduce(self, worker: int, tensors: Sequence[MaybeTensor]) -> list[MaybeTensor]:
-        """The mean of each tensor over all workers; a None counts as zeros, and stays None where all are."""
-        return self.meeting.all_reduce(worker, tensors)
-
-    def wait_until(self, true: Callable[[], bool]) -> None:
-        """Wait until something is true that the workers' batches make true, or until none is left or under way.
-
-        For programs that take no batches themselves.
-        """
-
-        def over() -> bool:
-            with self.counting:
-                return self.budget.is_spent(self.clock) and self.samples == self.budget.taken * self.budget.batch_size
-
-        self.meeting.wait_until(lambda: true() or over())
-
-    def written(self, view: View) -> None:
-        """A view's batch is written."""
-        self.seen[view.program.index] = self.clock.now()
-        if view.layers[0].index > 0:  # of a part of the model: the batch counts when its first layers are written, too
-            return
-        if self.identical:  # all workers' batches are counted when the round is over
-            view.replica.wrote()
-        else:
-            self._count(1, view.replica)
-            self.meeting.written()
-
-    def _count(self, batches: int, replica: Replica | None = None) -> None:
-        with self.counting:
-            if replica is not None:
-                replica.wrote()
-            self._samples[0] += batches * self.budget.batch_size
-            self._updates[0] += 1
-        self.crossed()
-
-    def hear(self, worker: int, samples: int, updates: int, batches: int) -> None:
-        """A worker on another machine has trained so many more samples and updates; it has written ``batches``."""
-        with self.counting:
-            self._samples[0] += samples
-            self._updates[0] += updates
-        self.replicas[worker].hear(batches)
-
-    # -- weights -----------------------------------------------------------------------------------------------------
     def replica(self, worker: int = 0) -> Replica:
-        """A replica with the run's initial weights, the same for all."""
+        """Create a worker's replica and its optimizer state. All replicas start from the same weights."""
         model = copy.deepcopy(self.model)
-        replica = Replica(model, worker, self.writers, self.plan.layers, self.device(worker), self.memory)
+        replica = Replica(
+            model, worker, writers=self.writers, layers=self.layers, device=self.device(worker), memory=self.memory
+        )
         for layer in replica.layers:
             layer.state = self.rule.begin(layer, self.memory)
         self.transport.exchange.join(replica, self.memory)
         self.replicas.append(replica)
         return replica
-
-    def zeros_like(self, replica: Replica) -> list[Tensor]:
-        """Zeros, a tensor for each layer's storage, for what a method keeps beside the weights, such as a momentum.
-
-        They are saved with the run, so ask for them where the replicas are made, not in a program's body.
-        """
-        return [self.memory.zeros(flat.shape, flat.dtype, flat.device) for flat in replica.flats]
-
-    def copy_of(self, replica: Replica) -> list[Tensor]:
-        """As `zeros_like`, with the replica's initial weights."""
-        copies = self.zeros_like(replica)
-        for copied, flat in zip(copies, replica.flats):
-            if self.memory.fresh:
-                copied.copy_(flat)
-        return copies
-
-    def own_state(self, replica: Replica) -> list[Any]:
-        """An optimiser's state for each layer, as the replica has one: for programs that do not share it.  It is saved
-        with the run, too."""
-        return [self.rule.begin(layer, self.memory) for layer in replica.layers]
-
-    def lr(self, batch: Batch) -> float:
-        """The learning rate that a batch is written with."""
-        return batch.lr
 
     def view(
         self,
@@ -223,51 +163,247 @@ class Run:
         update: str = "layer",
         weights: str = "live",
     ) -> View:
-        """A view over a replica; ``on_layer`` is what happens when a layer's gradients are to be written."""
-        told = on_layer, self.written, self.observer
-        return self._view(replica, self.task.loss, *told, update, weights, self.plan.micro_batches)
+        """Create a view of a replica, which runs the forward and backward pass of one batch at a time.
+
+        Args:
+            replica: Replica whose weights the view shares.
+            on_layer: Callback ``(view, layer, grads)`` for each layer's gradients. Pass `write` for a plain update.
+            update: When to call ``on_layer``: "layer" during the backward pass, or "block" after it.
+            weights: Weights for the backward pass: "live" (the newest) or "stashed" (those of the forward pass).
+        """
+        return self._make_view(
+            replica,
+            self.task.loss,
+            on_layer,
+            self.on_batch_done,
+            self.observer,
+            update,
+            weights,
+            self.plan.micro_batches,
+        )
+
+    def device(self, worker: int) -> torch.device:
+        """Return the device that stores a worker's replica and batches."""
+        return self._devices[worker % len(self._devices)]
 
     def random(self, worker: int) -> random.Random:
-        """The worker's own source of random numbers (choice of peers, lost messages)."""
-        return self._randoms[worker]
+        """Return the worker's RNG for peer selection and message loss."""
+        return self._rngs[worker]
+
+    def zeros_like(self, replica: Replica) -> list[Tensor]:
+        """Allocate one flat tensor of zeros per layer, for method state such as an outer momentum.
+
+        The tensors are checkpointed, so allocate them together with the replicas, not in a program's body.
+        """
+        return [self.memory.zeros(flat.shape, flat.dtype, flat.device) for flat in replica.flats]
+
+    def copy_of(self, replica: Replica) -> list[Tensor]:
+        """Allocate a checkpointed copy of each layer's initial weights. See `zeros_like`."""
+        copies = self.zeros_like(replica)
+        for copied, flat in zip(copies, replica.flats):
+            if self.memory.fresh:
+                copied.copy_(flat)
+        return copies
+
+    def own_state(self, replica: Replica) -> list[Any]:
+        """Allocate checkpointed optimizer state for each layer, for a thread that does not share the replica's."""
+        return [self.rule.begin(layer, self.memory) for layer in replica.layers]
+
+    # Batches
+
+    def batches(self, worker: int) -> Iterator[Batch]:
+        """Yield batches for a worker until the budget is spent or the run is stopped. Faster workers get more."""
+        while (taken := self.budget.take(self.clock)) is not None:
+            yield self._load_batch(worker, self.budget.index(taken), taken * self.budget.batch_size)
+        self.collectives.leave()
+
+    def rounds(self, worker: int, steps: int | Steps = 1) -> Iterator[Batch]:
+        """Yield batches in rounds, for methods whose workers synchronize.
+
+        In each round, either every worker gets ``steps`` batches or none gets any. A collective at the end of a round
+        (``batch.last``) therefore never waits for a worker that has run out of batches.
+
+        Args:
+            worker: Index of the calling worker.
+            steps: Batches per worker and round, or a function from the samples seen to that number. The last round is
+                shorter if the sample budget runs out.
+        """
+        batch_size = self.budget.batch_size
+        steps_per_round = steps if callable(steps) else lambda samples: steps
+        while (taken := self.collectives.next_round(worker, self.budget, steps_per_round)) is not None:
+            first, count = taken
+            for k in range(count):
+                step_start = first + k * self.workers  # Index of worker 0's batch in this step.
+                yield self._load_batch(worker, step_start + worker, step_start * batch_size, left=count - 1 - k)
+            if self.identical and self.collectives.ends_round():
+                self._count_update(self.workers)
+        self.collectives.leave()
+
+    def lr(self, batch: Batch) -> float:
+        """Return the scheduled learning rate of a batch."""
+        return batch.lr
+
+    def _load_batch(self, worker: int, index: int, samples: int, left: int = 0) -> Batch:
+        """Load a batch onto a worker's device.
+
+        With IID data, all workers share one sampler, and batch ``index`` has the same samples whichever worker takes
+        it. With non-IID data, the worker draws the next batch of its shard.
+        """
+        if len(self._samplers) == 1:
+            sample_indices = self._samplers[0].rows(index)
+        else:
+            sample_indices = self._samplers[worker].rows(self._shard_positions[worker])
+            self._shard_positions[worker] += 1
+
+        self.clock.program.step = index
+        data = self.task.batch(sample_indices, self.device(worker), self.seed, index)
+        return Batch(index, samples, data, left=left, lr=self.rule.lr * self.schedule(samples))
+
+    # Layer updates
 
     def write(self, view: View, layer: Layer, grads: Grads, scale: float = 1.0, state: Any = None) -> None:
-        """Write a layer's gradients into the view's replica, now, without a lock.
+        """Update one layer with an optimizer step: immediately, in place and without a lock.
 
-        scale: of the learning rate.  state: the optimiser's, where the program has its own (`own_state`).
+        Args:
+            view: View that computed the gradients. Its batch determines the learning rate.
+            layer: Layer to update.
+            grads: Gradient of each parameter of the layer, or None.
+            scale: Multiplier of the learning rate.
+            state: The layer's entry from `own_state`. Defaults to the shared optimizer state.
         """
         assert view.batch is not None
         self.rule.step(layer, grads, view.batch.lr * scale, state)
         layer.writes[view.program.index] += 1
 
     def overwrite(self, layer: Layer, flat: Tensor) -> None:
-        """Replace a layer's weights by others, laid out like ``layer.flat``; a write like any other."""
+        """Replace a layer's weights with a tensor in the layout of ``layer.flat``, and increment its version."""
         layer.flat.copy_(flat)
         layer.writes[self.clock.program.index] += 1
 
     def add(self, layer: Layer, flat: Tensor) -> None:
-        """Add something to a layer's weights, without a lock: steps that are written meanwhile are kept."""
+        """Add a flat tensor to a layer's weights without a lock. Unlike `overwrite`, this keeps concurrent updates."""
         layer.flat.add_(flat)
         layer.writes[self.clock.program.index] += 1
 
+    # Gossip
+
+    def put(self, worker: int, peer: int, layer: Layer) -> None:
+        """Send a layer from ``worker`` to ``peer`` and merge it according to the method's exchange rule.
+
+        The send is one-sided: it never blocks, and the peer takes no part. A send to a failed worker is skipped.
+        """
+        writer: int = self.clock.thread_local.program.index
+        if self.is_lost[peer]:
+            self.transport.skipped[writer] += 1
+            return
+        self.transport.put(self.replicas[worker], self.replicas[peer], layer.index, writer, self._rngs[worker])
+
     def take(self, worker: int) -> None:
-        """Merge what waits for a worker into its replica, where the method's exchange rule lets messages wait."""
+        """Merge a worker's buffered messages into its replica, if the exchange rule buffers messages."""
         self.transport.take(self.replicas[worker], self.clock.program.index)
 
     def mass(self, worker: int, layer: Layer) -> float:
-        """Push-sum weight of a layer of a worker's replica."""
+        """Return the push-sum weight of a worker's layer."""
         return self.transport.exchange.ledger.mass(layer.index, worker)
 
-    def push(self, worker: int, to: int, source: int) -> Push:
-        """Send half of a worker's mass with its weights to one peer, and have the same of another: call ``merge()`` of
-        what this returns.  Every worker must do so; with `put` nobody waits."""
-        around = self.transport.exchange, self.replicas[worker]
-        return self.meeting.push(*around, to, source, self.clock.program.index)
+    # Collectives
 
-    def put(self, worker: int, peer: int, layer: Layer) -> None:
-        """Put a layer of one worker's replica into another's, one-sided, as the method's exchange rule says."""
-        writer: int = self.clock.here.program.index
-        if self.gone[peer]:
-            self.transport.skipped[writer] += 1
+    def all_reduce(self, worker: int, tensors: Sequence[MaybeTensor]) -> list[MaybeTensor]:
+        """Return the mean of each tensor over all workers, blocking until all have called this.
+
+        None counts as zeros. If all workers pass None for a tensor, its result is None.
+        """
+        return self.collectives.all_reduce(worker, tensors)
+
+    def begin_all_reduce(self, worker: int, tensors: Sequence[Tensor]) -> Reduction:
+        """Start a non-blocking `all_reduce` and return a handle whose ``wait()`` returns the result.
+
+        Do not modify the tensors until ``wait()`` has returned.
+        """
+        return self.collectives.begin_all_reduce(worker, tensors)
+
+    def push(self, worker: int, to: int, source: int) -> Push:
+        """Start a synchronous push-sum step: send the replica with half its push-sum weight, and receive a peer's.
+
+        Unlike `put`, this is a collective that every worker must call.
+
+        Args:
+            worker: Index of the calling worker.
+            to: Worker to send to.
+            source: Worker to receive from.
+
+        Returns:
+            A handle whose ``merge()`` waits for the incoming message and merges it.
+        """
+        replica = self.replicas[worker]
+        return self.collectives.push(self.transport.exchange, replica, to, source, self.clock.program.index)
+
+    def wait_until(self, true: Callable[[], bool]) -> None:
+        """Block until a condition holds or all batches are complete. This is for threads that take no batches.
+
+        Args:
+            true: Predicate that depends on training progress. It is checked again after each batch.
+        """
+
+        def is_finished() -> bool:
+            with self.counter_lock:
+                return self.budget.is_spent(self.clock) and self.samples == self.budget.taken * self.budget.batch_size
+
+        self.collectives.wait_until(lambda: true() or is_finished())
+
+    # Progress
+
+    @property
+    def samples(self) -> int:
+        """The number of samples trained on so far, over all workers."""
+        return self._samples[0]
+
+    @property
+    def updates(self) -> int:
+        """The number of model updates so far: one per batch, or one per round if the replicas are identical."""
+        return self._updates[0]
+
+    # Engine interface
+
+    def set_observer(self, observer: Observer, crossed: Callable[[], None] = _noop) -> None:
+        """Install the engine's callbacks. Call this before any view is created.
+
+        Args:
+            observer: Observer that views notify of their passes.
+            crossed: Callback after each batch or round, stored as ``on_progress``.
+        """
+        self.observer = observer
+        self.on_progress = crossed
+
+    def on_batch_done(self, view: View) -> None:
+        """Record a heartbeat and count the batch that a view has completed."""
+        self.heartbeats[view.program.index] = self.clock.now()
+        if view.layers[0].index > 0:  # In a model split into blocks, only the first block counts the batch.
             return
-        self.transport.put(self.replicas[worker], self.replicas[peer], layer.index, writer, self._randoms[worker])
+        if self.identical:  # rounds() counts the samples of all workers at the end of the round.
+            view.replica.count_batch()
+        else:
+            self._count_update(1, view.replica)
+            self.collectives.written()
+
+    def add_remote_progress(self, worker: int, samples: int, updates: int, batches: int) -> None:
+        """Add a remote rank's sample and update counts to the totals.
+
+        Args:
+            worker: Index of the remote worker.
+            samples: Samples trained on since its last report.
+            updates: Updates since its last report.
+            batches: Total number of batches that it has completed.
+        """
+        with self.counter_lock:
+            self._samples[0] += samples
+            self._updates[0] += updates
+        self.replicas[worker].set_batch_count(batches)
+
+    def _count_update(self, batches: int, replica: Replica | None = None) -> None:
+        with self.counter_lock:
+            if replica is not None:
+                replica.count_batch()
+            self._samples[0] += batches * self.budget.batch_size
+            self._updates[0] += 1
+        self.on_progress()

@@ -1,4 +1,4 @@
-"""Learning-rate schedules: samples seen -> factor on the rule's rate."""
+"""Learning rate schedules: functions from the number of samples seen to a multiplier of the base learning rate."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Schedule = Callable[[int], float]
 
 @dataclass(frozen=True)
 class Constant:
-    """Factor 1."""
+    """A constant learning rate: the multiplier is always 1."""
 
     def __call__(self, samples: int) -> float:
         return 1.0
@@ -21,7 +21,12 @@ class Constant:
 
 @dataclass(frozen=True)
 class WarmUp:
-    """Linearly from 0 to 1 over the first ``samples`` samples, then as ``then`` says (counted from the end of it)."""
+    """A linear warm-up of the learning rate multiplier from 0 to 1.
+
+    Args:
+        samples: Length of the warm-up, in samples.
+        then: Schedule after the warm-up. It counts samples from the end of the warm-up.
+    """
 
     samples: int
     then: Schedule = Constant()
@@ -30,12 +35,19 @@ class WarmUp:
         positive_int("samples", self.samples)
 
     def __call__(self, samples: int) -> float:
-        return (samples + 1) / self.samples if samples < self.samples else self.then(samples - self.samples)
+        if samples < self.samples:
+            return (samples + 1) / self.samples
+        return self.then(samples - self.samples)
 
 
 @dataclass(frozen=True)
 class Step:
-    """Times ``factor`` after every ``every`` samples."""
+    """A step decay of the learning rate.
+
+    Args:
+        every: Number of samples between two decays.
+        factor: Multiplier applied at each decay, between 0 and 1.
+    """
 
     every: int
     factor: float = 0.1
@@ -50,7 +62,12 @@ class Step:
 
 @dataclass(frozen=True)
 class Cosine:
-    """Half a cosine from 1 at the start to ``floor`` at ``samples`` (Loshchilov and Hutter 2017, arXiv 1608.03983)."""
+    """Cosine annealing of the learning rate (Loshchilov and Hutter 2017, arXiv 1608.03983).
+
+    Args:
+        samples: Number of samples over which the multiplier falls from 1 to ``floor``.
+        floor: Final multiplier, between 0 and 1.
+    """
 
     samples: int
     floor: float = 0.0
@@ -60,5 +77,5 @@ class Cosine:
         number("floor", self.floor, 0, 1)
 
     def __call__(self, samples: int) -> float:
-        done = min(samples / self.samples, 1.0)
-        return self.floor + (1 - self.floor) * (1 + math.cos(math.pi * done)) / 2
+        progress = min(samples / self.samples, 1.0)
+        return self.floor + (1 - self.floor) * (1 + math.cos(math.pi * progress)) / 2

@@ -1,8 +1,8 @@
-"""Programs, what they wait with, and how a run ends.
+"""Training threads: how they start, wait and stop.
 
-A *program* is a callable that one thread runs.  Whatever a program may wait for (time, a queue, a barrier, a message)
-it waits for through the `Clock`; ``clocks.py`` has the two of them, one for real time and one for virtual time.  Each
-wait is also the place where a run can be stopped: it raises `Stop`.
+A `Program` is the function that one thread runs. Every wait (for time to pass, a queue, a barrier or a message) goes
+through a `Clock`, so the same method runs in wall-clock time or in virtual time; `minilayup.clocks` implements both.
+Every wait is also a cancellation point: it raises `Stop` once the run is stopped.
 """
 
 from __future__ import annotations
@@ -13,65 +13,93 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import InitVar, dataclass, field
 from typing import Any
 
 import torch
 
 from .queues import Barrier, Queue
 
-STREAMS = threading.RLock()  # held by who sets or needs the default random streams, which a process has but once
+# PyTorch's default generators are global to the process. Hold this lock to seed them or to rely on their state.
+RNG_LOCK = threading.RLock()
 
 
 class Stop(BaseException):
-    """Raised in a program's waits once the run is stopped; it passes through ``backward()`` and ends the thread."""
+    """The signal that ends a thread of a stopped run. Waits raise it, and it propagates through ``backward()``."""
 
 
 class ProgramError(RuntimeError):
-    """The first exception of a run: its text names worker, program and step; ``__cause__`` is the original."""
+    """The first exception in any thread of a run.
+
+    The message names the worker, the thread and the step. ``__cause__`` is the original exception.
+    """
 
 
 class Deadlock(RuntimeError):
-    """Every program waits for another one."""
+    """The error raised when all threads of a run are waiting for each other."""
 
 
 @dataclass(eq=False)
 class Program:
-    """What one thread runs: the worker it belongs to, its body, and its group ("worker", "forward", "backward")."""
+    """The function that one thread runs, with that thread's identity and state.
+
+    A method sets ``worker``, ``body`` and ``group``. The engine and the clock manage the rest.
+
+    Attributes:
+        worker: Index of the worker that the thread belongs to.
+        body: Function to run.
+        group: Role of the thread, such as "worker", "forward" or "backward".
+        index: Position among the threads of the run. Per-thread counters are indexed by it.
+        seed: Seed of the thread's RNG on the virtual clock.
+        step: Index of the batch in progress, for error messages.
+        rng_state: The thread's RNG state on the virtual clock, carried from one segment (the part of a run between two
+            checkpoints) to the next. None starts from ``seed``. The constructor takes it as ``stream``.
+        baton: Lock that the thread waits on while it is suspended. Releasing it resumes the thread.
+    """
 
     worker: int
     body: Callable[[], None]
     group: str = "worker"
-    index: int = 0  # place among the run's programs: whoever keeps one counter a program indexes by it
-    seed: int = 0  # of the program's own random stream (virtual clock)
-    step: int = 0  # the batch it works on, for messages
-    stream: Any = None  # where its random stream stands, between two segments of a run (virtual clock)
-    baton: threading.Lock = field(default_factory=threading.Lock, repr=False)  # released: go on
+    index: int = 0
+    seed: int = 0
+    step: int = 0
+    stream: InitVar[Any] = None
+    baton: threading.Lock = field(default_factory=threading.Lock, repr=False)
+
+    def __post_init__(self, stream: Any) -> None:
+        self.rng_state = stream
 
     def __str__(self) -> str:
-        return f"worker {self.worker}, {self.group} program {self.index}, step {self.step}"
+        return f"worker {self.worker}, {self.group} thread {self.index}, step {self.step}"
 
 
 @contextmanager
-def as_before(gpus: Sequence[torch.device] = ()) -> Iterator[None]:
-    """Afterwards torch uses as many threads for one operation as before, and its default random streams, the CPU's and
-    those of ``gpus``, stand where they stood."""
-    threads = torch.get_num_threads()
-    streams = torch.random.fork_rng(gpus, device_type=gpus[0].type if gpus else None)
-    with STREAMS:
-        streams.__enter__()
+def preserve_torch_state(gpus: Sequence[torch.device] = ()) -> Iterator[None]:
+    """Restore PyTorch's intra-op thread count and the RNG states of the CPU and of ``gpus`` on exit."""
+    num_threads = torch.get_num_threads()
+    forked_rng = torch.random.fork_rng(gpus, device_type=gpus[0].type if gpus else None)
+    with RNG_LOCK:
+        forked_rng.__enter__()
     try:
         yield
     finally:
-        with STREAMS:
-            streams.__exit__(None, None, None)
-        torch.set_num_threads(threads)
+        with RNG_LOCK:
+            forked_rng.__exit__(None, None, None)
+        torch.set_num_threads(num_threads)
 
 
 class Clock:
-    """What both clocks share: who waits for what, how a run stops, the first error.
+    """The base class of both clocks: it starts threads, tracks blocked ones, stops the run and records the first error.
 
-    A subclass says how time passes and how a blocked program gives way to others.
+    A subclass defines how time passes and how a blocked thread yields to other threads.
+
+    Attributes:
+        unit: Name of the time unit, for display.
+        lock: Lock to hold around `block` and `wake`. It protects queues and barriers, never weights.
+        stopped: Whether `stop` has been called.
+        error: First exception in any thread, or None.
+        ended: Time at which the last thread ended, in this clock's seconds.
+        thread_local: Thread-local storage whose ``program`` is the calling thread's `Program`.
     """
 
     unit = "s"
@@ -80,168 +108,189 @@ class Clock:
         self.lock: AbstractContextManager[object] = nullcontext()
         self.stopped = False
         self.error: ProgramError | None = None
-        self.ended = 0.0  # when the last program ended, in the clock's seconds
+        self.ended = 0.0
+        self.thread_local = threading.local()
+
         self._waiting: dict[object, deque[Program]] = {}
         self._barriers: list[Barrier] = []
         self._alive = 0
-        self._done = threading.Event()  # every program has ended
+        self._done = threading.Event()  # Set when all programs have ended.
         self._aborted = False
-        self.here = threading.local()  # .program: whose thread this is
 
     @property
     def program(self) -> Program:
-        """The program whose thread this is."""
-        return self.here.program  # type: ignore[no-any-return]
+        """The `Program` of the calling thread."""
+        return self.thread_local.program  # type: ignore[no-any-return]
 
     def now(self) -> float:
-        """Seconds since the run began (virtual ones on the virtual clock)."""
+        """Return the seconds since the start of the run (virtual seconds on the virtual clock)."""
         raise NotImplementedError
 
     def continue_at(self, seconds: float) -> None:
-        """Before a run: let time begin at so many seconds, where another run was saved."""
+        """Start the clock at ``seconds`` instead of 0, to resume from a checkpoint. Call it before `run`."""
         raise NotImplementedError
 
     def sleep(self, seconds: float) -> None:
-        """Let ``seconds`` pass for the calling program."""
+        """Suspend the calling thread for ``seconds``."""
         raise NotImplementedError
 
     def call_later(self, seconds: float, action: Callable[[], None]) -> None:
-        """Run ``action`` after ``seconds``: a message on its way.  What is still on its way at a normal end arrives."""
+        """Schedule ``action``, such as the delivery of a message, to run after ``seconds``.
+
+        Actions that are pending when the run ends are still executed, unless the run was stopped.
+        """
         raise NotImplementedError
 
     def block(self, key: object) -> None:
-        """Wait until somebody calls ``wake(key)``.  The caller holds ``lock``; it is released meanwhile.
+        """Suspend the calling thread until ``wake(key)`` is called.
 
-        Raises: `Deadlock` when nobody is left who could call it.
+        The caller must hold ``lock``, which is released during the wait.
+
+        Raises:
+            Deadlock: If no thread is left that could call `wake`.
         """
         raise NotImplementedError
 
     def wake(self, key: object) -> None:
-        """Let every program that is blocked on ``key`` go on.  The caller holds ``lock``."""
+        """Resume all threads that are blocked on ``key``. The caller must hold ``lock``."""
         for program in self._waiting.pop(key, ()):
             self._resume(program)
 
-    def queue(self, producers: int = 1) -> Queue:  # type: ignore[type-arg]
-        """A first-in first-out queue between programs; it closes after its last producer."""
+    def queue(self, producers: int = 1) -> Queue[Any]:
+        """Create a FIFO queue between threads, which closes once each of its ``producers`` has closed it."""
         return Queue(self, producers)
 
     def barrier(self, parties: int) -> Barrier:
-        """A barrier for ``parties`` programs; it shrinks when one of them ends."""
+        """Create a barrier for ``parties`` threads, which shrinks when one of them ends."""
         barrier = Barrier(self, parties)
         self._barriers.append(barrier)
         return barrier
 
     def stop(self) -> None:
-        """End the run now: every program raises `Stop` at its next wait."""
+        """Stop the run: every thread raises `Stop` at its next wait."""
         self.stopped = True
-
-    @as_before()
-    def run(self, programs: list[Program], tick: Callable[[], None] = lambda: None) -> None:
-        """Run all programs to their end; ``tick`` is called about ten times a second from the calling thread.
-
-        Whatever happens (end, exception, Ctrl-C), no thread is left when this returns or raises, and torch's thread
-        count and random stream are the caller's again.
-
-        Raises: `ProgramError` for the first exception in any program.
-        """
-        if not programs:
-            raise ValueError("there are no programs to run")
-        self._alive = len(programs)
-        threads = [
-            threading.Thread(target=self._body, args=(p,), name=f"minilayup-{p.group}-{p.index}") for p in programs
-        ]
-        for program in programs:
-            program.baton.acquire()
-        try:
-            for thread in threads:
-                thread.start()
-        except BaseException:  # no more threads, or Ctrl-C: those that have started end without having run
-            self._aborted = True
-            for program in programs:
-                program.baton.release()
-            self._join(threads)
-            raise
-        try:
-            self._begin(programs)
-            while not self._done.wait(0.1):
-                tick()
-        except BaseException:  # Ctrl-C or a failing tick
-            self.stop()
-            raise
-        finally:
-            self._join(threads)
-            self._end()
-        if self.error is not None:
-            raise self.error
-
-    def _begin(self, programs: list[Program]) -> None:
-        raise NotImplementedError
-
-    def _enter(self, program: Program) -> None:
-        """The calling program begins."""
-
-    def _resume(self, program: Program) -> None:
-        raise NotImplementedError
-
-    def _leave(self) -> None:
-        """The calling program has ended; the caller holds ``lock``."""
-        raise NotImplementedError
-
-    def _end(self) -> None:
-        """All programs have ended."""
-
-    def _join(self, threads: list[threading.Thread]) -> None:
-        """Wait for all threads; a second Ctrl-C leaves none behind either.
-
-        Up to Python 3.12 a Ctrl-C in ``Thread.join`` marks a thread that still runs as ended.  So it is the programs'
-        own word that is waited for, and the join comes when there is nothing left to wait for.  After it, a thread
-        still frees what torch kept for it (an exception that passed through ``backward()``); the interpreter must not
-        end before that, or the process aborts.  Linux shows such threads in /proc.
-        """
-        names = [f"/proc/self/task/{thread.native_id}" for thread in threads if thread.native_id]
-        while threads or any(map(os.path.exists, names)):
-            try:
-                if not self._aborted:
-                    self._done.wait()
-                if not threads:
-                    time.sleep(0.001)
-                    continue
-                if threads[-1].ident is not None:  # it was started
-                    threads[-1].join()
-                threads.pop()
-            except KeyboardInterrupt:
-                self.stop()
 
     def check(self) -> None:
         """Raise `Stop` if the run is stopped."""
         if self.stopped:
             raise Stop
 
-    def _fail(self, where: str, error: BaseException) -> None:
+    @preserve_torch_state()
+    def run(self, programs: list[Program], tick: Callable[[], None] = lambda: None) -> None:
+        """Run each program in a new thread and wait until all have ended.
+
+        No thread outlives this call, even after an exception or Ctrl-C. PyTorch's intra-op thread count and RNG state
+        are restored.
+
+        Args:
+            programs: Programs to run, at least one.
+            tick: Callback that the calling thread runs about ten times per second.
+
+        Raises:
+            ProgramError: If a program raises an exception. Only the first one is reported.
+        """
+        if not programs:
+            raise ValueError("There are no programs to run. Pass at least one Program.")
+
+        self._alive = len(programs)
+        threads = []
+        for program in programs:
+            program.baton.acquire()  # Keeps the thread suspended until all threads have started.
+            name = f"minilayup-{program.group}-{program.index}"
+            threads.append(threading.Thread(target=self._run_program, args=(program,), name=name))
+
+        try:
+            for thread in threads:
+                thread.start()
+        except BaseException:  # Thread limit or Ctrl-C. The threads that did start exit without running their bodies.
+            self._aborted = True
+            for program in programs:
+                program.baton.release()
+            self._join(threads)
+            raise
+
+        try:
+            self._start_programs(programs)
+            while not self._done.wait(0.1):
+                tick()
+        except BaseException:  # Ctrl-C, or an exception in tick().
+            self.stop()
+            raise
+        finally:
+            self._join(threads)
+            self._on_run_end()
+        if self.error is not None:
+            raise self.error
+
+    def _start_programs(self, programs: list[Program]) -> None:
+        """Schedule the programs, whose threads have started and are suspended."""
+        raise NotImplementedError
+
+    def _on_program_start(self, program: Program) -> None:
+        """Prepare the calling thread before it runs the program's body."""
+
+    def _resume(self, program: Program) -> None:
+        """Make a suspended thread runnable."""
+        raise NotImplementedError
+
+    def _on_program_end(self) -> None:
+        """Handle the end of the calling thread's program. The caller holds ``lock``."""
+        raise NotImplementedError
+
+    def _on_run_end(self) -> None:
+        """Clean up after all threads have ended."""
+
+    def _join(self, threads: list[threading.Thread]) -> None:
+        """Wait until all threads have exited, even if a second Ctrl-C arrives.
+
+        Up to Python 3.12, Ctrl-C during ``Thread.join`` marks a running thread as finished. So first wait for the
+        programs to signal completion, and only then join. A joined thread may still be freeing PyTorch's thread-local
+        state (an exception that propagated through ``backward()``), and the process aborts if the interpreter exits
+        before it is done. Linux lists such threads in /proc.
+        """
+        proc_paths = [f"/proc/self/task/{thread.native_id}" for thread in threads if thread.native_id]
+        while threads or any(map(os.path.exists, proc_paths)):
+            try:
+                if not self._aborted:
+                    self._done.wait()
+                if not threads:
+                    time.sleep(0.001)
+                    continue
+                if threads[-1].ident is not None:  # Only a started thread can be joined.
+                    threads[-1].join()
+                threads.pop()
+            except KeyboardInterrupt:
+                self.stop()
+
+    def _fail(self, location: str, error: BaseException) -> None:
+        """Stop the run and record ``error``, unless an earlier error is already recorded."""
         if self.error is None:
-            self.error = ProgramError(f"{where}: {type(error).__name__}: {error}")
+            self.error = ProgramError(f"{location}: {type(error).__name__}: {error}")
             self.error.__cause__ = error
         self.stop()
 
-    def _body(self, program: Program) -> None:
-        self.here.program = program
-        torch.set_num_threads(1)  # from the main thread it does not reach a thread whose first operation is a product
+    def _run_program(self, program: Program) -> None:
+        self.thread_local.program = program
+        # Set per thread: the main thread's setting does not reach a thread whose first operation is a matmul.
+        torch.set_num_threads(1)
         program.baton.acquire()
         if self._aborted:
             return
+
         try:
             self.check()
-            self._enter(program)
+            self._on_program_start(program)
             program.body()
         except Stop:
             pass
         except BaseException as error:
             self._fail(str(program), error)
+
         with self.lock:
             self.ended = self.now()
             self._alive -= 1
             for barrier in self._barriers:
                 barrier.leave(program)
-            self._leave()
+            self._on_program_end()
         if self._alive == 0:
             self._done.set()

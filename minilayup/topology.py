@@ -1,4 +1,8 @@
-"""Who talks to whom: the graph of the workers, and the draw of a peer."""
+"""Communication topologies: the graph of which workers may send to which, and peer selection.
+
+For a custom topology, pass a networkx graph as ``topology=``. To add a named one, extend `TOPOLOGIES` and
+`_build_graph`.
+"""
 
 from __future__ import annotations
 
@@ -14,39 +18,61 @@ TOPOLOGIES = ("complete", "ring", "exponential", "star")
 
 
 def peers_of(graph: str | networkx.Graph, workers: int) -> list[list[int]]:
-    """The peers each worker may put to.
+    """Return, for each worker, the sorted list of peers that it may send to.
 
     Args:
-        graph: "complete"; "ring" (both neighbours); "exponential" (directed, to i + 1, 2, 4, … as in SGP, Assran et al.
-            2019, arXiv 1811.10792); "star" (worker 0 in the middle); or a networkx graph with the nodes 0 … workers-1.
+        graph: "complete", "ring" (both neighbors), "exponential" (directed, from i to i + 1, 2, 4, ... as in SGP,
+            Assran et al. 2019, arXiv 1811.10792), "star" (worker 0 at the center), or a networkx graph with the nodes 0
+            to ``workers - 1``.
+        workers: Number of workers.
 
-    Raises: `ArgumentError` for an unknown name, other nodes, or a graph in which some worker never hears of another.
+    Raises:
+        ArgumentError: If the name is unknown, or if the graph has other nodes or is not (strongly) connected.
     """
-    if graph == "complete":  # the default does without networkx, whose import takes half a second in each process
+    if graph == "complete":  # The default avoids networkx, which takes half a second to import in each process.
         return [[j for j in range(workers) if j != i] for i in range(workers)]
     import networkx as nx
 
     if isinstance(graph, str):
-        choose("topology", graph, TOPOLOGIES)
-        if graph == "exponential":
-            hops = [2**k for k in range(max(1, (workers - 1).bit_length()))]
-            graph = nx.DiGraph((i, (i + hop) % workers) for i in range(workers) for hop in hops if hop % workers)
-            graph.add_nodes_from(range(workers))
-        elif graph == "star":
-            graph = nx.star_graph(workers - 1)
-        else:
-            graph = nx.complete_graph(workers) if workers < 3 else nx.cycle_graph(workers)
+        graph = _build_graph(choose("topology", graph, TOPOLOGIES), workers)
     if not isinstance(graph, nx.Graph):
-        raise ArgumentError(f"topology must be one of {', '.join(TOPOLOGIES)} or a networkx graph, not {graph!r}")
+        raise ArgumentError(
+            f"topology={graph!r} is not allowed. Pass one of {', '.join(TOPOLOGIES)} or a networkx graph."
+        )
     if set(graph) != set(range(workers)):
         raise ArgumentError(
-            f"topology has the nodes {sorted(graph, key=str)}; {workers} workers need 0 to {workers - 1}"
+            f"The topology has the nodes {sorted(graph, key=str)}. "
+            f"For {workers} workers, pass a graph with the nodes 0 to {workers - 1}."
         )
-    if not (nx.is_strongly_connected(graph) if graph.is_directed() else nx.is_connected(graph)):
-        raise ArgumentError("topology is disconnected: some worker would never hear of another")
+    is_connected = nx.is_strongly_connected(graph) if graph.is_directed() else nx.is_connected(graph)
+    if not is_connected:
+        raise ArgumentError("The topology is disconnected. Add edges so that every worker can reach every other one.")
+
     return [sorted(j for j in graph[i] if j != i) for i in range(workers)]
 
 
+def _build_graph(name: str, workers: int) -> networkx.Graph:
+    """Build the graph of a named topology."""
+    import networkx as nx
+
+    if name == "exponential":
+        hops = [2**k for k in range(max(1, (workers - 1).bit_length()))]
+        graph = nx.DiGraph((i, (i + hop) % workers) for i in range(workers) for hop in hops if hop % workers)
+        graph.add_nodes_from(range(workers))
+        return graph
+    if name == "star":
+        return nx.star_graph(workers - 1)
+    if name == "ring" and workers >= 3:
+        return nx.cycle_graph(workers)
+    return nx.complete_graph(workers)
+
+
 def choose_peer(peers: list[int], source: random.Random, rates: list[float] | None = None) -> int:
-    """Draw a peer: each as likely as the other, or in proportion to ``rates`` (batches written)."""
+    """Draw a random peer.
+
+    Args:
+        peers: Worker indices to choose from.
+        source: RNG to draw from.
+        rates: Relative probability of each peer, such as its completed batches. None draws uniformly.
+    """
     return source.choice(peers) if rates is None else source.choices(peers, rates)[0]

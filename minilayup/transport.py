@@ -1,4 +1,8 @@
-"""What lies between two workers: latency, bandwidth and loss, and the messages that are on their way."""
+"""Delivery of gossip messages between replicas: immediately, or over a simulated network `Link`.
+
+The exchange rule (`minilayup.gossip`) decides what a message contains and how it is merged. The transport decides when
+it arrives. `minilayup.runtime` has subclasses for GPUs and for multi-node runs.
+"""
 
 from __future__ import annotations
 
@@ -16,15 +20,15 @@ from .threads import Clock
 
 @dataclass(frozen=True)
 class Link:
-    """What lies between two workers.
+    """A simulated network connection between each pair of workers.
 
     Args:
-        latency: seconds from sending to arrival (the clock's: virtual ones on the virtual clock).
-        bandwidth: bytes/s of each directed pair; messages of one pair queue up.
-        loss: share of messages that never arrive.  Those that somebody waits for, and the answers of a pair average,
-            are repeated until they do.
-        lost: what becomes of a lost push-sum message: "counted" (its mass is gone, and reported) or "returned" (the
-            sender notices and takes its mass and weights back).
+        latency: Delay from sending to arrival, in the clock's seconds (virtual seconds on the virtual clock).
+        bandwidth: Bytes per second for each pair and direction. Messages on the same connection queue up.
+        loss: Probability that a gossip message is dropped. Messages that a worker waits for, and the replies of
+            pairwise averaging, are treated as retransmitted and always arrive.
+        lost: What happens to a dropped push-sum message. "counted": its push-sum weight is lost and reported.
+            "returned": the sender notices and merges the message back into its layer.
     """
 
     latency: float = 0.0
@@ -40,112 +44,141 @@ class Link:
         choose("lost", self.lost, ("counted", "returned"))
 
     def all_reduce_time(self, size: int, workers: int) -> float:
-        """Seconds of a ring all-reduce of ``size`` bytes: 2 (n-1) messages of size/n one after the other."""
+        """Return the seconds for a ring all-reduce of ``size`` bytes: 2(n - 1) sequential messages of size/n bytes."""
         return 2 * (workers - 1) * (self.latency + size / workers / self.bandwidth)
 
 
 class Transport:
-    """Puts between replicas of one process, each at once; a `minilayup.transport.Link` delays them.
+    """Immediate delivery of layers between replicas that share memory.
 
-    A put is one-sided: the sender's thread does all of it, for both layers; the receiving worker takes no part.  A
-    merge counts as a write: it raises the layer's version.
+    A send is one-sided: the sender's thread updates both layers, and the receiving worker takes no part. A merge
+    increments the layer's version, like an optimizer step.
+
+    Args:
+        exchange: Exchange rule that builds and merges the messages.
+        writers: Number of threads that may send or merge. Each has a separate entry in every counter.
+        memory: Allocator for the counters.
 
     Attributes:
-        bytes: [writer], bytes put by each program, answers included.
-        merges, skipped, lost: [writer], messages merged, not sent (by the rule), dropped.
+        bytes: Bytes sent per thread, including replies.
+        merges: Messages merged per thread.
+        skipped: Sends skipped per thread.
+        lost: Messages dropped per thread.
     """
 
     def __init__(self, exchange: Exchange, writers: int, memory: Memory) -> None:
         self.exchange = exchange
-        self.bytes, self.merges, self.skipped, self.lost = (memory.integers(writers) for _ in range(4))
+        self.bytes = memory.integers(writers)
+        self.merges = memory.integers(writers)
+        self.skipped = memory.integers(writers)
+        self.lost = memory.integers(writers)
 
     def put(self, mine: Replica, theirs: Replica, layer: int, writer: int, chance: random.Random) -> None:
-        """Put one layer of a replica into another's, as the exchange rule says.  Never waits.
+        """Send one layer to another replica according to the exchange rule, without blocking.
 
-        writer: the program that does so.  chance: of what is random on the way.
+        Args:
+            mine: Sending replica.
+            theirs: Receiving replica.
+            layer: Index of the layer.
+            writer: Index of the calling thread.
+            chance: RNG that decides whether a lossy link drops the message.
         """
         message = self.exchange.send(mine.worker, theirs.worker, mine.layers[layer])
         if message is None:
             self.skipped[writer] += 1
             return
         self.bytes[writer] += message.flat.nbytes
-        self._carry(mine, theirs, layer, message, writer, chance)
+        self._deliver(mine, theirs, layer, message, writer, chance)
 
-    def _carry(
-        self, mine: Replica, theirs: Replica, layer: int, message: Message, writer: int, chance: random.Random
+    def _deliver(
+        self, mine: Replica, theirs: Replica, layer: int, message: Message, writer: int, rng: random.Random
     ) -> None:
-        """Bring a message to the receiver, and the answer back."""
+        """Deliver a message to the receiver, and its reply, if any, to the sender."""
         reply = self._receive(mine, theirs, layer, message, writer)
         if reply is not None:
             self._settle(mine, theirs, layer, reply, writer)
 
     def _receive(self, mine: Replica, theirs: Replica, layer: int, message: Message, writer: int) -> Message | None:
+        """Merge a message into the receiving replica and return the reply, if any."""
         reply = self.exchange.receive(mine.worker, theirs.worker, theirs.layers[layer], message)
-        self._merged(theirs.layers[layer], writer)
+        self._count_merge(theirs.layers[layer], writer)
         if reply is not None:
             self.bytes[writer] += reply.flat.nbytes
         return reply
 
     def _settle(self, mine: Replica, theirs: Replica, layer: int, reply: Message, writer: int) -> None:
+        """Merge a reply into the sending replica."""
         self.exchange.settle(mine.worker, theirs.worker, mine.layers[layer], reply)
-        self._merged(mine.layers[layer], writer)
+        self._count_merge(mine.layers[layer], writer)
 
     def take(self, mine: Replica, writer: int) -> None:
-        """Merge what waits for a replica into it, where the exchange rule lets messages wait."""
+        """Merge a replica's buffered messages into it, if the exchange rule buffers messages."""
         for layer in mine.layers:
             if self.exchange.take(mine.worker, layer):
                 layer.writes[writer] += 1
                 self.merges[writer] += 1
 
-    def _merged(self, layer: Layer, writer: int) -> None:
-        if not self.exchange.waits:  # else it is merged when it is taken
+    def _count_merge(self, layer: Layer, writer: int) -> None:
+        if not self.exchange.waits:  # Buffered messages are counted in take().
             layer.writes[writer] += 1
             self.merges[writer] += 1
 
 
 class LinkTransport(Transport):
-    """Puts over a `Link`: whoever carries a message merges it when it arrives.
+    """Delivery over a simulated `Link`: the clock merges each message at its arrival time.
 
     Args:
-        link: None: a put is there at once.
+        clock: Clock that schedules the arrivals.
+        link: Network to simulate. None delivers immediately.
+        exchange: Exchange rule that builds and merges the messages.
+        writers: Number of entries per counter. The last one is reserved for delayed deliveries.
+        memory: Allocator for the counters.
     """
 
     def __init__(self, clock: Clock, link: Link | None, exchange: Exchange, writers: int, memory: Memory) -> None:
         super().__init__(exchange, writers, memory)
-        self._clock, self.link = clock, link
-        self._courier = writers - 1  # the last writer: who merges a message that was on its way
-        self._free: dict[tuple[int, int], float] = {}  # when the link of a pair has sent what was put on it
+        self.link = link
+        self._clock = clock
+        self._delivery_writer = writers - 1
+        self._busy_until: dict[tuple[int, int], float] = {}  # End of the last transmission, by (sender, receiver).
 
-    def _carry(
-        self, mine: Replica, theirs: Replica, layer: int, message: Message, writer: int, chance: random.Random
+    def _deliver(
+        self, mine: Replica, theirs: Replica, layer: int, message: Message, writer: int, rng: random.Random
     ) -> None:
         if self.link is None:
-            super()._carry(mine, theirs, layer, message, writer, chance)
+            super()._deliver(mine, theirs, layer, message, writer, rng)
             return
-        message = message._replace(flat=message.flat.clone())  # the sender goes on writing its layer
-        if chance.random() < self.link.loss:
+
+        message = message._replace(flat=message.flat.clone())  # The sender keeps updating its layer.
+        if rng.random() < self.link.loss:
             self.lost[writer] += 1
             arrive = partial(self._lose, mine, theirs, layer, message)
         else:
             arrive = partial(self._arrive, mine, theirs, layer, message)
         self._clock.call_later(self._delay(self.link, mine.worker, theirs.worker, message.flat.nbytes), arrive)
 
-    def _delay(self, link: Link, i: int, j: int, size: int) -> float:
+    def _delay(self, link: Link, sender: int, receiver: int, size: int) -> float:
+        """Queue ``size`` bytes on a connection and return the seconds until they arrive."""
         now = self._clock.now()
-        free = self._free[i, j] = max(now, self._free.get((i, j), 0.0)) + size / link.bandwidth
-        return free + link.latency - now
+        start = max(now, self._busy_until.get((sender, receiver), 0.0))
+        end = start + size / link.bandwidth
+        self._busy_until[sender, receiver] = end
+        return end + link.latency - now
 
     def _arrive(self, mine: Replica, theirs: Replica, layer: int, message: Message) -> None:
-        reply = self._receive(mine, theirs, layer, message, self._courier)
+        """Merge a delayed message and schedule its reply, if any."""
+        reply = self._receive(mine, theirs, layer, message, self._delivery_writer)
         if reply is not None:
             assert self.link is not None
             answer = partial(self._answer, mine, theirs, layer, reply)
             self._clock.call_later(self._delay(self.link, theirs.worker, mine.worker, reply.flat.nbytes), answer)
 
     def _answer(self, mine: Replica, theirs: Replica, layer: int, reply: Message) -> None:
-        self._settle(mine, theirs, layer, reply, self._courier)
+        """Merge a delayed reply into the sending replica."""
+        self._settle(mine, theirs, layer, reply, self._delivery_writer)
 
     def _lose(self, mine: Replica, theirs: Replica, layer: int, message: Message) -> None:
+        """Notify the exchange rule of a dropped message, at the time it would have arrived."""
         assert self.link is not None
         drop = self.exchange.returned if self.link.lost == "returned" else self.exchange.lost
         drop(mine.worker, theirs.worker, mine.layers[layer], message)

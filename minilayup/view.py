@@ -1,7 +1,7 @@
-"""One storage, many views: a `View` is a private module over a replica's storage.
+"""Views: modules that share a replica's weights but have separate parameter objects, gradients and hooks.
 
-It has leaves, ``.grad`` and hooks of its own and serves one batch in flight, so two backward passes never meet in one
-``.grad``.  (One ``nn.Parameter`` shared by several threads whose hooks write it crashes the interpreter.)
+Each batch in flight uses one `View`, so concurrent backward passes never accumulate into the same ``.grad``. Sharing
+one ``nn.Parameter`` between threads whose hooks update it can crash the interpreter.
 """
 
 from __future__ import annotations
@@ -20,52 +20,68 @@ from .threads import Program
 
 
 class Observer:
-    """Told of all that views do.  This one does nothing; in those of `minilayup.runtime.results.observers` time passes, and what
-    happens is written down."""
+    """Callbacks around the passes of a view. This base class does nothing.
 
-    def joined(self, view: View) -> Callable[[int], None] | None:
-        """There is a new view.  Returns what is to be told of each layer whose gradients are there; None: nothing."""
+    The subclasses in `minilayup.runtime.results.observers` advance virtual time, slow down stragglers, record the trace
+    and check the loss.
+    """
+
+    def on_view_created(self, view: View) -> Callable[[int], None] | None:
+        """Register a new view.
+
+        Returns:
+            An optional callback that receives a layer's index whenever the view has computed that layer's gradients.
+        """
         return None
 
-    def takes(self, view: View) -> None:
-        """A view takes a new batch."""
+    def on_batch_start(self, view: View) -> None:
+        """Handle the start of a new batch, ``view.batch``."""
 
-    def began(self, view: View, kind: str) -> None:
-        """A "forward" or "backward" pass begins; or "beside" them something else, such as a local loss."""
+    def on_pass_start(self, view: View, kind: str) -> None:
+        """Handle the start of a pass.
 
-    def ended(self, view: View, kind: str) -> None:
-        """It is complete."""
+        Args:
+            view: View that runs the pass.
+            kind: "forward", "backward", "inputs" (a backward pass for input gradients only) or "beside" (an auxiliary
+                computation, such as a local loss).
+        """
 
-    def known(self, view: View, batch: Batch, loss: float) -> None:
-        """The loss of a view's batch is known."""
+    def on_pass_end(self, view: View, kind: str) -> None:
+        """Handle the end of the pass that `on_pass_start` announced."""
+
+    def on_loss(self, view: View, batch: Batch, loss: float) -> None:
+        """Handle the loss value of a batch once it is available on the CPU."""
 
 
 class View:
-    """A module over a replica's storage; it takes one batch at a time forward, then backward.
+    """A module that shares a replica's storage and runs one batch at a time, forward and then backward.
+
+    Methods create views with `minilayup.run.Run.view`.
 
     Args:
-        replica: whose weights it reads.
-        loss: (module, data) -> scalar tensor.
-        on_layer: (view, layer, gradients), called when a layer's gradients are to be written.
-        done: called when a batch is written.
-        observer: told of each pass.
-        update: "layer" or "block", see `minilayup.hooks.Gradients`.
-        weights: "live": each leaf is an alias of the storage, the backward pass uses the newest weights (LayUp,
-            PD-ASGD), whatever the forward pass has used.
-            "stashed": each leaf is a copy made at `begin`, the backward pass uses the forward pass's (PipeDream).
-            The two cannot differ where autograd keeps a copy of its own: under autocast, with weight normalisation.
-        micro_batches: equal parts in which a batch is computed; the gradients of all parts are written together.
-            `forward` runs the backward passes of all but the last part, which only accumulate.
+        replica: Replica whose weights the view reads.
+        loss: Function ``(module, data)`` that returns a scalar tensor.
+        on_layer: Callback ``(view, layer, grads)`` for each layer that is due for its update.
+        done: Callback that receives the view when a batch is complete.
+        observer: Observer to notify of each pass.
+        update: When to call ``on_layer``: "layer" during the backward pass, or "block" after it.
+        weights: Which weights the backward pass uses. "live": the newest ones, because the parameters alias the
+            replica's storage (LayUp, PD-ASGD). "stashed": those of the forward pass, copied by `begin` (PipeDream).
+            The two cannot differ where autograd saves a copy anyway: under autocast or with weight normalization.
+        micro_batches: Number of equal parts per batch, whose gradients are accumulated into one update. `forward` also
+            runs the backward passes of all parts but the last.
 
     Attributes:
-        batch: the one in flight.
-        block: the layers whose gradients are computed; None: all, see `train_only`.
-        program: the one that works on it.
-        stashed: whether the backward pass is to use copies of the weights.
-        notes: the observer's.
+        module: The view's copy of the model.
+        leaves: Trainable parameters of ``module``, grouped by layer.
+        batch: Batch in flight.
+        block: Indices of the layers whose gradients are computed, or None for all. See `train_only`.
+        program: Program of the thread that currently uses the view.
+        stashed: Whether ``weights`` is "stashed".
+        observer_state: Per-view data that belongs to the observer.
     """
 
-    notes: Any = None
+    observer_state: Any = None
 
     def __init__(
         self,
@@ -78,99 +94,120 @@ class View:
         weights: str = "live",
         micro_batches: int = 1,
     ) -> None:
-        self.replica, self.layers, self.micro_batches = replica, replica.layers, micro_batches
-        self._loss, self._done = loss, done
+        self.replica = replica
+        self.layers = replica.layers
+        self.micro_batches = micro_batches
+        self._loss = loss
+        self._on_done = done
         self.observer = Observer() if observer is None else observer
+
+        self.weights = weights
         self.stashed = weights == "stashed"
-        self._stash = [layer.flat.clone() for layer in self.layers if self.stashed]
-        self.module, self.leaves = self._over_storage()
+        self._stash = [layer.flat.clone() for layer in self.layers] if self.stashed else []
+        self.module, self.leaves = self._copy_module()
+
         self.batch: Batch | None = None
         self.block: range | None = None
         self.program = Program(replica.worker, lambda: None)
-        self._losses: list[Tensor] = []  # of the batch's parts
+        self._losses: list[Tensor] = []  # One per micro-batch.
         self._gradients = Gradients(
             self.leaves,
-            [layer.name for layer in self.layers],
-            self.observer.joined(self),
-            lambda index, grads: on_layer(self, self.layers[index], grads),
-            update,
+            names=[layer.name for layer in self.layers],
+            computed=self.observer.on_view_created(self),
+            write=lambda index, grads: on_layer(self, self.layers[index], grads),
+            update=update,
         )
 
-    def _over_storage(self) -> tuple[nn.Module, list[list[nn.Parameter]]]:
-        """A deep copy of the module whose trainable parameters are new leaves over the storage (or the stash), and
-        whose buffers and frozen parameters are the replica's own."""
+    def _copy_module(self) -> tuple[nn.Module, list[list[nn.Parameter]]]:
+        """Copy the replica's module without copying its tensors.
+
+        Trainable parameters become new autograd leaves that alias the replica's storage, or the stash. Buffers and
+        frozen parameters are shared with the replica.
+
+        Returns:
+            The new module and its trainable parameters, grouped by layer.
+        """
         original = self.replica.module
-        memo: dict[int, Any] = {id(t): t for t in (*original.parameters(), *original.buffers())}
+        memo: dict[int, Any] = {id(tensor): tensor for tensor in (*original.parameters(), *original.buffers())}
         leaves = []
         for index, layer in enumerate(self.layers):
             tensors = layer.over(self._stash[index]) if self.stashed else layer.tensors
-            # .data: a version counter of its own, so that others may write between our forward and our backward
+            # .data has a separate version counter, so autograd tolerates updates between forward and backward.
             leaves.append([nn.Parameter(tensor.data) for tensor in tensors])
-            memo.update((id(p), leaf) for p, leaf in zip(layer.parameters, leaves[-1], strict=True))
+            memo.update((id(parameter), leaf) for parameter, leaf in zip(layer.parameters, leaves[-1], strict=True))
         return copy.deepcopy(original, memo), leaves
 
     def wrap(self, kind: Callable[..., Callable[[Any], Tensor]]) -> None:
-        """Have the loss computed by what ``kind`` makes of the module and its loss, such as DistributedDataParallel."""
-        whole = kind(self.module, self._loss)
-        self._loss = lambda module, data: whole(data)
+        """Compute the loss through a wrapper, such as DistributedDataParallel.
+
+        Args:
+            kind: Factory ``(module, loss)`` that returns a function from batch data to the loss.
+        """
+        wrapped = kind(self.module, self._loss)
+        self._loss = lambda module, data: wrapped(data)
 
     def train_only(self, block: range | None) -> None:
-        """From the next batch on compute the gradients of these layers only; None: of all.
+        """Compute gradients only for the layers in ``block``, from the next batch on. None selects all layers.
 
-        The backward pass then ends at the lowest of them, and computes no weight gradients on the way there.
+        The backward pass then stops at the lowest of these layers and computes no weight gradients above the block.
         """
         if block != self.block:
             self.block = block
-            for index, own in enumerate(self.leaves):
-                for leaf in own:
+            for index, layer_leaves in enumerate(self.leaves):
+                for leaf in layer_leaves:
                     leaf.requires_grad_(block is None or index in block)
 
     def begin(self, batch: Batch) -> None:
-        """Take a new batch: forget the last one, stash the weights if asked to."""
-        self.batch, self._losses = batch, []
+        """Start a batch: discard the state of the previous one, and stash the weights if ``weights="stashed"``."""
+        self.batch = batch
+        self._losses = []
         self._gradients.clear()
-        self.observer.takes(self)
-        for copied, layer in zip(self._stash, self.layers):
-            copied.copy_(layer.flat)
+        self.observer.on_batch_start(self)
+        for stash, layer in zip(self._stash, self.layers):
+            stash.copy_(layer.flat)
 
     def forward(self, batch: Batch) -> Tensor:
-        """The loss of a batch, with its graph: a scalar tensor."""
+        """Run the forward pass of a batch and return the scalar loss to pass to `backward`."""
         self.begin(batch)
         parts = split(batch.data, self.micro_batches) if self.micro_batches > 1 else [batch.data]
         for part in parts[:-1]:
             self.accumulate(self.compute(part) / len(parts))
         loss = self.compute(parts[-1])
-        self.know(batch)
+        self.report_loss(batch)
         return loss / len(parts) if len(parts) > 1 else loss
 
     def compute(self, part: Any) -> Tensor:
-        """The loss of a part of the batch."""
-        self.observer.began(self, "forward")
+        """Run the forward pass of one micro-batch and return its loss."""
+        self.observer.on_pass_start(self, "forward")
         loss = self._loss(self.module, part)
         self._losses.append(loss.detach())
-        self.observer.ended(self, "forward")
+        self.observer.on_pass_end(self, "forward")
         return loss
 
     def accumulate(self, loss: Any) -> None:
-        """As `backward`, for a part that is not the batch's last: nothing is written yet."""
+        """Run the backward pass of a micro-batch other than the last, accumulating gradients without an update."""
         self._gradients.accumulating = True
-        self.observer.began(self, "backward")
+        self.observer.on_pass_start(self, "backward")
         loss.backward()
         self._gradients.accumulating = False
         self._gradients.rewind()
 
-    def know(self, batch: Batch) -> None:
-        """The batch's loss is computed: say so."""
-        self.observer.known(self, batch, sum(part.item() for part in self._losses) / len(self._losses))
+    def report_loss(self, batch: Batch) -> None:
+        """Pass the loss of the batch, averaged over its micro-batches, to the observer."""
+        self.observer.on_loss(self, batch, sum(part.item() for part in self._losses) / len(self._losses))
 
     def backward(self, loss: Any) -> None:
-        """Back-propagate what has a ``backward()``; each layer is written on the way (or at the end)."""
-        self.observer.began(self, "backward")
+        """Run the backward pass, calling ``on_layer`` for each layer during it (or after it, with ``update="block"``).
+
+        Args:
+            loss: Result of `forward`, or any object with a ``backward()`` method.
+        """
+        self.observer.on_pass_start(self, "backward")
         loss.backward()
         self._gradients.finish()
-        self.observer.ended(self, "backward")
-        self._written()
+        self.observer.on_pass_end(self, "backward")
+        self._finish_batch()
 
-    def _written(self) -> None:
-        """The batch is written: say so."""
-        self._done(self)
+    def _finish_batch(self) -> None:
+        """Report that the batch is complete."""
+        self._on_done(self)

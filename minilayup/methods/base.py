@@ -1,4 +1,4 @@
-"""What a method is: some programs over a `Run`."""
+"""The base class of training methods."""
 
 from __future__ import annotations
 
@@ -11,14 +11,18 @@ from ..threads import Program
 
 
 class Method(ABC):
-    """A training method.  Its `programs` are the paper's pseudo-code; it never names a thread, a lock or a device.
+    """A training method: a set of threads that operate on a `Run`.
+
+    Subclass it as a frozen dataclass whose fields are the hyperparameters, and implement `programs`.
+    `minilayup.methods.sgd` is the shortest example. A method never starts a thread, takes a lock or selects a device;
+    the engine does.
 
     Attributes:
-        workers: data-parallel participants.
-        synchronous: whether workers wait for one another, so that none can go on when one is lost.
-        identical: whether the replicas are the same after each round, which then is one update.
-        common_memory: whether workers look at one another's counts, so that they must be on one machine.
-        needs_processes: whether each worker must be a process of its own.
+        workers: Number of data-parallel workers.
+        synchronous: Whether workers wait for each other, so that the run cannot continue if one fails.
+        identical: Whether all replicas are equal after each round, which then counts as one update.
+        common_memory: Whether workers read each other's counters, which requires shared memory on one node.
+        needs_processes: Whether each worker must run in a separate process.
     """
 
     workers: int = 1
@@ -29,36 +33,36 @@ class Method(ABC):
 
     @property
     def threads(self) -> int:
-        """How many programs there are: what a fair comparison keeps equal."""
+        """The number of threads, one per program. A fair comparison between methods keeps it equal."""
         return self.workers
 
     @property
     def replicas(self) -> int:
-        """How many there are: each lies on one device, with the data of its workers."""
+        """The number of copies of the weights. Each is stored on one device, along with its workers' batches."""
         return self.workers
 
     def slowable(self) -> set[int | str]:
-        """What ``slow=`` may name: the workers' numbers and the groups of programs."""
+        """Return the valid keys of ``train(slow=...)``: worker indices and names of thread groups."""
         return {*range(self.threads), "worker"}
 
     def exchange_rule(self) -> Exchange:
-        """What replicas exchange, for methods that put; and how much each counts in the mean model."""
+        """Create the exchange rule that `Run.put` uses. It also weights the replicas in the averaged model."""
         return Average()
 
     @abstractmethod
     def programs(self, run: Run) -> list[Program]:
-        """The programs of one run."""
+        """Create the replicas and any other state from ``run``, and return one `Program` per thread."""
 
     @property
     def name(self) -> str:
-        """The method's name in tables."""
+        """The method's display name."""
         return type(self).__name__
 
     def __str__(self) -> str:
-        """The constructor call, without what is at its default."""
-        shown = []
+        """Format the method as a constructor call, omitting arguments that have their default values."""
+        arguments = []
         for field in dataclasses.fields(self):  # type: ignore[arg-type]
             value = getattr(self, field.name)
             if value != field.default:
-                shown.append(f"{field.name}={value!r}")
-        return f"{self.name}({', '.join(shown)})"
+                arguments.append(f"{field.name}={value!r}")
+        return f"{self.name}({', '.join(arguments)})"

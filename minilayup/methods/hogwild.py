@@ -13,15 +13,16 @@ from .base import Method
 
 @dataclass(frozen=True)
 class Hogwild(Method):
-    """Every worker reads the shared weights, computes a gradient, and writes it, while the others do the same.
+    """Lock-free asynchronous SGD: workers concurrently read shared weights, compute gradients and apply them.
 
-    Recht, Ré, Wright and Niu 2011, arXiv 1106.5730, algorithm 1.  The paper's analysis needs sparse gradients; deep
-    networks' are dense, and staleness is what is left to study.
+    This is Algorithm 1 of Recht, Ré, Wright and Niu 2011 (arXiv 1106.5730). The paper's analysis assumes sparse
+    gradients. Deep networks have dense gradients, so the effect to study here is staleness.
 
     Args:
-        workers: threads over the one replica.
-        update: "block" writes the whole model after the backward pass (the paper); "layer" each layer during it.
-        weights: "live": the backward pass uses the weights as they are then; "stashed": as its forward pass read them.
+        workers: Number of threads that share the replica.
+        update: "block" updates the whole model after the backward pass, as in the paper. "layer" updates each layer
+            during the backward pass.
+        weights: Weights for the backward pass: "live" (the newest) or "stashed" (those of the forward pass).
     """
 
     workers: int = 2
@@ -38,10 +39,10 @@ class Hogwild(Method):
         return 1
 
     def programs(self, run: Run) -> list[Program]:
-        x = run.replica()
+        replica = run.replica()
 
         def worker(i: int) -> None:
-            view = run.view(x, run.write, self.update, self.weights)
+            view = run.view(replica, on_layer=run.write, update=self.update, weights=self.weights)
             for batch in run.batches(i):
                 loss = view.forward(batch)
                 view.backward(loss)

@@ -23,27 +23,32 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class LayUp(Method):
-    """Asynchronous decentralised SGD with layer-wise updates (Fokam, Nieveler, Koenig, Nazeer, Kappel and Subramoney,
-    arXiv 2410.05985, version 4).
+    """Asynchronous decentralized SGD with layer-wise updates.
 
-    **Known, from its abstract**: one replica for each worker, no server, no barrier; layer-wise updates are exchanged
-    by randomised gossip during the backward pass and applied as soon as they arrive, without buffering.
-    **Our reconstruction**, since no more of its text was available: everything else.  Each open choice is an option
-    here: what is exchanged and how it is merged, with whom, how often, and whether a peer is drawn for each batch or
-    for each layer.  The optimiser's state stays with its worker, and one program trains each replica.
+    Each worker trains a separate replica. As soon as the backward pass has computed a layer's gradients, the worker
+    updates that layer and may send it to a random peer. It then continues with the preceding layer, without waiting.
 
-    The default, the pair average during every other backward pass, had the shortest mean time to target when the rules
-    were compared on the CNN (``minilayup exchanges``; ``data/results/exchanges.json``): level with push-sum by rate,
-    ahead of uniform push-sum wherever one worker is slow.
+    The method is by Fokam, Nieveler, Koenig, Nazeer, Kappel and Subramoney (arXiv 2410.05985, version 4).
+
+    **Known from the abstract**: there is one replica per worker, no server and no barrier. Layer-wise updates are
+    exchanged by randomized gossip during the backward pass and applied on arrival, without buffering.
+
+    **Our reconstruction**: everything else, because the rest of the paper was not available. Each open choice is an
+    argument below. Optimizer state stays local to each worker, and one thread trains each replica.
+
+    The default is pairwise averaging in half of the backward passes. It had the shortest mean time to target in a
+    comparison of the exchange rules on the CNN (``minilayup exchanges``; ``data/results/exchanges.json``): on par with
+    push-sum with ``peer="by-rate"``, and ahead of uniform push-sum whenever there is a straggler.
 
     Args:
-        workers: replicas.
-        exchange: "average" (both sides to the midpoint), "push-sum", "relaxed" (push-sum with masses relaxed towards
-            1), "increment" or "cumulative" (push steps instead of weights); see `minilayup.gossip`.
-        peer: "uniform", or "by-rate": in proportion to the batches that each peer has written.
-        probability: that the layers of a batch (or that one layer) are exchanged at all.
-        topology: "complete", "ring", "exponential", "star", or a networkx graph over the workers.
-        draw: "batch": one peer for all layers of a batch; "layer": a peer for each.
+        workers: Number of workers, each with one replica.
+        exchange: Exchange rule, a key of `minilayup.gossip.EXCHANGES`: "average" (both layers move to their midpoint),
+            "push-sum", "relaxed" (push-sum whose weights decay toward 1), "increment" or "cumulative" (both send
+            optimizer steps instead of weights).
+        peer: How to draw a peer: "uniform", or "by-rate" in proportion to the batches that each peer has completed.
+        probability: Probability of an exchange, per batch or per layer depending on ``draw``.
+        topology: "complete", "ring", "exponential", "star" or a networkx graph, see `minilayup.topology`.
+        draw: "batch" draws one peer for all layers of a batch. "layer" draws a peer for each layer.
     """
 
     workers: int = 2
@@ -59,13 +64,13 @@ class LayUp(Method):
         choose("peer", self.peer, ("uniform", "by-rate"))
         number("probability", self.probability, 0, 1)
         choose("draw", self.draw, ("batch", "layer"))
-        peers_of(self.topology, self.workers)
+        peers_of(self.topology, self.workers)  # Validates the topology.
 
     def exchange_rule(self) -> Exchange:
         return EXCHANGES[self.exchange]()
 
     def choose_or_skip(self, peers: list[int], source: random.Random, rates: list[float] | None = None) -> int | None:
-        """One of a worker's peers, or None for no exchange this time."""
+        """Draw a peer with the configured ``probability``. Otherwise return None, which skips the exchange."""
         if not peers or source.random() >= self.probability:
             return None
         return choose_peer(peers, source, rates)
@@ -82,10 +87,11 @@ class LayUp(Method):
             peer: int | None = None
 
             def on_layer(view: View, layer: Layer, grads: Grads) -> None:
-                run.write(view, layer, grads)
+                # Called from an autograd hook during view.backward(), last layer first.
+                run.write(view, layer, grads)  # The optimizer step of this layer.
                 j = next_peer(i) if self.draw == "layer" else peer
                 if j is not None:
-                    run.put(i, j, layer)
+                    run.put(i, j, layer)  # A one-sided send, which never waits for the peer.
 
             view = run.view(replicas[i], on_layer)
             for batch in run.batches(i):

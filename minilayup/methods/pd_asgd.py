@@ -1,4 +1,4 @@
-"""PD-ASGD: forward and backward passes in different threads, each layer written as soon as its gradient exists."""
+"""PD-ASGD: forward and backward passes in separate threads, with layer-wise updates of one shared replica."""
 
 from __future__ import annotations
 
@@ -18,21 +18,25 @@ from .base import Method
 class PDASGD(Method):
     """Partially decoupled asynchronous SGD (Fokam, Nazeer et al. 2025, arXiv 2410.05985, versions 1 to 3).
 
-    Forward programs compute losses with the newest weights and hand them on; backward programs take them and write
-    layer by layer, without locks.  The views in the pool bound what is in flight, hence staleness and memory.  The
-    paper's text was not available; the algorithm is recovered from its abstracts, reviews and rebuttal, and the queue's
-    length, which they do not give, is ours.
+    Forward threads compute losses with the newest weights and put them in a queue. Backward threads take them and
+    update the shared replica layer by layer, without locks. A fixed pool of views limits the number of batches in
+    flight, which bounds staleness and memory.
+
+    The paper's text was not available. The algorithm is reconstructed from its abstracts, reviews and rebuttal. These
+    do not give the queue length, which is our choice.
+
+    In ``train(slow=...)``, the forward threads have the indices 0 to ``forward - 1``, and the backward threads follow.
+    The keys "forward" and "backward" select a whole group.
 
     Args:
-        forward, backward: programs of each kind; the ratio is F forward : B backward.  A backward pass takes about
-            twice as long, so 1:2 keeps all three busy.
-        slack: waiting places between them: the pool holds forward + backward + slack views.
-        weights: "live": the backward pass uses the newest weights with the forward pass's activations (the paper);
-            "stashed": the weights of its own forward pass.
-        update: "layer" (the paper) or "block": the D-ASGD ablation, the whole model written after the backward pass.
-
-    As workers, for ``slow=``: the forward programs come first (0 … forward-1), then the backward programs; or name the
-    group, "forward" or "backward".
+        forward: Number of forward threads.
+        backward: Number of backward threads. A backward pass takes about twice as long as a forward pass, so a
+            forward:backward ratio of 1:2 keeps all threads busy.
+        slack: Number of extra views for queued batches. The pool holds ``forward + backward + slack`` views.
+        weights: "live" runs the backward pass with the newest weights and the forward pass's activations, as in the
+            paper. "stashed" runs it with the weights of the forward pass.
+        update: "layer" updates each layer during the backward pass, as in the paper. "block" updates the whole model
+            after it (the D-ASGD ablation).
     """
 
     forward: int = 1
@@ -56,16 +60,17 @@ class PDASGD(Method):
         return {*range(self.threads), "forward", "backward"}
 
     def programs(self, run: Run) -> list[Program]:
-        x = run.replica()
+        replica = run.replica()
         free: Queue[View] = run.clock.queue()
         ready: Queue[tuple[View, Tensor]] = run.clock.queue(producers=self.forward)
         for _ in range(self.forward + self.backward + self.slack):
-            free.put(run.view(x, run.write, self.update, self.weights))
+            free.put(run.view(replica, on_layer=run.write, update=self.update, weights=self.weights))
 
         def forward() -> None:
             for batch in run.batches(0):
                 view = free.get()
-                ready.put((view, view.forward(batch)))
+                loss = view.forward(batch)
+                ready.put((view, loss))
             ready.close()
 
         def backward() -> None:
@@ -73,5 +78,6 @@ class PDASGD(Method):
                 view.backward(loss)
                 free.put(view)
 
-        programs = [Program(i, forward, "forward") for i in range(self.forward)]
-        return programs + [Program(self.forward + i, backward, "backward") for i in range(self.backward)]
+        forward_programs = [Program(i, forward, group="forward") for i in range(self.forward)]
+        backward_programs = [Program(self.forward + i, backward, group="backward") for i in range(self.backward)]
+        return forward_programs + backward_programs

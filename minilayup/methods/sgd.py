@@ -1,4 +1,4 @@
-"""Plain stochastic gradient descent: one worker, one batch after the other."""
+"""Sequential stochastic gradient descent with a single worker."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from .base import Method
 
 @dataclass(frozen=True)
 class SGD(Method):
-    """``x -= lr opt(g(x))``, the method every other one is measured against.
+    """Single-worker SGD, ``x -= lr * opt(g(x))``: the reference for all other methods.
 
     Args:
-        update: "block" writes the whole model after the backward pass, as ``optimizer.step()``; "layer" writes each
-            layer during it.  With one worker the bits are the same.
+        update: "block" updates the whole model after the backward pass, like ``optimizer.step()``. "layer" updates each
+            layer during the backward pass. With one worker, the results are bitwise identical.
     """
 
     update: str = "block"
@@ -25,10 +25,10 @@ class SGD(Method):
         choose("update", self.update, ("layer", "block"))
 
     def programs(self, run: Run) -> list[Program]:
-        x = run.replica()
+        replica = run.replica()
 
         def worker() -> None:
-            view = run.view(x, run.write, self.update)
+            view = run.view(replica, on_layer=run.write, update=self.update)
             for batch in run.batches(0):
                 loss = view.forward(batch)
                 view.backward(loss)

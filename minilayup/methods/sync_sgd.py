@@ -1,4 +1,4 @@
-"""Synchronous data-parallel SGD: N workers are one big batch at the slowest one's pace."""
+"""Synchronous data-parallel SGD: N workers compute one large batch, at the pace of the slowest worker."""
 
 from __future__ import annotations
 
@@ -16,10 +16,13 @@ from .base import Method
 
 @dataclass(frozen=True)
 class SyncSGD(Method):
-    """Each worker computes a gradient on its own batch; all write the mean: ``x_i -= lr opt(1/n sum_j g_j)``.
+    """Synchronous SGD: each worker computes the gradient of one batch, and all workers apply the mean.
 
-    The replicas stay identical.  What DistributedDataParallel does (Li et al. 2020, arXiv 2006.15704), without its
-    overlap of the all-reduce with the backward pass.
+    The update is ``x_i -= lr * opt(1/n sum_j g_j)``, so the replicas stay identical. DistributedDataParallel (Li et al.
+    2020, arXiv 2006.15704) does the same, but also overlaps the all-reduce with the backward pass.
+
+    Args:
+        workers: Number of workers, each with one replica.
     """
 
     workers: int = 2
@@ -33,18 +36,21 @@ class SyncSGD(Method):
         replicas = [run.replica(i) for i in range(self.workers)]
 
         def worker(i: int) -> None:
-            g: dict[int, Grads] = {}
+            local_grads: dict[int, Grads] = {}
 
-            def keep(view: View, layer: Layer, grads: Grads) -> None:
-                g[layer.index] = grads
+            def on_layer(view: View, layer: Layer, grads: Grads) -> None:
+                local_grads[layer.index] = grads
 
-            view = run.view(replicas[i], keep)
+            view = run.view(replicas[i], on_layer)
             for batch in run.rounds(i):
-                g.clear()
+                local_grads.clear()
                 loss = view.forward(batch)
                 view.backward(loss)
-                grads = [g.get(layer.index, [None] * len(layer.tensors)) for layer in replicas[i].layers]
-                mean = iter(run.all_reduce(i, [grad for own in grads for grad in own]))
+
+                grads: Grads = []
+                for layer in replicas[i].layers:
+                    grads += local_grads.get(layer.index, [None] * len(layer.tensors))  # None for an unused layer.
+                mean = iter(run.all_reduce(i, grads))
                 for layer in replicas[i].layers:
                     run.write(view, layer, [next(mean) for _ in layer.tensors])
 
