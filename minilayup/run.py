@@ -407,3 +407,12 @@ class Run:
             self._samples[0] += batches * self.budget.batch_size
             self._updates[0] += 1
         self.on_progress()
+
+
+# Class-level defaults, which the aliases of renamed instance attributes require.
+Run.on_progress = None  # type: ignore
+Run.collectives = None  # type: ignore
+Run.counter_lock = None  # type: ignore
+Run.is_lost = None  # type: ignore
+Run.failures = None  # type: ignore
+Run.heartbeats = None  # type: ignore
