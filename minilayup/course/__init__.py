@@ -1,4 +1,4 @@
-"""The course in the notebooks: what a lesson's set-up cell opens, and the checks of its exercises.
+"""Support code for the course notebooks: lessons, exercise checks and stored results.
 
 >>> from minilayup import course
 >>> lesson = course.open("03")

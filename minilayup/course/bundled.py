@@ -1,4 +1,4 @@
-"""The notebooks for whoever works on them: a checkout has them, and an installed package carries them along."""
+"""Access to the course notebooks, which are bundled with both a checkout and an installed package."""
 
 from __future__ import annotations
 
@@ -9,37 +9,45 @@ from ..errors import ArgumentError
 from .lesson import LESSONS
 
 PACKAGE = Path(__file__).resolve().parents[1]
-OWN = Path("minilayup-lessons")  # where an installed package puts them, if nobody says where
+DEFAULT_FOLDER = Path("minilayup-lessons")  # Where an installed package copies the notebooks.
 
 
 def shipped_notebooks() -> Path:
-    """The notebooks inside the installed package, or beside it in a checkout.
+    """Return the notebook folder: inside an installed package, or next to the package in a checkout.
 
-    Raises: `ArgumentError` if there are none.
+    Raises:
+        ArgumentError: If the notebooks are missing.
     """
-    inside, beside = PACKAGE / "_notebooks", PACKAGE.parent / "notebooks"
-    found = inside if inside.is_dir() else beside
-    if not (found / "00_start_here.ipynb").is_file():
-        raise ArgumentError(f"the notebooks are missing from {found}: install minilayup again")
-    return found
+    folder = PACKAGE / "_notebooks"
+    if not folder.is_dir():
+        folder = PACKAGE.parent / "notebooks"
+    if not (folder / "00_start_here.ipynb").is_file():
+        raise ArgumentError(f"The course notebooks are missing from {folder}. Reinstall minilayup.")
+    return folder
 
 
 def notebook(lesson: str) -> Path:
-    """A lesson's notebook, as it is handed out."""
+    """Return the path of the bundled notebook for a lesson number such as "04"."""
     return shipped_notebooks() / f"{lesson}_{LESSONS[lesson]}.ipynb"
 
 
 def lesson_folder(chosen: Path | None = None) -> Path:
-    """The folder to work in; what is missing there is copied, but for the solutions, and what is there stays: it may
-    hold somebody's answers.
+    """Return the folder in which a student works on the notebooks, copying any missing files into it.
+
+    Solutions are not copied. Existing files are never overwritten, because they may contain the student's answers.
 
     Args:
-        chosen: default the checkout's own notebooks, or, where there is no checkout, `OWN` in the current folder.
+        chosen: The folder to use. Defaults to ``notebooks/`` in a checkout, and otherwise to `DEFAULT_FOLDER` in the
+            working directory.
+
+    Raises:
+        ArgumentError: If the folder is not writable.
     """
     source = shipped_notebooks()
     if chosen is None and source.parent != PACKAGE:
         return source
-    folder = (OWN if chosen is None else chosen).resolve()
+
+    folder = (DEFAULT_FOLDER if chosen is None else chosen).resolve()
     try:
         for file in source.rglob("*"):
             copy = folder / file.relative_to(source)
@@ -47,5 +55,7 @@ def lesson_folder(chosen: Path | None = None) -> Path:
                 copy.parent.mkdir(parents=True, exist_ok=True)
                 shutil.copyfile(file, copy)
     except OSError as error:
-        raise ArgumentError(f"folder={str(folder)!r} cannot be written to ({error.strerror}): choose another") from None
+        raise ArgumentError(
+            f"folder={str(folder)!r} cannot be written to ({error.strerror}). Choose another folder."
+        ) from None
     return folder

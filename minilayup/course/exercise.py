@@ -1,7 +1,8 @@
-"""An exercise and what its check says.  The checks of lesson 04, say, are in ``lesson_04.py`` beside this file.
+"""Exercises, verdicts and helpers for checking a student's answer.
 
-A check is a function from the reader's answer to a `Verdict`.  It never knows the solution's text, never prints, and
-never depends on real time, on cores or on exact floats.
+A check is a function that maps an answer to a `Verdict`. It never reads the reference solution, never prints, and never
+depends on wall-clock time, the number of cores or exact floating-point values. The checks of lesson 04, for example,
+are in ``lessons/lesson_04.py``.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from numbers import Rational
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -21,18 +22,22 @@ from torch import nn
 from ..errors import ArgumentError, choose
 from ..methods import Method
 
-LIBRARY = str(Path(__file__).parents[1])
-PACKAGES = str(Path(torch.__file__).parents[1])
-LONG = 400  # letters of what an answer is or did
+# Code under these folders (minilayup and site-packages) was not written by the student.
+LIBRARY_PATHS = (str(Path(__file__).parents[1]), str(Path(torch.__file__).parents[1]))
+MAX_DESCRIPTION_LENGTH = 400  # Characters. The repr of a model can fill a page.
 KINDS = ("predict", "repair", "design", "interpret", "write")
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """What a check says, in words.
+    """The result of checking a student's answer.
 
-    expected: what was asked for, without giving it away.  yours: what the answer did.  hint: what to look at next.
-    tried: False for an untouched stub.
+    Attributes:
+        passed: Whether the answer is correct.
+        expected: A description of a correct answer that does not give it away.
+        yours: A description of the student's answer or its behavior.
+        hint: Advice for the next attempt, shown only if the answer failed.
+        tried: False if the answer is still the notebook's stub.
     """
 
     passed: bool
@@ -42,22 +47,40 @@ class Verdict:
     tried: bool = True
 
     def __str__(self) -> str:
+        yours = self.yours
+        if len(yours) > MAX_DESCRIPTION_LENGTH:
+            yours = f"{yours[:MAX_DESCRIPTION_LENGTH]} …"
+
         lines = ["✔ Passed." if self.passed else "✘ Not yet."]
-        yours = self.yours if len(self.yours) <= LONG else f"{self.yours[:LONG]} …"  # a network's repr fills a page
         lines += [f"  expected: {self.expected}", f"  yours:    {yours}"]
         if self.hint and not self.passed:
             lines.append(f"  hint:     {self.hint}")
         return "\n".join(lines)
 
 
+class Mistake(NamedTuple):
+    """A common mistake that a check recognizes.
+
+    Attributes:
+        answer: The wrong answer that the mistake leads to.
+        description: A description of the mistake, shown in the verdict.
+        hint: Advice for a student who made it.
+    """
+
+    answer: Any
+    description: str
+    hint: str
+
+
 @dataclass(frozen=True)
 class Asked:
-    """A number that an exercise asks with, and that an instructor may change.
+    """A numeric parameter of an exercise, which an instructor can change.
 
-    Args:
-        told: the exercise's words, as they stand in the notebook, with the number's place in them: ``"λ = {:g}"``.
-        own: the lesson's number.
-        others: what students may get instead, if each has numbers of their own; each goes with those of the others.
+    Attributes:
+        told: A format string for the phrase that states the parameter in the notebook, such as ``"λ = {:g}"``.
+        own: The default value, which the bundled notebook uses.
+        others: Alternative values for per-student variants. Each must work with every value of the exercise's other
+            parameters.
     """
 
     told: str
@@ -67,18 +90,18 @@ class Asked:
 
 @dataclass(frozen=True)
 class Exercise:
-    """One exercise.
+    """An exercise and the check that grades it.
 
-    Args:
-        id: such as "04.2"; the notebook's variable is ``answer_04_2``.
-        title: a few words.
-        kind: "predict" a number, "repair" a planted fault, "design" to a target, "interpret" a run of one's own, or
-            "write" a method.
-        minutes: for a reader who meets it first.
-        check: the answer -> a `Verdict`; it takes the exercise's numbers by their names, too.
-        graded: the optional third exercise is not.
-        asked: {name: `Asked`}.
-        numbers: {name: what the exercise asks with in place of its own number}.
+    Attributes:
+        id: The exercise ID, such as "04.2". The notebook assigns the answer to ``answer_04_2``.
+        title: A short title.
+        kind: The student's task: "predict" a number, "repair" a planted bug, "design" to meet a target, "interpret"
+            a run, or "write" a method.
+        minutes: The estimated time for a first attempt.
+        check: A function from the answer to a `Verdict`. It receives the parameter values as keyword arguments.
+        graded: False for an optional exercise.
+        asked: The parameters that an instructor can change, by name.
+        numbers: Values that override the parameters' defaults, by name.
     """
 
     id: str
@@ -93,78 +116,97 @@ class Exercise:
     def __post_init__(self) -> None:
         choose("kind", self.kind, KINDS)
         for name, number in self.numbers.items():
-            choose(f"number of exercise {self.id}", name, self.asked)
+            choose(f"parameter of exercise {self.id}", name, self.asked)
             if not is_number(number):
-                raise ArgumentError(f"exercise {self.id}: {name}={number!r} is no number")
+                raise ArgumentError(f"Exercise {self.id}: {name}={number!r} is not a number. Pass an int or a float.")
 
     @property
     def asks(self) -> dict[str, float]:
-        """{name: the number that it asks with}."""
-        return {name: self.numbers.get(name, one.own) for name, one in self.asked.items()}
+        """The value of each parameter by name, with overrides applied."""
+        return {name: self.numbers.get(name, parameter.own) for name, parameter in self.asked.items()}
 
     def with_numbers(self, numbers: Mapping[str, float]) -> Exercise:
-        """The same exercise with other numbers, {name: number}; its own stay where none is given."""
+        """Return a copy of the exercise with these parameter values. Omitted parameters use their defaults."""
         return replace(self, numbers=dict(numbers))
 
     def told(self, text: str) -> str:
-        """The exercise's text, written with the lesson's own numbers, with those of this exercise.
+        """Return the exercise's notebook text with the default parameter values replaced by the overrides.
 
-        Raises: `ArgumentError` if a number is not told in it.
+        Raises:
+            ArgumentError: If the text does not state an overridden parameter.
         """
         for name, number in self.numbers.items():
-            one = self.asked[name]
-            if one.told.format(one.own) not in text:
-                raise ArgumentError(f"the text of exercise {self.id} does not say {one.told.format(one.own)!r}")
-            text = text.replace(one.told.format(one.own), one.told.format(number))
+            parameter = self.asked[name]
+            phrase = parameter.told.format(parameter.own)
+            if phrase not in text:
+                raise ArgumentError(
+                    f"The text of exercise {self.id} does not contain {phrase!r}, so {name} cannot be changed. "
+                    "Restore that phrase in the notebook."
+                )
+            text = text.replace(phrase, parameter.told.format(number))
         return text
 
     def grade(self, answer: Any) -> Verdict:
-        """Check an answer; what it raises is part of the verdict, with the line it happened in."""
-        answer = plain(answer)
+        """Check an answer. If it raises an exception, report the exception and the student's line in the verdict."""
+        answer = to_builtin(answer)
         untried = Verdict(False, f"an answer to exercise {self.id}, “{self.title}”", "not tried yet", tried=False)
-        if untouched(answer):
+        if is_untouched(answer):
             return untried
+
         try:
             return self.check(answer, **self.asks)
         except NotImplementedError:
             return untried
         except Exception as error:
-            said, last = raised(error)
-            ours = last.filename.startswith((LIBRARY, PACKAGES))  # a check's own line tells the reader nothing
-            where = f"It was raised in line {last.lineno} of {last.name}: {(last.line or '').strip()}"
-            said = said.removeprefix("ArgumentError: ")
-            return Verdict(False, "an answer that can be used", said, "" if ours else where)
+            description, frame = locate_error(error)
+            hint = ""
+            if _is_student_code(frame):  # A line inside a check would not help the student.
+                hint = f"It was raised in line {frame.lineno} of {frame.name}: {(frame.line or '').strip()}"
+            return Verdict(False, "an answer that can be used", description, hint)
 
 
-def raised(error: BaseException) -> tuple[str, traceback.FrameSummary]:
-    """What went wrong, and the last line of the reader's own that led there, in any thread; else the very last line."""
+def locate_error(error: BaseException) -> tuple[str, traceback.FrameSummary]:
+    """Find the line of a student's code that led to an exception, in any thread.
+
+    Returns:
+        A description of the exception and the innermost frame of student code. If no student code is involved, the
+        innermost frame overall.
+    """
+    # An exception in a worker thread reaches the caller as the cause of another exception.
     chain: list[BaseException] = []
-    while error is not None and error not in chain:  # an error in a thread is the cause of the one that is seen
-        chain.append(error)
-        error = error.__cause__ or error.__context__  # type: ignore[assignment]
-    frames = [(one, frame) for one in reversed(chain) for frame in reversed(traceback.extract_tb(one.__traceback__))]
-    own = [(one, frame) for one, frame in frames if not frame.filename.startswith((LIBRARY, PACKAGES))]
-    one, frame = (own or frames)[0]
-    return f"{type(one).__name__}: {one}", frame
+    current: BaseException | None = error
+    while current is not None and current not in chain:
+        chain.append(current)
+        current = current.__cause__ or current.__context__
+
+    frames = [(cause, frame) for cause in chain for frame in traceback.extract_tb(cause.__traceback__)]
+    student_frames = [(cause, frame) for cause, frame in frames if _is_student_code(frame)]
+    cause, frame = (student_frames or frames)[-1]
+    description = str(cause) if type(cause) is ArgumentError else f"{type(cause).__name__}: {cause}"
+    return description, frame
 
 
-def untouched(answer: Any) -> bool:
-    """Whether an answer is the notebook's stub: ``...``, None, or a collection with one of them in it."""
+def _is_student_code(frame: traceback.FrameSummary) -> bool:
+    return not frame.filename.startswith(LIBRARY_PATHS)
+
+
+def is_untouched(answer: Any) -> bool:
+    """Return whether an answer is still a stub: ``...``, None, or a collection that is empty or contains a stub."""
     if isinstance(answer, dict):
-        return not answer or any(map(untouched, answer.values()))
+        return not answer or any(map(is_untouched, answer.values()))
     if isinstance(answer, (list, tuple)):
-        return not answer or any(map(untouched, answer))
+        return not answer or any(map(is_untouched, answer))
     return answer is ... or answer is None
 
 
-def plain(answer: Any) -> Any:
-    """An answer with Python's own numbers in place of NumPy's, torch's and fractions, also inside of a collection."""
+def to_builtin(answer: Any) -> Any:
+    """Convert the NumPy, PyTorch, `Fraction` and `Decimal` numbers in an answer to ints and floats, recursively."""
     if isinstance(answer, dict):
-        return {plain(key): plain(value) for key, value in answer.items()} if type(answer) is dict else answer
+        return {to_builtin(key): to_builtin(value) for key, value in answer.items()} if type(answer) is dict else answer
     if type(answer) in (list, tuple):
-        return type(answer)(map(plain, answer))
+        return type(answer)(map(to_builtin, answer))
     if isinstance(answer, (np.generic, np.ndarray, torch.Tensor)) and answer.ndim < 2:
-        return plain(answer.tolist())  # of no dimension: a number
+        return to_builtin(answer.tolist())  # tolist() returns a scalar for a 0-d array.
     if isinstance(answer, Rational) and not isinstance(answer, int):
         return answer.numerator if answer.denominator == 1 else float(answer)
     if isinstance(answer, Decimal):
@@ -173,25 +215,25 @@ def plain(answer: Any) -> Any:
 
 
 def is_number(answer: Any) -> bool:
-    """Whether an answer is an int or a float; a bool, which Python takes for an int, is none."""
+    """Return whether an answer is an int or a float, but not a bool."""
     return isinstance(answer, (int, float)) and not isinstance(answer, bool)
 
 
 def is_method_with_rate(answer: Any) -> bool:
-    """Whether an answer is (method, learning rate)."""
+    """Return whether an answer has the form (method, learning rate)."""
     return isinstance(answer, (tuple, list)) and len(answer) == 2 and isinstance(answer[0], Method)
 
 
-def are_counts(answer: Any, how_many: int) -> bool:
-    """Whether an answer is a tuple or a list of so many whole numbers above 0."""
+def are_counts(answer: Any, length: int) -> bool:
+    """Return whether an answer is a tuple or list of ``length`` positive integers."""
     return (
         isinstance(answer, (tuple, list))
-        and len(answer) == how_many
+        and len(answer) == length
         and all(type(number) is int and number > 0 for number in answer)
     )
 
 
-def same_weights(one: nn.Module, other: nn.Module, within: float = 0.0) -> bool:
-    """Whether all weights of two networks of one kind are equal, bit for bit or ``within`` so much."""
-    pairs = zip(one.parameters(), other.parameters())
+def has_same_weights(model: nn.Module, other: nn.Module, within: float = 0.0) -> bool:
+    """Return whether two models of one architecture have equal parameters, up to the absolute tolerance ``within``."""
+    pairs = zip(model.parameters(), other.parameters())
     return all(a.shape == b.shape and torch.allclose(a, b, rtol=0, atol=within) for a, b in pairs)

@@ -1,4 +1,4 @@
-"""What lessons and figures are about: stored measurements, a small task, and a machine of one's own."""
+"""Helpers shared by lessons and figures: stored results, a small task and a guard for timing cells."""
 
 from __future__ import annotations
 
@@ -11,32 +11,37 @@ from ..tasks import Task, fashion_mnist
 
 
 def stored(name: str) -> dict[str, Any]:
-    """A file of ``data/results/``, by its name without ".json".
+    """Load the stored measurements in ``data/results/<name>.json``.
 
-    Raises: FileNotFoundError where there is none.
+    Raises:
+        FileNotFoundError: If the file does not exist.
     """
     package = Path(__file__).parents[1]
-    for folder in (package.parent / "data", package / "_data"):  # in a checkout; in an installed wheel
+    for folder in (package.parent / "data", package / "_data"):  # A checkout, then an installed wheel.
         path = folder / "results" / f"{name}.json"
         if path.exists():
             loaded: dict[str, Any] = json.loads(path.read_text("utf-8"))
             return loaded
-    raise FileNotFoundError(f"data/results/{name}.json is not there; scripts in bench/lessons/ write such files")
+    raise FileNotFoundError(f"data/results/{name}.json does not exist. Generate it with its script in bench/lessons/.")
 
 
 def small_task() -> Task:
-    """Fashion-MNIST and a perceptron with two hidden layers of 64: a run of 12,800 samples takes about 0.3 s."""
+    """Return the Fashion-MNIST task with a small MLP of two hidden layers with 64 units each.
+
+    Training on 12,800 samples takes about 0.3 s.
+    """
     return fashion_mnist("small-mlp")
 
 
 def alone() -> None:
-    """Call it first in a cell that measures: refuses while a training run goes on in the background.
+    """Check that no training run is active in the background. Call this first in a cell that measures time.
 
-    Raises: `RuntimeError` that says what to stop.
+    Raises:
+        RuntimeError: If a run is active.
     """
-    others = sorted(t.name for t in threading.enumerate() if t.name.startswith("minilayup-"))
-    if others:
+    active = sorted(thread.name for thread in threading.enumerate() if thread.name.startswith("minilayup-"))
+    if active:
         raise RuntimeError(
-            f"A run is going on in the background ({', '.join(others)}) and would take part of the machine that this "
-            "cell measures. Press its Stop button, then run this cell again."
+            f"A training run is active in the background ({', '.join(active)}) and would distort this cell's "
+            "measurement. Press its Stop button, then run this cell again."
         )

@@ -1,7 +1,7 @@
-"""What lesson 09 counts: how many steps of each worker have got into the mean model.
+"""A toy task for lesson 09 that counts how many of each worker's steps reach the averaged model.
 
-Nothing is learnt here.  There is a candidate for each worker, and each of its batches adds 1 to that candidate's votes,
-in its own replica.  What an exchange rule makes of that is written in the mean model.
+The model learns nothing. It has one vote counter per worker, and each batch adds 1 to that worker's counter in the
+worker's own replica. The counters of the averaged model then show how the exchange rule weights each worker's steps.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from ...transport import Link
 
 
 class Votes(nn.Module):
-    """One number for each candidate, zero at first."""
+    """A model with one vote counter per candidate (worker), initialized to zero."""
 
     def __init__(self, candidates: int) -> None:
         super().__init__()
@@ -34,12 +34,17 @@ class Votes(nn.Module):
 
 
 def ballot(workers: int) -> Task:
-    """A task in which worker i's only row says "i", and the gradient adds 1 to ``votes[i]`` at learning rate 1."""
-    rows = torch.arange(workers)
-    return Task(lambda: Votes(workers), (rows, rows), (rows, rows), _minus_votes, name="ballot", skew=1.0)
+    """Return a task in which each SGD step of worker i adds 1 to ``votes[i]`` at learning rate 1.
+
+    Worker i's shard consists of one sample, the index i.
+    """
+    indices = torch.arange(workers)
+    return Task(
+        lambda: Votes(workers), (indices, indices), (indices, indices), _negative_votes, name="ballot", skew=1.0
+    )
 
 
-def _minus_votes(module: nn.Module, batch: Any) -> Tensor:
+def _negative_votes(module: nn.Module, batch: Any) -> Tensor:
     votes: Tensor = module(batch[0])
     return -votes.mean()
 
@@ -47,23 +52,41 @@ def _minus_votes(module: nn.Module, batch: Any) -> Tensor:
 def hold(
     method: Method, slow: Mapping[Any, float], samples: int = 1_200, seed: int = 0, link: Link | None = None
 ) -> Result:
-    """Let the workers vote, one sample a batch, on the virtual clock."""
+    """Train a method on the vote-counting task, with batch size 1 on the virtual clock.
+
+    Args:
+        method: The training method.
+        slow: The slowdown factor of each straggler, by worker index.
+        samples: The total number of steps over all workers.
+        seed: The random seed.
+        link: The simulated network link between workers.
+    """
     return train(
-        ballot(method.workers), method, samples=samples, batch_size=1, rule=SGD(lr=1.0), engine=Virtual(), slow=slow,
-        seed=seed, link=link, progress=False, evaluate_every=10**9,
-    )  # fmt: skip
+        ballot(method.workers),
+        method,
+        samples=samples,
+        batch_size=1,
+        rule=SGD(lr=1.0),
+        engine=Virtual(),
+        slow=slow,
+        seed=seed,
+        link=link,
+        progress=False,
+        evaluate_every=10**9,
+    )
 
 
 def made(run: Result) -> list[int]:
-    """The steps that each worker has made."""
+    """Return the number of steps that each worker took in a vote-counting run."""
     steps = Counter(event.worker for event in run.trace.events("write"))
     return [steps[worker] for worker in range(run.workers)]
 
 
 def counted(run: Result) -> list[float]:
-    """The steps of each worker that have got into the mean model.
+    """Return the effective number of each worker's steps in the averaged model of a vote-counting run.
 
-    A step that stays in one of n replicas moves their mean by 1/n: n times the votes is as many as were made, if none
-    counts more than another."""
+    A step in one of n replicas moves their average by 1/n, so the votes are multiplied by n. The result equals `made`
+    if the exchange rule weights all steps equally.
+    """
     votes: Tensor = run.model.votes.detach()  # type: ignore[operator]
     return [run.workers * float(count) for count in votes]

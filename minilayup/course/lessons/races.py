@@ -1,4 +1,4 @@
-"""What lesson 03 measures: counters and tensors that two threads write at once, and what of it is lost."""
+"""Experiments for lesson 03: lost and stale updates when two threads write to a shared counter or tensor."""
 
 from __future__ import annotations
 
@@ -14,106 +14,116 @@ from ...runtime.results.result import Result
 from ...task import Task
 
 
-class Spent(NamedTuple):
-    """How long threads took together, in seconds, and how many processor cores they had meanwhile, on average."""
+class ThreadTiming(NamedTuple):
+    """The wall-clock seconds that a group of threads took, and the average number of CPU cores they kept busy."""
 
     seconds: float
     cores: float
 
 
-def together(body: Callable[[], None], threads: int = 2) -> Spent:
-    """Run ``body`` in several threads that begin at the same moment, and wait for all of them."""
-    begin = threading.Barrier(threads)
+def run_concurrently(body: Callable[[], None], threads: int = 2) -> ThreadTiming:
+    """Run ``body`` in several threads that start simultaneously, and time them until all have finished."""
+    barrier = threading.Barrier(threads)
 
     def run() -> None:
-        torch.set_num_threads(1)  # in each thread: torch would else use all cores for one of them
-        begin.wait()
+        torch.set_num_threads(1)  # Otherwise one thread's operations would use all cores.
+        barrier.wait()
         body()
 
-    crew = [threading.Thread(target=run) for _ in range(threads)]
-    seconds, busy = time.perf_counter(), time.process_time()
-    for thread in crew:
+    workers = [threading.Thread(target=run) for _ in range(threads)]
+    wall_start = time.perf_counter()
+    cpu_start = time.process_time()
+    for thread in workers:
         thread.start()
-    for thread in crew:
+
+    for thread in workers:
         thread.join()
-    seconds, busy = time.perf_counter() - seconds, time.process_time() - busy
-    return Spent(seconds, busy / seconds)
+
+    seconds = time.perf_counter() - wall_start
+    cpu_seconds = time.process_time() - cpu_start
+    return ThreadTiming(seconds, cores=cpu_seconds / seconds)
 
 
 class Counter:
-    """A number that two threads count up."""
+    """An integer that two threads increment without a lock."""
 
     value = 0
 
 
 def count_in_line(counter: Counter, times: int) -> None:
-    """Count up; read, add and store stand in one line."""
+    """Increment a counter repeatedly with ``+=``, so that no call separates the read from the store."""
     for _ in range(times):
         counter.value += 1
 
 
 def successor(number: int) -> int:
-    """The next number."""
+    """Return ``number + 1``."""
     return number + 1
 
 
 def count_with_a_call(counter: Counter, times: int) -> None:
-    """Count up; between read and store a Python function is called."""
+    """Increment a counter repeatedly, with a Python function call between each read and store."""
     for _ in range(times):
         counter.value = successor(counter.value)
 
 
 def lost_counts(count: Callable[[Counter, int], None], times: int = 300_000) -> float:
-    """The share of counts that are missing after two threads have each counted ``times`` times."""
+    """Return the fraction of increments lost when two threads run ``count(counter, times)`` on one counter."""
     counter = Counter()
-    together(lambda: count(counter, times))
+    run_concurrently(lambda: count(counter, times))
     return 1 - counter.value / (2 * times)
 
 
 def add_in_python() -> None:
-    """One call that computes for a tenth of a second or so with the GIL held."""
+    """Compute for about 0.1 s in a single call that holds the GIL."""
     sum(range(5_000_000))
 
 
 def multiply_in_torch() -> None:
-    """One call of about that length in torch: a product of two matrices."""
+    """Compute for about 0.1 s in a single PyTorch call, a matrix multiplication."""
     torch.ones(1000, 1000) @ torch.ones(1000, 1000)
 
 
-class Beside(NamedTuple):
-    """Seconds that a piece of work took, and the longest pause of a thread beside it that always wanted to go on."""
+class GilTiming(NamedTuple):
+    """The duration of a call and the longest pause of a concurrent Python thread, both in seconds."""
 
     seconds: float
     pause: float
 
 
-def beside(work: Callable[[], None]) -> Beside:
-    """Do ``work`` in one thread, while another one looks at its watch again and again."""
-    over, took, longest = threading.Event(), 0.0, 0.0
+def beside(work: Callable[[], None]) -> GilTiming:
+    """Run ``work`` in one thread while a second thread polls the clock, to measure how long the GIL blocks it."""
+    finished = threading.Event()
+    duration = 0.0
+    longest_pause = 0.0
     roles = ["watch", "work"]
 
     def body() -> None:
-        nonlocal took, longest
+        nonlocal duration, longest_pause
         if roles.pop() == "work":
-            time.sleep(0.01)  # the other one is at it now
+            time.sleep(0.01)  # Let the other thread start polling.
             start = time.perf_counter()
             work()
-            took = time.perf_counter() - start
-            over.set()
+            duration = time.perf_counter() - start
+            finished.set()
         last = time.perf_counter()
-        while not over.is_set():
+        while not finished.is_set():
             now = time.perf_counter()
-            longest, last = max(longest, now - last), now
+            longest_pause = max(longest_pause, now - last)
+            last = now
 
-    together(body)
-    return Beside(took, longest)
+    run_concurrently(body)
+    return GilTiming(duration, longest_pause)
 
 
 class Additions(NamedTuple):
-    """Two threads that added ones to one tensor.
+    """Statistics of two threads adding to one tensor without a lock.
 
-    made: additions of whole tensors.  lost: the share of element updates that are missing.  period: seconds from one
-    addition of a thread to its next.  cores: that they had, on average.
+    Attributes:
+        made: The number of whole-tensor additions by both threads.
+        lost: The fraction of element updates that were lost.
+        period: The seconds between consecutive additions of one thread.
+        cores: The average number of busy CPU cores.
     """
 
     made: int
@@ -123,35 +133,41 @@ class Additions(NamedTuple):
 
 
 def lost_additions(size: int, seconds: float) -> Additions:
-    """Two threads add ones to one tensor of ``size`` elements, without a lock, for that long; then it is counted."""
-    shared, made = torch.zeros(size), []
+    """Count lost updates while two threads add ones to a tensor of ``size`` elements for ``seconds`` seconds."""
+    shared = torch.zeros(size)
+    counts = []
 
     def add() -> None:
-        ones, count, end = torch.ones(size), 0, time.perf_counter() + seconds
+        ones = torch.ones(size)
+        count = 0
+        end = time.perf_counter() + seconds
         while time.perf_counter() < end:
             for _ in range(10):
                 shared.add_(ones)
             count += 10
-        made.append(count)
+        counts.append(count)
 
-    spent = together(add)
-    return Additions(sum(made), 1 - shared.double().mean().item() / sum(made), seconds * 2 / sum(made), spent.cores)
+    timing = run_concurrently(add)
+    total = sum(counts)
+    lost = 1 - shared.double().mean().item() / total
+    return Additions(made=total, lost=lost, period=seconds * 2 / total, cores=timing.cores)
 
 
-LR = 2.0**-20  # a power of two: the weights below are exact up to 2**24 updates
+LR = 2.0**-20  # A power of two keeps the weights of a `countable` task exact for up to 2**24 updates.
 
 
 def countable(task: Task) -> Task:
-    """The same work with a gradient of exactly one for each weight, and weights that begin at zero.
+    """Return a variant of a task whose weights count the updates applied to them.
 
-    After training with learning rate `LR`, a weight is ``-LR`` times the number of updates it holds.
+    The variant does the same computation, but every weight starts at zero and has a gradient of exactly one. After
+    training with learning rate `LR`, each weight equals ``-LR`` times the number of updates that reached it.
     """
 
     def model() -> nn.Module:
-        made: nn.Module = task.model()
-        for parameter in made.parameters():
+        module: nn.Module = task.model()
+        for parameter in module.parameters():
             nn.init.zeros_(parameter)
-        return made
+        return module
 
     def loss(module: nn.Module, batch: Any) -> Tensor:
         total: Tensor = sum(parameter.sum() for parameter in module.parameters())  # type: ignore[assignment]
@@ -161,12 +177,12 @@ def countable(task: Task) -> Task:
 
 
 def lost_updates(run: Result) -> float:
-    """The share of element updates that are missing after a `countable` task was trained."""
+    """Return the fraction of element updates that were lost in a run on a `countable` task."""
     weights = torch.cat([parameter.detach().double().flatten() for parameter in run.model.parameters()])
     return 1 - (weights.mean().item() / -LR) / run.updates
 
 
 def stale_share(run: Result) -> float:
-    """The share of a run's writes whose staleness is at least 1."""
+    """Return the fraction of a run's updates with a staleness of at least 1."""
     staleness = run.staleness()
     return 1 - staleness[0] / sum(staleness.values())

@@ -1,4 +1,4 @@
-"""Exercise 12.2: the reader writes block-local learning, and small blocks learn with it."""
+"""The check for exercise 12.2, in which the student implements block-local learning."""
 
 from __future__ import annotations
 
@@ -18,9 +18,12 @@ from ..stored import small_task
 
 Learn = Callable[[Sequence[nn.Module], Sequence[nn.Linear], Tensor, Tensor], Any]
 
-BATCHES, ROWS, RATE = 300, 64, 0.1  # of the training at the end, which takes about a second
+# Settings of the demonstration run after a correct answer, which takes about a second.
+BATCHES = 300
+BATCH_SIZE = 64
+LR = 0.1
 
-GRAPHS = {  # what torch says: what that means here, and what to look at
+AUTOGRAD_ERRORS = {  # {phrase in PyTorch's error message: (description, hint)}
     "second time": (
         "a gradient flows back into the block before",
         "Where should the graph of a block begin? Look at what the block is given as its input.",
@@ -32,11 +35,11 @@ GRAPHS = {  # what torch says: what that means here, and what to look at
 }
 
 
-class Net:
-    """Blocks that follow one another, and a feedback layer for each but the last.
+class BlockNet:
+    """A sequence of blocks with a feedback layer for every block but the last.
 
     Args:
-        widths: of the input, and of each block's output; the last one counts the labels.
+        widths: The input width, followed by the output width of each block. The last is the number of classes.
     """
 
     def __init__(self, *widths: int) -> None:
@@ -45,130 +48,156 @@ class Net:
         self.feedback = [nn.Linear(widths[-1], features, bias=False) for features in widths[1:-1]]
 
     def weights(self, first: int = 0) -> list[nn.Parameter]:
-        """All weights, or those of the blocks from this one on and of their feedback layers."""
+        """Return the parameters of the blocks and feedback layers from index ``first`` onward."""
         return [p for layer in (*self.blocks[first:], *self.feedback[first:]) for p in layer.parameters()]
 
-    def after(self, learn: Learn, x: Tensor, y: Tensor) -> Net:
-        """A copy of this net with the gradients that ``learn`` leaves there."""
+    def with_gradients(self, learn: Learn, x: Tensor, y: Tensor) -> BlockNet:
+        """Return a copy of the network with the gradients that ``learn`` computes for the batch (x, y)."""
         trial = copy.deepcopy(self)
         learn(list(trial.blocks), list(trial.feedback), x.clone(), y.clone())
         return trial
 
 
-def _gradients(layers: Sequence[nn.Module]) -> list[Tensor]:
-    """Of each layer one vector; zeros where there is none."""
-    own = [[torch.zeros_like(p) if p.grad is None else p.grad for p in layer.parameters()] for layer in layers]
-    return [torch.cat([grad.flatten() for grad in grads]) for grads in own]
+def _flat_gradients(layers: Sequence[nn.Module]) -> list[Tensor]:
+    """Return one flattened gradient per layer, with zeros for parameters that have no gradient."""
+    flattened = []
+    for layer in layers:
+        grads = [torch.zeros_like(p) if p.grad is None else p.grad for p in layer.parameters()]
+        flattened.append(torch.cat([grad.flatten() for grad in grads]))
+    return flattened
 
 
-def _right(blocks: Sequence[nn.Module], feedback: Sequence[nn.Linear], x: Tensor, y: Tensor) -> None:
+def _learn_correctly(blocks: Sequence[nn.Module], feedback: Sequence[nn.Linear], x: Tensor, y: Tensor) -> None:
+    """Compute the reference gradients of block-local learning."""
     inputs = [x]
     with torch.no_grad():
         for block in blocks[:-1]:
             inputs.append(block(inputs[-1]))
-    outputs = [block(own) for block, own in zip(blocks, inputs)]  # no graph leads from one block to another
+    outputs = [block(detached) for block, detached in zip(blocks, inputs)]  # No graph connects the blocks.
     logits = [F.linear(output, layer.weight.T) for output, layer in zip(outputs, feedback)]
-    torch.stack([F.cross_entropy(own, y) for own in (*logits, outputs[-1])]).sum().backward()
+    torch.stack([F.cross_entropy(block_logits, y) for block_logits in (*logits, outputs[-1])]).sum().backward()
 
 
-def _imitating(blocks: Sequence[nn.Module], feedback: Sequence[nn.Linear], x: Tensor, y: Tensor) -> None:
-    """Each feedback layer learns to make of a label what its block's output is."""
+def _learn_by_imitation(blocks: Sequence[nn.Module], feedback: Sequence[nn.Linear], x: Tensor, y: Tensor) -> None:
+    """Reproduce a common mistake: train each feedback layer to predict its block's output from the label."""
     for block, layer in zip(blocks, feedback):
         x = block(x).detach()
         F.mse_loss(layer(F.one_hot(y, layer.in_features).float()), x).backward()
 
 
-def learnt(answer: Any) -> Verdict:
-    """A function (blocks, feedback, x, y) that leaves in each ``.grad`` what a block learns by itself."""
-    asked = "in each block and each feedback layer the gradient of that block's own loss, and no weight written"
+def check_block_learning(answer: Any) -> Verdict:
+    """Check exercise 12.2: a function (blocks, feedback, x, y) that leaves block-local gradients in ``.grad``."""
+    expected = "in each block and each feedback layer the gradient of that block's own loss, and no weight written"
     if not callable(answer):
-        return Verdict(False, asked, f"{answer!r}, which is no function", "Give the function itself, without ().")
+        return Verdict(False, expected, f"{answer!r}, which is no function", "Give the function itself, without ().")
+
     with seeded(3):
-        net, x, y = Net(6, 9, 8, 4), torch.randn(24, 6), torch.arange(24) % 4
+        net = BlockNet(6, 9, 8, 4)
+        x = torch.randn(24, 6)
+        y = torch.arange(24) % 4
+
     with as_before():
-        torch.set_num_threads(1)  # such small products are slower on several cores
+        torch.set_num_threads(1)  # Matrices this small are slower on several cores.
         try:
-            yours, hint = _amiss(answer, net, x, y)
+            yours, hint = _diagnose(answer, net, x, y)
         except RuntimeError as error:
-            for words, (yours, hint) in GRAPHS.items():
-                if words in str(error):
-                    return Verdict(False, asked, yours, hint)
+            for phrase, (yours, hint) in AUTOGRAD_ERRORS.items():
+                if phrase in str(error):
+                    return Verdict(False, expected, yours, hint)
             raise
         if yours:
-            return Verdict(False, asked, yours, hint)
-        return Verdict(True, asked, f"all gradients are right. {_trained(answer)}")
+            return Verdict(False, expected, yours, hint)
+        return Verdict(True, expected, f"all gradients are right. {_compare_with_backprop(answer)}")
 
 
-def _amiss(learn: Learn, net: Net, x: Tensor, y: Tensor) -> tuple[str, str]:
-    """What is wrong with the gradients, and a hint; two empty texts if nothing is."""
-    found = net.after(learn, x, y)
-    if not all(map(torch.equal, found.weights(), net.weights())):
+def _diagnose(learn: Learn, net: BlockNet, x: Tensor, y: Tensor) -> tuple[str, str]:
+    """Return (description, hint) for the first error in a student's gradients, or two empty strings."""
+    actual = net.with_gradients(learn, x, y)
+    if not all(map(torch.equal, actual.weights(), net.weights())):
         return "weights are written", "Only leave the gradients in .grad. Whoever calls the function takes the step."
-    blocks, beside = _gradients(found.blocks), _gradients(found.feedback)
-    learns, told = [bool(own.any()) for own in blocks], [bool(own.any()) for own in beside]
-    if not any(learns + told):
+
+    block_grads = _flat_gradients(actual.blocks)
+    feedback_grads = _flat_gradients(actual.feedback)
+    block_learns = [bool(grad.any()) for grad in block_grads]
+    feedback_learns = [bool(grad.any()) for grad in feedback_grads]
+    if not any(block_learns + feedback_learns):
         return "no weight has a gradient", "Each block needs a loss. Which call makes gradients of a loss?"
-    if not learns[-1]:
+    if not block_learns[-1]:
         return "the last block learns nothing", "Its outputs are the logits, and it needs no feedback layer."
-    if not any(learns[:-1] + told):
+    if not any(block_learns[:-1] + feedback_learns):
         return "only the last block learns", "The others need a loss, too. What can they compare their outputs with?"
-    if not all(learns):
+    if not all(block_learns):
         hint = "Is its output detached before the loss? Then the gradient cannot come back to the block."
-        return f"block {learns.index(False) + 1} learns nothing", hint
-    for k in range(len(blocks) - 1):
-        other = copy.deepcopy(net)
-        for weight in other.weights(k + 1):
+        return f"block {block_learns.index(False) + 1} learns nothing", hint
+
+    for k in range(len(block_grads) - 1):
+        perturbed = copy.deepcopy(net)
+        for weight in perturbed.weights(k + 1):
             weight.data.mul_(-0.7)
-        if not torch.allclose(_gradients(other.after(learn, x, y).blocks)[k], blocks[k], rtol=1e-3, atol=1e-6):
+        if not torch.allclose(
+            _flat_gradients(perturbed.with_gradients(learn, x, y).blocks)[k], block_grads[k], rtol=1e-3, atol=1e-6
+        ):
             hint = f"Other weights after block {k + 1} change its gradient. Which block's input is not detached?"
             return "a gradient passes from one block into the one before", hint
-    if not all(told):
+
+    if not all(feedback_learns):
         hint = "The feedback weights are part of the loss, and learn from it, too. Are they detached?"
-        return f"feedback layer {told.index(False) + 1} learns nothing", hint
-    if all(_factor(own, other) for own, other in zip(beside, _gradients(net.after(_imitating, x, y).feedback))):
+        return f"feedback layer {feedback_learns.index(False) + 1} learns nothing", hint
+
+    imitation_grads = _flat_gradients(net.with_gradients(_learn_by_imitation, x, y).feedback)
+    if all(map(_scale_factor, feedback_grads, imitation_grads)):
         hint = "They should tell labels apart: output @ feedback[k].weight are logits. Which loss has logits?"
         return "the feedback layers learn to imitate the outputs", hint
-    right = net.after(_right, x, y)
-    return _other("block", blocks, right.blocks) or _other("feedback layer", beside, right.feedback) or ("", "")
+
+    reference = net.with_gradients(_learn_correctly, x, y)
+    return (
+        _compare_gradients("block", block_grads, reference.blocks)
+        or _compare_gradients("feedback layer", feedback_grads, reference.feedback)
+        or ("", "")
+    )
 
 
-def _other(kind: str, found: list[Tensor], right: Sequence[nn.Module]) -> tuple[str, str] | None:
-    """What is wrong with the first gradient that is not the right one, and a hint."""
-    for k, (own, true) in enumerate(zip(found, _gradients(right))):
-        if torch.allclose(own, true, rtol=1e-3, atol=1e-6):
+def _compare_gradients(label: str, grads: list[Tensor], reference: Sequence[nn.Module]) -> tuple[str, str] | None:
+    """Return (description, hint) for the first gradient that differs from the reference, or None."""
+    for k, (grad, correct) in enumerate(zip(grads, _flat_gradients(reference))):
+        if torch.allclose(grad, correct, rtol=1e-3, atol=1e-6):
             continue
-        if factor := _factor(own, true):
+        if factor := _scale_factor(grad, correct):
             hint = "backward() adds to .grad: is it called twice for one loss? And a loss is the mean over the rows."
-            return f"the gradient of {kind} {k + 1} is {factor:.3g} times what it should be", hint
+            return f"the gradient of {label} {k + 1} is {factor:.3g} times what it should be", hint
         hint = "Its loss is the cross-entropy of its own logits with the labels. What else is in yours?"
-        return f"the gradient of {kind} {k + 1} is another one", hint
+        return f"the gradient of {label} {k + 1} is another one", hint
     return None
 
 
-def _factor(one: Tensor, other: Tensor) -> float:
-    """How many times the other vector one is; 0 if they do not lie in one line."""
-    factor = float(one @ other / (other @ other))
-    return factor if torch.allclose(one, factor * other, rtol=1e-3, atol=1e-4 * float(one.abs().max())) else 0.0
+def _scale_factor(vector: Tensor, reference: Tensor) -> float:
+    """Return c such that ``vector ≈ c * reference``, or 0 if the vectors are not collinear."""
+    factor = float(vector @ reference / (reference @ reference))
+    tolerance = 1e-4 * float(vector.abs().max())
+    return factor if torch.allclose(vector, factor * reference, rtol=1e-3, atol=tolerance) else 0.0
 
 
-def _trained(learn: Learn) -> str:
-    """How good a small network gets with it, and with backpropagation."""
+def _compare_with_backprop(learn: Learn) -> str:
+    """Train a small network with a student's function and with backpropagation, and describe both accuracies."""
 
     def backpropagation(blocks: Sequence[nn.Module], feedback: Sequence[nn.Linear], x: Tensor, y: Tensor) -> None:
         F.cross_entropy(nn.Sequential(*blocks)(x), y).backward()
 
-    task, scores = small_task(), []
+    task = small_task()
+    scores = []
     with seeded(0):
-        start, order = Net(784, 64, 64, 10), torch.randint(len(task.train), (BATCHES, ROWS))
+        initial = BlockNet(784, 64, 64, 10)
+        order = torch.randint(len(task.train), (BATCHES, BATCH_SIZE))
+
     test_x, test_y = task.test.batch(torch.arange(len(task.test)))
-    for how in (learn, backpropagation):
-        net = copy.deepcopy(start)
-        for rows in order:
-            x, y = task.train.batch(rows)
-            how(net.blocks, net.feedback, x.flatten(1), y)
+    for compute_gradients in (learn, backpropagation):
+        net = copy.deepcopy(initial)
+        for indices in order:
+            x, y = task.train.batch(indices)
+            compute_gradients(net.blocks, net.feedback, x.flatten(1), y)
             for weight in net.weights():
                 if weight.grad is not None:
-                    weight.data.sub_(weight.grad, alpha=RATE)
+                    weight.data.sub_(weight.grad, alpha=LR)
                     weight.grad = None
         with torch.no_grad():
             logits = nn.Sequential(*net.blocks)(test_x.flatten(1))

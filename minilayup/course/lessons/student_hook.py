@@ -1,31 +1,34 @@
-"""Lesson 05's exercises in which a hook trains: 05.2, where one is mended, and 05.4, where the reader writes one."""
+"""The checks for exercises 05.2 and 05.4, in which the student repairs and writes an optimizer hook."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...runtime.engines.process_state import seeded
-from ..exercise import Verdict, same_weights
+from ..exercise import Verdict, has_same_weights
 
-LR, MOMENTUM = 0.1, 0.9
+LR = 0.1
+MOMENTUM = 0.9
 
 
-class Tied(nn.Module):
-    """A small network whose last layer uses the first one's weight, if ``tied``."""
+class TiedNet(nn.Module):
+    """A small MLP whose first and last layers share one weight if ``tied`` is true."""
 
     def __init__(self, tied: bool) -> None:
         super().__init__()
-        self.first, self.middle, self.last = nn.Linear(6, 8, bias=False), nn.Linear(8, 6), nn.Linear(6, 8, bias=False)
+        self.first = nn.Linear(6, 8, bias=False)
+        self.middle = nn.Linear(8, 6)
+        self.last = nn.Linear(6, 8, bias=False)
         if tied:
             self.last.weight = self.first.weight
 
     def forward(self, x: Tensor) -> Tensor:
-        """Logits [B, 8] of rows [B, 6]."""
+        """Map inputs of shape [B, 6] to logits of shape [B, 8]."""
         logits: Tensor = self.last(torch.tanh(self.middle(torch.tanh(self.first(x)))))
         return logits
 
@@ -36,92 +39,151 @@ Install = Callable[[nn.Module, float, int], None]
 def _train(
     install: Install | None, tied: bool, batches: int, parts: int, momentum: float = 0.0
 ) -> tuple[nn.Module, int]:
-    """Train the small network on fixed rows, with ``torch.optim.SGD`` if nothing is to be installed.
+    """Train a `TiedNet` on fixed random data.
 
-    Returns the network, and the peak of the bytes in ``.grad`` during the last backward pass.
+    Args:
+        install: A function (model, lr, parts) that registers optimizer hooks, or None to use `torch.optim.SGD`.
+        tied: Whether the first and last layers share a weight.
+        batches: The number of batches.
+        parts: The number of micro-batches per batch.
+        momentum: The momentum of `torch.optim.SGD`.
+
+    Returns:
+        The model, and the peak bytes held in ``.grad`` during the last backward pass.
     """
     with seeded(1):
-        model = Tied(tied)
-        x, y = torch.randn(batches, parts, 4, 6), torch.randint(8, (batches, parts, 4))
+        model = TiedNet(tied)
+        x = torch.randn(batches, parts, 4, 6)
+        y = torch.randint(8, (batches, parts, 4))
+
     optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=momentum) if install is None else None
     parameters = list(model.parameters())
-    alive = [0]
+    live_bytes = [0]
 
-    def count(leaf: Tensor) -> None:
-        alive.append(sum(p.grad.nbytes for p in parameters if p.grad is not None))
+    def on_gradient(leaf: Tensor) -> None:
+        live_bytes.append(sum(p.grad.nbytes for p in parameters if p.grad is not None))
 
     for parameter in parameters:
-        parameter.register_post_accumulate_grad_hook(count)
+        parameter.register_post_accumulate_grad_hook(on_gradient)
+
     if install is not None:
         install(model, LR, parts)
+
     for batch in range(batches):
         if optimizer is not None:
             optimizer.zero_grad()
         for part in range(parts):
-            del alive[1:]
+            del live_bytes[1:]
             loss = F.cross_entropy(model(x[batch, part]), y[batch, part]) / parts
             loss.backward()
         if optimizer is not None:
             optimizer.step()
-    return model, max(alive)
+    return model, max(live_bytes)
 
 
-def _alive(install: Install, batches: int) -> tuple[int, int]:
-    """The most bytes in ``.grad`` at once while an installed hook trains, and those of all gradients."""
-    model, peak = _train(install, False, batches, 1)
+def _gradient_bytes(install: Install, batches: int) -> tuple[int, int]:
+    """Return the peak bytes in ``.grad`` when training with a student's hooks, and the bytes of all gradients."""
+    model, peak = _train(install, tied=False, batches=batches, parts=1)
     return peak, sum(p.nbytes for p in model.parameters())
 
 
-CASES = [  # (tied, batches, parts, what it is, what is wrong, hint)
-    (False, 1, 1, "one batch, no tied weight", "a single step already differs",
-     "Follow one parameter by hand: x -= lr * gradient, once."),
-    (False, 3, 1, "three batches", "the first step is right, later ones are not: the batch before is still in .grad",
-     "A gradient that has been written must be freed, or the next backward() adds to it."),
-    (True, 1, 1, "a tied weight", "the tied weight is written twice",
-     "Two modules hold this one parameter, so walking the modules finds it twice. How many hooks has it?"),
-    (False, 2, 3, "batches of three micro-batches", "layers are written before all micro-batches are in",
-     "The hook fires at each backward(). At which of them is the batch's gradient complete?"),
-    (True, 3, 2, "a tied weight and micro-batches together", "the two do not work together",
-     "Count arrivals for each parameter, not for each module."),
-]  # fmt: skip
+class _Case(NamedTuple):
+    """A test case of exercise 05.2: the arguments of `_train`, and the feedback for an answer that fails it."""
+
+    tied: bool
+    batches: int
+    parts: int
+    name: str
+    description: str
+    hint: str
 
 
-GRADIENT_HOOK = (
+CASES = [
+    _Case(
+        tied=False,
+        batches=1,
+        parts=1,
+        name="one batch, no tied weight",
+        description="a single step already differs",
+        hint="Follow one parameter by hand: x -= lr * gradient, once.",
+    ),
+    _Case(
+        tied=False,
+        batches=3,
+        parts=1,
+        name="three batches",
+        description="the first step is right, later ones are not: the batch before is still in .grad",
+        hint="A gradient that has been written must be freed, or the next backward() adds to it.",
+    ),
+    _Case(
+        tied=True,
+        batches=1,
+        parts=1,
+        name="a tied weight",
+        description="the tied weight is written twice",
+        hint="Two modules hold this one parameter, so walking the modules finds it twice. How many hooks has it?",
+    ),
+    _Case(
+        tied=False,
+        batches=2,
+        parts=3,
+        name="batches of three micro-batches",
+        description="layers are written before all micro-batches are in",
+        hint="The hook fires at each backward(). At which of them is the batch's gradient complete?",
+    ),
+    _Case(
+        tied=True,
+        batches=3,
+        parts=2,
+        name="a tied weight and micro-batches together",
+        description="the two do not work together",
+        hint="Count arrivals for each parameter, not for each module.",
+    ),
+]
+
+
+WRONG_HOOK_FEEDBACK = (
     "uses register_hook, a gradient hook, which runs before .grad is there",
     "It is given the gradient, and what it returns takes the gradient's place. "
     "register_post_accumulate_grad_hook is given the parameter.",
 )
 
 
-def repaired(answer: Any) -> Verdict:
-    """05.2: a function (model, lr, parts) after which ``backward()`` alone trains, bit for bit as `torch.optim.SGD`."""
+def check_repaired_hook(answer: Any) -> Verdict:
+    """Check exercise 05.2: a function (model, lr, parts) whose hooks reproduce `torch.optim.SGD` bit for bit."""
     expected = "the bits of torch.optim.SGD, each layer written during the backward pass and its gradient freed"
     if not callable(answer):
         return Verdict(False, expected, f"{answer!r}, which cannot be called", "Give the function itself.")
-    for tied, batches, parts, case, what, hint in CASES:
+
+    for case in CASES:
         try:
-            model, _ = _train(answer, tied, batches, parts)
+            model, _ = _train(answer, case.tied, case.batches, case.parts)
         except (RuntimeError, TypeError, AttributeError) as error:
-            return Verdict(False, expected, f"{case}: {type(error).__name__}: {error}", hint)
+            return Verdict(False, expected, f"{case.name}: {type(error).__name__}: {error}", case.hint)
         if any(p._backward_hooks for p in model.parameters()):
-            return Verdict(False, expected, *GRADIENT_HOOK)
-        if same_weights(model, _train(answer, tied, 0, parts)[0]):
+            return Verdict(False, expected, *WRONG_HOOK_FEEDBACK)
+
+        untrained, _ = _train(answer, case.tied, batches=0, parts=case.parts)
+        if has_same_weights(model, untrained):
             hint = "Which line changes a parameter, and at which backward() is it reached?"
-            return Verdict(False, expected, f"{case}: no weight is ever written", hint)
-        if not same_weights(model, _train(None, tied, batches, parts)[0]):
-            return Verdict(False, expected, f"{case}: {what}", hint)
+            return Verdict(False, expected, f"{case.name}: no weight is ever written", hint)
+
+        reference, _ = _train(None, case.tied, case.batches, case.parts)
+        if not has_same_weights(model, reference):
+            return Verdict(False, expected, f"{case.name}: {case.description}", case.hint)
         if any(p.grad is not None for p in model.parameters()):
             hint = "The bits are right, the memory is not. When may .grad be let go?"
-            return Verdict(False, expected, f"{case}: gradients are not freed after they were written", hint)
-    peak, whole = _alive(answer, 2)
-    if peak >= whole:
+            return Verdict(False, expected, f"{case.name}: gradients are not freed after they were written", hint)
+
+    peak, total = _gradient_bytes(answer, batches=2)
+    if peak >= total:
         hint = "Write a parameter in its own hook, not all of them in the last hook that fires."
         return Verdict(False, expected, "block writing: all gradients are alive at once", hint)
-    return Verdict(True, expected, f"bits equal in {len(CASES)} cases; at most {peak} of {whole} bytes in .grad")
+    return Verdict(True, expected, f"bits equal in {len(CASES)} cases; at most {peak} of {total} bytes in .grad")
 
 
-def written(answer: Any) -> Verdict:
-    """05.4: a function (model, lr, momentum) after which ``backward()`` alone trains, with momentum."""
+def check_momentum_hook(answer: Any) -> Verdict:
+    """Check exercise 05.4: a function (model, lr, momentum) whose hooks apply SGD with momentum in ``backward()``."""
     expected = "the weights of torch.optim.SGD with momentum, each written in its own hook and its gradient dropped"
     if not callable(answer):
         return Verdict(False, expected, f"{answer!r}, which cannot be called", "Give the function itself.")
@@ -130,34 +192,36 @@ def written(answer: Any) -> Verdict:
         answer(model, lr, MOMENTUM)
 
     for tied, batches, case in ((False, 1, "one batch"), (False, 4, "four batches"), (True, 4, "a shared weight")):
-        model, _ = _train(install, tied, batches, 1)
+        model, _ = _train(install, tied, batches, parts=1)
         if any(p._backward_hooks for p in model.parameters()):
-            return Verdict(False, expected, *GRADIENT_HOOK)
-        yours, hint = _amiss(model, tied, batches)
+            return Verdict(False, expected, *WRONG_HOOK_FEEDBACK)
+        yours, hint = _diagnose(model, tied, batches)
         if yours:
             return Verdict(False, expected, f"{case}: {yours}", hint)
-    peak, whole = _alive(install, 4)
-    if peak >= whole:
+
+    peak, total = _gradient_bytes(install, batches=4)
+    if peak >= total:
         hint = "Write a weight in its own hook, not all of them in the last hook that is called."
         return Verdict(False, expected, "all gradients are there at once, as with optimizer.step()", hint)
-    return Verdict(True, expected, f"the weights of torch.optim.SGD; at most {peak} of {whole} bytes in .grad")
+    return Verdict(True, expected, f"the weights of torch.optim.SGD; at most {peak} of {total} bytes in .grad")
 
 
-def _amiss(model: nn.Module, tied: bool, batches: int) -> tuple[str, str]:
-    """What is wrong with a network that was trained with momentum, and a hint; two empty texts if nothing is."""
+def _diagnose(model: nn.Module, tied: bool, batches: int) -> tuple[str, str]:
+    """Return (description, hint) if a trained model differs from SGD with momentum, or two empty strings."""
 
-    def like(momentum: float, batches: int) -> bool:
-        return same_weights(model, _train(None, tied, batches, 1, momentum)[0], within=1e-6)
+    def matches_sgd(momentum: float, batches: int) -> bool:
+        reference, _ = _train(None, tied, batches, parts=1, momentum=momentum)
+        return has_same_weights(model, reference, within=1e-6)
 
-    if like(0, 0):
+    if matches_sgd(momentum=0, batches=0):
         hint = "Which line changes a weight, and who calls it? (w = … only gives a name to new numbers.)"
         return "no weight is ever written", hint
     if any(p.grad is not None for p in model.parameters()):
         return "gradients are still there after the pass", "The next backward() adds to a .grad that is left."
-    if like(MOMENTUM, batches):
+    if matches_sgd(MOMENTUM, batches):
         return "", ""
     if batches == 1:
         return "the first step already differs", "At the first step each v is its own weight's gradient."
-    if like(0, batches):
+    if matches_sgd(momentum=0, batches=batches):
         return "it trains as without momentum", "What has to be remembered from one batch to the next, and where?"
     return "the first step is right, later ones are not", "Has each weight a v of its own, and does it live on?"

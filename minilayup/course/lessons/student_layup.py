@@ -1,4 +1,7 @@
-"""Exercise 09.4: the reader writes LayUp.  Its writes and puts are judged, and then when it arrives."""
+"""The check for exercise 09.4, in which the student implements LayUp.
+
+The check inspects the recorded updates and sends first, and then the time to the target accuracy.
+"""
 
 from __future__ import annotations
 
@@ -15,16 +18,26 @@ from ...replica import Layer
 from ...run import Diverged, Run
 from ...threads import Program
 from ..exercise import Verdict
-from .student_method import SECONDS, SLOW, WORKERS, Own, run
+from .student_method import SECONDS, SLOW, WORKERS, StudentMethod, train_with_straggler
 
-TARGET, SEEDS = 0.65, 3
-SYNC_SECONDS = 400.0  # virtual ones; synchronous SGD arrives after 270 to 340
-FASTER = 1.8  # times as fast as synchronous SGD; LayUp is 3 times as fast, or twice if it exchanges half as often
+TARGET = 0.65
+SEEDS = 3
+SYNC_SECONDS = 400.0  # Virtual seconds. Synchronous SGD reaches the target after 270 to 340.
+MIN_SPEEDUP = 1.8  # Over synchronous SGD. LayUp achieves 3, or 2 if it exchanges half as often.
 
 
-# -- what it does ------------------------------------------------------------------------------------------------------
-class Act(NamedTuple):
-    """A write (then ``peer`` is None) or a put of one layer, by a program during one of its batches."""
+# -- Updates and sends -------------------------------------------------------------------------------------------------
+class LayerCall(NamedTuple):
+    """One recorded call of `Run.write` (an update) or `Run.put` (a send).
+
+    Attributes:
+        program: The index of the calling thread.
+        batch: The batch that the thread was working on.
+        seconds: The virtual time of the call.
+        layer: The layer index.
+        worker: The worker whose layer was updated or sent.
+        peer: The receiving worker, or None for an update.
+    """
 
     program: int
     batch: int
@@ -34,144 +47,172 @@ class Act(NamedTuple):
     peer: int | None = None
 
 
-class Misuse(TypeError):
-    """A call that cannot be meant: what was given, and a hint."""
+class InvalidCall(TypeError):
+    """An invalid argument in a student's call of `Run.write` or `Run.put`. Its ``args`` are (description, hint)."""
 
 
-class Watched:
-    """A run that writes down who writes and puts what."""
+class RecordingRun:
+    """A proxy for a `Run` that records every update and send."""
 
-    def __init__(self, run: Run, acts: list[Act]) -> None:
-        self._run, self._acts = run, acts
+    def __init__(self, run: Run, calls: list[LayerCall]) -> None:
+        self._run = run
+        self._calls = calls
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._run, name)
 
-    def _note(self, layer: Layer, worker: int, peer: int | None = None) -> None:
+    def _record(self, layer: Layer, worker: int, peer: int | None = None) -> None:
         if not isinstance(layer, Layer):
-            raise Misuse(f"{layer!r} is no layer", "on_layer is given the layer itself: hand it on as it is.")
+            raise InvalidCall(f"{layer!r} is no layer", "on_layer is given the layer itself: hand it on as it is.")
         program = self._run.clock.program
-        self._acts.append(Act(program.index, program.step, self._run.clock.now(), layer.index, worker, peer))
+        call = LayerCall(
+            program=program.index,
+            batch=program.step,
+            seconds=self._run.clock.now(),
+            layer=layer.index,
+            worker=worker,
+            peer=peer,
+        )
+        self._calls.append(call)
 
-    def write(self, view: Any, layer: Layer, grads: Any, *more: Any, **named: Any) -> None:
-        self._note(layer, view.replica.worker)
-        self._run.write(view, layer, grads, *more, **named)
+    def write(self, view: Any, layer: Layer, grads: Any, *args: Any, **kwargs: Any) -> None:
+        self._record(layer, view.replica.worker)
+        self._run.write(view, layer, grads, *args, **kwargs)
 
     def put(self, worker: int, peer: int, layer: Layer) -> None:
         if peer not in range(self._run.workers):
             hint = "The second thing that run.put is given says who gets the layer: the number of a worker."
-            raise Misuse(f"{peer!r} is no worker", hint)
-        self._note(layer, worker, peer)
+            raise InvalidCall(f"{peer!r} is no worker", hint)
+        self._record(layer, worker, peer)
         self._run.put(worker, peer, layer)
 
 
 @dataclass(frozen=True)
-class WatchedOwn(Own):
-    """The same, with a list of what was written and put."""
+class RecordingMethod(StudentMethod):
+    """A `StudentMethod` that records its updates and sends in ``calls``."""
 
-    acts: list[Act] = field(default_factory=list)
+    calls: list[LayerCall] = field(default_factory=list)
 
     def programs(self, run: Run) -> list[Program]:
-        watched: Any = Watched(run, self.acts)
-        return super().programs(watched)
+        recording: Any = RecordingRun(run, self.calls)
+        return super().programs(recording)
 
 
-def mistake(acts: Sequence[Act], layers: int = 3) -> tuple[str, str] | None:
-    """What is wrong with a run's writes and puts: (what happens, a hint); None if it is LayUp."""
-    batches = defaultdict[tuple[int, int], list[Act]](list)
-    for act in acts:
-        batches[act.program, act.batch].append(act)
-    written = {act.layer for act in acts if act.peer is None}
-    puts = [act for act in acts if act.peer is not None]
-    if len(written) < layers:
-        which = f"only {_named(written)} ever is" if written else "none is"
-        return f"of {layers} layers {which} written", "on_layer is called for each layer. Who takes the step?"
-    for own in batches.values():
-        steps = [act.layer for act in own if act.peer is None]
+def diagnose_calls(calls: Sequence[LayerCall], layers: int = 3) -> tuple[str, str] | None:
+    """Return (description, hint) if the recorded updates and sends deviate from LayUp, or None."""
+    batches = defaultdict[tuple[int, int], list[LayerCall]](list)
+    for call in calls:
+        batches[call.program, call.batch].append(call)
+
+    updated = {call.layer for call in calls if call.peer is None}
+    sends = [call for call in calls if call.peer is not None]
+    if len(updated) < layers:
+        phrase = f"only {_format_layers(updated)} ever is" if updated else "none is"
+        return f"of {layers} layers {phrase} written", "on_layer is called for each layer. Who takes the step?"
+
+    for batch_calls in batches.values():
+        steps = [call.layer for call in batch_calls if call.peer is None]
         if len(steps) > len(set(steps)):
             hint = "One gradient, one step: on_layer is called once for each layer."
             return "a layer is written more than once in a batch", hint
-    if not puts:
+
+    if not sends:
         return "each layer is written, and none is put", "Each replica learns alone. Who tells the others?"
-    if any(act.worker != act.program for act in puts):
+    if any(call.worker != call.program for call in sends):
         return "a worker sends another one's layer", "run.put(worker, peer, layer): the first number says whose it is."
-    if alone := sum(act.peer == act.worker for act in puts):
+    if self_sends := sum(call.peer == call.worker for call in sends):
         hint = "Whom can a worker meet? Make a list of them, and draw from that."
-        return f"{alone / len(puts):.0%} of the puts go from a worker to itself", hint
-    if len({act.layer for act in puts}) < layers:
+        return f"{self_sends / len(sends):.0%} of the puts go from a worker to itself", hint
+
+    sent = {call.layer for call in sends}
+    if len(sent) < layers:
         hint = "The replicas agree on this part of the network only. Which layer is on_layer given?"
-        return f"of {layers} layers only {_named({act.layer for act in puts})} ever is put", hint
-    return _too_early_or_late(batches.values(), layers) or _same_peers(puts)
+        return f"of {layers} layers only {_format_layers(sent)} ever is put", hint
+    return _diagnose_timing(batches.values(), layers) or _diagnose_peers(sends)
 
 
-def _named(layers: set[int]) -> str:
+def _format_layers(layers: set[int]) -> str:
     return " and ".join(f"layer {layer}" for layer in sorted(layers))
 
 
-def _too_early_or_late(batches: Iterable[list[Act]], layers: int) -> tuple[str, str] | None:
-    """Whether each layer is put right after its step, while the pass goes on."""
-    for own in batches:
-        steps = {act.layer: place for place, act in enumerate(own) if act.peer is None}
-        for place, act in enumerate(own):
-            if act.peer is not None and place < steps.get(act.layer, len(own)):
+def _diagnose_timing(batches: Iterable[list[LayerCall]], layers: int) -> tuple[str, str] | None:
+    """Return (description, hint) if a layer is sent before its update or after the backward pass, or None."""
+    for batch_calls in batches:
+        steps = {call.layer: position for position, call in enumerate(batch_calls) if call.peer is None}
+        for position, call in enumerate(batch_calls):
+            if call.peer is not None and position < steps.get(call.layer, len(batch_calls)):
                 hint = "What does the peer get: the layer with this batch's step, or without it?"
-                return f"layer {act.layer} is put before it is written", hint
-        end = max((act.seconds for act in own if act.peer is None), default=math.inf)
-        if any(act.peer is not None and act.layer == layers - 1 and act.seconds >= end for act in own):
+                return f"layer {call.layer} is put before it is written", hint
+        end = max((call.seconds for call in batch_calls if call.peer is None), default=math.inf)
+        if any(call.peer is not None and call.layer == layers - 1 and call.seconds >= end for call in batch_calls):
             hint = "When was the last layer's gradient there, and what has the layer waited for since then?"
             return "all layers are put when the backward pass is over", hint
     return None
 
 
-def _same_peers(puts: Sequence[Act]) -> tuple[str, str] | None:
-    """Whether the peers are drawn."""
-    if len({(act.program, act.batch) for act in puts}) < 40:  # chance alone may have left somebody out
+def _diagnose_peers(sends: Sequence[LayerCall]) -> tuple[str, str] | None:
+    """Return (description, hint) if peers are not drawn at random from all workers, or None."""
+    if len({(call.program, call.batch) for call in sends}) < 40:  # A short run can miss a peer by chance.
         return None
-    met = {worker: {act.peer for act in puts if act.worker == worker} for worker in range(WORKERS)}
-    if all(len(peers) <= 1 for peers in met.values()):
+    peers_by_worker = {worker: {call.peer for call in sends if call.worker == worker} for worker in range(WORKERS)}
+    if all(len(peers) <= 1 for peers in peers_by_worker.values()):
         return "each worker meets one peer only, in the whole run", "When is the peer drawn, and how often?"
-    if missing := set(range(WORKERS)).difference(*met.values()):
+    if missing := set(range(WORKERS)).difference(*peers_by_worker.values()):
         hint = "Which peers does your code take for “no peer”?" if missing == {0} else "Can each peer be drawn?"
         return f"nobody ever puts to worker {min(missing)}", hint
     return None
 
 
-# -- the race ----------------------------------------------------------------------------------------------------------
+# -- Time to the target accuracy ---------------------------------------------------------------------------------------
 @cache
 def sync_times() -> list[float]:
-    """When synchronous SGD reaches the target, for each seed."""
-    return [run(SyncSGD(WORKERS), SYNC_SECONDS, seed, target=TARGET).to_target(TARGET) for seed in range(SEEDS)]
+    """Return the virtual seconds that synchronous SGD needs to reach the target accuracy, for each seed."""
+    return [
+        train_with_straggler(SyncSGD(WORKERS), SYNC_SECONDS, seed, target=TARGET).to_target(TARGET)
+        for seed in range(SEEDS)
+    ]
 
 
-def judge(answer: Any) -> Verdict:
-    """LayUp, written by the reader: what it writes and puts, then when it arrives."""
+def check_layup(answer: Any) -> Verdict:
+    """Check exercise 09.4: a worker loop that updates and sends like LayUp, and beats synchronous SGD."""
     expected = (
         "each layer written once, then put to a random peer at once, while the backward pass goes on; and "
-        f"{TARGET:.0%} reached {FASTER:g} times as fast as by synchronous SGD, worker 3 being {SLOW:g} times slower"
+        f"{TARGET:.0%} reached {MIN_SPEEDUP:g} times as fast as by synchronous SGD, "
+        f"worker 3 being {SLOW:g} times slower"
     )
     if not callable(answer):
         return Verdict(False, expected, f"{answer!r}", "Give the function itself: my_layup, without ().")
+
     times = []
     for seed in range(SEEDS):
-        method = WatchedOwn(answer)
+        method = RecordingMethod(answer)
         try:
-            result = run(method, SECONDS, seed, target=TARGET)
-        except Misuse as error:
+            result = train_with_straggler(method, SECONDS, seed, target=TARGET)
+        except InvalidCall as error:
             return Verdict(False, expected, *error.args)
         except Diverged as error:
-            yours, hint = mistake(method.acts) or (f"{error}", "How long is a step?")
+            yours, hint = diagnose_calls(method.calls) or (f"{error}", "How long is a step?")
             return Verdict(False, expected, yours, hint)
-        if not method.acts:
-            raise NotImplementedError  # the stub
-        if found := mistake(method.acts):
-            return Verdict(False, expected, *found)
+        if not method.calls:
+            raise NotImplementedError  # The notebook's stub makes no calls.
+        if problem := diagnose_calls(method.calls):
+            return Verdict(False, expected, *problem)
         times.append(result.to_target(TARGET))
-    mine, sync = fmean(times), fmean(sync_times())
-    if FASTER * mine <= sync:
-        won = f"{TARGET:.0%} after {mine:.0f} virtual s; synchronous SGD needs {sync:.0f} s"
-        return Verdict(True, expected, f"{won}, {sync / mine:.1f} times as long")
-    when = f"after {mine:.0f} virtual s" if math.isfinite(mine) else f"not on each seed within {SECONDS:.0f} virtual s"
-    yours = f"{TARGET:.0%} {when}; synchronous SGD after {sync:.0f} s; {result.samples_per_second:.0f} samples/s"
+
+    student_seconds = fmean(times)
+    sync_seconds = fmean(sync_times())
+    if MIN_SPEEDUP * student_seconds <= sync_seconds:
+        summary = f"{TARGET:.0%} after {student_seconds:.0f} virtual s; synchronous SGD needs {sync_seconds:.0f} s"
+        return Verdict(True, expected, f"{summary}, {sync_seconds / student_seconds:.1f} times as long")
+
+    if math.isfinite(student_seconds):
+        outcome = f"after {student_seconds:.0f} virtual s"
+    else:
+        outcome = f"not on each seed within {SECONDS:.0f} virtual s"
+
+    yours = (
+        f"{TARGET:.0%} {outcome}; synchronous SGD after {sync_seconds:.0f} s; {result.samples_per_second:.0f} samples/s"
+    )
     if result.samples_per_second < 25:
         return Verdict(False, expected, yours, "Who waits for whom? Nobody has to.")
     return Verdict(

@@ -1,13 +1,13 @@
 """What lesson 07 shows, and the mistakes that its checks must tell apart."""
 
 import minilayup as lu
-from minilayup.course.lessons.lesson_07 import _judge
+from minilayup.course.lessons.lesson_07 import _paired_test
 
 
 def layer_wise_raises_the_rate(data):
     """Over block writing, coupled and decoupled, by more than chance allows."""
     block, layer, dasgd, pdasgd = data["rates"]
-    return _judge(layer, block) == _judge(pdasgd, dasgd) == "holds"
+    return _paired_test(layer, block) == _paired_test(pdasgd, dasgd) == "holds"
 
 
 def decoupled_is_not_faster(data):
@@ -16,7 +16,7 @@ def decoupled_is_not_faster(data):
 
 def decoupling_does_not_raise_the_rate(data):
     block, layer, dasgd, pdasgd = data["rates"]
-    return _judge(dasgd, block) != "holds" and _judge(pdasgd, layer) != "holds"
+    return _paired_test(dasgd, block) != "holds" and _paired_test(pdasgd, layer) != "holds"
 
 
 LIVE = 'Ablation threads="12" weights="live" x="seconds"'
