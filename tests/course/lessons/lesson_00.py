@@ -1,4 +1,4 @@
-"""What lesson 00 shows, and the mistakes that its checks must tell apart."""
+"""Test data for lesson 00: the findings its figure must show and the wrong answers its checks must recognize."""
 
 import itertools
 
@@ -8,7 +8,7 @@ FINDINGS = [
     ("RaceInSmall factor=1", lambda data: max(data["samples"]) == min(data["samples"])),
     ("RaceInSmall factor=4", lambda data: data["kept"][0] < 0.3 and min(data["kept"][1:]) > 0.78),
     ("RaceInSmall factor=10", lambda data: data["kept"][0] < 0.12 and min(data["kept"][1:]) > 0.74),
-    # 23 points between them at 10 times slower; over three seeds each of them varies by less than 5
+    # At a slowdown of 10 the gap is 23 points, and each accuracy varies by less than 5 over three seeds.
     ("RaceInSmall factor=10", lambda data: min(data["accuracy"][1:]) > data["accuracy"][0] + 0.1),
 ]
 
@@ -18,11 +18,11 @@ settings = {"samples": 640, "batch_size": 32, "progress": False}
 
 MUTANTS = {
     "00.1": {
-        "all go at the slowest one's pace": (25, "nobody waits"),
-        "a slow worker is a lost worker": (87.5, "not gone"),
-        "who does not wait loses nothing": (100, "itself does less"),
-        "all lose alike": (60.0, "each of the others"),
-        "the share, not per cent": (0.90625, "100 times"),
+        "all workers run at the straggler's speed": (25, "nobody waits"),
+        "a straggler contributes nothing": (87.5, "not gone"),
+        "asynchronous training loses no throughput": (100, "itself does less"),
+        "all workers slow down equally": (60.0, "each of the others"),
+        "a fraction instead of a percentage": (0.90625, "100 times"),
     },
     "00.2": {
         "real threads": (lambda: lu.train(task, lu.Hogwild(3), slow={0: 4.0}, **settings), "real threads"),
@@ -35,7 +35,7 @@ MUTANTS = {
             "counted from 0",
         ),
         "the result of the call": (lu.train(task, lu.Hogwild(3), engine="virtual", **settings), "cannot be called"),
-        "a method that waits": (
+        "a synchronous method": (
             lambda: lu.train(task, lu.SyncSGD(3), slow={0: 4.0}, engine="virtual", **settings),
             "SyncSGD",
         ),
@@ -43,6 +43,6 @@ MUTANTS = {
     "00.3": {
         "few workers": ((4, 10), "share of all the work"),
         "hardly slower": ((100, 4), "slower"),
-        "the other way round": ((6, 20), "share of all the work"),
+        "swapped values": ((6, 20), "share of all the work"),
     },
 }

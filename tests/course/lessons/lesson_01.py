@@ -1,4 +1,4 @@
-"""What lesson 01's figure has to show, and the wrong answers that its checks have to tell apart."""
+"""Test data for lesson 01: the findings its figure must show and the wrong answers its checks must recognize."""
 
 from __future__ import annotations
 
@@ -10,37 +10,38 @@ import torch
 Data = dict[str, Any]
 
 
-def at(model: str, batch: int = 64, moment: int = 60) -> str:
+def state(model: str, batch: int = 64, moment: int = 60) -> str:
     return f'StepDissector model="{model}" batch="{batch}" moment={moment}'
 
 
 def backward_is_the_shorter_pass(data: Data) -> bool:
-    """Also in the round in which it was longest; and counting operations says otherwise."""
+    """Check that backward is faster than forward in every round, although it has more FLOPs."""
     return data["beta_high"] < 1 < data["counted"] and data["ms"]["backward"] < data["ms"]["forward"]
 
 
-def strided_is_beyond_max_pool(data: Data) -> bool:
-    """The distance between the two networks' β is larger than both spreads together."""
+def strided_cnn_has_larger_beta(data: Data) -> bool:
+    """Check that β differs between the two CNNs by more than the sum of their spreads."""
     betas = dict(zip(["mlp", "pool", "cnn", "gpt"], data["all"]))
-    (pool, pool_low, pool_high, _), (cnn, cnn_low, cnn_high, _) = betas["pool"], betas["cnn"]
+    (pool, pool_low, pool_high, _) = betas["pool"]
+    (cnn, cnn_low, cnn_high, _) = betas["cnn"]
     return cnn - pool > (pool_high - pool_low) + (cnn_high - cnn_low)
 
 
-def the_rule_of_thumb_is_missed(data: Data) -> bool:
-    """2 is outside the spread of all but at most one model."""
+def beta_differs_from_two(data: Data) -> bool:
+    """Check that β = 2 is outside the measured range of at least three of the four models."""
     return sum(not low <= 2 <= high for _, low, high, _ in data["all"]) >= 3
 
 
-def memory_rises_then_falls_to_nothing(data: Data) -> bool:
-    """The peak is where backward begins; from there on no byte comes, and none is left at the end."""
+def memory_peaks_between_passes(data: Data) -> bool:
+    """Check that activation memory rises until the backward pass starts, then falls monotonically to zero."""
     sizes = data["live_bytes"]
-    top = sizes.index(max(sizes))
-    begins = min(start for start, _ in data["spans"]["backward"])
+    peak = sizes.index(max(sizes))
+    backward_start = min(start for start, _ in data["spans"]["backward"])
     return (
-        sizes[: top + 1] == sorted(sizes[: top + 1])
-        and sizes[top:] == sorted(sizes[top:], reverse=True)
+        sizes[: peak + 1] == sorted(sizes[: peak + 1])
+        and sizes[peak:] == sorted(sizes[peak:], reverse=True)
         and sizes[-1] == 0
-        and abs(data["peak_ms"] - begins) < 0.05 * data["end"]
+        and abs(data["peak_ms"] - backward_start) < 0.05 * data["end"]
     )
 
 
@@ -48,25 +49,25 @@ def nothing_is_live_in_the_update(data: Data) -> bool:
     return data["now_bytes"] == 0 and data["doing"][0] == "update"
 
 
-def four_times_the_bytes(data: Data) -> bool:
-    """Bytes are counted, not timed: 64 · (3 · 256 + 10) floats and one more at batch 64."""
-    rows = data["batch"]
-    return data["peak"] == 4 * rows * (3 * 256 + 10) + 4
+def peak_scales_with_batch_size(data: Data) -> bool:
+    """Check the exact peak: 3 · 256 + 10 floats per sample, plus one."""
+    batch_size = data["batch"]
+    return data["peak"] == 4 * batch_size * (3 * 256 + 10) + 4
 
 
 FINDINGS: list[tuple[str, Callable[[Data], bool]]] = [
-    (at("CNN, max-pool"), backward_is_the_shorter_pass),
-    (at("CNN, strided"), strided_is_beyond_max_pool),
-    (at("MLP"), the_rule_of_thumb_is_missed),
-    *((at(model), memory_rises_then_falls_to_nothing) for model in ("MLP", "CNN, max-pool", "CNN, strided", "GPT")),
-    (at("MLP", moment=100), nothing_is_live_in_the_update),
-    (at("MLP", batch=16), four_times_the_bytes),
-    (at("MLP", batch=256), four_times_the_bytes),
+    (state("CNN, max-pool"), backward_is_the_shorter_pass),
+    (state("CNN, strided"), strided_cnn_has_larger_beta),
+    (state("MLP"), beta_differs_from_two),
+    *((state(model), memory_peaks_between_passes) for model in ("MLP", "CNN, max-pool", "CNN, strided", "GPT")),
+    (state("MLP", moment=100), nothing_is_live_in_the_update),
+    (state("MLP", batch=16), peak_scales_with_batch_size),
+    (state("MLP", batch=256), peak_scales_with_batch_size),
 ]
 
 
-def planted(clear: bool = True, sign: float = 1, late: bool = False, rate: float = 1, how: str = "plain") -> Any:
-    """A hand-written SGD with the faults that are asked for."""
+def buggy_sgd(clear: bool = True, sign: float = 1, late: bool = False, rate: float = 1, variant: str = "plain") -> Any:
+    """Return a hand-written SGD loop with the selected bugs."""
 
     def train(model: Any, loss: Any, batches: Any, lr: float, momentum: float, weight_decay: float) -> None:
         velocity = [torch.zeros_like(p) for p in model.parameters()]
@@ -76,19 +77,21 @@ def planted(clear: bool = True, sign: float = 1, late: bool = False, rate: float
             loss(model, batch).backward()
             with torch.no_grad():
                 for p, v in zip(model.parameters(), velocity):
-                    g = p.grad + sign * weight_decay * p * (how != "beside")
-                    if how == "beside":
+                    g = p.grad + sign * weight_decay * p * (variant != "decoupled")
+                    if variant == "decoupled":
                         p.mul_(1 - lr * weight_decay)
                     old = v.clone()
-                    v.mul_(0 if how == "none" else momentum).add_(g, alpha=1 - momentum if how == "damped" else 1)
-                    step = g + momentum * v if how == "nesterov" else v
+                    v.mul_(0 if variant == "none" else momentum).add_(
+                        g, alpha=1 - momentum if variant == "damped" else 1
+                    )
+                    step = g + momentum * v if variant == "nesterov" else v
                     p.sub_(rate * lr * (old if late else step))
 
     return train
 
 
 def rebinds(model: Any, loss: Any, batches: Any, lr: float, momentum: float, weight_decay: float) -> None:
-    """A new tensor gets the name, the parameter stays."""
+    """Rebind the loop variable instead of updating the parameter in place."""
     for batch in batches:
         model.zero_grad()
         loss(model, batch).backward()
@@ -97,7 +100,7 @@ def rebinds(model: Any, loss: Any, batches: Any, lr: float, momentum: float, wei
 
 
 def one_batch(model: Any, loss: Any, batches: Any, *settings: float) -> None:
-    planted()(model, loss, batches[:1], *settings)
+    buggy_sgd()(model, loss, batches[:1], *settings)
 
 
 MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
@@ -106,37 +109,37 @@ MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
         "the same, without the loss": (204_800, "same piece"),
         "a linear layer keeps its output": (215_040, "not in the table"),
         "the batch counts": (508_928, "the batch too"),
-        "all the table's lines, each for itself": (611_328, "same piece"),
+        "every row of the table is counted separately": (611_328, "same piece"),
         "the weights count": (465_960, "the weights too"),
         "only the weights": (358_440, "the weights"),
         "the loss keeps nothing": (102_400, "last line"),
         "numbers, not bytes": (26_880, "4 bytes"),
-        "one picture": (840, "whole batch"),
+        "one image": (840, "whole batch"),
         "kilobytes": (107.5, "bytes are asked for"),
         "a guess": (150_000, "too many"),
     },
     "01.2": {
-        "all three faults, as in the notebook": (planted(clear=False, sign=-1, late=True), "still zero"),
-        "gradients add up": (planted(clear=False), "still held"),
-        "decay pushes outwards": (planted(sign=-1), "away from zero"),
-        "the weight moves before the velocity": (planted(late=True), "one step late"),
-        "no momentum": (planted(how="none"), "no momentum"),
-        "damped momentum": (planted(how="damped"), "damped"),
-        "Nesterov's momentum": (planted(how="nesterov"), "Nesterov"),
-        "no decay": (planted(sign=0), "no weight decay"),
-        "decay past the velocity": (planted(how="beside"), "past the velocity"),
-        "half the rate": (planted(rate=0.5), "0.50 times"),
-        "uphill": (planted(rate=-1), "uphill"),
+        "all three faults, as in the notebook": (buggy_sgd(clear=False, sign=-1, late=True), "still zero"),
+        "gradients add up": (buggy_sgd(clear=False), "still held"),
+        "decay pushes outwards": (buggy_sgd(sign=-1), "away from zero"),
+        "the weight moves before the velocity": (buggy_sgd(late=True), "one step late"),
+        "no momentum": (buggy_sgd(variant="none"), "no momentum"),
+        "damped momentum": (buggy_sgd(variant="damped"), "damped"),
+        "Nesterov's momentum": (buggy_sgd(variant="nesterov"), "Nesterov"),
+        "no decay": (buggy_sgd(sign=0), "no weight decay"),
+        "decoupled weight decay": (buggy_sgd(variant="decoupled"), "past the velocity"),
+        "half the rate": (buggy_sgd(rate=0.5), "0.50 times"),
+        "uphill": (buggy_sgd(rate=-1), "uphill"),
         "a new tensor instead of the parameter": (rebinds, "in place"),
         "one step, not one a batch": (one_batch, "1 of 3 batches"),
         "a path instead of a function": ([1.0], "no function"),
     },
     "01.3": {
         "the network of the figure": ((256, 3), "first layer"),
-        "wide, because wide is large": ((2048, 4), "memory"),
+        "too wide": ((2048, 4), "memory"),
         "shallow and as wide as memory allows": ((1500, 3), "first layer"),
-        "the order turned round": ((19, 256), "hidden at most 200"),
-        "deep without a look at memory": ((256, 40), "memory"),
+        "swapped values": ((19, 256), "hidden at most 200"),
+        "too deep": ((256, 40), "memory"),
         "far too large": ((100_000, 3), "too large"),
     },
 }

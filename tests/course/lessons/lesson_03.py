@@ -1,4 +1,4 @@
-"""Lesson 03: lost writes are rare and stale ones are not; wrong answers and what they are told."""
+"""Test data for lesson 03: the findings its figure must show and the wrong answers its checks must recognize."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ def state(write, moves):
 
 
 def stale_far_above_lost(_):
-    """In training: the least stale run of all against the most lost of all, so that no spread explains it."""
+    """Check that stale updates are over 1,000 times as common as lost ones, even between the most extreme runs."""
     runs = stored("lesson03")["threads"].values()
     return min(run["stale"]["low"] for run in runs) > 1000 * max(run["lost"]["high"] for run in runs)
 
 
 def storing_loses_what_adding_keeps(_):
-    """A counter that stores copies loses hundreds of times what a tensor of any size loses by add_."""
-    found = stored("lesson03")
-    return found["counter"]["with_a_call"]["median"] > 10 * max(row["lost"]["median"] for row in found["add"])
+    """Check that a counter that stores copies loses far more updates than ``add_`` on a tensor of any size."""
+    results = stored("lesson03")
+    return results["counter"]["with_a_call"]["median"] > 10 * max(row["lost"]["median"] for row in results["add"])
 
 
 def stale_but_not_lost(data):
@@ -40,19 +40,20 @@ FINDINGS = [
     (state("add in place", "ABABAB"), stale_far_above_lost),
     (state("store a copy", "ABABAB"), storing_loses_what_adding_keeps),
     (state("store a copy", "ABBBBBBAABAAAAAABB"), lambda data: data["lost"] == 4 and data["written"] == 6),
-    # the goals: each can be reached, the last one only by adding in place
+    # Every goal of the figure is reachable, the last one only by adding in place.
     (state("store a copy", "ABBBBBBAABAAAAAABB"), lambda data: data["goals"] == [True, True, False]),
     (state("add in place", "ABABAABBAAABBBAABB"), lambda data: data["goals"] == [False, False, True]),
     (state("store a copy", "ABABAABBAAABBBAABB"), lambda data: data["goals"][0] and not data["goals"][2]),
 ]
 
 
-def right(**changes):
+def answer_with(**changes):
     return {"a": 1, "b": 0, "c": 1, "d": 2, "e": 48, **changes}
 
 
-def as_it_was(i, j, w, locks, compute):
-    first, second = w[i], w[j]
+def unrepaired(i, j, w, locks, compute):
+    first = w[i]
+    second = w[j]
     locks[i].take()
     locks[j].take()
     w[i], w[j] = compute(first, second)
@@ -61,7 +62,8 @@ def as_it_was(i, j, w, locks, compute):
 
 
 def order_only(i, j, w, locks, compute):
-    first, second = w[i], w[j]
+    first = w[i]
+    second = w[j]
     for k in sorted((i, j)):
         locks[k].take()
     w[i], w[j] = compute(first, second)
@@ -82,7 +84,8 @@ def no_locks(i, j, w, locks, compute):
 
 
 def in_place_without_locks(i, j, w, locks, compute):
-    first, second = w[i], w[j]
+    first = w[i]
+    second = w[j]
     after, later = compute(first, second)
     w[i] += after - first
     w[j] += later - second
@@ -103,7 +106,7 @@ def one_big_lock(i, j, w, locks, compute):
     locks[0].give()
 
 
-def never_given_back(i, j, w, locks, compute):
+def never_released(i, j, w, locks, compute):
     for k in sorted((i, j)):
         locks[k].take()
     w[i], w[j] = compute(w[i], w[j])
@@ -121,22 +124,22 @@ def real_lock(i, j, w, locks, compute):
 
 MUTANTS = {
     "03.1": {
-        "every race loses an update": (right(b=1), "in place"),
-        "what is not lost is fresh": (right(c=0), "does not mean fresh"),
-        "one race loses one update": (right(d=1), "more than one"),
-        "the GIL makes it safe: nothing is lost": (right(a=0, d=0), "without a lock"),
-        "both of two equal reads are stale": (right(c=2), "first write is fresh"),
-        "the late write does not count": (right(e=36), "stores last"),
+        "every race loses an update": (answer_with(b=1), "in place"),
+        "what is not lost is fresh": (answer_with(c=0), "does not mean fresh"),
+        "one race loses one update": (answer_with(d=1), "more than one"),
+        "the GIL makes it safe: nothing is lost": (answer_with(a=0, d=0), "without a lock"),
+        "both of two equal reads are stale": (answer_with(c=2), "first write is fresh"),
+        "the late write does not count": (answer_with(e=36), "stores last"),
     },
     "03.2": {
-        "untouched: a deadlock": (as_it_was, "order"),
+        "untouched: a deadlock": (unrepaired, "order"),
         "the locks are in order, the reads still outside": (order_only, "lost"),
         "the reads are inside, the order is not": (read_inside_only, "deadlock"),
         "the GIL makes it safe: no locks": (no_locks, "lost"),
         "adding in place is enough": (in_place_without_locks, "stale"),
         "only the write is locked": (lock_around_the_write, "lost"),
         "one lock for everything": (one_big_lock, "in vain"),
-        "a lock is not given back": (never_given_back, "give back"),
+        "a lock is not released": (never_released, "give back"),
         "an endless loop": (spins, "never waits"),
         "a lock that the clock does not see": (real_lock, "a_lock"),
     },

@@ -1,4 +1,4 @@
-"""What the figure of lesson 04 must show, and the wrong answers that its exercises must tell apart."""
+"""Test data for lesson 04: the findings its figure must show and the wrong answers its checks must recognize."""
 
 from __future__ import annotations
 
@@ -12,84 +12,88 @@ from minilayup.course.figures.staleness_lab import noisy_descent, wave
 SEEDS = range(20)
 
 
-def _late_diverges_noise_does_not(data: Data) -> bool:
-    """Twenty times further out than it began; with noise as large, and any of 20 seeds, nearly at the minimum."""
+def _delay_diverges_but_noise_converges(data: Data) -> bool:
+    """Check that delayed gradients diverge, whereas noise of the same size converges on all 20 seeds."""
     noisy = [noisy_descent(data["a"], data["tau"], 300, seed)[-1] for seed in SEEDS]
     return abs(data["path"][-1]) > 20 and not data["stable"] and max(map(abs, noisy)) < 0.01
 
 
-def _rate_is_the_borders(data: Data) -> bool:
-    """The same rate settles just below the border, diverges just above it; without delay it is far from diverging."""
-    border = data["border"]
-    below, above = (theory.delayed_descent(share * border, data["tau"], 2000) for share in (0.95, 1.05))
-    fresh = theory.delayed_descent(1.05 * border, 0, 2000)
+def _threshold_is_sharp(data: Data) -> bool:
+    """Check that descent converges just below the stability threshold, and above it only without delay."""
+    threshold = data["border"]
+    below, above = (theory.delayed_descent(factor * threshold, data["tau"], 2000) for factor in (0.95, 1.05))
+    fresh = theory.delayed_descent(1.05 * threshold, 0, 2000)
     return max(map(abs, below[-100:])) < 1e-2 and max(map(abs, above[-100:])) > 1e3 and abs(fresh[-1]) < 1e-9
 
 
-def _measured_rates_follow_the_border(data: Data) -> bool:
-    """A network's rates fall with the border, to a tenth and less: not to a third, where noise's would stay."""
-    (_, alone), *others = data["measured"]
-    near = all(0.8 < relative / _share(tau) < 1.4 for tau, relative in others)
-    falls = all(b + 3 * data["spread"][k + 1] < a for k, ((_, a), (_, b)) in enumerate(zip(data["measured"], others)))
-    noise = all(relative + 3 * spread < 1 / 3 for (tau, relative), spread in zip(others, data["spread"][1:]) if tau > 4)
-    return alone == 1 and near and falls and noise
+def _measured_rates_follow_threshold(data: Data) -> bool:
+    """Check that a network's critical learning rates fall with the threshold, below the 1/3 that noise would give."""
+    taus, rates = zip(*data["measured"])
+    for k in range(1, len(rates)):
+        upper_bound = rates[k] + 3 * data["spread"][k]
+        assert 0.8 < rates[k] / _relative_threshold(taus[k]) < 1.4
+        assert upper_bound < rates[k - 1]
+        if taus[k] > 4:
+            assert upper_bound < 1 / 3
+    return rates[0] == 1
 
 
-def _share(tau: float) -> float:
-    """The border at a staleness between two whole numbers, over the one without delay."""
-    below, part = int(tau), tau % 1
-    return ((1 - part) * theory.delay_border(below) + part * theory.delay_border(below + 1)) / 2
+def _relative_threshold(tau: float) -> float:
+    """Interpolate the stability threshold at a fractional staleness, relative to the threshold without delay."""
+    below = int(tau)
+    fraction = tau % 1
+    return ((1 - fraction) * theory.delay_border(below) + fraction * theory.delay_border(below + 1)) / 2
 
 
 FINDINGS: list[tuple[str, Callable[[Data], bool]]] = [
-    ("StalenessLab tau=8 a=0.3", _late_diverges_noise_does_not),
-    ("StalenessLab tau=8 a=0.3", _rate_is_the_borders),
+    ("StalenessLab tau=8 a=0.3", _delay_diverges_but_noise_converges),
+    ("StalenessLab tau=8 a=0.3", _threshold_is_sharp),
     ("StalenessLab tau=3 a=0.3", lambda data: data["stable"] and abs(data["path"][-1]) < 0.2),
     ("StalenessLab tau=0 a=0.3", lambda data: data["border"] == 2 and abs(wave(1.99, 0)[0] - 0.99) < 1e-9),
-    ("StalenessLab tau=8 a=0.3", _measured_rates_follow_the_border),
+    ("StalenessLab tau=8 a=0.3", _measured_rates_follow_threshold),
 ]
 
 
 def _aliased(gradient: Any, theta: Any, lr: float, tau: int, steps: int) -> Any:
-    """The planted fault as it stands."""
-    past = [theta] * (tau + 1)
+    """Reproduce the notebook's bug: all entries of the history alias one array."""
+    history = [theta] * (tau + 1)
     for _ in range(steps):
-        theta -= lr * gradient(past[-1 - tau])
-        past.append(theta)
-    return past[tau:]
+        theta -= lr * gradient(history[-1 - tau])
+        history.append(theta)
+    return history[tau:]
 
 
 def _newest(gradient: Any, theta: Any, lr: float, tau: int, steps: int) -> Any:
-    past = [theta] * (tau + 1)
+    history = [theta] * (tau + 1)
     for _ in range(steps):
-        past.append(past[-1] - lr * gradient(past[-1]))
-    return past[tau:]
+        history.append(history[-1] - lr * gradient(history[-1]))
+    return history[tau:]
 
 
 def _one_short(gradient: Any, theta: Any, lr: float, tau: int, steps: int) -> Any:
-    past = [theta] * (tau + 1)
+    history = [theta] * (tau + 1)
     for _ in range(steps):
-        past.append(past[-1] - lr * gradient(past[-max(tau, 1)]))
-    return past[tau:]
+        history.append(history[-1] - lr * gradient(history[-max(tau, 1)]))
+    return history[tau:]
 
 
 def _half_copied(gradient: Any, theta: Any, lr: float, tau: int, steps: int) -> Any:
-    """Copies what it appends, while the past before the start still moves."""
-    past = [theta] * (tau + 1)
+    """Copy the appended weights, but leave the initial history aliased."""
+    history = [theta] * (tau + 1)
     for _ in range(steps):
-        theta -= lr * gradient(past[-1 - tau])
-        past.append(theta.copy())
-    return past[tau:]
+        theta -= lr * gradient(history[-1 - tau])
+        history.append(theta.copy())
+    return history[tau:]
 
 
 MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
     "04.1": {
         "staleness is noise, so any number will do": (10_000, "noise"),
-        "divide the border without delay by N": (10, "1/N"),
+        "divide the undelayed threshold by N": (10, "1/N"),
         "divide it by the root of N": (100, "unstable"),
         "the staleness in place of the workers": (7, "workers does that staleness"),
         "no delay may remain": (1, "stable"),
-        "a text": ("eight", "number"),
+        "a string": ("eight", "number"),
     },
     "04.2": {
         "the same rate as one worker": ({"lr": 0.2, "batch_size": 32}, "diverged"),
@@ -104,7 +108,7 @@ MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
         "every entry is one array": (_aliased, "same array"),
         "the gradient at the newest weights": (_newest, "fresh gradients"),
         "one update short": (_one_short, "tau = 0"),
-        "a past that still moves": (_half_copied, "before the start"),
+        "aliased initial history": (_half_copied, "before the start"),
         "no function": (0.3, "function"),
     },
 }

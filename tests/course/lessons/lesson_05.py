@@ -1,4 +1,4 @@
-"""Lesson 05: what its figure must show, held against runs on the virtual clock; and answers that must fail."""
+"""Test data for lesson 05: the findings its figure must show and the wrong answers its checks must recognize."""
 
 from __future__ import annotations
 
@@ -17,87 +17,101 @@ from minilayup.experiments.footprint import gradient_memory
 from minilayup.experiments.measure import ages
 from minilayup.threads import Program
 
-HERE, MEAN = '"at this offset"', '"mean over all offsets"'
+HERE = '"at this offset"'
+MEAN = '"mean over all offsets"'
 
 
-def later(update: str, offset: float) -> lu.Hogwild:
-    """Hogwild! with two workers, of which the second begins ``offset`` later."""
+def offset_hogwild(update: str, offset: float) -> lu.Hogwild:
+    """Return Hogwild! with two workers, the second of which starts ``offset`` virtual seconds late."""
 
-    class Later(lu.Hogwild):
+    class OffsetHogwild(lu.Hogwild):
         def programs(self, run: Any) -> list[Program]:
             programs = super().programs(run)
             body = programs[1].body
 
-            def waits() -> None:
+            def delayed_body() -> None:
                 run.clock.sleep(offset)
                 body()
 
-            programs[1].body = waits
+            programs[1].body = delayed_body
             return programs
 
-    return Later(2, update)
+    return OffsetHogwild(2, update)
 
 
 def trace(method: lu.Hogwild, layers: int, beta: float, batches: int, jitter: float = 0.0, seed: int = 0) -> Any:
-    """The events of a run over a perceptron of ``layers`` layers."""
-    x, y = torch.zeros(64, 8), torch.zeros(64, dtype=torch.long)
+    """Train an MLP with ``layers`` layers on the virtual clock and return the trace."""
+    x = torch.zeros(64, 8)
+    y = torch.zeros(64, dtype=torch.long)
     task = lu.Task(lambda: models.mlp(4, layers - 1, 8, 2), (x, y), (x, y), tasks.classification_loss)
-    run = lu.train(task, method, samples=batches, batch_size=1, rule=lu.rules.SGD(lr=1e-6), seed=seed, progress=False,
-                   engine=lu.Virtual(backward=beta, jitter=jitter), evaluate_every=10**9)  # fmt: skip
+    run = lu.train(
+        task,
+        method,
+        samples=batches,
+        batch_size=1,
+        rule=lu.rules.SGD(lr=1e-6),
+        seed=seed,
+        progress=False,
+        engine=lu.Virtual(backward=beta, jitter=jitter),
+        evaluate_every=10**9,
+    )
     return run.trace
 
 
-def as_in_a_run(data: Data) -> bool:
-    """Ready, written, read and age of thread 1's first batch are those of the closed form, both ways of writing."""
-    layers, beta = len(data["ready"]), data["step"] - 1
+def matches_real_run(data: Data) -> bool:
+    """Check the figure's closed-form times for thread 1's first batch against a run, in both update modes."""
+    layers = len(data["ready"])
+    beta = data["step"] - 1
     for update in UPDATES:
-        run = trace(later(update, data["begins"]), layers, beta, batches=8)
+        run = trace(offset_hogwild(update, data["begins"]), layers, beta, batches=8)
         ready = {e.layer: e.end for e in run.events("backward") if e.batch == 0}
         written = {e.layer: e.end for e in run.events("write") if e.batch == 0}
-        found = [first for first, *_ in ages(run)]
+        measured = [first for first, *_ in ages(run)]
         for k in range(layers):
             pairs = [
                 (ready[k], data["ready"][k]),
                 (written[k], data[f"{update}_written"][k]),
-                (found[k], data[f"{update}_age"][k]),
-                (ready[k] + found[k], data[f"{update}_read"][k]),
+                (measured[k], data[f"{update}_age"][k]),
+                (ready[k] + measured[k], data[f"{update}_read"][k]),
             ]
-            if any(abs(ours - theirs) > 1e-6 for ours, theirs in pairs):
+            if any(abs(actual - expected) > 1e-6 for actual, expected in pairs):
                 return False
     return True
 
 
-def last_layers_a_whole_step_younger(data: Data) -> bool:
-    """Four of six layers, from the last one down; the first ones not at all."""
+def last_layers_gain_one_step(data: Data) -> bool:
+    """Check that the last four of six layers are one full step fresher, and the first two gain nothing."""
     return data["saved"][:2] == [0, 0] and all(abs(s - data["step"]) < 1e-9 for s in data["saved"][2:])
 
 
-def nothing_for_one_worker(data: Data) -> bool:
-    """Layers are written earlier, and read no sooner; a worker that trains alone takes the same time either way."""
+def single_worker_gains_nothing(data: Data) -> bool:
+    """Check that a single worker gains nothing: layers are updated earlier, but not read earlier."""
     earlier = [b - w for b, w in zip(data["block_written"], data["layer_written"])]
     alone = [trace(lu.Hogwild(1, update), len(earlier), data["step"] - 1, batches=4) for update in UPDATES]
     ends = [max(event.end for event in run.events()) for run in alone]
     return statistics.fmean(earlier) > 0.5 and data["saved"] == [0] * len(earlier) and ends[0] == ends[1]
 
 
-def most_for_the_last_layers(data: Data) -> bool:
-    """On average over offsets: in runs of three seeds, too, by more than the seeds differ."""
-    layers, seeds = len(data["ready"]), range(3)
-    found = []
+def gain_grows_with_depth(data: Data) -> bool:
+    """Check that the mean gain over all offsets grows with depth, also in runs and beyond the spread of three seeds."""
+    layers = len(data["ready"])
+    seeds = range(3)
+    measured = []
     for seed in seeds:
         block, layer = (
             [statistics.fmean(a) for a in ages(trace(lu.Hogwild(2, update), layers, 2, 300, 0.3, seed), 60)]
             for update in UPDATES
         )
-        found.append([b - w for b, w in zip(block, layer)])
-    means, spreads = ([f(column) for column in zip(*found)] for f in (statistics.fmean, statistics.stdev))
+        measured.append([b - w for b, w in zip(block, layer)])
+
+    means, spreads = ([f(column) for column in zip(*measured)] for f in (statistics.fmean, statistics.stdev))
     rising = all(a < b for a, b in zip(data["saved"], data["saved"][1:]))
     near = all(abs(m - s) < 0.1 + 3 * d for m, s, d in zip(means, data["saved"], spreads))
     return rising and near and means[-1] - means[0] > 5 * max(spreads[0], spreads[-1])
 
 
 def one_gradient_at_a_time(data: Data) -> bool:
-    """Equal layers: block writing keeps as many gradients as there are layers, layer-wise writing one."""
+    """Check that block updates hold the gradients of all layers at once, and layer-wise updates only one."""
     layers = len(data["ready"])
     for update in UPDATES:
         model = nn.Sequential(*(nn.Linear(5, 5) for _ in range(layers)))
@@ -108,12 +122,12 @@ def one_gradient_at_a_time(data: Data) -> bool:
 
 
 FINDINGS: list[tuple[str, Callable[[Data], bool]]] = [
-    (f"UpdateWaterfall offset=70 layers=6 beta=2 ages={HERE}", last_layers_a_whole_step_younger),
-    (f"UpdateWaterfall offset=70 layers=6 beta=2 ages={HERE}", as_in_a_run),
-    (f"UpdateWaterfall offset=85 layers=7 beta=2.5 ages={HERE}", as_in_a_run),
-    (f"UpdateWaterfall offset=35 layers=5 beta=1.5 ages={HERE}", as_in_a_run),
-    (f"UpdateWaterfall offset=0 layers=6 beta=2 ages={HERE}", nothing_for_one_worker),
-    (f"UpdateWaterfall offset=70 layers=8 beta=2 ages={MEAN}", most_for_the_last_layers),
+    (f"UpdateWaterfall offset=70 layers=6 beta=2 ages={HERE}", last_layers_gain_one_step),
+    (f"UpdateWaterfall offset=70 layers=6 beta=2 ages={HERE}", matches_real_run),
+    (f"UpdateWaterfall offset=85 layers=7 beta=2.5 ages={HERE}", matches_real_run),
+    (f"UpdateWaterfall offset=35 layers=5 beta=1.5 ages={HERE}", matches_real_run),
+    (f"UpdateWaterfall offset=0 layers=6 beta=2 ages={HERE}", single_worker_gains_nothing),
+    (f"UpdateWaterfall offset=70 layers=8 beta=2 ages={MEAN}", gain_grows_with_depth),
     (f"UpdateWaterfall offset=70 layers=6 beta=2 ages={HERE}", one_gradient_at_a_time),
 ]
 
@@ -127,8 +141,8 @@ def never_freed(model: nn.Module, lr: float, parts: int) -> None:
         p.register_post_accumulate_grad_hook(hook)
 
 
-def planted(model: nn.Module, lr: float, parts: int) -> None:
-    """The exercise's own, with all of its faults."""
+def unrepaired(model: nn.Module, lr: float, parts: int) -> None:
+    """Install the notebook's hook, with all of its bugs."""
 
     def hook(p: torch.Tensor) -> None:
         p.data.add_(p.grad, alpha=-lr)
@@ -139,7 +153,7 @@ def planted(model: nn.Module, lr: float, parts: int) -> None:
 
 
 def a_hook_for_each_module(model: nn.Module, lr: float, parts: int) -> None:
-    """The same, with the gradient let go: the second hook of the tied weight finds none."""
+    """Free the gradient, but register per module, so the tied weight's second hook finds no gradient."""
 
     def hook(p: torch.Tensor) -> None:
         p.data.add_(p.grad, alpha=-lr)
@@ -150,8 +164,8 @@ def a_hook_for_each_module(model: nn.Module, lr: float, parts: int) -> None:
             p.register_post_accumulate_grad_hook(hook)
 
 
-def twice_but_quietly(model: nn.Module, lr: float, parts: int) -> None:
-    """Each use of a tied weight writes the whole gradient."""
+def updates_tied_weight_twice(model: nn.Module, lr: float, parts: int) -> None:
+    """Apply a tied weight's full gradient once per module that uses it."""
     uses = [p for module in model.modules() for p in module.parameters(recurse=False)]
 
     def hook(p: torch.Tensor) -> None:
@@ -179,35 +193,36 @@ def gradient_hook(model: nn.Module, lr: float, parts: int) -> None:
 
 
 def all_at_the_end(model: nn.Module, lr: float, parts: int) -> None:
-    own, arrived = list(model.parameters()), [0]
+    parameters = list(model.parameters())
+    arrived = [0]
 
     def hook(p: torch.Tensor) -> None:
         arrived[0] += 1
-        if arrived[0] % (parts * len(own)) == 0:
-            for q in own:
+        if arrived[0] % (parts * len(parameters)) == 0:
+            for q in parameters:
                 q.data.add_(q.grad, alpha=-lr)
                 q.grad = None
 
-    for p in own:
+    for p in parameters:
         p.register_post_accumulate_grad_hook(hook)
 
 
-def not_divided_by_what_is_divided(model: nn.Module, lr: float, parts: int) -> None:
+def halved_learning_rate(model: nn.Module, lr: float, parts: int) -> None:
     at_each_micro_batch(model, lr / 2, parts)
 
 
 # -- 05.4: with momentum -----------------------------------------------------------------------------------------------
-def on_each(model: nn.Module, hook: Callable[[Any], None]) -> None:
+def register_hooks(model: nn.Module, hook: Callable[[Any], None]) -> None:
     for p in model.parameters():
         p.register_post_accumulate_grad_hook(hook)
 
 
-def plain(model: nn.Module, lr: float, momentum: float) -> None:
-    """The lesson's own six lines."""
+def without_momentum(model: nn.Module, lr: float, momentum: float) -> None:
+    """Install the lesson's example hook, which ignores momentum."""
     at_each_micro_batch(model, lr, 1)
 
 
-def remembered(model: nn.Module, lr: float, momentum: float, scale: float = 1.0, drop: bool = True) -> None:
+def with_momentum(model: nn.Module, lr: float, momentum: float, scale: float = 1.0, drop: bool = True) -> None:
     v = {p: torch.zeros_like(p) for p in model.parameters()}
 
     def hook(p: Any) -> None:
@@ -216,19 +231,19 @@ def remembered(model: nn.Module, lr: float, momentum: float, scale: float = 1.0,
         if drop:
             p.grad = None
 
-    on_each(model, hook)
+    register_hooks(model, hook)
 
 
-def kept(model: nn.Module, lr: float, momentum: float) -> None:
-    remembered(model, lr, momentum, drop=False)
+def keeps_gradients(model: nn.Module, lr: float, momentum: float) -> None:
+    with_momentum(model, lr, momentum, drop=False)
 
 
-def a_mean_of_gradients(model: nn.Module, lr: float, momentum: float) -> None:
-    remembered(model, lr, momentum, scale=1 - momentum)
+def dampened_momentum(model: nn.Module, lr: float, momentum: float) -> None:
+    with_momentum(model, lr, momentum, scale=1 - momentum)
 
 
-def one_for_all(model: nn.Module, lr: float, momentum: float) -> None:
-    """One v for all weights of a shape."""
+def shared_momentum_buffer(model: nn.Module, lr: float, momentum: float) -> None:
+    """Share one momentum buffer among all parameters of the same shape."""
     v: dict[Any, Any] = {}
 
     def hook(p: Any) -> None:
@@ -236,21 +251,22 @@ def one_for_all(model: nn.Module, lr: float, momentum: float) -> None:
         p.data -= lr * v[p.shape]
         p.grad = None
 
-    on_each(model, hook)
+    register_hooks(model, hook)
 
 
 def after_the_pass(model: nn.Module, lr: float, momentum: float) -> None:
-    """The whole optimiser in the hook that is called last."""
-    own = list(model.parameters())
-    optimizer, arrived = torch.optim.SGD(own, lr=lr, momentum=momentum), [0]
+    """Run the whole optimizer step in the last hook of the backward pass."""
+    parameters = list(model.parameters())
+    optimizer = torch.optim.SGD(parameters, lr=lr, momentum=momentum)
+    arrived = [0]
 
     def hook(p: Any) -> None:
         arrived[0] += 1
-        if arrived[0] % len(own) == 0:
+        if arrived[0] % len(parameters) == 0:
             optimizer.step()
             optimizer.zero_grad()
 
-    on_each(model, hook)
+    register_hooks(model, hook)
 
 
 BLOCK = 4 * (785 * 100 + 101 * 100 + 101 * 10)
@@ -268,13 +284,13 @@ MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
     },
     "05.2": {
         "a gradient that was written goes away by itself": (never_freed, "freed"),
-        "as it was": (planted, "freed"),
+        "unrepaired": (unrepaired, "freed"),
         "each module owns its weight": (a_hook_for_each_module, "twice"),
-        "each use is a write": (twice_but_quietly, "written twice"),
+        "each use is a write": (updates_tied_weight_twice, "written twice"),
         "the hook fires once a batch": (at_each_micro_batch, "micro-batches"),
         "a gradient hook will do": (gradient_hook, "gradient hook"),
         "hooks that write the whole model": (all_at_the_end, "block writing"),
-        "another step": (not_divided_by_what_is_divided, "single step"),
+        "wrong step size": (halved_learning_rate, "single step"),
     },
     "05.3": {
         "the last layers gain at every offset": (f"UpdateWaterfall offset=50 layers=8 beta=2 ages={HERE}", "last one"),
@@ -286,10 +302,10 @@ MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
         "any number of layers": (f"UpdateWaterfall offset=75 layers=6 beta=2 ages={HERE}", "layers"),
     },
     "05.4": {
-        "the hook of the lesson": (plain, "without momentum"),
-        "a gradient that was used goes away by itself": (kept, "still there"),
-        "v is a mean of gradients": (a_mean_of_gradients, "first step"),
-        "one v for all weights of a shape": (one_for_all, "its own weight's"),
-        "the optimiser in the last hook": (after_the_pass, "at once"),
+        "the hook of the lesson": (without_momentum, "without momentum"),
+        "a gradient that was used goes away by itself": (keeps_gradients, "still there"),
+        "v is a mean of gradients": (dampened_momentum, "first step"),
+        "one v for all weights of a shape": (shared_momentum_buffer, "its own weight's"),
+        "optimizer step in the last hook": (after_the_pass, "at once"),
     },
 }

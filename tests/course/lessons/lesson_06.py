@@ -1,4 +1,4 @@
-"""What lesson 06 shows, and the mistakes that its checks must tell apart."""
+"""Test data for lesson 06: the findings its figure must show and the wrong answers its checks must recognize."""
 
 from functools import partial
 from statistics import fmean
@@ -15,8 +15,8 @@ def spread(values):
     return max(values) - min(values)
 
 
-def slack_buys_staleness_and_no_speed(data):
-    """1 forward : 1 and 1 forward : 2 backward from slack 0 to 8, three seeds each."""
+def slack_adds_staleness_but_no_throughput(data):
+    """Compare slack 0 and 8 with one or two backward threads, on three seeds each."""
     for backward in (1, 2):
         small, large = ([virtual_run(1, backward, slack, 1.0, BETA, seed) for seed in SEEDS] for slack in (0, 8))
         for more, less in zip(large, small):
@@ -28,98 +28,108 @@ def slack_buys_staleness_and_no_speed(data):
 
 
 def more_backward_threads_stop_helping(data):
-    """Two cores: the step to two backward threads helps, those to three and more do not, for any seed."""
+    """Check that on two cores a second backward thread raises throughput, but further ones do not."""
     for seed in SEEDS:
         speed = [virtual_run(1, b, 1, 1.0, BETA, seed).speed_up(2) for b in BACKWARDS]
-        assert speed[1] > 1.3 * speed[0] and max(speed[2:]) < 1.03 * speed[1]
+        assert speed[1] > 1.3 * speed[0]
+        assert max(speed[2:]) < 1.03 * speed[1]
     speed = data["closed"]["speed_up"]
     return speed[1] > 1.3 * speed[0] and max(speed) < 1.02 * speed[1] and data["limit"] == "the cores"
 
 
-def with_cores_enough_the_forward_threads_stop_it(data):
+def forward_threads_are_bottleneck_on_many_cores(data):
     speed = data["virtual"]["speed_up"]
     return speed[2] > 2.2 * speed[0] and speed[5] < 1.03 * speed[2] and data["limit"] == "the forward threads"
 
 
 def closed_form_and_virtual_clock_agree(data):
-    """Away from the layout in which both groups are equally fast: throughput within 5 %, in flight within 10 %,
-    staleness within 20 % (the closed form takes all layers to be read at once)."""
+    """Compare the closed form with simulations of layouts in which one thread group is clearly the bottleneck.
+
+    Staleness has the widest tolerance, because the closed form assumes that all layers are read at the same time.
+    """
     for forward, backward, slack, beta in [
         (1, 1, 0, 2.4), (1, 1, 6, 2.4), (1, 2, 0, 2.4), (1, 2, 4, 2.4), (1, 3, 2, 2.4), (2, 1, 1, 2.4), (2, 3, 1, 2.4),
         (2, 6, 3, 2.4), (3, 6, 2, 2.4), (1, 2, 2, 4.0), (1, 3, 8, 4.0), (2, 5, 4, 1.0), (1, 3, 1, 1.0), (1, 1, 3, 3.0),
     ]:  # fmt: skip
-        form = ideal(forward, backward, 1.0, beta, slack, 99)
+        closed_form = ideal(forward, backward, 1.0, beta, slack, 99)
         runs = [virtual_run(forward, backward, slack, 1.0, beta, seed) for seed in SEEDS]
-        assert abs(fmean(r.rate for r in runs) / form.rate - 1) < 0.05
-        assert abs(fmean(r.in_flight for r in runs) / form.in_flight - 1) < 0.1
-        assert abs(fmean(r.staleness for r in runs) / form.staleness - 1) < 0.2
+        assert abs(fmean(r.rate for r in runs) / closed_form.rate - 1) < 0.05
+        assert abs(fmean(r.in_flight for r in runs) / closed_form.in_flight - 1) < 0.1
+        assert abs(fmean(r.staleness for r in runs) / closed_form.staleness - 1) < 0.2
     return abs(data["virtual_speed_up"] / data["speed_up"] - 1) < 0.05
 
 
-def the_timers_are_the_library_s_runs(data):
-    """The runs with real gradients and those whose passes only take time, in `data/results/lesson06.json`."""
+def simulation_matches_training(data):
+    """Check that stored runs with real gradients agree with simulations whose passes only take time."""
     for cell in stored("lesson06")["virtual"].values():
         assert abs(cell["rate"] / cell["timer_rate"] - 1) < 0.05
         assert abs(cell["staleness"] / cell["timer_staleness"] - 1) < 0.12
     return data["in_flight"] == data["pool"]
 
 
-def one_forward_two_backward_is_the_direction(data):
-    """Against 2 forward : 1 backward: twice the throughput and no more staleness, for each seed."""
+def extra_backward_thread_beats_extra_forward_thread(data):
+    """Check that 1 forward : 2 backward has about twice the throughput of 2 : 1 and less staleness, on every seed."""
     for seed in SEEDS:
-        one, other = virtual_run(1, 2, 1, 1.0, BETA, seed), virtual_run(2, 1, 1, 1.0, BETA, seed)
-        assert one.rate > 1.8 * other.rate and one.staleness < other.staleness
+        one = virtual_run(1, 2, 1, 1.0, BETA, seed)
+        other = virtual_run(2, 1, 1, 1.0, BETA, seed)
+        assert one.rate > 1.8 * other.rate
+        assert one.staleness < other.staleness
     return data["limit"] == "the backward threads"
 
 
 def real_threads_are_not_faster_with_more_backward_threads(data):
-    """The stored windows, two cores: apart by more than their quartiles; and the pool is what is in flight."""
-    speed = dict(
-        zip(data["measured"]["speed"]["backward"], zip(*(data["measured"]["speed"][k] for k in ("low", "high"))))
-    )
-    assert speed[6][1] < speed[2][0], "six backward threads against two: upper quartile below the lower one"
-    for slack, tau in zip(data["measured_slack"]["counts"]["slack"], data["measured_slack"]["counts"]["staleness"]):
+    """Check the stored two-core runs: six backward threads are slower than two, and staleness is about 1 + slack."""
+    speed = data["measured"]["speed"]
+    lower_quartile = dict(zip(speed["backward"], speed["low"]))
+    upper_quartile = dict(zip(speed["backward"], speed["high"]))
+    assert upper_quartile[6] < lower_quartile[2]
+
+    counts = data["measured_slack"]["counts"]
+    for slack, tau in zip(counts["slack"], counts["staleness"]):
         assert abs(tau - (1 + slack)) < 0.2 * (1 + slack)
-    return len(data["measured_slack"]["counts"]["slack"]) >= 4
+    return len(counts["slack"]) >= 4
 
 
 FINDINGS = [
-    ("RatioMachine forward=1 backward=2 slack=1 cores=2", slack_buys_staleness_and_no_speed),
+    ("RatioMachine forward=1 backward=2 slack=1 cores=2", slack_adds_staleness_but_no_throughput),
     ("RatioMachine forward=1 backward=6 slack=1 cores=2", more_backward_threads_stop_helping),
-    ("RatioMachine forward=1 backward=6 slack=1 cores=12", with_cores_enough_the_forward_threads_stop_it),
+    ("RatioMachine forward=1 backward=6 slack=1 cores=12", forward_threads_are_bottleneck_on_many_cores),
     ("RatioMachine forward=2 backward=3 slack=1 cores=12", closed_form_and_virtual_clock_agree),
-    ("RatioMachine forward=1 backward=2 slack=4 cores=12", the_timers_are_the_library_s_runs),
-    ("RatioMachine forward=2 backward=1 slack=1 cores=12", one_forward_two_backward_is_the_direction),
+    ("RatioMachine forward=1 backward=2 slack=4 cores=12", simulation_matches_training),
+    ("RatioMachine forward=2 backward=1 slack=1 cores=12", extra_backward_thread_beats_extra_forward_thread),
     ("RatioMachine forward=1 backward=1 slack=1 cores=2", real_threads_are_not_faster_with_more_backward_threads),
 ]
 
 
-def connected(producers=2, pooled=True, home_first=False, serial=False):
-    """Programs for exercise 06.3 with some of the faults."""
+def buggy_threads(producers=2, pooled=True, release_early=False, serial=False):
+    """Return an answer to exercise 06.3 with the selected bugs."""
 
     def connect(site):
         ready = site.clock.queue(producers)
-        homes = [site.clock.queue() for _ in range(site.forward)]
-        for home in homes * site.each:
-            home.put(site.view())
+        pools = [site.clock.queue() for _ in range(site.forward)]
+        for pool in pools * site.each:
+            pool.put(site.view())
 
-        def forward(home):
+        def forward(pool):
             for batch in site.batches():
-                view = home.get() if pooled else site.view()
+                view = pool.get() if pooled else site.view()
                 loss = view.forward(batch)
                 if serial:
                     view.backward(loss)
-                    home.put(view)
+                    pool.put(view)
                 else:
-                    ready.put((home, view, loss))
+                    ready.put((pool, view, loss))
             ready.close()
 
         def backward():
-            for home, view, loss in ready:
-                for step in (home.put, view.backward) if home_first else (view.backward, home.put):
-                    step(view if step == home.put else loss)
+            for pool, view, loss in ready:
+                if release_early:
+                    pool.put(view)
+                view.backward(loss)
+                if not release_early:
+                    pool.put(view)
 
-        return [*(partial(forward, home) for home in homes), *[backward] * site.backward]
+        return [*(partial(forward, pool) for pool in pools), *[backward] * site.backward]
 
     return connect
 
@@ -147,10 +157,10 @@ MUTANTS = {
         "a thread for each core": ({"4 cores": (1, 3, 0), "2 cores": (1, 1, 0)}, "the backward threads"),
     },
     "06.3": {
-        "as it was": (connected(producers=1, pooled=False, home_first=True), "deadlock"),
-        "never closed": (connected(producers=1), "deadlock"),
-        "a pool without bounds": (connected(pooled=False), "in flight at once"),
-        "home before its backward pass": (connected(home_first=True), "still held"),
-        "forward and backward in one program": (connected(serial=True), "batches a virtual second"),
+        "unrepaired": (buggy_threads(producers=1, pooled=False, release_early=True), "deadlock"),
+        "never closed": (buggy_threads(producers=1), "deadlock"),
+        "a pool without bounds": (buggy_threads(pooled=False), "in flight at once"),
+        "view released before its backward pass": (buggy_threads(release_early=True), "still held"),
+        "forward and backward in one thread": (buggy_threads(serial=True), "batches a virtual second"),
     },
 }

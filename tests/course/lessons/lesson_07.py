@@ -1,11 +1,11 @@
-"""What lesson 07 shows, and the mistakes that its checks must tell apart."""
+"""Test data for lesson 07: the findings its figure must show and the wrong answers its checks must recognize."""
 
 import minilayup as lu
 from minilayup.course.lessons.lesson_07 import _paired_test
 
 
 def layer_wise_raises_the_rate(data):
-    """Over block writing, coupled and decoupled, by more than chance allows."""
+    """Check that layer-wise updates significantly raise the critical learning rate, coupled or decoupled."""
     block, layer, dasgd, pdasgd = data["rates"]
     return _paired_test(layer, block) == _paired_test(pdasgd, dasgd) == "holds"
 
@@ -36,11 +36,13 @@ FINDINGS = [
 RIGHT = {"a": "holds", "b": "holds", "c": "not shown", "d": "not shown", "e": "holds"}
 
 
-def queues(close=True, pooled=True, home_first=False, alone=False, all_of_them=True):
-    """The programs of exercise 07.4 with some of the faults."""
+def queues(close=True, pooled=True, release_early=False, serial=False, keep_all=True):
+    """Return an answer to exercise 07.4 with the selected bugs."""
 
     def programs(run):
-        weights, free, ready = run.replica(), run.clock.queue(), run.clock.queue()
+        weights = run.replica()
+        free = run.clock.queue()
+        ready = run.clock.queue()
         for _ in range(4):
             free.put(run.view(weights, run.write))
 
@@ -48,10 +50,10 @@ def queues(close=True, pooled=True, home_first=False, alone=False, all_of_them=T
             for batch in run.batches(0):
                 view = free.get() if pooled else run.view(weights, run.write)
                 loss = view.forward(batch)
-                if alone:
+                if serial:
                     view.backward(loss)
                     free.put(view)
-                elif all_of_them or batch.index % 10:
+                elif keep_all or batch.index % 10:
                     ready.put((view, loss))
                 else:
                     free.put(view)
@@ -60,10 +62,10 @@ def queues(close=True, pooled=True, home_first=False, alone=False, all_of_them=T
 
         def backward():
             for view, loss in ready:
-                if home_first:
+                if release_early:
                     free.put(view)
                 view.backward(loss)
-                if not home_first:
+                if not release_early:
                     free.put(view)
 
         return forward, backward
@@ -81,7 +83,7 @@ MUTANTS = {
     },
     "07.2": {
         "all claims hold": (dict.fromkeys("abcde", "holds"), "Look at c"),
-        "staleness is the judge": (RIGHT | {"e": "does not hold"}, "Look at e"),
+        "judged by staleness": (RIGHT | {"e": "does not hold"}, "Look at e"),
         "overlapping spreads show nothing": (RIGHT | {"a": "not shown"}, "one seed each"),
         "the means alone": (RIGHT | {"c": "holds"}, "seed by seed"),
         "layer-wise writing always helps": (RIGHT | {"d": "holds"}, "Look at d"),
@@ -92,15 +94,15 @@ MUTANTS = {
         "backward threads starve": ((lu.PDASGD(4, 2, slack=0), 0.03), "wait"),
         "safe and slow": ((lu.PDASGD(2, 4, slack=0), 0.005), "slow"),
         "seven threads": ((lu.PDASGD(3, 4), 0.06), "count"),
-        "far beyond the border": ((lu.Hogwild(6), 5.0), "diverged"),
+        "far above the stability threshold": ((lu.Hogwild(6), 5.0), "diverged"),
         "fewer threads": ((lu.Hogwild(4), 0.01), "allowed"),
         "seeds that differ": ((lu.Hogwild(6, "layer", "stashed"), 0.04), "staleness"),
     },
     "07.4": {
-        "backward threads know when all is over": (queues(close=False), "no batch will come"),
+        "the queue is never closed": (queues(close=False), "no batch will come"),
         "a new view for each batch": (queues(pooled=False), "under way at once"),
-        "a view is free when it is taken": (queues(home_first=True), "still in it"),
-        "the forward thread does it all": (queues(alone=True), "as fast as one"),
-        "some batches are lost": (queues(all_of_them=False), "54 of 60"),
+        "a view is free when it is taken": (queues(release_early=True), "still in it"),
+        "the forward thread does it all": (queues(serial=True), "as fast as one"),
+        "some batches are lost": (queues(keep_all=False), "54 of 60"),
     },
 }

@@ -1,4 +1,4 @@
-"""What lesson 09 shows, and the mistakes that its checks must tell apart."""
+"""Test data for lesson 09: the findings its figure must show and the wrong answers its checks must recognize."""
 
 import pytest
 
@@ -10,77 +10,78 @@ from minilayup.course.lessons import ballot
 SYNC, LAYUP, ALONE = (NAMES.index(name) for name in ("sync SGD (DDP)", "LayUp", "never talk"))
 
 
-def a_slow_worker_costs_its_share(data):
-    """Against four equal workers: the pair average at most half as long again, push-sum twice, waiting five times."""
+def straggler_cost_depends_on_method(data):
+    """Check a straggler's cost in time: under 1.5× with pairwise averaging, over 2× with push-sum, over 5× in sync."""
     equal = stored("lesson09")["cells"]["skewed"]["x1"]["now"]
     assert data["rules"]["pair average"]["time"] < 1.5 * equal["average"]["time"]
     assert data["rules"]["push-sum"]["time"] > 2 * equal["push_sum"]["time"]
     return data["time"][SYNC] > 5 * equal["sync"]["time"]
 
 
-def push_sum_suffers_at_the_same_speed(data):
-    """Behind the pair average with each of the seeds."""
+def push_sum_is_less_accurate(data):
+    """Check that push-sum is less accurate than pairwise averaging on every seed, at the same throughput."""
     average, push_sum = (data["rules"][rule] for rule in ("pair average", "push-sum"))
     assert all(one > other for one, other in zip(average["scores"], push_sum["scores"]))
     return data["lowest"] == "push-sum" and abs(average["speed"] / push_sum["speed"] - 1) < 0.01
 
 
-def the_rules_count_what_theory_says(data):
-    """The pair average each step once; push-sum equally many steps of each worker, and about half in all."""
+def step_counts_match_theory(data):
+    """Check that pairwise averaging counts every step once, and push-sum about half of them, equally per worker."""
     run = ballot.hold(lu.LayUp(4), {3: 10.0}, samples=200)
-    assert ballot.counted(run) == pytest.approx(ballot.made(run), abs=1e-3) and sum(ballot.made(run)) == 200
+    assert ballot.counted(run) == pytest.approx(ballot.made(run), abs=1e-3)
+    assert sum(ballot.made(run)) == 200
     average, push_sum = (data["rules"][rule] for rule in ("pair average", "push-sum"))
     assert all(abs(count - made) < 1 for count, made in zip(average["counted"], average["made"]))
     return max(push_sum["counted"]) < 1.3 * min(push_sum["counted"]) and 0.35 < push_sum["share"] < 0.6
 
 
-def speed_is_not_training(data):
-    """Who never talks is as fast as LayUp and does not arrive; who waits is slow and does."""
+def throughput_does_not_imply_convergence(data):
+    """Check that isolated workers are fast but miss the target, whereas synchronous SGD is slow but reaches it."""
     return data["speed"][ALONE] > 7 * data["speed"][SYNC] and data["time"][ALONE] is None and data["time"][SYNC]
 
 
-def gossip_is_invisible_where_shares_are_alike(data):
-    """Ten times LayUp's drift, in each layer, and within 5 points of its accuracy."""
+def gossip_barely_matters_on_iid_shards(data):
+    """Check that isolated workers on IID shards have ten times LayUp's drift, but accuracy within 5 points of it."""
     assert all(alone > 10 * layup for alone, layup in zip(data["drift"][ALONE], data["drift"][LAYUP]))
     return abs(data["score"][ALONE] - data["score"][LAYUP]) < 0.05
 
 
-def nobody_stands_in_for_a_slow_worker_with_its_own_labels(data):
-    """On sorted shares it costs the pair average several times the time, whatever the seed."""
+def straggler_is_costly_on_sorted_shards(data):
+    """Check that, on shards sorted by label, a straggler multiplies the time of pairwise averaging on every seed."""
     equal = stored("lesson09")["cells"]["sorted"]["x1"]["now"]["average"]
     return min(data["rules"]["pair average"]["times"]) > 2.5 * max(equal["times"])
 
 
-def with_equal_workers_waiting_costs_nothing(data):
-    """On sorted shares synchronous SGD is ahead."""
+def sync_wins_without_straggler(data):
+    """Check that synchronous SGD beats LayUp on shards sorted by label when there is no straggler."""
     return data["time"][SYNC] < data["time"][LAYUP] and data["score"][SYNC] > data["score"][LAYUP]
 
 
-def lost_messages_take_the_mass_along(data):
+def message_loss_hurts_push_sum(data):
     return data["rules"]["push-sum"]["score"] < data["rules"]["relaxed push-sum"]["score"] - 0.1
 
 
 SLOW = 'StragglerBoard factor="10 times slower" messages="at once"'
 FINDINGS = [
-    (f"{SLOW} shares=skewed", a_slow_worker_costs_its_share),
-    (f"{SLOW} shares=skewed", push_sum_suffers_at_the_same_speed),
-    (f"{SLOW} shares=skewed", the_rules_count_what_theory_says),
-    (f"{SLOW} shares=skewed", speed_is_not_training),
-    (f"{SLOW} shares=alike", gossip_is_invisible_where_shares_are_alike),
-    (f'{SLOW} shares="sorted by label"', nobody_stands_in_for_a_slow_worker_with_its_own_labels),
+    (f"{SLOW} shares=skewed", straggler_cost_depends_on_method),
+    (f"{SLOW} shares=skewed", push_sum_is_less_accurate),
+    (f"{SLOW} shares=skewed", step_counts_match_theory),
+    (f"{SLOW} shares=skewed", throughput_does_not_imply_convergence),
+    (f"{SLOW} shares=alike", gossip_barely_matters_on_iid_shards),
+    (f'{SLOW} shares="sorted by label"', straggler_is_costly_on_sorted_shards),
     (
         'StragglerBoard factor="as fast as the others" shares="sorted by label"',
-        with_equal_workers_waiting_costs_nothing,
+        sync_wins_without_straggler,
     ),
     (
         'StragglerBoard factor="10 times slower" messages="half are lost" shares=skewed',
-        lost_messages_take_the_mass_along,
+        message_loss_hurts_push_sum,
     ),
 ]
 
 
 class OneMass:
-    """One mass a worker, as in the notebook."""
+    """The notebook's buggy rule, with one push-sum weight per worker instead of one per layer."""
 
     def __init__(self, workers, layers):
         self.mass = [1.0] * workers
@@ -95,7 +96,7 @@ class OneMass:
 
 
 class HalvedOnce(OneMass):
-    """One mass a worker, which only a batch's last put (that of layer 0) halves."""
+    """A rule with one push-sum weight per worker, halved only by a batch's last send (layer 0)."""
 
     def send(self, i, layer, x):
         half = self.mass[i] / 2
@@ -111,35 +112,41 @@ class HalvedOnce(OneMass):
 
 
 class Midpoint(OneMass):
-    """Without masses the receiver goes to the midpoint, and the sender stays."""
+    """A rule that ignores push-sum weights and moves only the receiver, to the midpoint."""
 
     def receive(self, j, layer, x, message):
         return (x + message[0]) / 2
 
 
 class NoMassSent(OneMass):
-    """What is sent weighs nothing."""
+    """A rule whose messages carry zero push-sum weight."""
 
     def send(self, i, layer, x):
         return x, 0.0
 
 
-def layup(does, peer_of=None, after=lambda *worker: None, **options):
-    """A worker for 09.4 as most readers write it.
+def layup(actions, peer_of=None, after=lambda *worker: None, **options):
+    """Return a worker loop for exercise 09.4, structured like a typical student answer.
 
-    does: for each layer, letter by letter: w writes it, p puts it, g gets the peer's, 2 ends here but for layer 2.
-    peer_of: (worker, chance) -> the peer of a batch; default as LayUp does.
-    after: (run, i, peer, layers), called when a backward pass is over.  options: of run.write."""
+    Args:
+        actions: One character per action on each layer. "w" updates it, "p" sends it, "g" fetches the peer's layer,
+            and "2" skips the remaining actions for all layers but layer 2.
+        peer_of: A function (worker, rng) that picks a batch's peer. Defaults to a random peer, as in LayUp.
+        after: A function (run, worker, peer, layers) to call after each backward pass.
+        options: Keyword arguments for `Run.write`.
+    """
 
     def work(run, i, replicas):
         def on_layer(view, layer, grads):
-            for letter in does:
-                if letter == "w":
+            for action in actions:
+                if action == "w":
                     run.write(view, layer, grads, **options)
-                elif letter == "2" and layer.index != 2:
+                elif action == "2" and layer.index != 2:
                     return
-                elif letter in "pg" and peer is not None:
-                    run.put(*((i, peer) if letter == "p" else (peer, i)), layer)
+                elif action == "p" and peer is not None:
+                    run.put(i, peer, layer)
+                elif action == "g" and peer is not None:
+                    run.put(peer, i, layer)
 
         view = run.view(replicas[i], on_layer)
         for batch in run.batches(i):
@@ -150,22 +157,22 @@ def layup(does, peer_of=None, after=lambda *worker: None, **options):
     return work
 
 
-def if_peer(i, chance):
-    """What ``if peer:`` makes of the peers."""
-    return chance.choice([j for j in range(4) if j != i]) or None
+def if_peer(i, rng):
+    """Pick a peer like code that tests ``if peer:``, which mistakes worker 0 for no peer."""
+    return rng.choice([j for j in range(4) if j != i]) or None
 
 
-def put_all(run, i, peer, layers):
+def send_all(run, i, peer, layers):
     for layer in layers:
         run.put(i, peer, layer)
 
 
-def meet_all(run, i, peer, layers):
-    """What synchronous workers do."""
+def all_reduce(run, i, peer, layers):
+    """Synchronize all workers with an all-reduce."""
     run.all_reduce(i, [layer.flat for layer in layers])
 
 
-def put_a_number(run, i, peer, layers):
+def send_layer_index(run, i, peer, layers):
     run.put(i, peer, 2)
 
 
@@ -173,43 +180,43 @@ RIGHT = {"average": 7.4, "push-sum": 25, "mass": 55.6}
 
 MUTANTS = {
     "09.1": {
-        "an equal say is an equal part": (RIGHT | {"average": 25}, "equally many steps"),
+        "equal weights imply equal shares": (RIGHT | {"average": 25}, "equally many steps"),
         "samples per second decide": (RIGHT | {"push-sum": 7.4}, "has a say, too"),
-        "who has the mass makes the steps": (RIGHT | {"push-sum": 55.6}, "how many steps"),
+        "share of steps equals share of push-sum weight": (RIGHT | {"push-sum": 55.6}, "how many steps"),
         "masses stay equal": (RIGHT | {"mass": 25}, "gives half"),
-        "the slow one has little mass": (RIGHT | {"mass": 7.4}, "other way round"),
+        "the straggler has little push-sum weight": (RIGHT | {"mass": 7.4}, "other way round"),
         "not in per cent": ({"average": 0.074, "push-sum": 0.25, "mass": 0.556}, "per cent"),
     },
     "09.2": {
-        "the most samples a second": ((lu.LayUp(4, probability=0.0), 0.1), "own labels"),
+        "no communication": ((lu.LayUp(4, probability=0.0), 0.1), "own labels"),
         "no drift at all": ((lu.SyncSGD(4), 0.2), "wait"),
         "the least drift that gossip has": ((lu.LayUp(4, probability=1.0), 0.1), "how much drift"),
         "push-sum": ((lu.LayUp(4, exchange="push-sum"), 0.1), "whose steps"),
-        "one memory for all": ((lu.Hogwild(4), 0.05), "its own memory"),
+        "shared memory": ((lu.Hogwild(4), 0.05), "its own memory"),
         "five workers": ((lu.LayUp(5), 0.1), "cluster"),
     },
     "09.3": {
-        "as it was": (OneMass, "while the layer stays"),
+        "unrepaired": (OneMass, "while the layer stays"),
         "one mass, halved once for each batch": (HalvedOnce, "while the layer stays"),
         "no mass at all": (Midpoint, "move less"),
         "messages without mass": (NoMassSent, "some mass"),
     },
     "09.4": {
-        "writes and never puts": (layup("w"), "none is put"),
-        "puts and never writes": (layup("p"), "who takes the step"),
-        "puts before it writes": (layup("pw"), "before it is written"),
-        "puts when the backward pass is over": (layup("w", after=put_all), "the backward pass is over"),
-        "puts to itself, too": (layup("wp", lambda i, chance: chance.randrange(4)), "to itself"),
-        "puts one layer only": (layup("w2p"), "only layer 2 ever is put"),
-        "writes one layer only": (layup("2wp"), "only layer 2 ever is written"),
-        "writes twice": (layup("wwp"), "one gradient, one step"),
+        "updates but never sends": (layup("w"), "none is put"),
+        "sends but never updates": (layup("p"), "who takes the step"),
+        "sends before it updates": (layup("pw"), "before it is written"),
+        "sends after the backward pass": (layup("w", after=send_all), "the backward pass is over"),
+        "sends to itself": (layup("wp", lambda i, rng: rng.randrange(4)), "to itself"),
+        "sends one layer only": (layup("w2p"), "only layer 2 ever is put"),
+        "updates one layer only": (layup("2wp"), "only layer 2 ever is written"),
+        "updates twice": (layup("wwp"), "one gradient, one step"),
         "sends the peer's layer": (layup("wg"), "another one's layer"),
-        "takes worker 0 for nobody": (layup("wp", if_peer), "code take for"),
-        "draws a peer once": (layup("wp", lambda i, chance: (i + 1) % 4), "one peer only"),
-        "puts a number": (layup("w", after=put_a_number), "2 is no layer"),
-        "hardly ever talks": (layup("wp", lambda i, chance: chance.choice([(i + 1) % 4, *[None] * 49])), "how often"),
+        "mistakes worker 0 for no peer": (layup("wp", if_peer), "code take for"),
+        "draws a peer once": (layup("wp", lambda i, rng: (i + 1) % 4), "one peer only"),
+        "sends a layer index": (layup("w", after=send_layer_index), "2 is no layer"),
+        "rarely communicates": (layup("wp", lambda i, rng: rng.choice([(i + 1) % 4, *[None] * 49])), "how often"),
         "steps that are too short": (layup("wp", scale=0.1), "a whole one"),
-        "waits for all": (layup("wp", after=meet_all), "nobody has to"),
+        "waits for all": (layup("wp", after=all_reduce), "nobody has to"),
         "no function": (lu.LayUp(4), "the function itself"),
     },
 }

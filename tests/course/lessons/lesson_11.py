@@ -1,4 +1,4 @@
-"""What lesson 11 shows, and the mistakes that its checks must tell apart."""
+"""Test data for lesson 11: the findings its figure must show and the wrong answers its checks must recognize."""
 
 import math
 
@@ -7,28 +7,31 @@ import torch
 import minilayup as lu
 
 
-def of(data, *keys):
-    """The scores of some methods, seed by seed."""
+def scores_by_seed(data, *keys):
+    """Return the scores of the given methods, as one tuple per seed."""
     return zip(*(data["scores"][data["keys"].index(key)] for key in keys))
 
 
-def bytes_buy_perplexity(data):
-    """Whatever talks, but for DiLoCo, beats no exchange with every seed, and synchronous SGD, which puts most, all."""
-    talking = [key for key in data["keys"] if key not in ("diloco20", "alone")]
-    return all(max(own) < alone and min(own) == own[0] for *own, alone in of(data, *talking, "alone"))
-
-
-def the_first_bytes_buy_most(data):
-    """A fifth of synchronous SGD's bytes goes more than half of the way, with every seed."""
-    put = {key: sum(own) for key, own in zip(data["keys"], data["MB"])}
-    fifth = abs(put["local5"] / put["sync"] - 0.2) < 0.01
-    return fifth and all(
-        alone - local > 0.5 * (alone - sync) for alone, local, sync in of(data, "alone", "local5", "sync")
+def communication_lowers_perplexity(data):
+    """Check that on every seed all methods but DiLoCo beat isolated workers, and synchronous SGD is best."""
+    communicating = [key for key in data["keys"] if key not in ("diloco20", "alone")]
+    return all(
+        max(values) < alone and min(values) == values[0]
+        for *values, alone in scores_by_seed(data, *communicating, "alone")
     )
 
 
-def a_twentieth_is_enough(data):
-    """It goes more than three quarters of the way from no exchange to synchronous SGD."""
+def communication_has_diminishing_returns(data):
+    """Check that a fifth of synchronous SGD's traffic gives over half of its improvement, on every seed."""
+    sent = {key: sum(values) for key, values in zip(data["keys"], data["MB"])}
+    fifth = abs(sent["local5"] / sent["sync"] - 0.2) < 0.01
+    return fifth and all(
+        alone - local > 0.5 * (alone - sync) for alone, local, sync in scores_by_seed(data, "alone", "local5", "sync")
+    )
+
+
+def rare_communication_suffices(data):
+    """Check that a twentieth of synchronous SGD's traffic gives over three quarters of its improvement."""
     mean = dict(zip(data["keys"], data["means"]))
     return mean["alone"] - mean["local20"] > 0.75 * (mean["alone"] - mean["sync"]) > 0
 
@@ -39,28 +42,28 @@ GPT, CNN, EARLY = (
 )
 
 FINDINGS = [
-    (GPT, bytes_buy_perplexity),
-    (GPT, the_first_bytes_buy_most),
-    (GPT, lambda data: not a_twentieth_is_enough(data)),
-    (CNN, a_twentieth_is_enough),
-    (EARLY, lambda data: not a_twentieth_is_enough(data)),
+    (GPT, communication_lowers_perplexity),
+    (GPT, communication_has_diminishing_returns),
+    (GPT, lambda data: not rare_communication_suffices(data)),
+    (CNN, rare_communication_suffices),
+    (EARLY, lambda data: not rare_communication_suffices(data)),
 ]
 
 
 def averaged(weigh, exp=math.exp, last=lambda mean: mean):
-    """A perplexity that takes ``exp`` of each batch's loss and ``last`` of their mean."""
+    """Return a perplexity function that applies ``exp`` to each batch's loss and ``last`` to the mean."""
 
-    def perplexity(model, rows, batch_size):
-        batches = rows.split(batch_size)
+    def perplexity(model, sequences, batch_size):
+        batches = sequences.split(batch_size)
         with torch.no_grad():
-            found = [exp(lu.tasks.language_model_loss(model, batch).item()) for batch in batches]
+            values = [exp(lu.tasks.language_model_loss(model, batch).item()) for batch in batches]
         weights = [len(batch) if weigh else 1 for batch in batches]
-        return last(sum(w * value for w, value in zip(weights, found)) / sum(weights))
+        return last(sum(w * value for w, value in zip(weights, values)) / sum(weights))
 
     return perplexity
 
 
-def same(loss):
+def identity(loss):
     return loss
 
 
@@ -69,24 +72,24 @@ TRUE_GB = {"sync": 1_000 * 14 * SIZE, "local": 20 * 14 * SIZE, "layup": 8 * 1_00
 
 MUTANTS = {
     "11.1": {
-        "who does not wait sends nothing": (TRUE_GB | {"layup": 0}, "not the same as not sending"),
+        "asynchronous methods send nothing": (TRUE_GB | {"layup": 0}, "not the same as not sending"),
         "weights for bytes": ({name: gb / 4 for name, gb in TRUE_GB.items()}, "four bytes"),
-        "one worker's": ({name: gb / 8 for name, gb in TRUE_GB.items()}, "one worker"),
+        "traffic of one worker": ({name: gb / 8 for name, gb in TRUE_GB.items()}, "one worker"),
         "a push has no answer": (TRUE_GB | {"layup": TRUE_GB["layup"] / 2}, "answered"),
         "local steps do not matter": (TRUE_GB | {"local": TRUE_GB["sync"]}, "steps alone"),
-        "everybody to everybody": (TRUE_GB | {"sync": 1_000 * 8 * 7 * SIZE}, "in parts"),
+        "all-to-all instead of a ring": (TRUE_GB | {"sync": 1_000 * 8 * 7 * SIZE}, "in parts"),
         "one copy each": (TRUE_GB | {"sync": 1_000 * 8 * SIZE}, "one copy"),
     },
     "11.2": {
-        "as it stands": (averaged(weigh=False), "accuracies"),
-        "rows are weighed, exps are averaged": (averaged(weigh=True), "mean of the exps"),
-        "the last batch counts like the others": (averaged(False, same, math.exp), "single row"),
-        "the loss": (averaged(True, same), "loss itself"),
-        "bits": (averaged(True, same, lambda mean: 2**mean), "nats"),
+        "unrepaired": (averaged(weigh=False), "accuracies"),
+        "weighted mean of perplexities": (averaged(weigh=True), "mean of the exps"),
+        "the last batch counts like the others": (averaged(False, identity, math.exp), "single row"),
+        "the loss": (averaged(True, identity), "loss itself"),
+        "bits": (averaged(True, identity, lambda mean: 2**mean), "nats"),
         "a number": (8.0, "no function"),
     },
     "11.3": {
-        "as many steps as the wire takes": (4, "too much"),
+        "compute time equals communication time": (4, "too much"),
         "a tenth of the computing": (35, "fewer"),
         "the links send one after the other": (250, "at once"),
         "never": (10**9, "fewer"),

@@ -1,0 +1,57 @@
+"""Tests for how `Exercise` and `Verdict` handle stubs, exceptions and long answers."""
+
+import pytest
+
+import minilayup as lu
+from minilayup.course.exercise import Exercise, Verdict, is_untouched
+
+CALLING_EXERCISE = Exercise("00.1", "Call the answer", "repair", minutes=5, check=lambda answer: answer())
+
+pytestmark = pytest.mark.usefixtures("no_leaked_threads")
+
+
+def test_exception_in_answer_is_reported_in_verdict():
+    def failing_answer():
+        raise ZeroDivisionError("division by zero")
+
+    verdict = CALLING_EXERCISE.grade(failing_answer)
+    assert not verdict.passed
+    assert "ZeroDivisionError: division by zero" in verdict.yours
+    assert "failing_answer" in verdict.hint
+
+
+def test_argument_error_is_reported_without_its_type():
+    def answer():
+        raise lu.ArgumentError("Invalid value.")
+
+    assert CALLING_EXERCISE.grade(answer).yours == "Invalid value."
+
+
+def test_exception_in_thread_points_to_student_line():
+    def thread_body():
+        return [][7]
+
+    verdict = CALLING_EXERCISE.grade(lambda: lu.VirtualClock().run([lu.Program(0, thread_body)]))
+    assert "IndexError" in verdict.yours
+    assert "return [][7]" in verdict.hint
+
+
+def test_unimplemented_function_is_not_an_attempt():
+    def stub():
+        raise NotImplementedError
+
+    assert CALLING_EXERCISE.grade(stub).yours == "not tried yet"
+
+
+@pytest.mark.parametrize("answer", [..., None, {"a": ...}, [], (1, ...), {}])
+def test_stubs_are_untouched(answer):
+    assert is_untouched(answer)
+
+
+@pytest.mark.parametrize("answer", [0, "", False, [1], {"a": 0}])
+def test_values_count_as_answers_even_if_falsy(answer):
+    assert not is_untouched(answer)
+
+
+def test_long_answer_is_truncated():
+    assert len(str(Verdict(False, "a number", "Network(" + "x" * 10_000))) < 600

@@ -1,0 +1,104 @@
+"""Tests for the structure, length, links and execution of every lesson notebook."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+
+import pytest
+
+from minilayup.course import notebook
+from tests.course.lessons.lessons import NOTEBOOKS, ROOT
+
+nbformat = pytest.importorskip("nbformat")
+
+NETWORK_GUARD = """
+import socket as _socket
+_connect = _socket.socket.connect
+def _connect_locally(self, address):
+    if self.family in (_socket.AF_INET, _socket.AF_INET6) and address[0] not in ("127.0.0.1", "::1", "localhost"):
+        raise PermissionError(f"A lesson must not access the network: {address}")
+    return _connect(self, address)
+_socket.socket.connect = _connect_locally
+"""
+RESOURCE_CHECK = """
+import threading as _threading, multiprocessing as _processes
+_leaked = [t.name for t in _threading.enumerate() if t.name.startswith("minilayup")]
+assert not _leaked, f"Leaked threads: {_leaked}"
+assert not _processes.active_children()
+_peak = int(open("/proc/self/status").read().split("VmHWM:")[1].split()[0]) / 2**20  # Peak RSS of the kernel.
+assert _peak < 2, f"{_peak:.2f} GiB"
+import time as _time  # CPU time does not depend on the machine's load. Allow two passes of 15 s on two cores.
+assert _time.process_time() < 60, f"{_time.process_time():.0f} s of CPU time"
+"""
+
+each_notebook = pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
+
+
+@each_notebook
+def test_notebook_passes_lint(path):
+    assert notebook.lint_notebook(path) == []
+
+
+@each_notebook
+def test_text_before_the_exercises_is_short(path):
+    words, numbers = notebook.reading_length(path)
+    assert words <= 1200
+    assert numbers <= 12
+
+
+@each_notebook
+def test_notebook_matches_nbformat_schema(path):
+    nbformat.validate(nbformat.read(path, as_version=4))
+
+
+@each_notebook
+def test_title_image_exists_and_is_accessible(path):
+    text = json.loads(path.read_text("utf-8"))
+    title = notebook.source(text["cells"][0])
+    image = re.search(r"!\[([^\]]+)\]\((figures/[\w.]+)\)", title)
+    assert image, "The image needs alt text that states the finding."
+    assert len(image[1]) > 40, "The image needs alt text that states the finding."
+    svg = (path.parent / image[2]).read_text("utf-8")
+    assert 'role="img"' in svg
+    assert "aria-label" in svg
+
+
+@each_notebook
+def test_relative_links_resolve(path):
+    text = path.read_text("utf-8")
+    for target in re.findall(r"\]\(((?!http)[^)#]+)\)", text):
+        assert (path.parent / target.replace("\\", "")).exists(), target
+
+
+@pytest.mark.slow
+@each_notebook
+def test_notebook_runs_twice_in_one_kernel_without_leaks(path):
+    nbclient = pytest.importorskip("nbclient")
+    document = nbformat.read(path, as_version=4)
+    code = [cell for cell in document.cells if cell.cell_type == "code"]
+    env = {**os.environ, "MINILAYUP_FAST": "1"}
+    client = nbclient.NotebookClient(document, timeout=120, resources={"metadata": {"path": str(ROOT / "notebooks")}})
+    with client.setup_kernel(env=env):
+        run_cell(client, nbformat.v4.new_code_cell(NETWORK_GUARD))
+        for _ in range(2):
+            for cell in code:
+                run_cell(client, cell)
+            run_cell(client, nbformat.v4.new_code_cell(RESOURCE_CHECK))
+
+    outputs = [output.get("text", "") for cell in code for output in cell.outputs]
+    stubs = sum(cell.get("id", "").startswith("stub-") for cell in code)
+    assert stubs >= 3
+    assert sum("not tried yet" in text for text in outputs) == stubs
+
+
+def run_cell(client, cell):
+    """Execute a cell in the client's kernel, and fail if it raises or prints a traceback."""
+    client.nb.cells.append(cell)
+    try:
+        client.execute_cell(cell, len(client.nb.cells) - 1)
+    finally:
+        client.nb.cells.pop()
+    for output in cell.outputs:
+        assert output.get("name") != "stderr" or "Traceback" not in output.text, output.text

@@ -1,0 +1,82 @@
+"""Tests for the notebook that compares methods on a user's own model."""
+
+from __future__ import annotations
+
+import csv
+import json
+import os
+
+import pytest
+
+import minilayup as lu
+from minilayup.course import notebook
+from tests.course.lessons.lessons import ROOT
+from tests.course.lessons.test_lesson_notebooks import RESOURCE_CHECK, run_cell
+
+nbformat = pytest.importorskip("nbformat")
+PATH = ROOT / "notebooks" / "quick_gpu_experiment.ipynb"
+
+CUSTOM_MODEL = """
+import torch
+from torch import nn
+
+import minilayup as lu
+
+
+class Pairs(torch.utils.data.Dataset):
+    def __init__(self, size):
+        self.x = torch.randn(size, 3, generator=torch.Generator().manual_seed(size))
+
+    def __len__(self):
+        return len(self.x)
+
+    def __getitem__(self, index):
+        return {"x": self.x[index], "sum": self.x[index].sum()}
+
+
+def Model():
+    return nn.Sequential(nn.Linear(3, 8), nn.Tanh(), nn.Linear(8, 1))
+
+
+def loss(model, batch):
+    return (model(batch["x"])[:, 0] - batch["sum"]).square().mean()
+
+
+train, test, accuracy = Pairs(400), Pairs(100), None
+"""
+
+
+def test_notebook_is_valid_and_passes_lint():
+    document = json.loads(PATH.read_text("utf-8"))
+    nbformat.validate(nbformat.read(PATH, as_version=4))
+    assert [problem for cell in document["cells"] for problem in notebook.lint_cell(cell)] == []
+    assert document["metadata"]["kernelspec"]["name"] == "python3"
+    assert "widgets" not in document["metadata"]
+    code_ids = [cell["id"] for cell in document["cells"] if cell["cell_type"] == "code"]
+    assert code_ids == ["yours", "settings", "compare", "results", "save"]
+
+
+@pytest.mark.slow
+def test_notebook_runs_with_default_and_custom_model(tmp_path):
+    """Run both variants in one kernel, because starting the kernel takes most of the time."""
+    nbclient = pytest.importorskip("nbclient")
+    document = nbformat.read(PATH, as_version=4)
+    code = {cell.id: cell for cell in document.cells if cell.cell_type == "code"}
+    client = nbclient.NotebookClient(document, timeout=120, resources={"metadata": {"path": str(tmp_path)}})
+    with client.setup_kernel(env={**os.environ, "MINILAYUP_FAST": "1"}):
+        for metric in ("accuracy", "loss"):
+            for cell in code.values():
+                run_cell(client, cell)
+            assert "2 workers on c" in code["settings"].outputs[0].text
+            plot, table = (output.data["text/html"] for output in code["results"].outputs)
+            assert f'role="img" aria-label="my model, 2,000 samples, all equal. {metric.capitalize()} against' in plot
+            assert all(name in table for name in ("one worker", "synchronous SGD", "Hogwild!", "LayUp", metric))
+            rows = list(csv.DictReader((tmp_path / "runs" / "my_race.csv").open()))
+            assert len(rows) == 4
+            assert all(float(row[metric]) >= 0 for row in rows)
+            assert "LayUp() on my model" in code["save"].outputs[-1].text
+            code["yours"].source = CUSTOM_MODEL
+        run_cell(client, nbformat.v4.new_code_cell(RESOURCE_CHECK))
+
+    with pytest.raises(lu.ArgumentError, match="task="):
+        lu.resume(tmp_path / "runs" / "my_layup.run", samples=10_000)
