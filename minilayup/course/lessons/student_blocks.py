@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...runtime.engines.process_state import seeded
-from ...threads import as_before
+from ...threads import preserve_torch_state
 from ..exercise import Verdict
 from ..stored import small_task
 
@@ -96,7 +96,7 @@ def check_block_learning(answer: Any) -> Verdict:
         x = torch.randn(24, 6)
         y = torch.arange(24) % 4
 
-    with as_before():
+    with preserve_torch_state():
         torch.set_num_threads(1)  # Matrices this small are slower on several cores.
         try:
             yours, hint = _diagnose(answer, net, x, y)

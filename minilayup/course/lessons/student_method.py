@@ -110,7 +110,7 @@ class AgainstSync:
         return f"Worker 3 is {self.slow:g} times slower. After {seconds:.0f} virtual s: {'; '.join(summaries)}."
 
     def _repr_html_(self) -> str:
-        with plotting.DRAWING, matplotlib.rc_context(plotting.STYLE):
+        with plotting.DRAW_LOCK, matplotlib.rc_context(plotting.STYLE):
             canvas = plotting.canvas(7.2, 2.6)
             axes = canvas.add_axes((0.08, 0.19, 0.72, 0.76))
             for k, (name, result) in enumerate(self.runs.items()):
