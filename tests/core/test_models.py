@@ -1,4 +1,4 @@
-"""The models: shapes, what depends on what, and that each of them learns."""
+"""Shapes, initialization and causality of the built-in models."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from minilayup.replica import trainable
 ROOT = Path(__file__).parents[2]
 
 
-def parameters(model: nn.Module) -> int:
+def count_parameters(model: nn.Module) -> int:
     return sum(p.numel() for p in model.parameters())
 
 
 @pytest.mark.parametrize(
-    ("make", "shape", "classes"),
+    ("make_model", "shape", "classes"),
     [
         (lambda: mlp(32), (3, 1, 28, 28), 10),
         (lambda: mlp(8, hidden=0, inputs=12, classes=4), (3, 12), 4),
@@ -34,12 +34,15 @@ def parameters(model: nn.Module) -> int:
         (lambda: resnet18(classes=100, channels=3), (2, 3, 32, 32), 100),
     ],
 )
-def test_pictures_become_logits(make: Callable[[], nn.Module], shape: tuple[int, ...], classes: int) -> None:
-    logits = make()(torch.randn(shape))
-    assert logits.shape == (shape[0], classes) and logits.isfinite().all()
+def test_classifiers_return_finite_logits_per_class(
+    make_model: Callable[[], nn.Module], shape: tuple[int, ...], classes: int
+) -> None:
+    logits = make_model()(torch.randn(shape))
+    assert logits.shape == (shape[0], classes)
+    assert logits.isfinite().all()
 
 
-def test_mlp_has_the_layers_it_says() -> None:
+def test_mlp_has_the_requested_layer_sizes() -> None:
     model = mlp(width=16, hidden=2, inputs=9, classes=5)
     assert [tuple(layer.weight.shape) for layer in model if isinstance(layer, nn.Linear)] == [
         (16, 9),
@@ -47,56 +50,60 @@ def test_mlp_has_the_layers_it_says() -> None:
         (5, 16),
     ]
     assert sum(isinstance(layer, nn.ReLU) for layer in model) == 2
-    assert parameters(mlp(hidden=0)) == 7850
+    assert count_parameters(mlp(hidden=0)) == 7850
 
 
 def test_cnn_is_small_and_has_no_norm_and_no_pooling() -> None:
-    kinds = {type(layer) for layer in cnn().modules()}
-    assert kinds == {nn.Sequential, nn.Conv2d, nn.ReLU, nn.Flatten, nn.Linear}
-    assert parameters(cnn()) < 50_000
+    module_types = {type(layer) for layer in cnn().modules()}
+    assert module_types == {nn.Sequential, nn.Conv2d, nn.ReLU, nn.Flatten, nn.Linear}
+    assert count_parameters(cnn()) < 50_000
 
 
-def test_cnn_starts_with_a_signal_that_neither_fades_nor_grows() -> None:
+def test_cnn_initialization_preserves_activation_scale() -> None:
     torch.manual_seed(0)
-    model, x = cnn(), torch.randn(64, 1, 28, 28)
-    sizes = []
+    model = cnn()
+    x = torch.randn(64, 1, 28, 28)
+    mean_squares = []
     for layer in model[:6]:
         x = layer(x)
-        sizes += [x.square().mean().item()] if isinstance(layer, nn.Conv2d) else []
-    assert all(0.5 < size < 4 for size in sizes)
+        if isinstance(layer, nn.Conv2d):
+            mean_squares.append(x.square().mean().item())
+    assert all(0.5 < mean_square < 4 for mean_square in mean_squares)
 
 
-def test_resnet18_keeps_small_pictures_large() -> None:
+def test_resnet18_stem_does_not_downsample() -> None:
     model = resnet18(channels=3)
     assert isinstance(model.maxpool, nn.Identity)
     assert model.conv1(torch.randn(1, 3, 32, 32)).shape == (1, 64, 32, 32)  # type: ignore[operator]
-    assert parameters(model) == 11_173_962  # as He et al.'s, with a 3x3 first layer and 10 classes
+    assert count_parameters(model) == 11_173_962  # He et al.'s architecture with a 3x3 stem and 10 classes.
 
 
 @pytest.fixture
-def small() -> GPT:
+def small_gpt() -> GPT:
     torch.manual_seed(0)
     return gpt(vocabulary=11, layers=2, width=16, heads=2, context=8)
 
 
-def test_gpt_gives_logits_for_every_position(small: GPT) -> None:
-    assert small(torch.randint(11, (3, 8))).shape == (3, 8, 11)
-    assert small(torch.randint(11, (3, 1))).shape == (3, 1, 11)
-    with pytest.raises(ArgumentError, match="9 tokens are too many: this model's context is 8"):
-        small(torch.randint(11, (3, 9)))
+def test_gpt_returns_logits_for_every_position(small_gpt: GPT) -> None:
+    assert small_gpt(torch.randint(11, (3, 8))).shape == (3, 8, 11)
+    assert small_gpt(torch.randint(11, (3, 1))).shape == (3, 1, 11)
+    with pytest.raises(ArgumentError, match=r"9 tokens .* context length of 8"):
+        small_gpt(torch.randint(11, (3, 9)))
 
 
-def test_gpt_sees_the_past_only(small: GPT) -> None:
+def test_gpt_is_causal(small_gpt: GPT) -> None:
     tokens = torch.randint(11, (1, 8))
     changed = tokens.clone()
     changed[0, 5] = (changed[0, 5] + 1) % 11
-    before, after = small(tokens), small(changed)
+    before = small_gpt(tokens)
+    after = small_gpt(changed)
     torch.testing.assert_close(before[:, :5], after[:, :5])
     assert not torch.allclose(before[:, 5:], after[:, 5:], atol=1e-4)
 
 
-def test_gpt_attention_is_the_textbook_formula(small: GPT) -> None:
-    attention, x = small.get_submodule("blocks.0.attention"), torch.randn(2, 5, 16)
+def test_gpt_attention_matches_the_reference_formula(small_gpt: GPT) -> None:
+    attention = small_gpt.get_submodule("blocks.0.attention")
+    x = torch.randn(2, 5, 16)
     assert isinstance(attention, CausalAttention)
     q, k, v = attention.qkv(x).split(16, dim=-1)
     mask = torch.full((5, 5), -torch.inf).triu(1)
@@ -105,43 +112,47 @@ def test_gpt_attention_is_the_textbook_formula(small: GPT) -> None:
     torch.testing.assert_close(attention(x), attention.out(torch.cat(y, -1)))
 
 
-def test_gpt_knows_where_a_token_stands(small: GPT) -> None:
-    logits = small(torch.zeros(1, 2, dtype=torch.long))
+def test_gpt_output_depends_on_position(small_gpt: GPT) -> None:
+    logits = small_gpt(torch.zeros(1, 2, dtype=torch.long))
     assert not torch.allclose(logits[0, 0], logits[0, 1], atol=1e-4)
 
 
-def test_blocks_are_found() -> None:
-    cut = {name: [layer for layer, _, _ in trainable(model, "block")] for name, model in
-           (("gpt", gpt(layers=3)), ("resnet", resnet18()), ("mlp", mlp(hidden=1)))}  # fmt: skip
-    assert cut["gpt"] == ["tokens", "positions", "blocks.0", "blocks.1", "blocks.2", "norm", "head"]
-    assert cut["resnet"][2:4] == ["layer1.0", "layer1.1"] and len(cut["resnet"]) == 11
-    assert cut["mlp"] == ["1", "3"]  # it has none
+def test_block_grouping_finds_transformer_and_residual_blocks() -> None:
+    def get_layer_names(model: nn.Module) -> list[str]:
+        return [name for name, _, _ in trainable(model, "block")]
+
+    assert get_layer_names(gpt(layers=3)) == ["tokens", "positions", "blocks.0", "blocks.1", "blocks.2", "norm", "head"]
+    resnet_layers = get_layer_names(resnet18())
+    assert resnet_layers[2:4] == ["layer1.0", "layer1.1"]
+    assert len(resnet_layers) == 11
+    assert get_layer_names(mlp(hidden=1)) == ["1", "3"]  # An MLP has no blocks.
 
 
-def test_gpt_tied_shares_one_matrix() -> None:
-    tied, untied = gpt(vocabulary=50, tied=True), gpt(vocabulary=50)
+def test_tied_gpt_shares_embedding_and_output_weights() -> None:
+    tied = gpt(vocabulary=50, tied=True)
+    untied = gpt(vocabulary=50)
     assert tied.head.weight is tied.tokens.weight
-    assert parameters(untied) - parameters(tied) == 50 * 128
+    assert count_parameters(untied) - count_parameters(tied) == 50 * 128
     loss = F.cross_entropy(tied(torch.randint(50, (2, 9))).flatten(0, 1), torch.randint(50, (18,)))
-    assert abs(loss.item() - torch.log(torch.tensor(50.0)).item()) < 0.5  # it starts near the uniform guess
+    assert abs(loss.item() - torch.log(torch.tensor(50.0)).item()) < 0.5  # Initial predictions are nearly uniform.
 
 
 @pytest.mark.parametrize("tied", [False, True])
 def test_gpt_learns_to_count(tied: bool) -> None:
     torch.manual_seed(0)
     model = gpt(vocabulary=8, layers=1, width=32, heads=2, context=8, tied=tied)
-    optimiser = torch.optim.AdamW(model.parameters(), lr=1e-2)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     for _ in range(60):
         tokens = (torch.randint(8, (16, 1)) + torch.arange(8)) % 8
         loss: Tensor = F.cross_entropy(model(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten())
-        optimiser.zero_grad()
+        optimizer.zero_grad()
         loss.backward()
-        optimiser.step()
+        optimizer.step()
     assert loss.item() < 0.1
 
 
 @pytest.mark.parametrize(
-    ("make", "message"),
+    ("make_model", "message"),
     [
         (lambda: mlp(width=0), "width=0"),
         (lambda: mlp(hidden=-1), "hidden=-1 .* at least 0"),
@@ -152,12 +163,13 @@ def test_gpt_learns_to_count(tied: bool) -> None:
         (lambda: gpt(width=130, heads=4), "width=130 .* multiple of heads=4"),
     ],
 )
-def test_bad_sizes_are_refused(make: Callable[[], nn.Module], message: str) -> None:
+def test_invalid_sizes_are_rejected(make_model: Callable[[], nn.Module], message: str) -> None:
     with pytest.raises(ArgumentError, match=message):
-        make()
+        make_model()
 
 
-def test_importing_models_data_and_tasks_stays_light() -> None:
+@pytest.mark.slow
+def test_import_does_not_load_torchvision_matplotlib_or_networkx() -> None:
     code = (
         "import sys, minilayup.models, minilayup.data, minilayup.tasks;"
         "print([m for m in ('torchvision', 'matplotlib', 'networkx') if m in sys.modules])"

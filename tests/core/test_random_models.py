@@ -1,4 +1,4 @@
-"""Models, data and loops are drawn from what people bring; one worker trains each as ``torch.optim``, bit for bit."""
+"""Property tests: one worker matches `torch.optim` bitwise on randomly composed models, data and losses."""
 
 from __future__ import annotations
 
@@ -14,25 +14,45 @@ from torch import nn
 import minilayup as lu
 from minilayup.data import split
 
-STEPS, BATCH, WIDTH, CLASSES = 8, 4, 6, 3
-PARTS = (
-    "linear", "layer norm", "batch norm", "frozen", "frozen norm", "tied", "sometimes", "spare", "short", "mean",
-    "teacher", "weight norm", "keeps", "recurrent",
-)  # fmt: skip
+STEPS = 8
+BATCH = 4
+WIDTH = 6
+CLASSES = 3
+FEATURES = (
+    "linear",
+    "layer norm",
+    "batch norm",
+    "frozen",
+    "frozen norm",
+    "tied",
+    "conditional",
+    "unused",
+    "max norm",
+    "mean",
+    "teacher",
+    "weight norm",
+    "caches output",
+    "recurrent",
+)
 RULES = {
-    "plain": (lu.rules.SGD(0.1), partial(torch.optim.SGD, lr=0.1)),
-    "momentum": (lu.rules.SGD(0.05, 0.9, 0.01), partial(torch.optim.SGD, lr=0.05, momentum=0.9, weight_decay=0.01)),
-    "adam": (lu.rules.AdamW(0.01), partial(torch.optim.AdamW, lr=0.01)),
+    "plain": lu.rules.SGD(lr=0.1),
+    "momentum": lu.rules.SGD(lr=0.05, momentum=0.9, weight_decay=0.01),
+    "adam": lu.rules.AdamW(lr=0.01),
+}
+TORCH_OPTIMIZERS = {
+    "plain": partial(torch.optim.SGD, lr=0.1),
+    "momentum": partial(torch.optim.SGD, lr=0.05, momentum=0.9, weight_decay=0.01),
+    "adam": partial(torch.optim.AdamW, lr=0.01),
 }
 
 
 @dataclass(frozen=True)
-class Brought:
-    """One habit of each kind."""
+class Scenario:
+    """A combination of model, data format, loss and optimizer that a user might train."""
 
-    parts: tuple[str, ...]
+    features: tuple[str, ...]
     model: str  # "function", "module", "evaluated" or "used"
-    rows: str  # "columns", "pairs", "named" or "dataset"
+    data_format: str  # "columns", "pairs", "dict" or "dataset"
     loss: str  # "plain", "step" or "penalty"
     rule: str
     micro_batches: int
@@ -40,44 +60,45 @@ class Brought:
 
 
 class Net(nn.Module):
-    """Parts one after the other, each with a habit of its own."""
+    """A sequence of layers, each of which exercises one of the `FEATURES`."""
 
-    def __init__(self, parts):
+    def __init__(self, features):
         super().__init__()
-        self.kinds = parts
-        self.first, self.last = nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, CLASSES)
-        self.parts = nn.ModuleList(map(self.part, parts))
+        self.features = features
+        self.first = nn.Linear(WIDTH, WIDTH)
+        self.last = nn.Linear(WIDTH, CLASSES)
+        self.layers = nn.ModuleList(map(self.make_layer, features))
         self.register_buffer("mean", torch.ones(WIDTH))
 
-    def part(self, kind):
-        if kind == "layer norm":
+    def make_layer(self, feature):
+        if feature == "layer norm":
             return nn.LayerNorm(WIDTH)
-        if kind in ("batch norm", "frozen norm"):
+        if feature in ("batch norm", "frozen norm"):
             return nn.BatchNorm1d(WIDTH)
-        if kind == "recurrent":
+        if feature == "recurrent":
             return nn.GRU(2, WIDTH, batch_first=True)
         layer = nn.Linear(WIDTH, WIDTH)
-        if kind == "tied":
+        if feature == "tied":
             layer.weight = self.first.weight
-        if kind == "weight norm":
+        if feature == "weight norm":
             layer = torch.nn.utils.parametrizations.weight_norm(layer)
-        return layer.requires_grad_(kind not in ("frozen", "teacher"))
+        return layer.requires_grad_(feature not in ("frozen", "teacher"))
 
     def forward(self, x):
         x = self.first(x)
-        for kind, part in zip(self.kinds, self.parts):
-            if kind == "spare" or (kind == "sometimes" and x[0, 0] > 0):
+        for feature, layer in zip(self.features, self.layers):
+            if feature == "unused" or (feature == "conditional" and x[0, 0] > 0):
                 continue
-            if kind == "short":
-                part.weight.data = torch.renorm(part.weight.data, p=2, dim=0, maxnorm=0.5)
-            if kind == "teacher" and self.training:
-                part.weight.data = 0.9 * part.weight.data + 0.1 * self.first.weight.data
-            if kind == "mean":
+            if feature == "max norm":
+                layer.weight.data = torch.renorm(layer.weight.data, p=2, dim=0, maxnorm=0.5)
+            if feature == "teacher" and self.training:
+                layer.weight.data = 0.9 * layer.weight.data + 0.1 * self.first.weight.data
+            if feature == "mean":
                 x = x * self.mean
                 self.mean = (0.9 * self.mean + 0.1 * x.mean(0)).detach()
-            x = part(x.view(-1, 3, 2))[0][:, -1] if kind == "recurrent" else part(x)
-            if kind == "keeps":
-                self.seen = x
+            x = layer(x.view(-1, 3, 2))[0][:, -1] if feature == "recurrent" else layer(x)
+            if feature == "caches output":
+                self.cached_output = x
             x = torch.tanh(x)
         return self.last(x)
 
@@ -85,36 +106,37 @@ class Net(nn.Module):
         return F.cross_entropy(self(x), y)
 
 
-def maker(brought):
+def make_model(scenario):
     torch.manual_seed(1)
-    model = Net(brought.parts)
-    for kind, part in zip(brought.parts, model.parts):
-        if kind == "frozen norm":
-            part.eval()
-    return model.to(torch.float64 if brought.double else torch.float32)
+    model = Net(scenario.features)
+    for feature, layer in zip(scenario.features, model.layers):
+        if feature == "frozen norm":
+            layer.eval()
+    return model.to(torch.float64 if scenario.double else torch.float32)
 
 
-def given_as(brought):
-    """The model as somebody hands it over."""
-    if brought.model == "function":
-        return partial(maker, brought)
-    model = maker(brought)
-    if brought.model == "used":  # a copy does, so that the numbers stay
+def make_model_argument(scenario):
+    """Return the model in the form in which the scenario passes it to `Task`."""
+    if scenario.model == "function":
+        return partial(make_model, scenario)
+    model = make_model(scenario)
+    if scenario.model == "used":  # Run a forward pass, then undo its changes to weights and buffers.
         start = {name: tensor.clone() for name, tensor in model.state_dict().items()}
-        model(rows(brought)[0][:BATCH])
+        model(make_tensors(scenario)[0][:BATCH])
         model.load_state_dict(start)
-    return model.eval() if brought.model == "evaluated" else model
+    return model.eval() if scenario.model == "evaluated" else model
 
 
-def rows(brought):
-    random = torch.Generator().manual_seed(2)
-    x = torch.randn(STEPS * BATCH, WIDTH, generator=random, dtype=torch.float64 if brought.double else torch.float32)
-    return x, torch.randint(CLASSES, (len(x),), generator=random)
+def make_tensors(scenario):
+    rng = torch.Generator().manual_seed(2)
+    x = torch.randn(STEPS * BATCH, WIDTH, generator=rng, dtype=torch.float64 if scenario.double else torch.float32)
+    return x, torch.randint(CLASSES, (len(x),), generator=rng)
 
 
-class Rows(torch.utils.data.Dataset):
+class PairDataset(torch.utils.data.Dataset):
     def __init__(self, x, y):
-        self.x, self.y = list(x), y.tolist()
+        self.x = list(x)
+        self.y = y.tolist()
 
     def __len__(self):
         return len(self.x)
@@ -123,100 +145,109 @@ class Rows(torch.utils.data.Dataset):
         return self.x[index], self.y[index]
 
 
-def rows_as(brought):
-    x, y = rows(brought)
-    if brought.rows == "named":
+def make_data_argument(scenario):
+    x, y = make_tensors(scenario)
+    if scenario.data_format == "dict":
         return {"x": x, "y": y}
-    return {"columns": (x, y), "pairs": list(zip(x, y)), "dataset": Rows(x, y)}[brought.rows]
+    return {"columns": (x, y), "pairs": list(zip(x, y)), "dataset": PairDataset(x, y)}[scenario.data_format]
 
 
-def loss(kind, module, batch):
+def compute_loss(variant, module, batch):
     x, y = (batch["x"], batch["y"]) if isinstance(batch, dict) else batch
-    if kind == "step":
+    if variant == "step":
         return module.step(x, y)
-    if kind == "plain":
+    if variant == "plain":
         return F.cross_entropy(module(x), y)
     x = x.clone().requires_grad_()
     out = module(x)
-    (slope,) = torch.autograd.grad(out.sum(), x, create_graph=True)
-    return F.cross_entropy(out, y) + 0.1 * slope.square().mean()
+    (input_gradient,) = torch.autograd.grad(out.sum(), x, create_graph=True)
+    return F.cross_entropy(out, y) + 0.1 * input_gradient.square().mean()
 
 
-def plainly(brought):
-    """A loop as everybody writes it."""
-    model = maker(brought)
-    if brought.model == "evaluated":
-        model.train()
-    optimiser = RULES[brought.rule][1](model.parameters())
-    x, y = rows(brought)
-    for step in range(STEPS):
-        part = slice(step * BATCH, step * BATCH + BATCH)
-        optimiser.zero_grad()
-        for batch in split((x[part], y[part]), brought.micro_batches):
-            found = loss(brought.loss, model, batch)
-            (found / brought.micro_batches if brought.micro_batches > 1 else found).backward()
-        optimiser.step()
+def make_training_model(scenario):
+    model = make_model(scenario)
+    # A Task switches a model in evaluation mode to training mode entirely, including its frozen norm layers.
+    return model.train() if scenario.model == "evaluated" else model
+
+
+def accumulate_gradients(scenario, model, batch):
+    for micro_batch in split(batch, scenario.micro_batches):
+        loss = compute_loss(scenario.loss, model, micro_batch)
+        if scenario.micro_batches > 1:
+            loss = loss / scenario.micro_batches
+        loss.backward()
+
+
+def train_with_torch_optim(scenario):
+    model = make_training_model(scenario)
+    optimizer = TORCH_OPTIMIZERS[scenario.rule](model.parameters())
+    for batch in split(make_tensors(scenario), STEPS):
+        optimizer.zero_grad()
+        accumulate_gradients(scenario, model, batch)
+        optimizer.step()
     return model
 
 
-def ours(brought, engine, method):
-    data = rows_as(brought)
-    task = lu.Task(given_as(brought), data, data, partial(loss, brought.loss))
+def train_with_minilayup(scenario, engine, method):
+    data = make_data_argument(scenario)
+    task = lu.Task(make_model_argument(scenario), data, data, partial(compute_loss, scenario.loss))
     return lu.train(
-        task, method, samples=STEPS * BATCH, batch_size=BATCH, rule=RULES[brought.rule][0], shuffle=False,
-        micro_batches=brought.micro_batches, engine=engine, progress=False, trace=False,
-    ).model  # fmt: skip
+        task,
+        method,
+        samples=STEPS * BATCH,
+        batch_size=BATCH,
+        rule=RULES[scenario.rule],
+        shuffle=False,
+        micro_batches=scenario.micro_batches,
+        engine=engine,
+        progress=False,
+        trace=False,
+    ).model
 
 
-def in_a_loop(brought):
-    """The plain loop again, in `lu.layerwise` and without an optimiser."""
-    model = maker(brought)
-    if brought.model == "evaluated":
-        model.train()
-    x, y = rows(brought)
-    with lu.layerwise(model, RULES[brought.rule][0], micro_batches=brought.micro_batches):
-        for step in range(STEPS):
-            part = slice(step * BATCH, step * BATCH + BATCH)
-            for batch in split((x[part], y[part]), brought.micro_batches):
-                found = loss(brought.loss, model, batch)
-                (found / brought.micro_batches if brought.micro_batches > 1 else found).backward()
+def train_with_layerwise(scenario):
+    model = make_training_model(scenario)
+    with lu.layerwise(model, RULES[scenario.rule], micro_batches=scenario.micro_batches):
+        for batch in split(make_tensors(scenario), STEPS):
+            accumulate_gradients(scenario, model, batch)
     return model
 
 
-def assert_same(model, expected):
-    got, wanted = model.state_dict(), expected.state_dict()
-    assert got.keys() == wanted.keys()
-    different = [name for name in wanted if not torch.equal(got[name], wanted[name])]
-    assert not different, f"not the same bits: {different}"
+def assert_same_state(model, expected):
+    actual_state = model.state_dict()
+    expected_state = expected.state_dict()
+    assert actual_state.keys() == expected_state.keys()
+    different = [name for name in expected_state if not torch.equal(actual_state[name], expected_state[name])]
+    assert not different, f"Not bitwise equal: {different}"
 
 
-BROUGHT = st.builds(
-    Brought,
-    parts=st.lists(st.sampled_from(PARTS), max_size=4).map(tuple),
+SCENARIOS = st.builds(
+    Scenario,
+    features=st.lists(st.sampled_from(FEATURES), max_size=4).map(tuple),
     model=st.sampled_from(["function", "module", "evaluated", "used"]),
-    rows=st.sampled_from(["columns", "pairs", "named", "dataset"]),
+    data_format=st.sampled_from(["columns", "pairs", "dict", "dataset"]),
     loss=st.sampled_from(["plain", "step", "penalty"]),
     rule=st.sampled_from(list(RULES)),
     micro_batches=st.sampled_from([1, 2]),
     double=st.booleans(),
 )
 ONE_WORKER = st.sampled_from([lu.SGD(), lu.SGD("layer"), lu.LayUp(1), lu.Hogwild(1), lu.SyncSGD(1)])
-tried = partial(settings, derandomize=True, deadline=None, database=None)
+deterministic_settings = partial(settings, derandomize=True, deadline=None, database=None)
 
 
-@tried(max_examples=60)
-@given(BROUGHT, ONE_WORKER, st.sampled_from(["threads", "virtual"]))
-def test_one_worker_trains_whatever_is_brought_as_torch_does(brought, method, engine):
-    assert_same(ours(brought, engine, method), plainly(brought))
+@deterministic_settings(max_examples=60)
+@given(SCENARIOS, ONE_WORKER, st.sampled_from(["threads", "virtual"]))
+def test_in_process_engines_match_torch_optim(scenario, method, engine):
+    assert_same_state(train_with_minilayup(scenario, engine, method), train_with_torch_optim(scenario))
 
 
-@tried(max_examples=8)
-@given(BROUGHT, ONE_WORKER)
-def test_so_does_a_process(brought, method):
-    assert_same(ours(brought, "processes", method), plainly(brought))
+@deterministic_settings(max_examples=8)
+@given(SCENARIOS, ONE_WORKER)
+def test_process_engine_matches_torch_optim(scenario, method):
+    assert_same_state(train_with_minilayup(scenario, "processes", method), train_with_torch_optim(scenario))
 
 
-@tried(max_examples=60)
-@given(BROUGHT)
-def test_so_does_a_loop_of_ones_own(brought):
-    assert_same(in_a_loop(brought), plainly(brought))
+@deterministic_settings(max_examples=60)
+@given(SCENARIOS)
+def test_layerwise_loop_matches_torch_optim(scenario):
+    assert_same_state(train_with_layerwise(scenario), train_with_torch_optim(scenario))

@@ -1,108 +1,118 @@
-"""The file of a saved run: whole or not at all, and never executed."""
+"""Checkpoint files are written atomically, verified on reading and never executed."""
 
+import itertools
 import os
 import pickle
-import subprocess
 import sys
 
 import pytest
 import torch
+from forked import Forked
 
 from minilayup.errors import ArgumentError, DataError
 from minilayup.runtime.checkpoint import file as checkpoint
 from minilayup.runtime.checkpoint.file import read, write
 
 
-def test_round_trip(tmp_path):
+def test_state_survives_a_round_trip(tmp_path):
     big = torch.arange(100_000.0)
     state = {"a": [1, 2.5, None, True, "x"], 3: (big[10:13], torch.tensor(7), torch.ones(2, dtype=torch.bfloat16))}
     write(tmp_path / "run", state)
-    back = read(tmp_path / "run")
-    assert back["a"] == state["a"] and all(torch.equal(a, b) for a, b in zip(back[3], state[3]))
-    assert (tmp_path / "run").stat().st_size < 10_000  # the view alone, not all that it is a view of
+    loaded = read(tmp_path / "run")
+    assert loaded["a"] == state["a"]
+    assert all(torch.equal(a, b) for a, b in zip(loaded[3], state[3]))
+    assert (tmp_path / "run").stat().st_size < 10_000  # The view is stored without its base tensor.
     assert os.listdir(tmp_path) == ["run"]
 
 
-class Hostile:
+class ExecutesWhenUnpickled:
     def __reduce__(self):
         return os.mkdir, ("executed",)
 
 
-def test_what_is_not_ours_is_refused_and_not_executed(tmp_path, monkeypatch):
+def test_invalid_files_are_rejected_without_executing_code(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     write("run", {"x": torch.ones(3)})
-    good = open("run", "rb").read()
+    good = (tmp_path / "run").read_bytes()
     bad = {
-        "empty": b"", "cut off": good[:-1], "damaged": good[:100] + bytes([good[100] ^ 1]) + good[101:],
-        "not a saved run": pickle.dumps(Hostile()),
-    }  # fmt: skip
+        "empty": b"",
+        "truncated": good[:-1],
+        "corrupt": good[:100] + bytes([good[100] ^ 1]) + good[101:],
+        "not a minilayup checkpoint": pickle.dumps(ExecutesWhenUnpickled()),
+    }
     for phrase, content in bad.items():
         with open("bad", "wb") as file:
             file.write(content)
         with pytest.raises(DataError, match=phrase):
             read("bad")
     with pytest.raises(ArgumentError, match=r"state"):
-        write("run", {"x": Hostile()})
+        write("run", {"x": ExecutesWhenUnpickled()})
     with pytest.raises(DataError):
         read(tmp_path)
-    assert not os.path.exists("executed") and open("run", "rb").read() == good
+    assert not os.path.exists("executed")
+    assert (tmp_path / "run").read_bytes() == good
 
 
-def test_a_file_of_a_newer_version_is_said_to_be_one(tmp_path, monkeypatch):
+def test_newer_format_is_reported(tmp_path, monkeypatch):
     monkeypatch.setattr(checkpoint, "FORMAT", checkpoint.FORMAT + 1)
     write(tmp_path / "run", {"x": 1})
     assert read(tmp_path / "run") == {"x": 1}
     monkeypatch.undo()
-    with pytest.raises(
-        DataError, match=r"made by a newer version of minilayup: its format is 3, this version reads up to 2"
-    ):
+    with pytest.raises(DataError, match=r"format 3, .* up to 2\. Upgrade"):
         read(tmp_path / "run")
 
 
-def test_without_locks_a_file_is_closed_before_it_is_renamed(tmp_path, monkeypatch):
-    """As Windows wants it."""
-    replace, opened = os.replace, []
+def test_file_is_closed_before_renaming_on_systems_without_locks(tmp_path, monkeypatch):
+    """Windows cannot rename an open file."""
+    replace = os.replace
+    written = []
+    open_during_rename = []
 
-    def strict(part, path):
-        opened.extend(file for file in written if not file.closed)
-        replace(part, path)
+    def recording_replace(temporary, path):
+        open_during_rename.extend(file for file in written if not file.closed)
+        replace(temporary, path)
 
-    def remembered(*arguments):
+    def recording_open(*arguments):
         written.append(open(*arguments))
         return written[-1]
 
-    written = []
     monkeypatch.setitem(sys.modules, "fcntl", None)
-    monkeypatch.setattr(os, "replace", strict)
-    monkeypatch.setattr(checkpoint, "open", remembered, raising=False)
+    monkeypatch.setattr(os, "replace", recording_replace)
+    monkeypatch.setattr(checkpoint, "open", recording_open, raising=False)
     for k in range(2):
         write(tmp_path / "run", {"k": k})
         assert read(tmp_path / "run") == {"k": k}
-    assert written and not opened and os.listdir(tmp_path) == ["run"]
-
-
-WRITER = """
-import sys, torch
-from minilayup.runtime.checkpoint.file import write
-print("ready", flush=True)
-k = 0
-while True:
-    k += 1
-    write(sys.argv[1], {"k": k, "x": torch.full((200_000,), float(k))})
-"""
-
-
-def test_a_writer_that_is_killed_leaves_the_old_file_or_the_new_one(tmp_path):
-    path = tmp_path / "run"
-    write(path, {"k": 0, "x": torch.zeros(200_000)})
-    for kill in range(4):
-        process = subprocess.Popen([sys.executable, "-c", WRITER, str(path)], stdout=subprocess.PIPE, text=True)
-        assert process.stdout.readline() == "ready\n"
-        while kill and read(path)["k"] < kill:  # at another moment each time
-            pass
-        process.kill()
-        process.communicate()
-        state = read(path)
-        assert torch.equal(state["x"], torch.full((200_000,), float(state["k"])))
-    write(path, {"k": 1})
+    assert written
+    assert not open_during_rename
     assert os.listdir(tmp_path) == ["run"]
+
+
+def write_step(path, step):
+    write(path, {"step": step, "x": torch.full((200_000,), float(step))})
+
+
+def write_forever(path):
+    print("ready", flush=True)
+    for step in itertools.count(1):
+        write_step(path, step)
+
+
+def test_killed_writer_leaves_a_complete_checkpoint(tmp_path):
+    path = tmp_path / "run"
+    for kill_after in range(4):
+        write_step(path, 0)
+        process = Forked(__name__, [path], {}, entry="write_forever")
+        try:
+            process.wait_for("ready")
+            while process.returncode is None and read(path)["step"] < kill_after:
+                pass
+            assert process.returncode is None
+        finally:
+            process.kill()
+            process.wait()
+
+        state = read(path)
+        assert torch.equal(state["x"], torch.full((200_000,), float(state["step"])))
+
+    write_step(path, 0)
+    assert os.listdir(tmp_path) == ["run"]  # The abandoned temporary files have been deleted.
