@@ -1,4 +1,4 @@
-"""`python -m minilayup` is the same as the command `minilayup`."""
+"""Entry point for ``python -m minilayup``, which is equivalent to the ``minilayup`` command."""
 
 from .cli import app
 

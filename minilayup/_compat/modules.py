@@ -243,7 +243,7 @@ MOVED_MODULES = {
     "study.findings": "experiments.findings",
     "study.flops": "experiments.flops",
     "study.footprint": "experiments.footprint",
-    "study.glance": "experiments.glance",
+    "study.glance": "experiments.findings",
     "study.measure": "experiments.measure",
     "study.opening": "experiments.race.preview",
     "study.parallel": "experiments.parallel",

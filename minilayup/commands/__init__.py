@@ -1,1 +1,1 @@
-"""What is typed: each command is a function whose arguments are the options, and one call of the library."""
+"""The CLI commands. Each is a thin wrapper around the library, and its parameters define its options."""

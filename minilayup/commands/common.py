@@ -1,4 +1,4 @@
-"""What several commands share: options, errors in one sentence, and names for methods and devices."""
+"""Options, error handling and argument parsing that several CLI commands share."""
 
 from __future__ import annotations
 
@@ -7,31 +7,41 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
-from ..errors import ArgumentError, DataError, WorkerLost
-from ..methods import BY_NAME
+from ..errors import ArgumentError, DataError, WorkerLost, choose, positive_int
+from ..methods import BY_NAME, PDASGD, LayUp, Method
+from ..run import Diverged
+from ..runtime.results.table import Table
 
-if TYPE_CHECKING:
-    from ..methods import Method
-    from ..runtime.results.table import Table
+MAX_WIDTH = 120  # Characters per line of a table. Also the width when output is redirected to a file.
 
-Workers = Annotated[int, typer.Option(help="Workers (threads of each method).")]
-Model = Annotated[str, typer.Option(help="mlp, cnn or resnet18.")]
-CACHE = Path("runs/cache")
-Cache = Annotated[Path, typer.Option(help="Folder that keeps each run, so that an interrupted command goes on.")]
-Engine = Annotated[str, typer.Option(help="threads, processes (one a worker), virtual (replayable) or torchrun.")]
+FASHION_MNIST_MODELS = "small-mlp, mlp, cnn or resnet18"
+ENGINE_HELP = (
+    "How to run the workers: threads (in one process), processes (one per worker) or virtual (reproducibly, on a "
+    "simulated clock)."
+)
+DEVICE_HELP = (
+    "Devices to train on: cpu, one GPU (cuda:0), a list assigned to workers round-robin (cuda:0,cuda:1), or gpu for "
+    "all available GPUs."
+)
+WORKERS_HELP = (
+    "Number of workers N. pd-asgd uses 1 forward and N-1 backward threads. Pipeline and local learning methods split "
+    "the model into N blocks."
+)
+SKEW_HELP = "Label skew between the workers' data shards, from 0 (IID) to 1 (sorted by label)."
 
-Device = Annotated[str, typer.Option(help="cpu; cuda:0; cuda:0,cuda:1 (the workers in turn); or gpu: all there are.")]
+Device = Annotated[str, typer.Option(help=DEVICE_HELP)]
 
 
 @contextmanager
 def plain_errors() -> Iterator[None]:
-    """What a person can put right is one sentence and exit code 2, not a traceback; Ctrl-C is exit code 130."""
-    from ..run import Diverged
+    """Turn expected errors into a one-line message and an exit code instead of a traceback.
 
+    The exit code is 2 for invalid arguments, unusable data or divergence, 1 for a lost worker and 130 for Ctrl-C.
+    """
     try:
         yield
     except (ArgumentError, DataError, Diverged) as error:
@@ -46,54 +56,58 @@ def plain_errors() -> Iterator[None]:
 
 
 def output_folder(path: Path) -> Path:
-    """An output folder, made and tried before anything starts."""
+    """Create an output folder and check that it is writable, so that a command fails before it does any work."""
     try:
         path.mkdir(parents=True, exist_ok=True)
         tempfile.TemporaryFile(dir=path).close()
     except OSError as error:
         raise ArgumentError(
-            f"out={str(path)!r} cannot be written to ({error.strerror}): choose another folder"
+            f"out={str(path)!r} cannot be written to ({error.strerror}). Choose another folder."
         ) from None
     return path
 
 
-def tell(table: Table) -> None:
-    """Print a table, after an empty line, in the terminal's width; 120 at most, as where output goes to a file."""
-    typer.echo("\n" + table.fitted(min(120, shutil.get_terminal_size((120, 0)).columns)))
+def print_table(table: Table) -> None:
+    """Print a blank line and a table that is fitted to the width of the terminal."""
+    width = min(MAX_WIDTH, shutil.get_terminal_size(fallback=(MAX_WIDTH, 0)).columns)
+    typer.echo("\n" + table.fitted(width))
 
 
-def devices(text: str, replicas: int | None = None) -> list[str]:
-    """The names in ``--device``; "gpu" stands for all GPUs that there are, one for each replica at most."""
+def parse_devices(text: str, replicas: int | None = None) -> list[str]:
+    """Parse ``--device`` into device names. "gpu" selects all available GPUs, but at most one per replica."""
     from ..runtime.engines.devices import gpus
 
     if text != "gpu":
         return text.split(",")
-    if not (found := gpus()):
+    available = gpus()
+    if not available:
         raise ArgumentError(
-            "devices: 'gpu' cannot be used on this machine: PyTorch finds none that it can compute on, and minilayup "
-            "doctor may say why; 'cpu' can"
+            "Device 'gpu' cannot be used on this machine: PyTorch finds no usable GPU. Pass --device cpu, or run "
+            "'minilayup doctor' to look for the cause."
         )
-    return found[:replicas]
+    return available[:replicas]
 
 
 def has_one_thread(name: str) -> bool:
-    """Whether a method has one thread, whatever is asked for."""
-    from ..errors import choose
+    """Return whether the method with this CLI name is single-threaded and therefore takes no ``--workers``."""
+    method_class = BY_NAME[choose("method", name, BY_NAME)]
+    return method_class().threads == 1
 
-    return BY_NAME[choose("method", name, BY_NAME)]().threads == 1
 
-
-def method_of(name: str, workers: int | None, exchange: str = "average") -> Method:
-    """A method by its name on the command line, with so many threads; some have one."""
-    from ..errors import positive_int
-    from ..methods import PDASGD, LayUp
-
+def make_method(name: str, workers: int | None, exchange: str = "average") -> Method:
+    """Create a method from its CLI name and the ``--workers`` (default 2) and ``--exchange`` options."""
     if has_one_thread(name):
         if workers is not None:
-            raise ArgumentError(f"workers={workers}: {name} has one worker; leave --workers out, or choose sync-sgd")
+            raise ArgumentError(
+                f"workers={workers} is not allowed because {name} has one worker. Omit --workers, or use sync-sgd."
+            )
         return BY_NAME[name]()
-    kind = BY_NAME[name]
-    workers = 2 if workers is None else workers
-    if kind is PDASGD:
+
+    method_class = BY_NAME[name]
+    if workers is None:
+        workers = 2
+    if method_class is PDASGD:
         return PDASGD(forward=1, backward=positive_int("workers", workers, at_least=2) - 1)
-    return LayUp(workers, exchange=exchange) if kind is LayUp else kind(workers)  # type: ignore[call-arg]
+    if method_class is LayUp:
+        return LayUp(workers, exchange=exchange)
+    return method_class(workers)  # type: ignore[call-arg]

@@ -1,4 +1,4 @@
-"""`minilayup compare` and `minilayup exchanges`."""
+"""The commands ``minilayup compare`` and ``minilayup exchanges``."""
 
 from __future__ import annotations
 
@@ -7,70 +7,129 @@ from typing import Annotated
 
 import typer
 
-from ..errors import ArgumentError
-from .common import CACHE, Cache, Workers, has_one_thread, method_of, output_folder, plain_errors, tell
+from ..errors import ArgumentError, choose
+from ..experiments import baselines
+from ..experiments.compare import compare as compare_methods
+from ..experiments.comparison import Comparison
+from ..experiments.exchange_rules import compare_exchanges, format_json
+from ..methods import BY_NAME
+from ..tasks import fashion_mnist
+from .common import (
+    ENGINE_HELP,
+    FASHION_MNIST_MODELS,
+    SKEW_HELP,
+    WORKERS_HELP,
+    has_one_thread,
+    make_method,
+    output_folder,
+    plain_errors,
+    print_table,
+)
+
+DEFAULT_CACHE = Path("runs/cache")
+Cache = Annotated[Path, typer.Option(help="Folder that caches finished runs, so that an interrupted command resumes.")]
+
+
+def _describe_preset() -> str:
+    included = {type(method) for method in baselines.contestants().values()}
+    omitted = [name for name, method_class in BY_NAME.items() if method_class not in included]
+    return (
+        f"Run a predefined experiment. 'baselines' compares {len(included)} of the {len(BY_NAME)} methods on IID and "
+        f"non-IID data, with and without a straggler. It omits {', '.join(omitted)}."
+    )
 
 
 def compare(
-    methods: Annotated[list[str] | None, typer.Argument(help="Those that `minilayup train` knows.")] = None,
-    preset: Annotated[
-        str | None, typer.Option(help="baselines: every method, on like and unlike data, with a slow worker.")
+    methods: Annotated[list[str] | None, typer.Argument(help=f"Methods to compare: {', '.join(BY_NAME)}.")] = None,
+    preset: Annotated[str | None, typer.Option(help=_describe_preset())] = None,
+    model: Annotated[
+        str | None, typer.Option(help=f"Model to train: {FASHION_MNIST_MODELS}. Default: small-mlp.")
     ] = None,
-    model: Annotated[str | None, typer.Option(help="On Fashion-MNIST; default small-mlp.")] = None,
-    workers: Annotated[int | None, typer.Option(help="Threads of each method, or its blocks; default 4.")] = None,
-    samples: Annotated[int | None, typer.Option(help="Training samples of each run; default 12,800.")] = None,
-    seeds: Annotated[int | None, typer.Option(help="Runs of each method at its learning rate; default 3.")] = None,
-    target: Annotated[float | None, typer.Option(help="Test accuracy to be reached; default 0.75.")] = None,
-    slow: Annotated[float | None, typer.Option(help="The last worker computes so many times slower.")] = None,
-    skew: Annotated[float | None, typer.Option(help="How different the workers' labels are, 0 to 1.")] = None,
-    engine: Annotated[str | None, typer.Option(help="virtual (the default), threads or processes.")] = None,
-    out: Annotated[Path, typer.Option(help="Folder for the table's numbers.")] = Path("runs/compare"),
-    cache: Cache = CACHE,
+    workers: Annotated[int | None, typer.Option(help=f"{WORKERS_HELP} Default: 4.")] = None,
+    samples: Annotated[int | None, typer.Option(help="Training samples per run. Default: 12,800.")] = None,
+    seeds: Annotated[
+        int | None, typer.Option(help="Runs per method after tuning, each with another seed. Default: 3.")
+    ] = None,
+    target: Annotated[
+        float | None, typer.Option(help="Report the time to reach this test accuracy. Default: 0.75.")
+    ] = None,
+    slow: Annotated[float | None, typer.Option(help="Make the last worker a straggler, slower by this factor.")] = None,
+    skew: Annotated[float | None, typer.Option(help=f"{SKEW_HELP} Default: 0.")] = None,
+    engine: Annotated[str | None, typer.Option(help=f"{ENGINE_HELP} Default: virtual.")] = None,
+    out: Annotated[Path, typer.Option(help="Folder to write the results to, as CSV and JSON.")] = Path("runs/compare"),
+    cache: Cache = DEFAULT_CACHE,
 ) -> None:
-    """Compare methods fairly: the learning rate of each is chosen from one grid, and noise is called noise."""
-    from ..errors import choose
-    from ..experiments.compare import compare as run
-    from ..tasks import fashion_mnist
-
-    own = {"methods": methods, "model": model, "workers": workers, "samples": samples, "seeds": seeds, "target": target,
-           "slow": slow, "skew": skew, "engine": engine}  # fmt: skip
+    """Compare methods on Fashion-MNIST, with learning rates tuned on one grid and significance tests."""
     with plain_errors():
-        where = output_folder(out)
+        out = output_folder(out)
         if preset is not None:
-            from ..experiments.baselines import compare_baselines, write
-
             choose("preset", preset, ["baselines"])
-            if given := [name for name, value in own.items() if value]:
-                raise ArgumentError(f"preset={preset!r} has settings of its own: leave out {', '.join(given)}")
-            found = compare_baselines(cache, finished=lambda comparison: tell(comparison.table()))
-            typer.echo("".join(f"\n{one.table()}\n" for one in found.values()))
-            typer.echo(f"Written: {', '.join(map(str, write(found, where)))}")
+            settings = {
+                "the method names": methods,
+                "--model": model,
+                "--workers": workers,
+                "--samples": samples,
+                "--seeds": seeds,
+                "--target": target,
+                "--slow": slow,
+                "--skew": skew,
+                "--engine": engine,
+            }
+            if conflicts := [name for name, value in settings.items() if value]:
+                raise ArgumentError(f"preset={preset!r} has fixed settings. Omit {', '.join(conflicts)}.")
+            _run_baselines(out, cache)
             return
-        threads = 4 if workers is None else workers
-        comparison = run(
+
+        if not methods:
+            raise ArgumentError("No methods to compare. Name at least one, as in 'minilayup compare sync-sgd layup'.")
+        if workers is None:
+            workers = 4
+        comparison = compare_methods(
             fashion_mnist(model or "small-mlp", skew=skew or 0.0),
-            [method_of(name, None if has_one_thread(name) else threads) for name in methods or []],
-            samples=12_800 if samples is None else samples, seeds=3 if seeds is None else seeds, batch_size=32,
-            target=0.75 if target is None else target, slow={} if slow is None else {threads - 1: slow},
-            engine=engine or "virtual", cache=cache,
-        )  # fmt: skip
-        tell(comparison.table())
-        typer.echo(f"Written: {comparison.to_csv(where / 'runs.csv')}, {comparison.to_json(where / 'results.json')}")
+            [make_method(name, None if has_one_thread(name) else workers) for name in methods],
+            samples=12_800 if samples is None else samples,
+            seeds=3 if seeds is None else seeds,
+            batch_size=32,
+            target=0.75 if target is None else target,
+            slow={} if slow is None else {workers - 1: slow},
+            engine=engine or "virtual",
+            cache=cache,
+        )
+
+        _print_comparison(comparison)
+        csv_path = comparison.to_csv(out / "runs.csv")
+        json_path = comparison.to_json(out / "results.json")
+        typer.echo(f"Wrote {csv_path}, {json_path}")
+
+
+def _run_baselines(out: Path, cache: Path) -> None:
+    sweeps = baselines.compare_baselines(cache, finished=_print_comparison)
+    for sweep in sweeps.values():
+        typer.echo(f"\n{sweep.table()}")
+    paths = baselines.write(sweeps, out)
+    typer.echo(f"\nWrote {', '.join(map(str, paths))}")
+
+
+def _print_comparison(comparison: Comparison) -> None:
+    print_table(comparison.table())
 
 
 def exchanges(
-    workers: Workers = 4,
-    samples: Annotated[int, typer.Option(help="Training samples of each run.")] = 20_000,
-    seeds: Annotated[int, typer.Option(help="Runs of each rule.")] = 2,
-    out: Annotated[Path | None, typer.Option(help="Folder for exchanges.json.")] = None,
-    cache: Cache = CACHE,
+    workers: Annotated[int, typer.Option(help="Number of workers, at least 2.")] = 4,
+    samples: Annotated[int, typer.Option(help="Training samples per run.")] = 20_000,
+    seeds: Annotated[int, typer.Option(help="Runs per exchange rule and condition, each with another seed.")] = 2,
+    out: Annotated[Path | None, typer.Option(help="Folder to write the results to, as exchanges.json.")] = None,
+    cache: Cache = DEFAULT_CACHE,
 ) -> None:
-    """Compare LayUp's exchange rules on the CNN, on the virtual clock, in about 20 minutes: which should be default?"""
-    from ..experiments.exchange_rules import compare_exchanges, stored
+    """Compare LayUp's rules for exchanging weights between workers.
 
+    Trains a CNN on the virtual clock, on IID and non-IID data, with and without a straggler. Takes about 20 minutes.
+    """
     with plain_errors():
-        where = output_folder(out) if out else None
-        found = compare_exchanges(workers, samples, seeds, cache, lambda own: tell(own.table()))
-        typer.echo(f"\n{found.table()}")
-        if where:
-            (where / "exchanges.json").write_text(stored(found), encoding="utf-8")
+        folder = output_folder(out) if out else None
+        sweep = compare_exchanges(
+            workers=workers, samples=samples, seeds=seeds, cache=cache, finished=_print_comparison
+        )
+        typer.echo(f"\n{sweep.table()}")
+        if folder:
+            (folder / "exchanges.json").write_text(format_json(sweep), encoding="utf-8")

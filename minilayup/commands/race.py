@@ -1,112 +1,144 @@
-"""`minilayup race`."""
+"""The command ``minilayup race``: a short preview on the virtual clock, the full race, and an HTML report."""
 
 from __future__ import annotations
 
-from html import escape
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
-from .common import Device, Model, devices, output_folder, plain_errors, tell
-
-if TYPE_CHECKING:
-    from ..experiments.sweep import Sweep
-
-Engine = Annotated[
-    str | None,
-    typer.Option(
-        help="threads, processes (one a worker) or virtual (replayable); default threads, for MLPs processes."
-    ),
-]
+from ..experiments.findings import describe_race, format_headline, tabulate_race
+from ..experiments.race import preview, runner
+from ..experiments.race.cpu_headroom import check_cpu_headroom
+from ..experiments.race.replay import encode_race
+from ..experiments.sweep import Sweep
+from .common import ENGINE_HELP, FASHION_MNIST_MODELS, Device, output_folder, parse_devices, plain_errors, print_table
 
 
 def race(
-    workers: Annotated[int | None, typer.Option(help="Threads of each method; default 2, or 4 on 4 cores.")] = None,
-    model: Model = "cnn",
-    samples: Annotated[int, typer.Option(help="Training samples of each run.")] = 16_000,
-    seeds: Annotated[int, typer.Option(help="Runs of each method, from different initial weights.")] = 3,
-    engine: Engine = None,
+    workers: Annotated[
+        int | None, typer.Option(help="Workers per method. Default: 4 with at least 4 CPU cores, otherwise 2.")
+    ] = None,
+    model: Annotated[str, typer.Option(help=f"Model to train: {FASHION_MNIST_MODELS}.")] = "cnn",
+    samples: Annotated[int, typer.Option(help="Training samples per run.")] = 16_000,
+    seeds: Annotated[int, typer.Option(help="Number of seeds per method. Significance tests need at least 2.")] = 3,
+    engine: Annotated[
+        str | None, typer.Option(help=f"{ENGINE_HELP} Default: threads, or processes for MLPs on the CPU.")
+    ] = None,
     device: Device = "cpu",
     equal_rate: Annotated[
-        float | None, typer.Option(help="One learning rate for all, instead of each method's tuned one.")
+        float | None, typer.Option(help="Use this learning rate for all methods instead of their tuned rates.")
     ] = None,
     opening: Annotated[
-        bool, typer.Option(help="Begin with the same race for everybody: half a minute, on the virtual clock.")
+        bool, typer.Option(help="Start with a 30-second preview race with fixed settings on a simulated clock.")
     ] = True,
-    out: Annotated[Path, typer.Option(help="Folder for report.html and results.json.")] = Path("runs/race"),
+    out: Annotated[Path, typer.Option(help="Folder to write report.html and results.json to.")] = Path("runs/race"),
 ) -> None:
-    """Who has learned first if one worker is slow? On the virtual clock, then on this machine's own cores."""
-    from ..experiments.findings import told
-    from ..experiments.race.cpu_headroom import what_is_missing
-    from ..experiments.race.preview import run_opening
-    from ..experiments.race.report import write
-    from ..experiments.race.runner import default_workers, run_race, suiting_engine
-    from ..experiments.sweep import Sweep
+    """Time five methods to 80% test accuracy on Fashion-MNIST, with and without a straggler (a slow worker).
+
+    The methods are single-worker SGD, synchronous SGD, Hogwild!, PD-ASGD and LayUp.
+    """
+    from ..experiments.race import report  # Deferred because it imports matplotlib.
 
     with plain_errors():
         out = output_folder(out)
-        workers = default_workers() if workers is None else workers
-        engine = suiting_engine(model, device) if engine is None else engine
-        arguments = {"workers": workers, "model": model, "samples": samples, "seeds": seeds, "engine": engine,
-                     "devices": devices(device), "equal_rate": equal_rate}  # fmt: skip
-        opened, entered = Sweep("opening"), Sweep("race", arguments=arguments)
+        if workers is None:
+            workers = runner.default_workers()
+        if engine is None:
+            engine = runner.default_engine(model, device)
+        arguments = {
+            "workers": workers,
+            "model": model,
+            "samples": samples,
+            "seeds": seeds,
+            "engine": engine,
+            "devices": parse_devices(device),
+            "equal_rate": equal_rate,
+        }
+        preview_race = Sweep("opening")
+        full_race = Sweep("race", arguments=arguments)
 
-        def first() -> None:
+        def on_start() -> None:
             if opening:
-                run_opening(opened, say=lambda text: typer.echo(text, nl=False))
-                typer.echo("\n".join(told(opened)) + "\n")
-            typer.echo(f"Next: {title(entered)}. Ctrl-C ends it, and what is finished is kept.")
-            if engine != "virtual" and (missing := what_is_missing(workers)):
-                entered.notes.append(missing)
-                typer.echo(missing)
+                _run_preview(preview_race)
+            _announce(full_race)
 
         interrupted = False
         try:
-            run_race(
-                entered, workers=workers, model=model, samples=samples, seeds=seeds, engine=engine,
-                devices=devices(device), equal_rate=equal_rate, first=first, say=typer.echo,
-            )  # fmt: skip
+            runner.run_race(full_race, **full_race.arguments, first=on_start, say=typer.echo)
         except KeyboardInterrupt:
             interrupted = True
-            entered.notes.append("Interrupted: what follows is what was finished.")
-            typer.echo("\nInterrupted. Finished: " + ("; ".join(entered.finished or opened.finished) or "no run") + ".")
-        entered.to_json(out / "results.json")
-        if opened.finished:
-            opened.to_json(out / "opening.json")
-        write(entered, out / "report.html", replayed(opened))
-        conclude(opened, entered)
-        inside = "The race replayed, curves" if opened.finished else "Curves"
-        typer.echo(f"\n{inside} and all numbers: {out / 'report.html'}; raw: {out / 'results.json'}")
+            full_race.notes.append("The race was interrupted. Only finished runs are included.")
+            finished = full_race.finished or preview_race.finished or ["none"]
+            typer.echo("\nInterrupted. Finished runs:\n  " + "\n  ".join(finished))
+
+        full_race.to_json(out / "results.json")
+        if preview_race.finished:
+            preview_race.to_json(out / "opening.json")
+        report.write(
+            full_race, out / "report.html", opening=render_preview(preview_race), title=format_title(full_race)
+        )
+
+        print_results(full_race)
+        typer.echo(f"\nReport with plots and full tables: {out / 'report.html'}")
+        typer.echo(f"Raw results: {out / 'results.json'}")
         if interrupted:
             raise typer.Exit(130)
 
 
-def replayed(opened: Sweep) -> str:
-    """What the report begins with: the opening race as a figure that replays it, and what it has shown."""
+def _run_preview(preview_race: Sweep) -> None:
+    """Run the preview race and print its findings, even if it is interrupted."""
+    try:
+        preview.run_preview(preview_race, echo=lambda text: typer.echo(text, nl=False))
+    finally:
+        if preview_race.finished:
+            _print_findings(preview_race)
+            typer.echo()
+
+
+def _announce(full_race: Sweep) -> None:
+    """Print the heading of the full race, and a warning if this machine cannot time it reliably."""
+    typer.echo(format_title(full_race))
+    typer.echo("Press Ctrl-C to stop early and get a report on the finished runs.")
+    if full_race.arguments["engine"] != "virtual":
+        warning = check_cpu_headroom(full_race.arguments["workers"])
+        if warning:
+            full_race.notes.append(warning)
+            typer.echo(warning)
+
+
+def format_title(full_race: Sweep) -> str:
+    """Return the heading of the full race, with its model, worker count and clock."""
+    arguments = full_race.arguments
+    engine = arguments["engine"]
+    clock = "virtual clock" if engine == "virtual" else f"wall-clock time on this machine ({engine})"
+    return f"Full race: {arguments['model']} model, {arguments['workers']} workers, {clock}"
+
+
+def render_preview(preview_race: Sweep) -> str:
+    """Render the report's first section as HTML: an animated replay of the preview race, and its findings."""
     from ..course.figures.replay import Replay
-    from ..experiments.findings import told
-    from ..experiments.race.replay import replay
+    from ..experiments.race.report import render_paragraphs
 
-    if not opened.finished:
+    if not preview_race.finished:
         return ""
-    sentences = "\n".join(f"<p>{escape(sentence)}</p>" for sentence in told(opened))
-    return f"<h1>Who has learned first if one worker is slow?</h1>\n{Replay(data=replay(opened)).page()}\n{sentences}"
+    parts = [
+        f"<h1>{format_headline(preview.TARGET, preview.WORKERS)}</h1>",
+        "<p>This preview uses a virtual clock: compute time is simulated. The replay shows the first seed, and the "
+        "findings below it use all seeds.</p>",
+        Replay(data=encode_race(preview_race)).page(),
+        render_paragraphs(describe_race(preview_race)),
+    ]
+    return "\n".join(parts)
 
 
-def title(entered: Sweep) -> str:
-    """Where the main race was run."""
-    workers, engine = entered.arguments["workers"], entered.arguments["engine"]
-    where = "on the virtual clock" if engine == "virtual" else f"in {engine} of this machine"
-    return f"{workers} workers {where}"
+def print_results(*races: Sweep) -> None:
+    """Print the summary table and the findings of each race that has finished runs."""
+    for sweep in races:
+        if sweep.finished:
+            print_table(tabulate_race(sweep))
+            _print_findings(sweep)
 
 
-def conclude(opened: Sweep, entered: Sweep) -> None:
-    """The last words: a sentence a finding, then a table; report.html has the rest."""
-    from ..experiments.findings import summary, told
-
-    if opened.finished:
-        typer.echo("\n" + "\n".join(["On the virtual clock, the same for everybody:", *told(opened)]))
-    if entered.finished:
-        typer.echo("\n" + "\n".join([f"{title(entered)}:", *entered.notes, *told(entered)]))
-        tell(summary(entered))
+def _print_findings(sweep: Sweep) -> None:
+    typer.echo("\n" + "\n".join(describe_race(sweep)))

@@ -1,99 +1,145 @@
-"""`minilayup train` and `minilayup resume`."""
+"""The commands ``minilayup train`` and ``minilayup resume``."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
-from ..gossip import EXCHANGES
+from .. import rules, tasks
+from ..exchange_rules import EXCHANGES
 from ..methods import BY_NAME
-from .common import Device, Engine, devices, has_one_thread, method_of, output_folder, plain_errors
+from ..resume import resume as resume_training
+from ..runtime.results.result import Result
+from ..train import train as run_training
+from .common import (
+    DEVICE_HELP,
+    ENGINE_HELP,
+    FASHION_MNIST_MODELS,
+    SKEW_HELP,
+    WORKERS_HELP,
+    Device,
+    has_one_thread,
+    make_method,
+    output_folder,
+    parse_devices,
+    plain_errors,
+)
 
-if TYPE_CHECKING:
-    from ..runtime.results.result import Result
+DEFAULT_SAMPLES = 200_000
+MODEL_HELP = (
+    f"Model to train. For fashion-mnist: {FASHION_MNIST_MODELS} (default: mlp). For cifar10 and cifar100: resnet18 "
+    "(default) or cnn. For python-source and shakespeare: gpt (default) or small-gpt."
+)
+
+SaveEvery = Annotated[int | None, typer.Option(help="Training samples between checkpoints written to --save.")]
+Out = Annotated[Path | None, typer.Option(help="Folder to write result.json and trace.json (a Perfetto timeline) to.")]
 
 
 def train(
-    method: Annotated[
-        str,
-        typer.Argument(help=f"{', '.join(BY_NAME)}."),
-    ],
-    task: Annotated[
-        str, typer.Option(help="fashion-mnist, cifar10, cifar100, quadratic, python-source or shakespeare.")
-    ] = "fashion-mnist",
-    model: Annotated[str | None, typer.Option(help="The task's model: mlp, cnn, resnet18 or gpt.")] = None,
+    method: Annotated[str, typer.Argument(help=f"Training method: {', '.join(BY_NAME)}.")],
+    task: Annotated[str, typer.Option(help=f"Dataset and loss: {', '.join(tasks.by_name)}.")] = "fashion-mnist",
+    model: Annotated[str | None, typer.Option(help=MODEL_HELP)] = None,
     workers: Annotated[
-        int | None,
-        typer.Option(help="Default 2, or torchrun's ranks; pd-asgd: 1 goes forward; of a method in blocks the blocks."),
+        int | None, typer.Option(help=f"{WORKERS_HELP} Default: 2, or the world size under torchrun.")
     ] = None,
-    samples: Annotated[int | None, typer.Option(help="Training samples; default 200,000 without --seconds.")] = None,
-    seconds: Annotated[float | None, typer.Option(help="Seconds of the engine's clock.")] = None,
-    target: Annotated[float | None, typer.Option(help="End at this test accuracy, such as 0.85.")] = None,
-    batch_size: Annotated[int, typer.Option(help="Rows of one worker's batch.")] = 64,
-    lr: Annotated[float, typer.Option(help="Learning rate.")] = 0.05,
-    momentum: Annotated[float, typer.Option(help="Momentum.")] = 0.0,
-    exchange: Annotated[str, typer.Option(help=f"layup: {', '.join(EXCHANGES)}.")] = "average",
-    skew: Annotated[float, typer.Option(help="How different the workers' labels are, 0 to 1.")] = 0.0,
-    engine: Engine = "threads",
+    samples: Annotated[
+        int | None,
+        typer.Option(help=f"Stop after this many samples. Default: {DEFAULT_SAMPLES:,} unless --seconds is set."),
+    ] = None,
+    seconds: Annotated[
+        float | None, typer.Option(help="Stop after this many seconds (simulated seconds with --engine virtual).")
+    ] = None,
+    target: Annotated[
+        float | None, typer.Option(help="Stop at this test accuracy, such as 0.85 (test loss if the task has none).")
+    ] = None,
+    batch_size: Annotated[int, typer.Option(help="Samples per batch on each worker.")] = 64,
+    lr: Annotated[float, typer.Option(help="Learning rate of the SGD optimizer.")] = 0.05,
+    momentum: Annotated[float, typer.Option(help="Momentum of the SGD optimizer.")] = 0.0,
+    exchange: Annotated[
+        str, typer.Option(help=f"Rule by which layup workers exchange weights: {', '.join(EXCHANGES)}.")
+    ] = "average",
+    skew: Annotated[float, typer.Option(help=SKEW_HELP)] = 0.0,
+    engine: Annotated[str, typer.Option(help=f"{ENGINE_HELP} Pass torchrun when launching with torchrun.")] = "threads",
     device: Device = "cpu",
-    seed: Annotated[int, typer.Option(help="Of everything random.")] = 0,
-    download: Annotated[bool, typer.Option(help="Download the data set if it is not there.")] = False,
-    save: Annotated[Path | None, typer.Option(help="File for `minilayup resume`; one Ctrl-C saves, too.")] = None,
-    save_every: Annotated[int | None, typer.Option(help="Samples between two saves on the way.")] = None,
-    out: Annotated[Path | None, typer.Option(help="Folder for result.json and trace.json (Perfetto).")] = None,
+    seed: Annotated[int, typer.Option(help="Seed for initialization, data order, peer selection and dropout.")] = 0,
+    download: Annotated[bool, typer.Option(help="Download the dataset if it is missing.")] = False,
+    save: Annotated[
+        Path | None, typer.Option(help="Checkpoint file to write at the end or on the first Ctrl-C.")
+    ] = None,
+    save_every: SaveEvery = None,
+    out: Out = None,
 ) -> None:
-    """Train one method and print its curve."""
-    from .. import tasks
-    from ..rules import SGD as SGDRule
-    from ..runtime.multinode.rendezvous import Ranks
-    from ..train import train as run
-
+    """Train a model with one method and print its learning curve."""
     with plain_errors():
         if workers is None and engine == "torchrun" and not has_one_thread(method):
+            from ..runtime.multinode.rendezvous import Ranks
+
             workers = Ranks.from_environment().ranks
-        chosen = method_of(method, workers, exchange)
-        where = output_folder(out) if out else None
-        made = tasks.make(task, model, skew, download)
         if samples is None and seconds is None:
-            samples = 200_000
-        result = run(
-            made, chosen, samples=samples, seconds=seconds, target=target, batch_size=batch_size,
-            rule=SGDRule(lr=lr, momentum=momentum), engine=engine,
-            devices=devices(device, chosen.replicas), seed=seed, save=save, save_every=save_every,
-        )  # fmt: skip
-        show(result, where)
+            samples = DEFAULT_SAMPLES
+        training_method = make_method(method, workers, exchange)
+        folder = output_folder(out) if out else None
+
+        result = run_training(
+            tasks.make(task, model=model, skew=skew, download=download),
+            training_method,
+            samples=samples,
+            seconds=seconds,
+            target=target,
+            batch_size=batch_size,
+            rule=rules.SGD(lr=lr, momentum=momentum),
+            engine=engine,
+            devices=parse_devices(device, training_method.replicas),
+            seed=seed,
+            save=save,
+            save_every=save_every,
+        )
+        report_result(result, folder)
 
 
-def show(result: Result, where: Path | None) -> None:
-    """Print a run's curve and summary, and write it into a folder if there is one; of several ranks only one does."""
+def resume(
+    path: Annotated[Path, typer.Argument(help="Checkpoint file written by 'minilayup train --save'.")],
+    samples: Annotated[
+        int | None, typer.Option(help="Stop after this many samples in total, including those before the checkpoint.")
+    ] = None,
+    seconds: Annotated[
+        float | None, typer.Option(help="Stop after this many seconds in total, including those before the checkpoint.")
+    ] = None,
+    device: Annotated[str | None, typer.Option(help=f"{DEVICE_HELP} Default: those in the checkpoint.")] = None,
+    save: Annotated[Path | None, typer.Option(help="Checkpoint file to write. May be the file being resumed.")] = None,
+    save_every: SaveEvery = None,
+    out: Out = None,
+) -> None:
+    """Resume training from a checkpoint.
+
+    Without --samples or --seconds, the original stopping condition applies.
+    """
+    with plain_errors():
+        folder = output_folder(out) if out else None
+        devices = None if device is None else parse_devices(device)
+        result = resume_training(
+            path, samples=samples, seconds=seconds, devices=devices, save=save, save_every=save_every
+        )
+        report_result(result, folder)
+
+
+def report_result(result: Result, folder: Path | None) -> None:
+    """Print a run's learning curve and summary, and write its result and trace to ``folder`` unless that is None.
+
+    Under torchrun, only the leader rank reports.
+    """
     if result.settings.get("rank") != result.settings.get("leader"):
         return
+
     for point in result.points:
         typer.echo(
             f"{point.samples:>9,} samples  {point.seconds:8.2f} {result.unit}  {result.metric} {point.score:.4g}"
         )
     typer.echo("\n" + result.summary())
-    if where:
-        typer.echo(f"Written: {result.to_json(where / 'result.json')}, {result.trace.to_json(where / 'trace.json')}")
 
-
-def resume(
-    path: Annotated[Path, typer.Argument(help="What `minilayup train --save` has written.")],
-    samples: Annotated[int | None, typer.Option(help="A new budget, counted from the very beginning.")] = None,
-    seconds: Annotated[float | None, typer.Option(help="The same, in seconds of the engine's clock.")] = None,
-    device: Annotated[
-        str | None, typer.Option(help="As for `minilayup train`; default what the run was trained on.")
-    ] = None,
-    save: Annotated[Path | None, typer.Option(help="File to save in; it may be the same.")] = None,
-    save_every: Annotated[int | None, typer.Option(help="Samples between two saves on the way.")] = None,
-    out: Annotated[Path | None, typer.Option(help="Folder for result.json and trace.json (Perfetto).")] = None,
-) -> None:
-    """Let a saved run go on."""
-    from ..resume import resume as go_on
-
-    with plain_errors():
-        where = output_folder(out) if out else None
-        there = None if device is None else devices(device)
-        show(go_on(path, samples=samples, seconds=seconds, devices=there, save=save, save_every=save_every), where)
+    if folder:
+        result_path = result.to_json(folder / "result.json")
+        trace_path = result.trace.to_json(folder / "trace.json")
+        typer.echo(f"Wrote {result_path}, {trace_path}")

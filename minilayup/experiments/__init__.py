@@ -1,1 +1,1 @@
-"""What an experiment needs: measures, theory, comparisons, sweeps, and the race of all methods."""
+"""Tools for experiments: method comparisons, sweeps, run metrics, theoretical predictions and benchmarks."""

@@ -1,12 +1,13 @@
-"""The preset "baselines": every method that divides the data among workers, with as many threads, on like and unlike
-data, with a slow worker.
+"""The "baselines" preset: data-parallel methods on IID and non-IID data, with and without a straggler.
 
-First on the virtual clock, where each method's learning rate is chosen for each condition, then with these rates on
-real threads.  A new method with ``workers`` takes part as soon as `minilayup.methods.BY_NAME` has it.
+The preset first runs on the virtual clock, tuning each method's learning rate per condition, and then on real threads
+with the same rates. Besides SGD and PD-ASGD, it includes every method in `minilayup.methods.BY_NAME` that takes
+``workers`` and can run on threads.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from inspect import signature
 from pathlib import Path
@@ -20,21 +21,24 @@ from ..runtime.results.result import json_text, machine, rounded
 from ..tasks import fashion_mnist
 from ..threads import as_before
 from .compare import best_rate
-from .comparison import Comparison, write_csv
+from .comparison import COLUMN_LEGEND, Comparison, write_csv
 from .sweep import Sweep, sweep
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-WORKERS, BATCH, SAMPLES, TARGET = 4, 32, 12_800, 0.75  # 100 batches for each worker
+WORKERS = 4
+BATCH = 32
+SAMPLES = 12_800  # 100 batches per worker.
+TARGET = 0.75
 SEEDS = {"virtual": 8, "threads": 3}
 RATES = (0.025, 0.05, 0.1, 0.2, 0.4)
-SKEW = 0.75  # how much the workers' labels differ, 0 to 1
+SKEW = 0.75  # Label skew of the non-IID shards, from 0 to 1.
 SPEEDS = {"equal": 1.0, "one 4x slower": 4.0, "one 10x slower": 10.0}
 
-SAME_RATES = "Learning rates: those chosen on the virtual clock, under the same condition."
+SAME_RATES = "Learning rates were tuned on the virtual clock under the same condition."
 
-# Where it differs from a method's defaults, which are its paper's, for runs a thousand times as long.
+# Overrides for short runs. The methods' defaults follow their papers, whose runs are a thousand times as long.
 SETTINGS: dict[str, dict[str, Any]] = {
     "local-sgd": {"steps": 8},
     "slowmo": {"steps": 8, "beta": 0.2},
@@ -48,10 +52,9 @@ SETTINGS: dict[str, dict[str, Any]] = {
 
 
 def contestants() -> dict[str, Method]:
-    """Every method with workers that threads can run, by its name in the tables; Hogwild! and PD-ASGD with both ways of
-    writing."""
+    """Return the preset's methods by display name. Hogwild! and PD-ASGD appear with block and layer-wise updates."""
     ratio = f"1F:{WORKERS - 1}B"
-    found: dict[str, Method] = {
+    methods: dict[str, Method] = {
         "SGD": SGD(),
         "SyncSGD": SyncSGD(WORKERS),
         "Hogwild!": Hogwild(WORKERS),
@@ -60,15 +63,17 @@ def contestants() -> dict[str, Method]:
         f"PD-ASGD {ratio}": PDASGD(1, WORKERS - 1, slack=0),
         "LayUp": LayUp(WORKERS),
     }
-    there = {type(method) for method in found.values()}
-    for name, kind in BY_NAME.items():
-        if kind not in there and not kind.needs_processes and "workers" in signature(kind).parameters:
-            found[kind.__name__] = kind(**{"workers": WORKERS, **SETTINGS.get(name, {})})
-    return found
+
+    included = {type(method) for method in methods.values()}
+    for name, method_class in BY_NAME.items():
+        has_workers = "workers" in signature(method_class).parameters
+        if has_workers and method_class not in included and not method_class.needs_processes:
+            methods[method_class.__name__] = method_class(**{"workers": WORKERS, **SETTINGS.get(name, {})})
+    return methods
 
 
 def conditions() -> dict[str, dict[str, Any]]:
-    """Like and unlike data, each with all workers equally fast and with the last one slower."""
+    """Return the preset's conditions for `minilayup.sweep`: IID and non-IID data at each straggler slowdown."""
     task = fashion_mnist("small-mlp")
     return {
         f"{data}, {speed}": {"task": task.skewed(skew), "slow": {WORKERS - 1: factor} if factor > 1 else {}}
@@ -82,95 +87,138 @@ def compare_baselines(
     cache: str | Path | None = None,
     finished: Callable[[Comparison], None] = lambda comparison: None,
 ) -> dict[str, Sweep]:
-    """Run the preset: {"virtual": on the virtual clock, "threads": on this machine's}.
+    """Run the "baselines" preset on the virtual clock and then on real threads.
 
     Args:
-        cache, finished: see `minilayup.compare` and `minilayup.sweep`; without a cache nothing runs in parallel.
+        cache: Folder for finished runs, as in `minilayup.compare`. Without a cache, nothing runs in parallel.
+        finished: Callback that receives each completed comparison.
+
+    Returns:
+        One sweep per engine, under the keys "virtual" and "threads".
     """
-    torch.set_num_threads(1)  # evaluating so small a model with more threads is several times slower on a busy machine
-    methods, where = contestants(), conditions()
-    found = {
+    torch.set_num_threads(1)  # On a busy machine, more threads make evaluating this small model several times slower.
+    methods = contestants()
+    overrides = conditions()
+    sweeps = {
         "virtual": Sweep("Baselines on the virtual clock"),
         "threads": Sweep(f"Baselines on real threads, {machine()['cores']} cores", notes=[SAME_RATES]),
     }
-    for engine, into in found.items():
-        into.arguments = {"threads": WORKERS, "samples": SAMPLES, "seeds": SEEDS[engine]}
-        rates = RATES if engine == "virtual" else None
-        sweep(where["IID, equal"]["task"], methods, where, into=into, finished=finished, engine=engine, rates=rates,
-              seeds=SEEDS[engine], samples=SAMPLES, batch_size=BATCH, target=TARGET, cache=cache,
-              evaluate_every=SAMPLES // 20)  # fmt: skip
-        for name, comparison in into.comparisons.items():  # for the real threads
-            where[name]["rule"] = {own: SGDRule(best_rate(tried)) for own, tried in comparison.tried.items()}
-    return found
+
+    for engine, result in sweeps.items():
+        result.arguments = {"threads": WORKERS, "samples": SAMPLES, "seeds": SEEDS[engine]}
+        sweep(
+            overrides["IID, equal"]["task"],
+            methods,
+            overrides,
+            into=result,
+            finished=finished,
+            engine=engine,
+            rates=RATES if engine == "virtual" else None,
+            seeds=SEEDS[engine],
+            samples=SAMPLES,
+            batch_size=BATCH,
+            target=TARGET,
+            cache=cache,
+            evaluate_every=SAMPLES // 20,
+        )
+        for condition, comparison in result.comparisons.items():  # The threads engine reuses the tuned rates.
+            tuned = {name: SGDRule(best_rate(scores)) for name, scores in comparison.tried.items()}
+            overrides[condition]["rule"] = tuned
+    return sweeps
 
 
-# -- what is written ---------------------------------------------------------------------------------------------------
 def curves(found: Sweep) -> Figure:
-    """How each method bears a slow worker: a panel each, mean accuracy against seconds on like data."""
+    """Plot mean test accuracy against time on IID data, with one panel per method and one line per slowdown."""
     from matplotlib.figure import Figure
 
     from ..runtime.results.plotting import STYLES
 
-    names = list(found.comparisons[f"IID, {next(iter(SPEEDS))}"].results)
-    rows = -(-len(names) // 4)
+    reference = found.comparisons["IID, equal"]
+    names = list(reference.results)
+    columns = 4
+    rows = math.ceil(len(names) / columns)
     figure = Figure(figsize=(9.6, 0.6 + 1.7 * rows), layout="constrained")
-    panels = figure.subplots(rows, 4, sharex=True, sharey=True, squeeze=False).flat
+    figure.subplots(rows, columns, sharex=True, sharey=True)
+    panels = figure.axes[: len(names)]
+
     for name, axes in zip(names, panels):
-        for (colour, marker, dash), speed in zip(STYLES, SPEEDS):
-            if found.comparisons[f"IID, {speed}"].results[name]:
-                xs, ys, _, _ = found.comparisons[f"IID, {speed}"].mean_curve(name, "seconds")
-                axes.plot(xs[1:], ys[1:], color=colour, linestyle=dash, marker=marker, markersize=3, label=speed)
+        for (color, marker, linestyle), speed in zip(STYLES, SPEEDS):
+            comparison = found.comparisons[f"IID, {speed}"]
+            if comparison.results[name]:
+                xs, ys, _, _ = comparison.mean_curve(name, "seconds")
+                axes.plot(xs[1:], ys[1:], color=color, linestyle=linestyle, marker=marker, markersize=3, label=speed)
         axes.set(title=name, xscale="log")
         axes.axhline(TARGET, color="#7F7F7F", linewidth=0.6)
-    for axes in panels:  # those that are left
+
+    for axes in figure.axes[len(names) :]:
         axes.set_visible(False)
-    for axes in figure.axes[: len(names)][-4:]:  # the lowest of each column
+    for axes in panels[-columns:]:  # The bottom panel of each column.
         axes.tick_params(labelbottom=True)
-    unit = next(run.unit for runs in found.comparisons["IID, equal"].results.values() for run in runs)
-    figure.supxlabel(unit)
-    figure.supylabel("test accuracy of the mean model")
-    figure.legend(*figure.axes[0].get_legend_handles_labels(), loc="outside upper left", ncols=3)
+    figure.supxlabel(reference.first_run.unit)
+    figure.supylabel("test accuracy of the averaged model")
+    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside upper left", ncols=3)
     return figure
 
 
 def write(found: dict[str, Sweep], folder: Path) -> list[Path]:
-    """Write the tables and pictures as baselines.md, their numbers as baselines.json, and each run as a line of
-    baselines.csv."""
+    """Write the result of `compare_baselines` to a folder and return the paths of the files.
+
+    The files are the report baselines.md with its SVG plots, the summary baselines.json, and baselines.csv with one
+    line per run.
+    """
+    paths = _write_report(found, folder)
+
+    summary = {"machine": machine()}
+    rows = []
+    for engine, result in found.items():
+        summary[engine] = {"settings": result.arguments, "methods": rounded(result.summary())}
+        rows += [{"engine": engine, **rounded(row)} for row in result.rows()]
+
+    json_path = folder / "baselines.json"
+    json_path.write_text(json_text(summary), encoding="utf-8")
+    return [*paths, json_path, write_csv(folder / "baselines.csv", rows)]
+
+
+def _write_report(sweeps: dict[str, Sweep], folder: Path) -> list[Path]:
+    """Write baselines.md and its plots, and return their paths."""
     import matplotlib
 
-    from ..runtime.results import plotting as picture
+    from ..runtime.results import plotting
 
-    text, paths, rows = ["# Every method side by side", " ".join(told())], [], []
-    virtual, threads = found["virtual"], found["threads"]
-    pictures: dict[str, tuple[Callable[[], Figure], str]] = {
-        "virtual_times": (virtual.plot, "Time to the target, by method and condition"),
-        "virtual_curves": (lambda: curves(virtual), "Accuracy against seconds, with and without a slow worker"),
-        "threads_times": (threads.plot, "Time to the target on real threads, by method and condition"),
-    }
-    for engine, one in found.items():
-        text += [f"## {one.title}", f"```\n{one.table()}\n```"]
-        for name, (draw, words) in pictures.items():
-            if name.startswith(engine):
-                paths.append(folder / f"baselines_{name}.svg")
-                with matplotlib.rc_context(picture.STYLE):
-                    paths[-1].write_text(picture.alone(picture.render(draw(), words)), encoding="utf-8")
-                text.append(f"![{words}]({paths[-1].name})")
-        text += [f"```\n{comparison.table()}\n```" for comparison in one.comparisons.values()]
-        rows += [{"engine": engine, **rounded(row)} for row in one.rows()]
-    numbers = {engine: {"settings": one.arguments, "methods": rounded(one.summary())} for engine, one in found.items()}
-    for name, content in (("md", "\n\n".join(text) + "\n"), ("json", json_text({"machine": machine(), **numbers}))):
-        paths.append(folder / f"baselines.{name}")
-        paths[-1].write_text(content, encoding="utf-8")
-    return [*paths, write_csv(folder / "baselines.csv", rows)]
+    blocks = ["# Comparison of data-parallel methods", *describe_setup()]
+    paths = []
+
+    def add_plot(name: str, figure: Figure, description: str) -> None:
+        path = folder / f"baselines_{name}.svg"
+        path.write_text(plotting.alone(plotting.render(figure, description)), encoding="utf-8")
+        paths.append(path)
+        blocks.append(f"![{description}]({path.name})")
+
+    for engine, result in sweeps.items():
+        blocks += [f"## {result.title}", f"```\n{result.table()}\n```"]
+        with matplotlib.rc_context(plotting.STYLE):
+            if engine == "virtual":
+                add_plot("virtual_times", result.plot(), "Time to the target, by method and condition")
+                add_plot("virtual_curves", curves(result), "Test accuracy against time, with and without a straggler")
+            else:
+                add_plot("threads_times", result.plot(), "Time to the target on real threads, by method and condition")
+        blocks += [f"```\n{comparison.table()}\n```" for comparison in result.comparisons.values()]
+
+    report_path = folder / "baselines.md"
+    report_path.write_text("\n\n".join(blocks) + "\n", encoding="utf-8")
+    return [*paths, report_path]
 
 
-def told() -> list[str]:
-    """What the tables do not say."""
-    methods = ", ".join(f"{name} is `{method}`" for name, method in contestants().items())
+def describe_setup() -> list[str]:
+    """Return the opening paragraphs of baselines.md, which describe the experimental setup."""
+    methods = "\n".join(f"- {name}: `{method}`" for name, method in contestants().items())
     return [
-        "Made by `minilayup compare --preset baselines --out data/results`.",
-        f"Perceptron with two hidden layers of 64, {SAMPLES:,} samples in batches of {BATCH}, SGD without momentum.",
-        f"Skewed: the workers' labels differ ({SKEW:g} of 1). SGD, D-ASGD and PD-ASGD have one worker with all the "
-        "data, so nothing is skewed for them.",
-        f"The methods: {methods}.",
+        "Generated by `minilayup compare --preset baselines --out data/results`.",
+        f"Each run trains an MLP with two hidden layers of 64 units on {SAMPLES:,} Fashion-MNIST samples, with batch "
+        f"size {BATCH} and SGD without momentum.",
+        "In the condition names, 'equal' means equally fast workers, and 'one ... slower' means one straggler. "
+        f"'skewed' means non-IID shards with a label skew of {SKEW:g}, where 1 is sorted by label. SGD, D-ASGD and "
+        "PD-ASGD have a single worker that sees all the data, so skew does not affect them.",
+        COLUMN_LEGEND,
+        f"The methods are configured as follows:\n\n{methods}",
     ]

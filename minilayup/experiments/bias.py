@@ -1,13 +1,12 @@
-"""Gradient bias: how far the gradients that a run applies are from those of the weights that it applies them to.
+"""Gradient bias: the difference between a stale gradient and the gradient at the weights it is applied to.
 
-A gradient is computed from weights that were read some time ago.  When it is about to be written, the gradient of the
-same batch is computed anew from the weights as they are then, and the two are compared, layer by layer.
+Just before an update, the batch's gradient is recomputed at the current weights and compared with the stale gradient,
+layer by layer.
 """
 
 from __future__ import annotations
 
 import copy
-import math
 import statistics
 import time
 from dataclasses import dataclass
@@ -24,14 +23,18 @@ from ..runtime.results.result import Result
 from ..task import Task
 from ..train import train
 from ..view import View
-from .measure import looked_at
+from .measure import instrument
 
 
 @dataclass(frozen=True)
 class Sample:
-    """One layer's gradient of one batch, against the fresh one.
+    """One comparison of a layer's applied gradient with the gradient recomputed at the current weights.
 
-    cosine: of the angle between them, 1 if they point the same way.  norm: length of the applied one over the fresh.
+    Attributes:
+        batch: Index of the batch.
+        layer: Index of the layer.
+        cosine: Cosine similarity of the two gradients.
+        norm: Norm of the applied gradient divided by that of the recomputed gradient.
     """
 
     batch: int
@@ -42,13 +45,13 @@ class Sample:
 
 @dataclass(frozen=True)
 class Bias:
-    """The gradient bias of a run.
+    """The gradient bias measurements of a training run.
 
     Attributes:
-        result: what the run has left.  On the virtual clock it is that of the run without samples, bit for bit.
-        samples: in the order in which they were taken.
-        seconds: of real time that the samples took, all workers together.  On real threads the workers stood still
-            meanwhile, and others went on: there the run is another one than without samples.
+        result: The run's result. On the virtual clock, it is bit-identical to that of a run without measurements.
+        samples: The measurements in chronological order.
+        seconds: Wall-clock time spent measuring, summed over workers. With the threads engine, one worker pauses to
+            measure while the others continue, so measuring changes the run.
     """
 
     result: Result
@@ -56,58 +59,67 @@ class Bias:
     seconds: float
 
     def cosine(self, layer: int | None = None) -> float:
-        """Mean cosine, of one layer or of all."""
+        """Return the mean cosine similarity of applied and recomputed gradients, for one layer or for all."""
         return statistics.fmean(s.cosine for s in self.samples if layer in (None, s.layer))
 
     def norm(self, layer: int | None = None) -> float:
-        """Mean ratio of lengths, of one layer or of all."""
+        """Return the mean ratio of applied to recomputed gradient norm, for one layer or for all."""
         return statistics.fmean(s.norm for s in self.samples if layer in (None, s.layer))
 
 
 def gradient_bias(task: Task, method: Method, *, every: int = 10, **options: Any) -> Bias:
-    """Train, and sample the bias of every so many batches.
+    """Train a task and measure how far the applied gradients deviate from those at the current weights.
 
-    A batch's fresh gradients are those at its first write: what others write to its further layers while it is being
-    written layer by layer does not count.  A gradient that a method averages is sampled before.
+    A batch's gradients are recomputed once, at its first layer update. Updates that other workers make during the rest
+    of its backward pass are therefore not reflected. If a method averages gradients, they are measured before that.
 
     Args:
-        options: those of `minilayup.train`; the engine is threads or the virtual clock.
+        task: The model, data and loss.
+        method: The training method.
+        every: Measure one in this many batches.
+        **options: Arguments for `minilayup.train`. The engine must be "threads" or "virtual".
     """
     positive_int("every", every)
-    fresh: dict[int, dict[int, Grads]] = {}  # batch -> layer -> gradients
+    recomputed: dict[int, dict[int, Grads]] = {}  # Indexed by batch, then by layer.
     samples: list[Sample] = []
-    spent: list[float] = []
+    durations: list[float] = []
 
-    def look(view: View, layer: Layer, grads: Grads) -> None:
+    def on_gradients(view: View, layer: Layer, grads: Grads) -> None:
         assert view.batch is not None
-        batch, start = view.batch.index, time.perf_counter()
+        batch = view.batch.index
         if batch % every:
             return
-        if batch not in fresh:
-            fresh[batch] = gradients_now(task, view)
-        applied, now = flat(grads), flat(fresh[batch].pop(layer.index))
-        lengths = float(applied.norm()), float(now.norm())
-        if all(lengths):  # a gradient of zeros has no direction
-            samples.append(
-                Sample(batch, layer.index, float(applied @ now) / math.prod(lengths), lengths[0] / lengths[1])
-            )
-        spent.append(time.perf_counter() - start)
 
-    result = train(task, looked_at(method, look), **options)
-    return Bias(result, samples, sum(spent))
+        start = time.perf_counter()
+        if batch not in recomputed:
+            recomputed[batch] = recompute_gradients(task, view)
+        applied = flatten_gradients(grads)
+        fresh = flatten_gradients(recomputed[batch].pop(layer.index))
+
+        applied_norm = float(applied.norm())
+        fresh_norm = float(fresh.norm())
+        if applied_norm and fresh_norm:  # A zero gradient has no direction.
+            cosine = float(applied @ fresh) / (applied_norm * fresh_norm)
+            samples.append(Sample(batch, layer.index, cosine=cosine, norm=applied_norm / fresh_norm))
+        durations.append(time.perf_counter() - start)
+
+    result = train(task, instrument(method, on_gradients), **options)
+    return Bias(result, samples, seconds=sum(durations))
 
 
-def gradients_now(task: Task, view: View) -> dict[int, Grads]:
-    """{layer: gradients} of a view's batch at its replica's weights as they are now."""
+def recompute_gradients(task: Task, view: View) -> dict[int, Grads]:
+    """Compute the gradients of a view's batch at the replica's current weights, keyed by layer index."""
     assert view.batch is not None
     model = copy.deepcopy(view.replica.module)
-    cut = [own for _, _, own in trainable(model, view.replica.cut)]
-    with torch.enable_grad(), torch.random.fork_rng(devices=[]):  # inside of a backward pass it is off
+    layers = [parameters for _, _, parameters in trainable(model, view.replica.cut)]
+    with torch.enable_grad(), torch.random.fork_rng(devices=[]):  # Grad mode is off inside a backward hook.
         loss = task.loss(model, view.batch.data)
-    found = iter(torch.autograd.grad(loss, [p for own in cut for p in own], allow_unused=True))
-    return {index: [next(found) for _ in own] for index, own in enumerate(cut)}
+
+    inputs = [parameter for parameters in layers for parameter in parameters]
+    grads = iter(torch.autograd.grad(loss, inputs, allow_unused=True))
+    return {index: [next(grads) for _ in parameters] for index, parameters in enumerate(layers)}
 
 
-def flat(grads: Grads) -> Tensor:
-    """A layer's gradients as one vector."""
+def flatten_gradients(grads: Grads) -> Tensor:
+    """Concatenate a layer's gradients into one float64 vector."""
     return torch.cat([grad.double().flatten() for grad in grads if grad is not None])

@@ -1,13 +1,12 @@
-"""Several methods on one task: the same initial weights and samples, and each method's learning rate chosen alike."""
+"""Fair comparison of methods on one task, with the same initial weights, sample budget and learning rate search."""
 
 from __future__ import annotations
 
 import math
-import statistics
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from ..errors import ArgumentError, choose, number, positive_int
@@ -24,7 +23,7 @@ from .comparison import Comparison
 from .trials import Outcome, Trial, run_all
 
 RATES = (0.025, 0.05, 0.1, 0.2, 0.4, 0.8)
-TUNING_SEEDS = (100, 101)  # none that a comparison uses by default
+TUNING_SEEDS = (100, 101)  # Disjoint from the seeds that a comparison uses by default.
 
 
 def compare(
@@ -51,80 +50,113 @@ def compare(
     into: Comparison | None = None,
     done: Callable[[str, Outcome], object] = lambda name, outcome: None,
 ) -> Comparison:
-    """Train every method for the same number of samples from the same initial weights, once for each seed.
-
-    The models that the results hold are on the CPU, wherever they were trained.
+    """Train each method once per seed, from the same initial weights and on the same number of samples.
 
     Args:
-        methods: a list, or {name: method} to name them.
-        samples: the budget of every run.
-        seeds: how many (0, 1, …), or which.
-        target: the score whose time the table gives; it does not end a run.
-        rule: one for all, or {name: rule}.
-        rates: the grid that each method's learning rate is chosen from, see `tune`; default `RATES`, or, if a rule is
-            given, the rule's own learning rate and no choice.
-        tuning_seeds: the seeds at which it is chosen.
-        devices: as in `train`; a method with fewer replicas uses the first of them.
-        slow, link, engine, …: as in `train`; ``slow`` applies to a method only where it has that worker or group.
-        cache: a folder that keeps what each run has left: an interrupted comparison goes on there, nothing is run
-            twice, and virtual runs share the cores.  For all this see `minilayup.experiments.trials`.
-        into: a comparison to fill, so that an interrupted one keeps what was finished.
-        done: called with a method's name and what its run has left, as each run ends; it may print.
+        task: The model, data and loss.
+        methods: A list of methods, or ``{name: method}`` to choose their display names.
+        samples: Training samples per run.
+        seeds: Number of seeds, counted from 0, or a list of seeds.
+        target: Test score for the time-to-target columns. Reaching it does not stop a run.
+        batch_size: Samples per batch on each worker.
+        rule: One optimizer for all methods, or ``{name: optimizer}``.
+        rates: Learning rates to try for each method (see `tune`). Defaults to `RATES`, or to no tuning if ``rule`` is
+            passed.
+        tuning_seeds: Seeds of the tuning runs.
+        schedule: Learning rate schedule, as in `minilayup.train`.
+        engine: Engine name or object, as in `minilayup.train`.
+        devices: Devices to train on. A method with fewer replicas than devices uses the first ones.
+        slow: Stragglers, as ``{worker or thread group: slowdown factor}``. A method ignores keys that it does not have.
+        link: Simulated latency, bandwidth and message loss between workers.
+        trace: Whether to record events and staleness.
+        evaluate_every: Samples between evaluations.
+        cache: Folder for finished runs. Cached runs are not repeated, so an interrupted comparison resumes, and runs
+            on the virtual clock execute in parallel. See `minilayup.experiments.trials`.
+        progress: Whether to show a progress bar.
+        title: Title of the comparison. Defaults to the task, the budget and the stragglers.
+        into: A comparison to fill in place, so that finished runs survive an interrupt.
+        done: Callback that receives the method's name and the outcome after each run. It may print.
+
+    Returns:
+        The runs of all methods. Their models are on the CPU, regardless of ``devices``.
     """
-    named = _named(methods)
-    _check_names(named, rule, slow or {})
+    by_name = _name_methods(methods)
+    rules = _assign_rules(by_name, rule)
+    check_slow(slow or {}, set().union(*(method.slowable() for method in by_name.values())))
     positive_int("samples", samples)
     if target is not None:
         number("target", target, 0, open_low=True)
-    chosen = check_seeds(seeds)
-    grid = (RATES if rule is None else ()) if rates is None else tuple(number("rates", lr, 0) for lr in rates)
-    rules = {name: (rule.get(name) if isinstance(rule, Mapping) else rule) or SGD() for name in named}
-    where = f"{task.name}, {samples:,} samples, {'all equal' if not slow else f'slowed: {dict(slow)}'}"
-    comparison = Comparison(title or where, {}, target) if into is None else into
-    comparison.results.update({name: [] for name in named})
+    run_seeds = check_seeds(seeds)
+    if rates is None:
+        rates = RATES if rule is None else ()
+    grid = tuple(number("rates", lr, 0) for lr in rates)
+    tuning_seeds = check_seeds(tuning_seeds) if grid else ()
+
     options: dict[str, Any] = {
-        "samples": samples, "batch_size": batch_size, "schedule": schedule, "engine": engine, "slow": slow or {},
-        "link": link, "evaluate_every": evaluate_every,
-    }  # fmt: skip
+        "samples": samples,
+        "batch_size": batch_size,
+        "schedule": schedule,
+        "engine": engine,
+        "slow": slow or {},
+        "link": link,
+        "evaluate_every": evaluate_every,
+    }
     if devices is not None:
-        threads = max(method.threads for method in named.values())
+        threads = max(method.threads for method in by_name.values())
         options["devices"] = [str(device) for device in check_devices(devices, virtual=False, threads=threads)]
-    early = check_seeds(tuning_seeds) if grid else ()
-    shown = bar(len(named) * (len(grid) * len(early) + len(chosen)), "runs", comparison.title, progress)
+
+    stragglers = f"stragglers: {dict(slow)}" if slow else "no straggler"
+    title = title or f"{task.name}, {samples:,} samples, {stragglers}"
+    comparison = Comparison(title, results={}, target=target) if into is None else into
+    comparison.results.update({name: [] for name in by_name})
+
+    total_runs = len(by_name) * (len(grid) * len(tuning_seeds) + len(run_seeds))
+    progress_bar = bar(total_runs, "runs", comparison.title, progress)
     try:
         if grid:
-            comparison.tried = tune(task, named, rules, grid, early, cache, shown.update, **options)
-            rules = {name: replace(own, lr=best_rate(comparison.tried[name])) for name, own in rules.items()}
-            comparison.notes.append(in_words(grid, early))
-        # Seeds outside, methods inside: what disturbs the machine disturbs all methods.
-        places = [(name, seed) for seed in chosen for name in named]
-        runs = [trial(task, named[name], **options, rule=rules[name], seed=seed, trace=trace) for name, seed in places]
-        for place, outcome in run_all(runs, cache):
-            name, seed = places[place]
-            if isinstance(outcome, Diverged):
-                comparison.diverged.setdefault(name, []).append(f"seed {seed}: {outcome}")
-            else:
-                if cache is None:
-                    outcome.model.cpu()  # they are all kept, and would fill a GPU
-                comparison.results[name].append(outcome)
-                comparison.results[name].sort(key=lambda run: chosen.index(run.settings["seed"]))
-            shown.update()
-            with shown.external_write_mode():
+            comparison.tried = tune(
+                task, by_name, rules, rates=grid, seeds=tuning_seeds, cache=cache, done=progress_bar.update, **options
+            )
+            rules = {name: replace(rules[name], lr=best_rate(comparison.tried[name])) for name in by_name}
+            comparison.notes.append(describe_tuning(grid, tuning_seeds))
+
+        # Interleave the methods, so that a change in machine load affects all of them.
+        keys = [(name, seed) for seed in run_seeds for name in by_name]
+        trials = [
+            trial(task, by_name[name], **options, rule=rules[name], seed=seed, trace=trace) for name, seed in keys
+        ]
+        for index, outcome in run_all(trials, cache):
+            name, seed = keys[index]
+            if cache is None and not isinstance(outcome, Diverged):
+                outcome.model.cpu()  # The models of all runs together could exhaust GPU memory.
+            record_outcome(comparison, name, outcome, seed=seed, seed_order=run_seeds)
+            progress_bar.update()
+            with progress_bar.external_write_mode():
                 done(name, outcome)
     finally:
-        shown.close()
+        progress_bar.close()
     return comparison
 
 
 def trial(task: Task, method: Method, **options: Any) -> Trial:
-    """One run of a comparison: slowed is what this method has of what is to be slow, and no device is for nobody."""
-    slow = {key: factor for key, factor in options.pop("slow").items() if key in method.slowable()}
+    """Create one run of a comparison, dropping the stragglers and devices that the method has no worker for."""
+    options["slow"] = {key: factor for key, factor in options["slow"].items() if key in method.slowable()}
     if "devices" in options:
         options["devices"] = options["devices"][: method.replicas]
-    return Trial(task, method, {**options, "slow": slow})
+    return Trial(task, method, options)
 
 
-# -- learning rates ----------------------------------------------------------------------------------------------------
+def record_outcome(
+    comparison: Comparison, name: str, outcome: Outcome, *, seed: int, seed_order: Sequence[int]
+) -> None:
+    """Add a run to a comparison, keeping the method's results in ``seed_order`` as the paired tests require."""
+    if isinstance(outcome, Diverged):
+        comparison.diverged.setdefault(name, []).append(f"seed {seed}: {outcome}")
+    else:
+        comparison.results[name].append(outcome)
+        comparison.results[name].sort(key=lambda run: seed_order.index(run.settings["seed"]))
+
+
 def tune(
     task: Task,
     methods: Mapping[str, Method],
@@ -135,66 +167,89 @@ def tune(
     done: Callable[[], object] = lambda: None,
     **options: Any,
 ) -> dict[str, dict[float, float]]:
-    """Try each learning rate with each method.
+    """Run a grid search over learning rates for each method.
 
     Args:
-        done: called after each run.
-        options: those of `train`.
+        task: The model, data and loss.
+        methods: The methods by name.
+        rules: The optimizer of each method. Its learning rate is replaced by each of ``rates``.
+        rates: Learning rates to try.
+        seeds: Seeds to average over.
+        cache: Folder for finished runs, as in `compare`.
+        done: Callback invoked after each run.
+        **options: Arguments for `minilayup.train`, including ``slow``.
 
-    Returns: {method: {learning rate: score}}, the higher the better: the test accuracy (or minus the loss), averaged
-        over all evaluations since the start, so that a rate is good that is quickly there and stays there.  A run that
-        diverges has accuracy 0 (or an infinite loss).
+    Returns:
+        ``{method: {learning rate: score}}``, with the mean of `score_curve` over seeds. Higher is better.
     """
-    places = [(name, lr, seed) for seed in seeds for name in methods for lr in rates]
-    runs = [
+    keys = [(name, lr, seed) for seed in seeds for name in methods for lr in rates]
+    trials = [
         trial(task, methods[name], **options, rule=replace(rules[name], lr=lr), seed=seed, trace=False)
-        for name, lr, seed in places
+        for name, lr, seed in keys
     ]
-    found: dict[tuple[str, float, int], float] = {}
-    for place, outcome in run_all(runs, cache):
-        found[places[place]] = along(outcome, task.accuracy is not None)
+    scores = {}
+    for index, outcome in run_all(trials, cache):
+        scores[keys[index]] = score_curve(outcome, accuracy=task.accuracy is not None)
         done()
-    return {name: {lr: statistics.fmean(found[name, lr, seed] for seed in seeds) for lr in rates} for name in methods}
+
+    mean_scores = {}
+    for name in methods:
+        mean_scores[name] = {lr: fmean(scores[name, lr, seed] for seed in seeds) for lr in rates}
+    return mean_scores
 
 
-def along(outcome: Outcome, accuracy: bool) -> float:
-    """The mean score along a run's curve, its start left out; the higher the better."""
+def score_curve(outcome: Outcome, accuracy: bool) -> float:
+    """Return a run's test accuracy, or negative test loss, averaged over all evaluations after the initial one.
+
+    Averaging favors learning rates that converge early and remain stable. A diverged run gets the worst possible score.
+    """
     if isinstance(outcome, Diverged):
         return 0.0 if accuracy else -math.inf
-    return (1 if accuracy else -1) * statistics.fmean(point.score for point in outcome.points[1:])
+    mean = fmean(point.score for point in outcome.points[1:])
+    return mean if accuracy else -mean
 
 
 def best_rate(scores: Mapping[float, float]) -> float:
-    """The learning rate with the best score, the smallest of several."""
+    """Return the learning rate with the highest score. Ties go to the smaller rate."""
     return max(sorted(scores), key=lambda lr: scores[lr])
 
 
-def in_words(rates: Sequence[float], seeds: Sequence[int]) -> str:
-    """How the learning rates were chosen."""
-    grid, where = ", ".join(f"{lr:g}" for lr in rates), ", ".join(map(str, seeds))
-    return f"Learning rates: for each method the one of {grid} with the best mean score along the curve, seeds {where}."
+def describe_tuning(rates: Sequence[float], seeds: Sequence[int]) -> str:
+    """Return the table note that explains how the learning rates were tuned."""
+    grid = ", ".join(f"{lr:g}" for lr in rates)
+    return (
+        f"Learning rates were tuned per method for the best mean test score over all evaluations "
+        f"(grid: {grid}; seeds: {', '.join(map(str, seeds))})."
+    )
 
 
-# -- what is refused ---------------------------------------------------------------------------------------------------
-def _named(methods: Any) -> dict[str, Method]:
-    """The methods by their names; refuses what is no method, and two of one name."""
+def _name_methods(methods: Any) -> dict[str, Method]:
+    """Validate the ``methods`` argument of `compare` and return the methods by display name."""
     if isinstance(methods, Method):
-        raise ArgumentError(f"methods={methods!s} is one method: give a list, [{methods!s}], or use minilayup.train")
-    pairs = list(methods.items() if isinstance(methods, Mapping) else ((str(method), method) for method in methods))
-    if not pairs:
-        raise ArgumentError("methods is empty: give at least one, such as minilayup.SyncSGD(2)")
-    for _, method in pairs:
+        raise ArgumentError(
+            f"methods={methods!s} is a single method. Pass a list, [{methods!s}], or use minilayup.train."
+        )
+
+    pairs = methods.items() if isinstance(methods, Mapping) else [(str(method), method) for method in methods]
+    by_name = {}
+    for name, method in pairs:
         if not isinstance(method, Method):
-            raise ArgumentError(f"methods: {method!r} is no method; give objects such as minilayup.LayUp(workers=2)")
-    twice = [name for name, count in Counter(name for name, _ in pairs).items() if count > 1]
-    if twice:
-        raise ArgumentError(f"methods: {twice[0]} is there twice; give {{name: method}} to tell them apart")
-    return dict(pairs)
+            raise ArgumentError(
+                f"methods: {method!r} is not a Method. Pass objects such as minilayup.LayUp(workers=2)."
+            )
+        if name in by_name:
+            raise ArgumentError(f"methods: {name} appears twice. Pass {{name: method}} to give each a distinct name.")
+        by_name[name] = method
+
+    if not by_name:
+        raise ArgumentError("methods is empty. Pass at least one method, such as minilayup.SyncSGD(2).")
+    return by_name
 
 
-def _check_names(named: dict[str, Method], rule: Any, slow: Mapping[Any, float]) -> None:
-    """Refuse rules for methods that are not there, and slowing down what no method has."""
-    if isinstance(rule, Mapping):
-        for name in rule:
-            choose("rule", name, named)
-    check_slow(slow, set().union(*(method.slowable() for method in named.values())))
+def _assign_rules(methods: Mapping[str, Method], rule: Rule | Mapping[str, Rule] | None) -> dict[str, Rule]:
+    """Return each method's optimizer, SGD by default, and reject optimizers for unknown method names."""
+    if not isinstance(rule, Mapping):
+        return dict.fromkeys(methods, rule or SGD())
+    for name in rule:
+        choose("rule", name, methods)
+    return {name: rule.get(name) or SGD() for name in methods}

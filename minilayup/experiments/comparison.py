@@ -1,35 +1,44 @@
-"""What a comparison leaves: the runs of each method, as a table, as curves, and as files."""
+"""The result of `minilayup.compare`: the runs of each method, with tables, plots and file export."""
 
 from __future__ import annotations
 
 import csv
 import json
 import math
-import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from statistics import fmean, mode, stdev
 from typing import TYPE_CHECKING, Any
 
 from ..runtime.results.result import Result, finite
 from ..runtime.results.table import Table
-from .significance import CERTAIN, against_best
+from .significance import SIGNIFICANCE_LEVEL, Verdict, compare_with_best
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
+# User code looks columns up by their headings, so reports explain the short headings instead of changing them.
+COLUMN_LEGEND = (
+    "In the tables, 'waiting' is the fraction of time that threads were idle. 'staleness' and 'max' are the mean and "
+    "maximum number of updates that a layer received between a batch's forward pass and its update. 'drift' is the "
+    "relative squared distance of the replicas from the averaged model. 'MB put' is the data sent between replicas. "
+    "'(2 of 3)' means that two of three runs reached the target."
+)
+
 
 @dataclass
 class Comparison:
-    """The runs of several methods: ``results[method]`` has one `Result` for each seed.
+    """The training runs of several methods on one task.
 
     Attributes:
-        title: what was compared, under which conditions.
-        target: the score whose time and samples the table gives.
-        notes: sentences below the table.
-        diverged: {method: what each of its diverged runs said}; they reach no target, and are in no mean.
-        tried: {method: {learning rate: score}}, what the methods' learning rates were chosen by; empty if they were
-            given.
+        title: Description of the task and the conditions.
+        results: For each method, one `Result` per seed.
+        target: Test score for which the table reports the time and samples needed.
+        notes: Sentences to show below the table.
+        diverged: For each method, the error messages of its diverged runs. These runs count as missing the target and
+            are excluded from means.
+        tried: Tuning scores as ``{method: {learning rate: score}}``. Empty if the learning rates were not tuned.
     """
 
     title: str
@@ -39,206 +48,274 @@ class Comparison:
     diverged: dict[str, list[str]] = field(default_factory=dict)
     tried: dict[str, dict[float, float]] = field(default_factory=dict)
 
-    # -- the table ---------------------------------------------------------------------------------------------------
-    def table(self) -> Table:
-        """One row a method: means over the seeds, ± the standard deviation."""
-        finished = [runs for runs in self.results.values() if runs]
-        if not finished:
-            return Table(f"{self.title}: no run was finished", ["method"], [])
-        first = finished[0][0]
-        unit, metric = first.unit, first.metric
-        aims = [] if self.target is None else [self.aim(axis) for axis in ("seconds", "samples")]
-        columns = ["method", "threads", "lr", *aims, "against the best", f"final {metric}", f"samples/{unit}",
-                   "waiting", "staleness", "max", "drift", "MB put"]  # fmt: skip
-        verdicts = self.verdicts()
-        rows = [self._row(name, runs, verdicts.get(name, "–")) for name, runs in self.results.items() if runs]
-        brief = ["method", *aims, "against the best", f"final {metric}"]
-        return Table(self.title, columns, rows, [*self.notes, *self._words(finished)], brief)
+    @property
+    def completed(self) -> dict[str, list[Result]]:
+        """The entries of ``results`` that have at least one finished run."""
+        return {name: runs for name, runs in self.results.items() if runs}
 
-    def _row(self, name: str, runs: list[Result], verdict: str) -> list[str]:
+    @property
+    def first_run(self) -> Result:
+        """The first finished run. All runs of a comparison share its task, metric and time unit."""
+        return next(iter(self.completed.values()))[0]
+
+    def to_target(self, method: str, axis: str = "seconds") -> list[float]:
+        """Return the "seconds", "samples" or "updates" that each run of a method needed to reach the target.
+
+        The value is infinite for runs that missed the target or diverged.
+        """
+        assert self.target is not None
+        values = [run.to_target(self.target, axis) for run in self.results[method]]
+        return values + [math.inf] * len(self.diverged.get(method, []))
+
+    def has_reached_target(self, method: str) -> bool:
+        """Return whether there is a target and every run of a method reached it."""
+        return self.target is not None and all(map(math.isfinite, self.to_target(method)))
+
+    def longest(self) -> float:
+        """Return the duration of the longest run in seconds, or NaN if no run finished."""
+        return max((run.seconds for runs in self.results.values() for run in runs), default=math.nan)
+
+    def rank(self) -> dict[str, Verdict]:
+        """Test each method for a significant difference from the best method.
+
+        Methods are ranked by time to target if at least two reach it with every seed, and by final score otherwise.
+
+        Returns:
+            A verdict per method, the best method first. Methods that lack the ranked value for some seed are omitted.
+            The result is empty with fewer than two seeds or two such methods.
+        """
+        seeds = {name: sorted(run.settings["seed"] for run in runs) for name, runs in self.results.items()}
+        all_seeds = sorted(set().union(*seeds.values()))
+        eligible = [name for name in self.results if seeds[name] == all_seeds]
+        if len(all_seeds) < 2 or len(eligible) < 2:
+            return {}
+
+        on_target = [name for name in eligible if self.has_reached_target(name)]
+        by_time = len(on_target) >= 2
+        if by_time:  # Speedups are ratios, so times are compared on a log scale.
+            values = {name: list(map(log_time, self.to_target(name))) for name in on_target}
+        else:
+            values = {name: [run.score for run in self.results[name]] for name in eligible}
+
+        best, p_values = compare_with_best(values, least=by_time or self.first_run.metric != "accuracy")
+        return {best: Verdict(by_time)} | {name: Verdict(by_time, p_value) for name, p_value in p_values.items()}
+
+    def verdicts(self) -> dict[str, str]:
+        """Return each method's verdict from `rank` as text.
+
+        The best method is "fastest" (by time) or "best" (by final score). Other methods are "slower", "worse" or, if
+        the difference is not significant, "unclear", followed by the p-value: "slower, p 0.003".
+        """
+        return {name: str(verdict) for name, verdict in self.rank().items()}
+
+    def format_target(self) -> str:
+        """Format the target score: an accuracy as a percentage, a loss as a plain number."""
+        assert self.target is not None
+        is_accuracy = not self.completed or self.first_run.metric == "accuracy"
+        return f"{self.target:.0%}" if is_accuracy else f"{self.target:g}"
+
+    def aim(self, axis: str = "seconds") -> str:
+        """Return the column heading for the values of `to_target`, such as "virtual s to 75%"."""
+        unit = self.first_run.unit if self.completed and axis == "seconds" else axis
+        return f"{unit} to {self.format_target()}"
+
+    def reached(self, method: str, axis: str = "seconds") -> str:
+        """Format `to_target` as mean ± standard deviation, with a count if only some runs reached the target."""
+        values = self.to_target(method, axis)
+        reached = [value for value in values if math.isfinite(value)]
+        if not reached:
+            return "never"
+
+        text = format_mean(reached, ",.0f") if axis == "samples" else format_times(reached)
+        if len(reached) < len(values):
+            text += f" ({len(reached)} of {len(values)})"
+        return text
+
+    def final(self, method: str) -> str:
+        """Format a method's final test score as mean ± standard deviation over seeds."""
+        runs = self.results[method]
+        if runs[0].metric == "accuracy":
+            return format_mean([run.score * 100 for run in runs], ".1f", unit="%")
+        return format_mean([run.score for run in runs], ".4g")
+
+    def table(self) -> Table:
+        """Return a table with one row per method, showing mean ± standard deviation over seeds."""
+        if not self.completed:
+            return Table(f"{self.title}: no run finished", columns=["method"], rows=[])
+
+        to_target = [] if self.target is None else [self.aim("seconds"), self.aim("samples")]
+        outcome = [*to_target, "against the best", f"final {self.first_run.metric}"]
+        diagnostics = [f"samples/{self.first_run.unit}", "waiting", "staleness", "max", "drift", "MB put"]
+        verdicts = self.verdicts()
+        return Table(
+            self.title,
+            columns=["method", "threads", "lr", *outcome, *diagnostics],
+            rows=[self._format_row(name, verdicts.get(name, "–")) for name in self.completed],
+            notes=[*self.notes, self._describe_statistics(), *self._list_caveats()],
+            brief=["method", *outcome],
+        )
+
+    def _format_row(self, name: str, verdict: str) -> list[str]:
+        runs = self.results[name]
         first = runs[0]
         row = [name, str(first.threads), f"{first.settings['lr']:g}"]
         if self.target is not None:
-            row += [self.reached(name, axis) for axis in ("seconds", "samples")]
-        row += [verdict, self.final(name)]
-        row.append(f"{_mean(run.samples_per_second for run in runs):,.0f}")
+            row += [self.reached(name, "seconds"), self.reached(name, "samples")]
+
+        throughput = fmean(run.samples_per_second for run in runs)
+        row += [verdict, self.final(name), f"{throughput:,.0f}"]
+
         if first.trace.on:
-            row += [
-                f"{_mean(_mean(run.waiting) for run in runs):.0%}",
-                f"{_mean(run.trace.mean_staleness() for run in runs):.2f}",
-                str(max(run.trace.max_staleness() for run in runs)),
-            ]
+            waiting = fmean(fmean(run.waiting) for run in runs)
+            mean_staleness = fmean(run.trace.mean_staleness() for run in runs)
+            max_staleness = max(run.trace.max_staleness() for run in runs)
+            row += [f"{waiting:.0%}", f"{mean_staleness:.2f}", str(max_staleness)]
         else:
             row += ["not traced"] * 3
-        return [
-            *row,
-            f"{_mean(r.points[-1].drift for r in runs):.1e}",
-            f"{_mean(r.bytes_put for r in runs) / 1e6:,.1f}",
+
+        drift = fmean(run.points[-1].drift for run in runs)
+        megabytes_sent = fmean(run.bytes_put for run in runs) / 1e6
+        return [*row, f"{drift:.1e}", f"{megabytes_sent:,.1f}"]
+
+    def _describe_statistics(self) -> str:
+        """Return the table note that states the number of seeds, the time unit and the significance test."""
+        seed_counts = sorted({len(runs) for runs in self.completed.values()})
+        unit = self.first_run.unit
+        if seed_counts == [1]:
+            return f"One seed; times in {unit}."
+        return (
+            f"Mean ± standard deviation over {' or '.join(map(str, seed_counts))} seeds; times in {unit}. Each method "
+            f"is tested against the best, paired by seed; 'unclear' means not significant (p >= {SIGNIFICANCE_LEVEL})."
+        )
+
+    def _list_caveats(self) -> list[str]:
+        """Return a table note for each circumstance that could make the comparison unfair."""
+        first_runs = {name: runs[0] for name, runs in self.completed.items()}
+        rates = {name: run.settings["lr"] for name, run in first_runs.items()}
+        notes = []
+
+        at_edge = [
+            f"{name} ({rates[name]:g})"
+            for name, grid in self.tried.items()
+            if len(grid) > 1 and rates.get(name) in (min(grid), max(grid))
         ]
+        if at_edge:
+            notes.append(f"Learning rate at the edge of the grid (a wider grid may do better): {', '.join(at_edge)}.")
 
-    def to_target(self, method: str, axis: str = "seconds") -> list[float]:
-        """What each run of a method took to the target, in "seconds", "samples" or "updates"; infinity if it never got
-        there, or diverged."""
-        assert self.target is not None
-        found = [run.to_target(self.target, axis) for run in self.results[method]]
-        return found + [math.inf] * len(self.diverged.get(method, []))
+        for name, errors in self.diverged.items():
+            notes.append(f"{name}: {format_count(len(errors), 'run')} diverged, first with {errors[0]}")
 
-    def aim(self, axis: str = "seconds") -> str:
-        """The column of `to_target`, such as "virtual s to 75%"."""
-        assert self.target is not None
-        first = next((runs[0] for runs in self.results.values() if runs), None)
-        score = f"{self.target:.0%}" if first is None or first.metric == "accuracy" else f"{self.target:g}"
-        return f"{first.unit if first and axis == 'seconds' else axis} to {score}"
-
-    def longest(self) -> float:
-        """The seconds of the longest run."""
-        return max((run.seconds for runs in self.results.values() for run in runs), default=math.nan)
-
-    def reached(self, method: str, axis: str = "seconds") -> str:
-        """`to_target` in words: mean and deviation of the runs that got there, and how many did if not all."""
-        every = self.to_target(method, axis)
-        reached = [value for value in every if math.isfinite(value)]
-        if not reached:
-            return "never"
-        text = spread(reached, ",.0f") if axis == "samples" else in_digits(reached)
-        return text + (f" ({len(reached)} of {len(every)})" if len(reached) < len(every) else "")
-
-    def final(self, method: str) -> str:
-        """The score at the end in words: mean and deviation."""
-        runs = self.results[method]
-        percent = runs[0].metric == "accuracy"
-        return spread([run.score * (100 if percent else 1) for run in runs], ".1f" if percent else ".4g", "%" * percent)
-
-    def verdicts(self) -> dict[str, str]:
-        """For each method, in words, whether it is behind the best by more than noise.
-
-        The judge is the time to the target, where two methods or more reach it with every seed, else the final score.
-        Methods that have not finished, or not reached it, with every seed are not judged.
-        """
-        seeds = {name: [run.settings["seed"] for run in runs] for name, runs in self.results.items()}
-        every = sorted(set().union(*seeds.values()))
-        whole = {name: runs for name, runs in self.results.items() if sorted(seeds[name]) == every}
-        if len(every) < 2 or len(whole) < 2:
-            return {}
-        values, words = {}, ("fastest", "slower")
-        if self.target is not None:  # logarithms: a method is so many times faster, not so many seconds
-            times = {name: self.to_target(name) for name in whole}
-            values = {name: list(map(in_logs, own)) for name, own in times.items() if all(map(math.isfinite, own))}
-        if by_score := len(values) < 2:
-            values, words = {name: [run.score for run in runs] for name, runs in whole.items()}, ("best", "worse")
-        higher = by_score and next(iter(whole.values()))[0].metric == "accuracy"
-        best, chances = against_best(values, least=not higher)
-        found = {best: words[0]}
-        for name, p in chances.items():
-            sign = "<0.001" if p < 0.001 else f"{p:.3f}" if p < CERTAIN else f"{p:.2f}"
-            found[name] = f"{words[1]}, p {sign}" if p < CERTAIN else f"unclear, p {sign}"
-        return found
-
-    def _words(self, finished: list[list[Result]]) -> list[str]:
-        """What must be said below the table."""
-        first = finished[0][0]
-        seeds = "/".join(map(str, sorted({len(runs) for runs in finished})))
-        notes = ["One seed" if seeds == "1" else f"Mean over {seeds} seeds, ± standard deviation"]
-        notes[0] += f"; times in {first.unit}."
-        if seeds != "1":
-            notes[0] += " Against the best: p of a paired test over the seeds; 'unclear' is what may be noise."
-        edges = {name: [lr for lr in (min(own), max(own)) if lr == runs[0].settings["lr"]]
-                 for name, own in self.tried.items() if len(own) > 1 and (runs := self.results[name])}  # fmt: skip
-        if any(edges.values()):
-            which = ", ".join(f"{name} ({lr:g})" for name, (lr, *_) in ((n, e) for n, e in edges.items() if e))
-            notes.append(f"At the edge of the grid, so that a rate beyond it might do better: {which}.")
-        for name, said in self.diverged.items():
-            notes.append(f"{name}: {len(said)} run{'s' * (len(said) > 1)} diverged. The first: {said[0]}")
-        updates = {runs[0].updates / runs[0].samples for runs in finished}
-        if max(updates) > 1.5 * min(updates) and len({runs[0].settings["lr"] for runs in finished}) == 1:
+        updates_per_sample = [run.updates / run.samples for run in first_runs.values()]
+        if max(updates_per_sample) > 1.5 * min(updates_per_sample) and len(set(rates.values())) == 1:
             notes.append(
-                "Updates for each sample differ: a synchronous round of N workers is one update where the others make "
-                "N, so at equal learning rates it learns less from the same samples."
+                "The methods differ in updates per sample. N synchronous workers make one update where N asynchronous "
+                "workers make N, so at the same learning rate they learn less from the same samples."
             )
-        unslowed = [name for name, runs in self.results.items() if runs and not runs[0].settings["slow"]]
-        if unslowed and len(unslowed) < len(finished):
-            notes.append(f"Nothing of them was slowed: {', '.join(unslowed)}.")
-        threads = {name: runs[0].threads for name, runs in self.results.items() if runs}
-        usual = statistics.mode(threads.values())
-        if others := ", ".join(f"{name} ({count})" for name, count in threads.items() if count != usual):
-            notes.append(f"Another number of threads than {usual}, so compare samples, not times: {others}.")
+
+        unaffected = [name for name, run in first_runs.items() if not run.settings["slow"]]
+        if 0 < len(unaffected) < len(first_runs):
+            notes.append(f"These methods ran without a straggler: {', '.join(unaffected)}.")
+
+        threads = mode(run.threads for run in first_runs.values())
+        outliers = [f"{name} ({run.threads})" for name, run in first_runs.items() if run.threads != threads]
+        if outliers:
+            notes.append(
+                f"These methods do not use {format_count(threads, 'thread')}, so compare them by samples rather than "
+                f"time: {', '.join(outliers)}."
+            )
         return notes
 
-    # -- curves ------------------------------------------------------------------------------------------------------
     def plot(self, x: str = "samples", ax: Axes | None = None) -> Axes:
-        """The methods' mean curves against "samples", "updates" or "seconds", with the range over seeds as a band."""
+        """Plot each method's mean test score against "samples", "updates" or "seconds", shading the range of seeds."""
         from matplotlib import pyplot as plt
 
         from ..runtime.results.plotting import STYLES
 
-        ax = ax or plt.subplots(figsize=(6.4, 4))[1]
-        for k, (name, runs) in enumerate(self.results.items()):
+        if ax is None:
+            _, ax = plt.subplots(figsize=(6.4, 4))
+        for index, (name, runs) in enumerate(self.results.items()):
             if not runs:
                 continue
-            colour, marker, _ = STYLES[k % len(STYLES)]
-            dash = STYLES[(k + k // len(STYLES)) % len(STYLES)][2]  # in a second round each colour has another dash
+            color, marker, _ = STYLES[index % len(STYLES)]
+            # When the colors repeat, shift the line styles to keep the methods distinguishable.
+            _, _, linestyle = STYLES[(index + index // len(STYLES)) % len(STYLES)]
             grid, mean, low, high = self.mean_curve(name, x)
-            ax.plot(grid, mean, color=colour, marker=marker, linestyle=dash, markersize=4, label=name)
-            ax.fill_between(grid, low, high, color=colour, alpha=0.15, linewidth=0)
-        first = next(runs[0] for runs in self.results.values() if runs)
-        ax.set_xlabel(f"{x} ({first.unit})" if x == "seconds" else x)
-        ax.set_ylabel(f"test {first.metric} of the mean model")
+            ax.plot(grid, mean, color=color, marker=marker, linestyle=linestyle, markersize=4, label=name)
+            ax.fill_between(grid, low, high, color=color, alpha=0.15, linewidth=0)
+
+        ax.set_xlabel(f"time ({self.first_run.unit})" if x == "seconds" else x)
+        ax.set_ylabel(f"test {self.first_run.metric} of the averaged model")
         ax.legend()
         return ax
 
     def mean_curve(self, method: str, x: str = "samples") -> tuple[Any, Any, Any, Any]:
-        """A method's score against "samples", "updates" or "seconds": where, mean, lowest and highest of the seeds."""
+        """Interpolate a method's learning curves onto a common grid of "samples", "updates" or "seconds".
+
+        Returns:
+            Four arrays of shape [11]: the grid, and the mean, minimum and maximum test score over seeds.
+        """
         import numpy as np
 
         curves = [run.curve(x) for run in self.results[method]]
         grid = np.linspace(0, min(xs[-1] for xs, _ in curves), 11)
-        ys = np.array([np.interp(grid, *curve) for curve in curves])
-        return grid, ys.mean(0), ys.min(0), ys.max(0)
+        scores = np.array([np.interp(grid, xs, ys) for xs, ys in curves])
+        return grid, scores.mean(0), scores.min(0), scores.max(0)
 
-    # -- files -------------------------------------------------------------------------------------------------------
     def rows(self) -> list[dict[str, Any]]:
-        """One flat dict a run, for statistics of one's own; what was never reached is None."""
-        found = []
-        for name, runs in self.results.items():
-            for run in runs:
-                row = {"method": name, "seed": run.settings["seed"], "lr": run.settings["lr"], "threads": run.threads,
-                       "samples": run.samples, "updates": run.updates, "seconds": run.seconds, "unit": run.unit,
-                       run.metric: run.score}  # fmt: skip
-                for axis in ("seconds", "samples") if self.target is not None else ():
-                    reached = run.to_target(self.target or 0, axis)
-                    row[f"{axis}_to_target"] = reached if math.isfinite(reached) else None
-                if run.trace.on:
-                    row |= {"staleness": run.trace.mean_staleness(), "waiting": _mean(run.waiting)}
-                found.append({**row, "drift": run.points[-1].drift, "bytes_put": run.bytes_put})
-        return found
+        """Return one flat dictionary per run for further analysis. The time to a missed target is None."""
+        return [self._flatten_run(name, run) for name, runs in self.results.items() for run in runs]
+
+    def _flatten_run(self, name: str, run: Result) -> dict[str, Any]:
+        row = {
+            "method": name,
+            "seed": run.settings["seed"],
+            "lr": run.settings["lr"],
+            "threads": run.threads,
+            "samples": run.samples,
+            "updates": run.updates,
+            "seconds": run.seconds,
+            "unit": run.unit,
+            run.metric: run.score,
+        }
+        if self.target is not None:
+            row["seconds_to_target"] = finite(run.to_target(self.target, "seconds"))
+            row["samples_to_target"] = finite(run.to_target(self.target, "samples"))
+        if run.trace.on:
+            row["staleness"] = run.trace.mean_staleness()
+            row["waiting"] = fmean(run.waiting)
+        row["drift"] = run.points[-1].drift
+        row["bytes_put"] = run.bytes_put
+        return row
 
     def to_csv(self, path: str | Path) -> Path:
-        """Write `rows`: a line for each run."""
+        """Write a CSV file with one line per run and return its path."""
         return write_csv(path, self.rows())
 
     def to_dict(self) -> dict[str, Any]:
-        """Everything, ready for JSON."""
-        runs = {name: [result.to_dict() for result in results] for name, results in self.results.items()}
-        tried = {name: {f"{lr:g}": finite(score) for lr, score in own.items()} for name, own in self.tried.items()}
+        """Return the comparison and all its runs as a JSON-serializable dictionary."""
+        tried = {}
+        for name, scores in self.tried.items():
+            tried[name] = {f"{lr:g}": finite(score) for lr, score in scores.items()}
         return {
             "title": self.title,
             "target": self.target,
             "notes": self.notes,
             "diverged": self.diverged,
             "tried": tried,
-            "results": runs,
+            "results": {name: [run.to_dict() for run in runs] for name, runs in self.results.items()},
         }
 
     def to_json(self, path: str | Path) -> Path:
-        """Write `to_dict` as JSON."""
+        """Write the comparison and all its runs to a JSON file and return its path."""
         path = Path(path)
         path.write_text(json.dumps(self.to_dict(), indent=1, allow_nan=False), encoding="utf-8")
         return path
 
 
 def write_csv(path: str | Path, rows: Sequence[dict[str, Any]]) -> Path:
-    """A line for each row, and one with the names of all columns above."""
-    path, columns = Path(path), list(dict.fromkeys(name for row in rows for name in row))
+    """Write dictionaries to a CSV file whose header is the union of their keys, and return its path."""
+    path = Path(path)
+    columns = list(dict.fromkeys(name for row in rows for name in row))
     with path.open("w", newline="", encoding="utf-8") as file:
         writer = csv.DictWriter(file, columns)
         writer.writeheader()
@@ -246,22 +323,24 @@ def write_csv(path: str | Path, rows: Sequence[dict[str, Any]]) -> Path:
     return path
 
 
-def _mean(values: Iterable[float]) -> float:
-    return statistics.fmean(values)
-
-
-def in_logs(seconds: float) -> float:
-    """The logarithm of a time; one of 0, of a target that was reached from the start, counts as a nanosecond."""
+def log_time(seconds: float) -> float:
+    """Return the logarithm of a time to target. Zero, for a target met before training, counts as a nanosecond."""
     return math.log(max(seconds, 1e-9))
 
 
-def in_digits(values: Sequence[float]) -> str:
-    """`spread`, with three digits or more."""
-    least = min(values)
-    return spread(values, f",.{0 if least >= 100 else 1 if least >= 10 else 2}f")
+def format_times(values: Sequence[float]) -> str:
+    """Format durations as mean ± standard deviation, with enough decimals to show at least three digits."""
+    if min(values) >= 100:
+        return format_mean(values, ",.0f")
+    return format_mean(values, ",.1f" if min(values) >= 10 else ",.2f")
 
 
-def spread(values: Sequence[float], form: str, unit: str = "") -> str:
-    """Mean and standard deviation in words; one value has no deviation."""
-    deviation = f" ± {statistics.stdev(values):{form}}" if len(values) > 1 else ""
-    return f"{statistics.fmean(values):{form}}{unit}{deviation}"
+def format_mean(values: Sequence[float], spec: str, unit: str = "") -> str:
+    """Format values as mean ± standard deviation using the format ``spec``. A single value has no deviation."""
+    deviation = f" ± {stdev(values):{spec}}" if len(values) > 1 else ""
+    return f"{fmean(values):{spec}}{unit}{deviation}"
+
+
+def format_count(count: int, noun: str) -> str:
+    """Format a count with a singular or plural noun, such as "1 seed" or "3 seeds"."""
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"

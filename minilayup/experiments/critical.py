@@ -1,6 +1,6 @@
-"""The critical learning rate: how large may the steps be before a run no longer gets where it should?
+"""Search for the critical learning rate: the largest rate at which a method still reaches a target score.
 
-Staleness costs stability, so this one number says how much of it a method bears.
+Staleness reduces stability, so this rate summarizes how well a method tolerates stale gradients.
 """
 
 from __future__ import annotations
@@ -18,21 +18,23 @@ from ..run import Diverged
 from ..runtime.engines.in_process import Virtual
 from ..runtime.engines.preflight import check_seeds
 from ..task import Task
+from .comparison import format_count
 from .trials import Outcome, Trial, run_all
 
 
 @dataclass(frozen=True)
 class Critical:
-    """A method's critical learning rate, found once for each seed.
+    """The result of `critical_rate`: the largest learning rate that reaches the target, for each seed.
 
     Attributes:
-        method, task: what was trained, as text.
-        metric, target, samples: a run counts if its test ``metric`` is at least (a loss: at most) ``target`` after so
-            many ``samples``.
-        seeds: of the searches, in the order of ``brackets``.
-        brackets: for each seed, the largest learning rate that reached the target, and the smallest above it that did
-            not. No rate between the two was tried.
-        runs: how many runs it took.
+        method: Name of the method.
+        task: Name of the task.
+        metric: "accuracy" or "loss".
+        target: Minimum test accuracy or maximum test loss at the end of a successful run.
+        samples: Training samples per run.
+        seeds: The seeds, in the order of ``brackets``.
+        brackets: For each seed, the largest rate that reached the target and the next rate tried, which missed it.
+        runs: Total number of training runs in the search.
     """
 
     method: str
@@ -46,36 +48,36 @@ class Critical:
 
     @property
     def rates(self) -> tuple[float, ...]:
-        """The critical learning rate of each seed: the lower end of its bracket."""
+        """The largest learning rate that reached the target, for each seed."""
         return tuple(reached for reached, _ in self.brackets)
 
     @property
     def mean(self) -> float:
-        """Mean of ``rates`` over the seeds."""
+        """The mean critical learning rate over seeds."""
         return statistics.fmean(self.rates)
 
     @property
     def spread(self) -> float:
-        """Standard deviation of ``rates`` over the seeds; 0 with one seed."""
+        """The standard deviation of the critical learning rate over seeds, or 0 for a single seed."""
         return statistics.stdev(self.rates) if len(self.rates) > 1 else 0.0
 
     @property
     def resolution(self) -> float:
-        """Width of a bracket as a fraction of its lower end, the same for all seeds: 0.04 is 4 %."""
+        """The relative precision of the search: a bracket's width divided by its lower end, equal for all seeds."""
         reached, failed = self.brackets[0]
         return failed / reached - 1
 
     def __str__(self) -> str:
-        """One line in words and numbers."""
         sign = ">=" if self.metric == "accuracy" else "<="
-        many = f"{len(self.seeds)} seeds" if len(self.seeds) > 1 else "1 seed"
+        seeds = format_count(len(self.seeds), "seed")
         return (
-            f"{self.method} on {self.task}: critical learning rate {self.mean:.3g} ± {self.spread:.2g} ({many}, each "
-            f"to {self.resolution:.1%}), for a test {self.metric} {sign} {self.target:g} after {self.samples:,} samples"
+            f"{self.method} on {self.task}: critical learning rate {self.mean:.3g} ± {self.spread:.2g} "
+            f"({seeds}, resolution {self.resolution:.1%}) "
+            f"for a test {self.metric} {sign} {self.target:g} after {self.samples:,} samples"
         )
 
     def to_dict(self) -> dict[str, Any]:
-        """Everything, ready for JSON."""
+        """Return the search result and its summary statistics as a JSON-serializable dictionary."""
         return {**asdict(self), "rates": self.rates, "mean": self.mean, "spread": self.spread}
 
 
@@ -96,76 +98,104 @@ def critical_rate(
     slow: Mapping[Any, float] | None = None,
     cache: str | Path | None = None,
 ) -> Critical:
-    """The largest learning rate at which a run reaches ``target`` within ``samples``, by bisection in log(rate).
+    """Find the largest learning rate at which a method reaches a target score, by bisection on a log scale.
 
-    A run reaches the target if its score at the end does, that is after ``samples``; on the way nothing is evaluated. A
-    run that diverges does not reach it. The bisection takes for granted what holds between a rate that is large enough
-    and one that is too large: below the border runs succeed, above it they fail. Each seed is searched on its own, on
-    the same grid of 2^steps rates, on the virtual clock, so the same call gives the same bits.
+    Only the final score counts, and a diverged run misses the target. The search assumes one stability threshold
+    between ``low`` and ``high``: runs succeed below it and fail above it. Each seed is searched independently on the
+    same grid of ``2**steps`` rates. Runs use the virtual clock, so the result is reproducible bit for bit.
 
-    Workers of equal speed begin in phase, and jitter carries them apart: ``Virtual(jitter=0.3)`` within about five
-    batches a worker, the default 0.1 within about twenty; until then their staleness is below what theory gives.
+    Equally fast workers start in phase, and their staleness is below the theoretical value until jitter desynchronizes
+    them. That takes about 5 batches per worker with ``Virtual(jitter=0.3)`` and about 20 with the default of 0.1.
 
     Args:
-        target: test accuracy, above 0 and at most 1; for a task without accuracy, a test loss above 0.
-        samples: the budget of every run, in training samples.
-        low, high: learning rates, the first small enough to reach the target, the second too large. Each is tried only
-            if no rate between them has shown it to be so.
-        seeds: how many (0, 1, …), or which.
-        steps: bisections: a rate is known to a factor of (high / low)^(1 / 2^steps).
-        rule: learning rate -> rule, such as ``lambda lr: rules.SGD(lr, momentum=0.9)``.
-        engine: a `Virtual` clock; default ``Virtual()``.
-        batch_size, schedule, slow: as in `train`.
-        cache: as in `minilayup.compare`: with it an interrupted search goes on, and the seeds share the cores.
+        task: The model, data and loss.
+        method: The training method.
+        target: Test accuracy in (0, 1], or a positive test loss if the task has no accuracy.
+        samples: Training samples per run.
+        low: A learning rate that reaches the target. It is tried only if every larger rate in the search fails.
+        high: A learning rate that is too large. It is tried only if every smaller rate in the search succeeds.
+        seeds: Number of seeds, counted from 0, or a list of seeds.
+        steps: Number of bisection steps. The result is accurate to a factor of ``(high / low) ** (1 / 2**steps)``.
+        batch_size: Samples per batch on each worker.
+        rule: Function from learning rate to optimizer, such as ``lambda lr: rules.SGD(lr, momentum=0.9)``.
+        schedule: Learning rate schedule, as in `minilayup.train`.
+        engine: Settings of the virtual clock. Defaults to ``Virtual()``.
+        slow: Stragglers, as ``{worker or thread group: slowdown factor}``.
+        cache: Folder for finished runs. With a cache, an interrupted search resumes and seeds run in parallel.
 
     Raises:
-        ArgumentError: for what cannot work; and, once that is known, if a run with ``low`` does not reach the target or
-            one with ``high`` still does.
+        ArgumentError: If an argument is invalid, ``low`` misses the target or ``high`` reaches it.
     """
-    check_type("task", task, Task, "minilayup.tasks.fashion_mnist(), for example")
-    check_type("method", method, Method, "minilayup.Hogwild(workers=2), for example")
+    check_type("task", task, Task, "a task, such as minilayup.tasks.fashion_mnist()")
+    check_type("method", method, Method, "a method, such as minilayup.Hogwild(workers=2)")
     target = number("target", target, 0, 1 if task.accuracy else float("inf"), open_low=True)
     low = number("low", low, 0, open_low=True)
     high = number("high", high, low, open_low=True)
     positive_int("samples", samples)
-    cells = 2 ** positive_int("steps", steps)
-    chosen = check_seeds(seeds)
+    intervals = 2 ** positive_int("steps", steps)
+    run_seeds = check_seeds(seeds)
     check_type("rule", rule, Callable, "a function of the learning rate, such as rules.SGD")
-    check_type(f"rule({low:g})", rule(low), Rule, "a function that returns a rule, such as rules.SGD")
+    check_type(f"rule({low:g})", rule(low), Rule, "a function that returns an optimizer, such as rules.SGD")
     clock = Virtual() if engine is None else engine
     check_type("engine", clock, Virtual, "a virtual clock, such as minilayup.Virtual(jitter=0.3)")
+
+    options = {
+        "samples": samples,
+        "batch_size": batch_size,
+        "schedule": schedule,
+        "engine": clock,
+        "slow": slow,
+        "trace": False,
+        "evaluate_every": samples + batch_size * method.threads,  # Beyond the budget: no intermediate evaluations.
+    }
+    rates = [low * (high / low) ** (index / intervals) for index in range(intervals)] + [high]
     runs = 0
 
-    def reaching(tried: Mapping[int, int]) -> dict[int, bool]:
-        """{seed: cell} -> {seed: whether a run at the cell's rate reaches the target}."""
-        nonlocal runs
-        runs += len(tried)
-        trials = [Trial(task, method, {**common, "rule": rule(rates[cell]), "seed": s}) for s, cell in tried.items()]
-        outcomes = dict(run_all(trials, cache))
-        return {seed: reaches(outcomes[place]) for place, seed in enumerate(tried)}
-
-    def reaches(outcome: Outcome) -> bool:
+    def is_success(outcome: Outcome) -> bool:
         if isinstance(outcome, Diverged):
             return False
         return outcome.score >= target if task.accuracy else outcome.score <= target
 
-    common = {"samples": samples, "batch_size": batch_size, "schedule": schedule, "engine": clock, "slow": slow,
-              "trace": False, "evaluate_every": samples + batch_size * method.threads}  # fmt: skip
-    rates = [low * (high / low) ** (cell / cells) for cell in range(cells)] + [high]
-    below, above = dict.fromkeys(chosen, 0), dict.fromkeys(chosen, cells)
-    for _ in range(steps):  # all seeds together, so that they can share the cores
-        middle = {seed: (below[seed] + above[seed]) // 2 for seed in chosen}
-        for seed, reached in reaching(middle).items():
-            (below if reached else above)[seed] = middle[seed]
-    for seed, reached in reaching({seed: 0 for seed in chosen if below[seed] == 0}).items():
+    def try_rates(indices: Mapping[int, int]) -> dict[int, bool]:
+        """Train each seed with the learning rate ``rates[indices[seed]]`` and return whether it reached the target."""
+        nonlocal runs
+        runs += len(indices)
+        trials = [
+            Trial(task, method, {**options, "rule": rule(rates[index]), "seed": seed})
+            for seed, index in indices.items()
+        ]
+        outcomes = dict(run_all(trials, cache))
+        return {seed: is_success(outcomes[position]) for position, seed in enumerate(indices)}
+
+    # All seeds bisect in lockstep, so that their runs can execute in parallel.
+    lower = dict.fromkeys(run_seeds, 0)
+    upper = dict.fromkeys(run_seeds, intervals)
+    for _ in range(steps):
+        middle = {seed: (lower[seed] + upper[seed]) // 2 for seed in run_seeds}
+        for seed, reached in try_rates(middle).items():
+            if reached:
+                lower[seed] = middle[seed]
+            else:
+                upper[seed] = middle[seed]
+
+    # A bound that never moved has not been tested.
+    for seed, reached in try_rates({seed: 0 for seed in run_seeds if lower[seed] == 0}).items():
         if not reached:
             raise ArgumentError(
-                f"low={low:g} does not reach {target:g} with seed {seed}, nor does any higher rate that was tried: "
-                "give a lower one if that is still unstable, more samples or an easier target if it only is too slow"
+                f"low={low:g} does not reach the target {target:g} with seed {seed}, nor does any higher learning rate "
+                "tried. Decrease low= if training is unstable. If it is too slow, increase samples= or relax target=."
             )
-    for seed, reached in reaching({seed: cells for seed in chosen if above[seed] == cells}).items():
+    for seed, reached in try_rates({seed: intervals for seed in run_seeds if upper[seed] == intervals}).items():
         if reached:
-            raise ArgumentError(f"high={high:g} still reaches {target:g} with seed {seed}: give a higher one")
-    brackets = tuple((rates[below[seed]], rates[above[seed]]) for seed in chosen)
-    metric = "accuracy" if task.accuracy else "loss"
-    return Critical(str(method), task.name, metric, target, samples, chosen, brackets, runs)
+            raise ArgumentError(f"high={high:g} still reaches the target {target:g} with seed {seed}. Increase high=.")
+
+    return Critical(
+        method=str(method),
+        task=task.name,
+        metric="accuracy" if task.accuracy else "loss",
+        target=target,
+        samples=samples,
+        seeds=run_seeds,
+        brackets=tuple((rates[lower[seed]], rates[upper[seed]]) for seed in run_seeds),
+        runs=runs,
+    )

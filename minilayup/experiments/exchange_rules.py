@@ -1,7 +1,7 @@
-"""Which exchange rule should LayUp use by default?  Every rule under the conditions in which they differ, on the CNN.
+"""The experiment behind LayUp's default exchange rule: all rules on a CNN, with stragglers and non-IID data.
 
-On the virtual clock, so that anyone gets the same numbers.  The learning rate of each rule and condition is the best on
-a grid by one seed that the comparison does not use.  The judge is the time to a target accuracy of the mean model.
+Runs use the virtual clock, so the numbers are reproducible. The learning rate is tuned per rule and condition on one
+held-out seed. Rules are ranked by the time until the averaged model reaches a target accuracy.
 """
 
 from __future__ import annotations
@@ -22,32 +22,40 @@ from .sweep import Sweep, sweep
 GRID = (0.05, 0.1, 0.2)
 TUNING_SEED = 100
 BATCH = 32
-EVALUATIONS = 12  # of each run
+EVALUATIONS = 12  # Per run.
 
 
 @dataclass(frozen=True)
 class Condition:
-    """How unlike the workers are."""
+    """One combination of data skew and straggler under which the exchange rules are compared.
+
+    Attributes:
+        name: Key of the condition in tables and result files.
+        skew: Label skew between the workers' shards, from 0 (IID) to 1 (sorted by label).
+        slowest: Slowdown factor of the last worker.
+        target: Test accuracy to reach.
+        latency: Network latency in virtual seconds. A batch takes 3 virtual seconds.
+    """
 
     name: str
     skew: float
     slowest: float
     target: float
-    latency: float = 1.0  # virtual seconds; a batch takes 3
+    latency: float = 1.0
 
 
 CONDITIONS = (
-    Condition("iid, equal", 0.0, 1.0, 0.75),
-    Condition("iid, one 10x slower", 0.0, 10.0, 0.75),
-    Condition("Dirichlet, equal", 0.75, 1.0, 0.70),
-    Condition("Dirichlet, one 10x slower", 0.75, 10.0, 0.70),
-    Condition("label-sorted, equal", 1.0, 1.0, 0.55),
-    Condition("label-sorted, one 10x slower", 1.0, 10.0, 0.55),
+    Condition("iid, equal", skew=0.0, slowest=1.0, target=0.75),
+    Condition("iid, one 10x slower", skew=0.0, slowest=10.0, target=0.75),
+    Condition("Dirichlet, equal", skew=0.75, slowest=1.0, target=0.70),
+    Condition("Dirichlet, one 10x slower", skew=0.75, slowest=10.0, target=0.70),
+    Condition("label-sorted, equal", skew=1.0, slowest=1.0, target=0.55),
+    Condition("label-sorted, one 10x slower", skew=1.0, slowest=10.0, target=0.55),
 )
 
 
 def rules(workers: int) -> dict[str, Method]:
-    """Who is compared: LayUp's exchange rules, its probabilities, and the two controls."""
+    """Return the LayUp variants to compare by name, and two controls: no exchange and synchronous SGD."""
     return {
         "average, p 0.25": LayUp(workers, exchange="average", probability=0.25),
         "average, p 0.5": LayUp(workers, exchange="average", probability=0.5),
@@ -69,9 +77,19 @@ def compare_exchanges(
     cache: str | Path | None = None,
     finished: Callable[[Comparison], None] = lambda comparison: None,
 ) -> Sweep:
-    """Run every rule under every condition; see `minilayup.sweep` for ``cache`` and ``finished``."""
-    positive_int("seeds", seeds), positive_int("workers", workers, at_least=2)
+    """Train LayUp with every exchange rule under every condition in `CONDITIONS`.
+
+    Args:
+        workers: Number of workers, at least 2.
+        samples: Training samples per run.
+        seeds: Runs per rule and condition.
+        cache: Folder for finished runs, as in `minilayup.compare`.
+        finished: Callback that receives each condition's completed comparison.
+    """
+    positive_int("seeds", seeds)
+    positive_int("workers", workers, at_least=2)
     positive_int("samples", samples, at_least=EVALUATIONS)
+
     task = fashion_mnist(model="cnn")
     conditions = {
         condition.name: {
@@ -82,16 +100,29 @@ def compare_exchanges(
         }
         for condition in CONDITIONS
     }
-    found = Sweep("LayUp's exchange rules on the CNN")
-    found.arguments = {"workers": workers, "samples": samples, "seeds": seeds, "grid": GRID}
-    found.notes = [f"{workers} workers, {samples:,} samples, latency 1; a batch takes 3 virtual s."]
-    return sweep(task, rules(workers), conditions, into=found, finished=finished, samples=samples, seeds=seeds,
-                 rates=GRID, tuning_seeds=[TUNING_SEED], batch_size=BATCH, engine=Virtual(), trace=False,
-                 evaluate_every=samples // EVALUATIONS, cache=cache)  # fmt: skip
+    result = Sweep("LayUp's exchange rules on the CNN")
+    result.arguments = {"workers": workers, "samples": samples, "seeds": seeds, "grid": GRID}
+    result.notes = [f"{workers} workers, {samples:,} samples, network latency 1 virtual s. A batch takes 3 virtual s."]
+    return sweep(
+        task,
+        rules(workers),
+        conditions,
+        into=result,
+        finished=finished,
+        samples=samples,
+        seeds=seeds,
+        rates=GRID,
+        tuning_seeds=[TUNING_SEED],
+        batch_size=BATCH,
+        engine=Virtual(),
+        trace=False,
+        evaluate_every=samples // EVALUATIONS,
+        cache=cache,
+    )
 
 
-def stored(found: Sweep) -> str:
-    """What ``data/results/exchanges.json`` keeps of it."""
-    settings = {**found.arguments, "machine": machine()}
+def format_json(result: Sweep) -> str:
+    """Serialize the result of `compare_exchanges` in the format of ``data/results/exchanges.json``."""
+    settings = {**result.arguments, "machine": machine()}
     conditions = [asdict(condition) for condition in CONDITIONS]
-    return json_text({"settings": settings, "conditions": conditions, "rules": found.summary()})
+    return json_text({"settings": settings, "conditions": conditions, "rules": result.summary()})

@@ -1,93 +1,220 @@
-"""What a race has shown, in sentences: only what is beyond noise, and every number from its runs."""
+"""Plain-language summaries of comparisons and races, computed from their runs and significance tests.
+
+A race is a `Sweep` with two conditions: "equal" (no straggler) and "slowed" (one straggler).
+"""
 
 from __future__ import annotations
 
 import math
-import statistics
+from statistics import fmean
 
 from ..runtime.results.table import Table
-from .comparison import Comparison, in_logs
-from .significance import CERTAIN, against_best
+from .comparison import Comparison, format_times, log_time
+from .significance import SIGNIFICANCE_LEVEL, compare_with_best
 from .sweep import Sweep
 
-SLOWDOWN = 4.0  # of the last worker, where one is slow
-PLAIN = {"SGD": "one worker alone", "SyncSGD": "synchronous SGD"}  # for who has not seen the classes
+SLOWDOWN = 4.0  # The straggler of a race, its last worker, computes this many times slower.
+CONDITION_LABELS = {"equal": "No straggler", "slowed": f"One straggler (a worker that is {SLOWDOWN:g} times slower)"}
+METHOD_LABELS = {"SGD": "single-worker SGD", "SyncSGD": "synchronous SGD"}
+TOO_FEW_SEEDS = "Too few runs finished to test for significance: that takes at least two seeds per method."
 
 
-def told(race: Sweep) -> list[str]:
-    """The `findings`, or in a sentence that there are none."""
-    seeds = max((len(runs) for c in race.comparisons.values() for runs in c.results.values()), default=0)
-    alone = "With one seed nobody can tell a difference from noise."
-    return findings(race) or [alone if seeds < 2 else "No difference between the methods is beyond noise."]
+def label_method(name: str) -> str:
+    """Return a method's display name for readers who do not know the class names."""
+    return METHOD_LABELS.get(name, name)
 
 
-def findings(race: Sweep) -> list[str]:
-    """What a slow worker costs each method, who is soonest at the target then, and whether one worker alone is sooner.
+def format_headline(target: float, workers: int) -> str:
+    """Return the heading that states what a race measures."""
+    return f"Time to {target:.0%} test accuracy on Fashion-MNIST, {workers} workers"
 
-    Args:
-        race: its comparisons are "equal" and "slowed"; while one is missing there is nothing to say.
+
+def describe_race(race: Sweep) -> list[str]:
+    """Return a race's significant findings, or one sentence that explains why there are none."""
+    if findings := list_findings(race):
+        return findings
+    if "slowed" in race.comparisons and race.comparisons["slowed"].rank():
+        return ["With a straggler, no method is significantly behind the best one."]
+    return [TOO_FEW_SEEDS]
+
+
+def list_findings(race: Sweep) -> list[str]:
+    """Return one sentence for each statistically significant finding about the straggler in a race.
+
+    The findings cover how much the straggler delays each method, which method then wins, and whether a single worker
+    beats synchronous SGD. The list is empty until both conditions have run.
     """
     if not {"equal", "slowed"} <= race.comparisons.keys():
         return []
-    equal, slowed = race.comparisons["equal"], race.comparisons["slowed"]
-    goal, said = slowed.aim().partition(" to ")[2], []
-    costs = {name: longer(slowed, name, equal, name) for name in slowed.results if name != "SGD"}
-    if costs := {name: times for name, times in costs.items() if times > 1}:  # not NaN either
-        words = _in_turn(costs, f"needs %s as long to reach {goal}")
-        said.append(f"With one worker {SLOWDOWN:g} times slower {words}.")
-    verdicts = slowed.verdicts()
-    best = next((name for name, verdict in verdicts.items() if verdict in ("fastest", "best")), "")
-    late = {name: longer(slowed, name, slowed, best) for name in verdicts if verdicts[name].startswith("slower")}
-    if late := {name: times for name, times in late.items() if times > 1}:
-        said.append(f"{PLAIN.get(best, best)} is the first one there: {_in_turn(late, 'takes %s as long')}.")
-    if worse := [PLAIN.get(name, name) for name, verdict in verdicts.items() if verdict.startswith("worse")]:
-        metric = slowed.results[best][0].metric
-        said.append(f"{PLAIN.get(best, best)} then ends with a better {metric} than {', '.join(worse)}.")
-    if (times := longer(slowed, "SyncSGD", slowed, "SGD")) > 1:
-        said.append(f"One worker alone is {times:.1f} times as fast as a team that waits for its slow one.")
-    return [sentence[0].upper() + sentence[1:] for sentence in said]
+    equal = race.comparisons["equal"]
+    slowed = race.comparisons["slowed"]
+    findings = []
+
+    slowdowns = {name: time_ratio(slowed, name, equal, name) for name in slowed.results if name != "SGD"}
+    if delayed := _format_ratios(slowdowns):
+        findings.append(f"The straggler increases the time to {_describe_target(slowed)}: {delayed}.")
+
+    if winner := describe_straggler_winner(slowed):
+        findings.append(winner)
+
+    verdicts = slowed.rank()
+    ratio = time_ratio(slowed, "SyncSGD", slowed, "SGD")
+    are_ranked = {"SGD", "SyncSGD"} <= verdicts.keys()
+    is_reported = are_ranked and verdicts["SGD"].is_best and verdicts["SyncSGD"].is_behind
+    if ratio > 1 and not is_reported:
+        findings.append(f"A single worker is {ratio:.1f} times as fast as synchronous SGD waiting for the straggler.")
+    return findings
 
 
-def _in_turn(times: dict[str, float], verb: str) -> str:
-    """The worst first, which has the verb: "A needs 3.8 times as long, B 1.3 times"."""
-    first, *others = sorted(times, key=lambda name: -times[name])
-    words = [f"{PLAIN.get(first, first)} {verb.replace('%s', f'{times[first]:.1f} times')}"]
-    return ", ".join([*words, *(f"{PLAIN.get(name, name)} {times[name]:.1f} times" for name in others)])
+def describe_straggler_winner(slowed: Comparison) -> str:
+    """Name the best method under a straggler and those significantly behind it. Return "" if none is behind."""
+    verdicts = slowed.rank()
+    behind = [name for name, verdict in verdicts.items() if verdict.is_behind]
+    if not behind:
+        return ""
+
+    best = next(iter(verdicts))
+    subject = f"With the straggler, {label_method(best)}"
+    if verdicts[best].by_time:
+        ratios = {name: time_ratio(slowed, name, slowed, best) for name in behind}
+        return f"{subject} is fastest: {_format_ratios(ratios)}."
+    return f"{subject} has a better final test {slowed.first_run.metric} than {', '.join(map(label_method, behind))}."
 
 
-def longer(one: Comparison, name: str, other: Comparison, reference: str) -> float:
-    """How many times as long a method of one comparison takes to the target as one of the other.
+def _format_ratios(ratios: dict[str, float]) -> str:
+    """List the time ratios above 1, largest first and without NaNs: "A takes 3.8 times as long, B 1.3 times"."""
+    names = sorted((name for name in ratios if ratios[name] > 1), key=lambda name: -ratios[name])
+    if not names:
+        return ""
+    slowest, *others = names
+    clauses = [f"{label_method(slowest)} takes {ratios[slowest]:.1f} times as long"]
+    clauses += [f"{label_method(name)} {ratios[name]:.1f} times" for name in others]
+    return ", ".join(clauses)
 
-    NaN if the difference may be noise, and if not every run of both has got there.
+
+def time_ratio(comparison: Comparison, name: str, baseline: Comparison, reference: str) -> float:
+    """Divide the time to target of method ``name`` in ``comparison`` by that of ``reference`` in ``baseline``.
+
+    Returns:
+        The geometric mean of the ratio over seeds. NaN if the difference is not significant, if the runs cannot be
+        paired by seed, or if any run missed the target.
     """
-    runs = [one.results.get(name, []), other.results.get(reference, [])]
-    seeds = [[run.settings["seed"] for run in own] for own in runs]
-    if len(seeds[0]) < 2 or seeds[0] != seeds[1]:
+    seeds = [run.settings["seed"] for run in comparison.results.get(name, [])]
+    reference_seeds = [run.settings["seed"] for run in baseline.results.get(reference, [])]
+    if len(seeds) < 2 or seeds != reference_seeds:
         return math.nan
-    times = [one.to_target(name), other.to_target(reference)]
-    if math.inf in times[0] + times[1]:
+    if not (comparison.has_reached_target(name) and baseline.has_reached_target(reference)):
         return math.nan
-    logs = [list(map(in_logs, own)) for own in times]
-    _, chances = against_best({"one": logs[0], "other": logs[1]}, least=True)
-    if min(chances.values()) >= CERTAIN:
+
+    log_times = list(map(log_time, comparison.to_target(name)))
+    reference_log_times = list(map(log_time, baseline.to_target(reference)))
+    _, p_values = compare_with_best({"method": log_times, "reference": reference_log_times}, least=True)
+    if min(p_values.values()) >= SIGNIFICANCE_LEVEL:
         return math.nan
-    return math.exp(statistics.fmean(logs[0]) - statistics.fmean(logs[1]))
+    return math.exp(fmean(log_times) - fmean(reference_log_times))
 
 
-def summary(race: Sweep) -> Table:
-    """A row for each method: the time to the target with equal workers and with a slow one, and the final score."""
-    equal, slowed = (race.comparisons.get(condition) for condition in ("equal", "slowed"))
-    if equal is None or not any(equal.results.values()):
-        return Table("No run was finished.", ["method"], [])
-    metric = next(runs[0].metric for runs in equal.results.values() if runs)
-    columns = ["method", f"all equal: {equal.aim()}", f"one {SLOWDOWN:g} times slower: {equal.aim()}", "times as long",
-               f"final {metric}"]  # fmt: skip
+def tabulate_race(race: Sweep) -> Table:
+    """Tabulate each method's time to target with and without the straggler, and its final score."""
+    equal = race.comparisons.get("equal")
+    slowed = race.comparisons.get("slowed")
+    if equal is None or not equal.completed:
+        return Table("No run finished.", columns=["method"], rows=[])
+
     rows = []
-    for name, runs in equal.results.items():
-        if not runs:
-            continue
-        late = slowed.reached(name) if slowed is not None and slowed.results.get(name) else "not run"
-        times = longer(slowed, name, equal, name) if slowed is not None and name != "SGD" else math.nan
-        beyond = "–" if math.isnan(times) else f"{times:.1f}"
-        rows.append([name, equal.reached(name), late, beyond, equal.final(name)])
-    return Table(equal.title.rpartition(": ")[0], columns, rows)
+    for name in equal.completed:
+        straggler_time = "not run"
+        ratio = math.nan
+        if slowed is not None and name in slowed.completed:
+            straggler_time = slowed.reached(name)
+            if name != "SGD":  # A single worker is never slowed down.
+                ratio = time_ratio(slowed, name, equal, name)
+        slowdown = "–" if math.isnan(ratio) else f"{ratio:.1f}"
+        rows.append([name, equal.reached(name), straggler_time, slowdown, equal.final(name)])
+
+    run = equal.first_run
+    final = f"final {run.metric}"
+    columns = ["method", f"no straggler ({run.unit})", f"one straggler ({run.unit})", "slowdown", final]
+    notes = [
+        "Mean ± standard deviation over seeds. 'never' means that no run reached the target within its sample budget.",
+        f"Slowdown is the ratio of the two times, shown if significant. The {final} is without a straggler.",
+    ]
+    return Table(f"{run.task}: time to {_describe_target(equal)}", columns=columns, rows=rows, notes=notes)
+
+
+def describe_comparison(comparison: Comparison, *, caveats: bool = True) -> str:
+    """Summarize a comparison in one paragraph: the fastest and slowest method, and which gaps are significant.
+
+    Args:
+        comparison: The runs to summarize.
+        caveats: Whether to append `list_caveats`. A report on several comparisons states those only once.
+    """
+    if not comparison.completed:
+        return "No run finished."
+
+    on_target = [name for name in comparison.completed if comparison.has_reached_target(name)]
+    describe = _describe_times if len(on_target) > 1 else _describe_scores
+    sentences = [describe(comparison, on_target)]
+
+    if verdicts := comparison.rank():
+        best, *others = verdicts
+        if behind := [name for name in others if verdicts[name].is_behind]:
+            sentences.append(f"Significantly behind {best}: {', '.join(behind)}.")
+        if tied := [name for name in others if not verdicts[name].is_behind]:
+            sentences.append(f"Not significantly different from {best}: {', '.join(tied)}.")
+
+    if caveats:
+        sentences += list_caveats(comparison)
+    return " ".join(sentences)
+
+
+def list_caveats(comparison: Comparison) -> list[str]:
+    """Return advice for a comparison that is inconclusive because of too few seeds or timing noise."""
+    verdicts = comparison.rank()
+    caveats = []
+    if not verdicts and len(comparison.completed) > 1:
+        caveats.append(TOO_FEW_SEEDS)
+
+    is_conclusive = bool(verdicts) and all(verdict.is_best or verdict.is_behind for verdict in verdicts.values())
+    if comparison.first_run.unit == "s" and not is_conclusive:
+        caveats.append("To exclude this machine's timing noise, run: minilayup race --engine virtual")
+    return caveats
+
+
+def _describe_times(comparison: Comparison, on_target: list[str]) -> str:
+    """Name the first and the last method to reach the target, and the methods that missed it."""
+
+    def format_cost(name: str) -> str:
+        seconds = fmean(comparison.to_target(name, "seconds"))
+        samples = fmean(comparison.to_target(name, "samples"))
+        return f"{format_times([seconds])} {comparison.first_run.unit} and {samples:,.0f} samples"
+
+    # Sort on a log scale to agree with `Comparison.rank`.
+    first, *_, last = sorted(on_target, key=lambda name: fmean(map(log_time, comparison.to_target(name))))
+    text = (
+        f"{first} reached {_describe_target(comparison)} first, after {format_cost(first)}. "
+        f"{last} was last, after {format_cost(last)}."
+    )
+    if missed := [name for name in comparison.completed if name not in on_target]:
+        text += f" Missed the target with at least one seed: {', '.join(missed)}."
+    return text
+
+
+def _describe_scores(comparison: Comparison, on_target: list[str]) -> str:
+    """Name the method with the best final score, for a comparison in which at most one method reached the target."""
+    scores = {name: fmean(run.score for run in runs) for name, runs in comparison.completed.items()}
+    if comparison.first_run.metric == "accuracy":
+        best = max(scores, key=lambda name: scores[name])
+        text = f"{best} had the highest final accuracy, {scores[best]:.1%}."
+    else:
+        best = min(scores, key=lambda name: scores[name])
+        text = f"{best} had the lowest final loss, {scores[best]:.4g}."
+
+    if comparison.target is None:
+        return text
+    subject = f"Only {on_target[0]}" if on_target else "No method"
+    return f"{subject} reached {_describe_target(comparison)} with every seed. {text}"
+
+
+def _describe_target(comparison: Comparison) -> str:
+    return f"{comparison.format_target()} test {comparison.first_run.metric}"

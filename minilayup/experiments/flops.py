@@ -1,7 +1,7 @@
-"""Floating-point operations (FLOPs) of a model, and what share of the machine's peak a run has made of them: its MFU,
-model FLOPs utilisation (Chowdhery et al. 2022, arXiv 2204.02311, appendix B).
+"""FLOP counts and model FLOPs utilization (MFU): the fraction of the hardware's peak rate that a run achieves.
 
-Matrix products and convolutions are counted, nothing else; on a CPU not those inside of attention and of nn.LSTM, say.
+MFU follows Chowdhery et al. 2022, arXiv 2204.02311, appendix B. Only matrix multiplications and convolutions count. On
+the CPU, those inside some operators, such as attention and ``nn.LSTM``, are missed.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from ..threads import as_before
 
 __all__ = ["Flops", "Peak", "Utilisation", "count_flops", "measured_peak", "stated_peak", "utilisation"]
 
-# Peak FLOP/s of a GPU by number format, without sparsity, from NVIDIA's data sheets; the first name that fits.  Without
-# an entry for tensorfloat32 a GPU computes in float32 whatever torch allows it.
+# Peak dense FLOP/s by number format, from NVIDIA's data sheets. The first matching name applies. GPUs without a
+# tensorfloat32 entry compute in float32 regardless of PyTorch's TF32 settings.
 DATA_SHEETS: dict[str, dict[str, float]] = {
     "B200": {"float32": 75e12, "tensorfloat32": 1100e12, "bfloat16": 2250e12},
     "H200 NVL": {"float32": 60e12, "tensorfloat32": 417.5e12, "bfloat16": 835.5e12},
@@ -49,86 +49,106 @@ DATA_SHEETS: dict[str, dict[str, float]] = {
 
 @dataclass(frozen=True)
 class Peak:
-    """The most operations a second that a machine can make, and where that number is from."""
+    """The peak compute rate of the hardware.
+
+    Attributes:
+        rate: Floating-point operations per second.
+        source: Origin of the number, such as a data sheet or a measurement.
+    """
 
     rate: float
     source: str
 
 
 def measured_peak(threads: int = 1, size: int = 1024, repeats: int = 10) -> Peak:
-    """What the processor reaches in the product of two square float32 matrices: the fastest of so many."""
-    a, best = torch.randn(size, size), float("inf")
+    """Measure the CPU's peak FLOP/s as the fastest of ``repeats`` products of float32 [size, size] matrices."""
+    matrix = torch.randn(size, size)
+    best = float("inf")
     with as_before():
         torch.set_num_threads(threads)
         for _ in range(repeats):
             start = time.perf_counter()
-            a @ a
+            matrix @ matrix
             best = min(best, time.perf_counter() - start)
     return Peak(2 * size**3 / best, f"measured: product of {size} x {size} float32 matrices, {threads} thread(s)")
 
 
 def stated_peak(gpu: str, numbers: str = "float32") -> Peak:
-    """The data sheet's peak of a GPU, by the name that torch gives it.
+    """Look up a GPU's peak FLOP/s as stated in its data sheet.
 
     Args:
-        numbers: the format of what is multiplied: "float32", "tensorfloat32" or "bfloat16".
+        gpu: Device name from `torch.cuda.get_device_name`.
+        numbers: Number format: "float32", "tensorfloat32" or "bfloat16".
 
-    Raises: `ArgumentError` for one that is not known here, and for a slice of a GPU (MIG), which has no data sheet.
+    Raises:
+        ArgumentError: If the GPU is unknown, or is a Multi-Instance GPU (MIG) partition, which has no data sheet.
     """
     if re.search(r"\bMIG\b", gpu):
-        raise ArgumentError(f"{gpu!r} is a slice of a GPU, whose peak no data sheet has: give peak=Peak(rate, source)")
+        raise ArgumentError(f"{gpu!r} is a GPU partition with no published peak FLOP/s. Pass peak=Peak(rate, source).")
     for name, rates in DATA_SHEETS.items():
-        if re.search(rf"\b{name}\b(?! (Ti|D|Laptop)\b)", gpu):  # an RTX 3090 Ti is another card than an RTX 3090
+        if re.search(rf"\b{name}\b(?! (Ti|D|Laptop)\b)", gpu):  # "RTX 3090" must not match "RTX 3090 Ti".
             if numbers == "tensorfloat32" and numbers not in rates:
                 numbers = "float32"
             return Peak(rates[choose("numbers", numbers, rates)], f"data sheet: {name}, {numbers}, dense")
-    raise ArgumentError(f"the peak of {gpu!r} is not known here: give peak=Peak(rate, source) from its data sheet")
+    raise ArgumentError(f"The peak FLOP/s of {gpu!r} is not known. Pass peak=Peak(rate, source) from its data sheet.")
 
 
-def in_tensorfloat32(counted: Flops) -> bool:
-    """Whether torch's flags, as they are now, let a GPU compute any counted part of a float32 model in TF32.
+def is_tf32_enabled(counted: Flops) -> bool:
+    """Return whether PyTorch's current settings let a GPU run any counted operation of a float32 model in TF32.
 
-    TF32 keeps 10 of the 23 bits after the point, and is up to eight times as fast.  By default torch uses it for
-    convolutions, and not for products of matrices.
+    TF32 keeps 10 of float32's 23 mantissa bits and is up to eight times as fast. By default, PyTorch uses it for
+    convolutions but not for matrix multiplications.
     """
-    flags: Any = torch.backends  # its types leave some out
+    flags: Any = torch.backends  # The type stubs lack some of these attributes.
     used = [flags.cuda.matmul, flags.cudnn.conv] if counted.convolutions else [flags.cuda.matmul]
     return any(flag.fp32_precision == "tf32" for flag in used)
 
 
 @dataclass(frozen=True)
 class Utilisation:
-    """What a run has made of its machine: ``achieved`` operations a second, out of ``peak.rate``."""
+    """The compute rate of a run compared with the hardware's peak.
+
+    Attributes:
+        achieved: Model FLOPs per second during the run.
+        peak: Peak rate of the hardware.
+    """
 
     achieved: float
     peak: Peak
 
     @property
     def mfu(self) -> float:
-        """Model FLOPs utilisation, 0 to 1."""
+        """Model FLOPs utilization: the achieved fraction of the peak rate, from 0 to 1."""
         return self.achieved / self.peak.rate
 
     def __str__(self) -> str:
-        achieved, peak = self.achieved / 1e9, self.peak.rate / 1e9
+        achieved = self.achieved / 1e9
+        peak = self.peak.rate / 1e9
         return f"MFU {self.mfu:.1%}: {achieved:,.1f} of {peak:,.1f} GFLOP/s ({self.peak.source})"
 
 
 def utilisation(result: Result, task: Task, peak: Peak | None = None) -> Utilisation:
-    """The model's operations in a finished run on real time, over what the machine could have made meanwhile.
+    """Compute the model FLOPs utilization (MFU) of a finished run.
 
     Args:
-        peak: of all cores or GPUs that the run could use.  Default: on the CPU measured now, with a thread for each
-            program as far as there are cores; on GPUs the sum of their data sheets' numbers, those for TF32 as soon as
-            a part of the model may be computed in it (`in_tensorfloat32`).
+        result: A run that was timed in wall-clock seconds.
+        task: The task that it trained.
+        peak: Combined peak of the cores or GPUs available to the run. On the CPU, the default is measured now, with the
+            run's thread count capped at the core count. On GPUs, it is the sum of the data sheet values, using TF32
+            rates if any part of the model may run in TF32.
     """
     if result.unit != "s":
-        raise ArgumentError("a virtual second has no operations of a machine: give a run with engine='threads'")
-    settings = result.settings
-    devices, size = settings["devices"], settings["batch_size"]
-    one = count_flops(task, task.model(), task.batch(torch.arange(size), torch.device("cpu"), 0, 0))
+        raise ArgumentError("MFU needs wall-clock time, but this run used the virtual clock. Use engine='threads'.")
+
+    devices = result.settings["devices"]
+    batch_size = result.settings["batch_size"]
+    flops = count_flops(task, task.model(), task.batch(torch.arange(batch_size), torch.device("cpu"), 0, 0))
+    achieved = (flops.forward + flops.backward) * result.samples / batch_size / result.seconds
+
     if peak is None and is_gpu(torch.device(devices[0])):
-        numbers = settings["autocast"] or ("tensorfloat32" if in_tensorfloat32(one) else "float32")
-        peaks = [stated_peak(name_of(device), numbers) for device in sorted(set(devices))]
-        peak = Peak(sum(own.rate for own in peaks), " + ".join(own.source for own in peaks))
-    achieved = (one.forward + one.backward) * result.samples / size / result.seconds
-    return Utilisation(achieved, peak or measured_peak(min(result.threads, machine()["cores"])))
+        number_format = result.settings["autocast"] or ("tensorfloat32" if is_tf32_enabled(flops) else "float32")
+        peaks = [stated_peak(name_of(device), number_format) for device in sorted(set(devices))]
+        peak = Peak(rate=sum(gpu.rate for gpu in peaks), source=" + ".join(gpu.source for gpu in peaks))
+    elif peak is None:
+        peak = measured_peak(threads=min(result.threads, machine()["cores"]))
+    return Utilisation(achieved, peak)

@@ -1,6 +1,7 @@
-"""The memory that training takes besides the weights: activations that wait for the backward pass, and gradients.
+"""The memory that training needs beyond the weights: activations saved for the backward pass, and gradients.
 
-Both are counted, tensor by tensor, so that the numbers are the same on each machine; on a GPU, torch's allocator knows.
+Bytes are counted tensor by tensor, so the numbers are the same on every machine. Only `allocated` queries PyTorch's GPU
+allocator instead.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 from weakref import ref
 
@@ -28,17 +30,17 @@ from ..runtime.gpu.streams import torch_of
 from ..task import Task
 from ..train import train
 from ..view import View
-from .measure import looked_at
+from .measure import instrument
 
 
 @dataclass
 class Live:
-    """The activations that autograd held during one pass forward and one backward.
+    """A timeline of the activation memory that autograd held during one forward and backward pass.
 
     Attributes:
-        marks: (layer, seconds) where each layer began in the forward pass; then (-1, …), the end of the forward pass;
-            then where each layer's gradients were there.
-        changes: (seconds, bytes live from then on).
+        marks: ``(layer, seconds)`` at the start of each layer's forward pass, then ``(-1, seconds)`` at the end of the
+            forward pass, then ``(layer, seconds)`` as gradients become ready.
+        changes: ``(seconds, bytes held)`` after each change.
     """
 
     marks: list[tuple[int, float]]
@@ -46,43 +48,48 @@ class Live:
 
     @property
     def peak(self) -> int:
-        """The most bytes that were live at once."""
+        """The peak activation memory in bytes."""
         return max((size for _, size in self.changes), default=0)
 
 
 class Saved:
-    """Counts the bytes that autograd keeps for backward passes, from the moment it takes them to when it lets go.
+    """A counter of the bytes that autograd currently holds for backward passes.
 
-    Autograd hands each tensor that it saves to a hook of ours, keeps what the hook returns, and drops it as soon as the
-    operation that needed it has been differentiated; what we return notices that it is dropped.  A piece of storage
-    counts once however many tensors look at it, from the first that is saved to the last that is dropped.
-
-    Attributes:
-        live, peak: bytes now, and the most there were.
+    A saved-tensor hook wraps each tensor that autograd saves. Autograd releases the wrapper once it has differentiated
+    the operation, and the wrapper's destructor updates the count. Storage that several tensors share counts once, until
+    the last of them is released.
 
     Args:
-        changed: called with the bytes that are live from then on.
+        changed: Callback that receives the new byte count after each change.
+
+    Attributes:
+        live: Bytes currently held.
+        peak: Maximum of ``live`` so far.
     """
 
     def __init__(self, changed: Callable[[int], None] = lambda live: None) -> None:
-        self.live = self.peak = 0
-        self._changed = changed
-        self._holders: Counter[int] = Counter()
+        self.live = 0
+        self.peak = 0
+        self._on_change = changed
+        self._ref_counts: Counter[int] = Counter()
 
     def outside(self, known: Iterable[Tensor]) -> saved_tensors_hooks:
-        """While this is entered, what forward passes save is counted; storage of the ``known`` tensors is not."""
-        return self.beside({tensor.untyped_storage().data_ptr() for tensor in known})
+        """Return a context manager that counts saved activations, excluding the storage of the ``known`` tensors."""
+        return self.excluding({tensor.untyped_storage().data_ptr() for tensor in known})
 
-    def beside(self, before: Container[int]) -> saved_tensors_hooks:
-        """As `outside`, with the addresses of known storage, of which there may be more later."""
+    def excluding(self, addresses: Container[int]) -> saved_tensors_hooks:
+        """Return a context manager that counts saved activations, excluding storage at ``addresses``, which may grow."""
 
-        def keep(tensor: Tensor) -> Tensor | _Held:
-            return tensor if tensor.untyped_storage().data_ptr() in before else _Held(self, tensor)
+        def pack(tensor: Tensor) -> Tensor | _Held:
+            return tensor if tensor.untyped_storage().data_ptr() in addresses else _Held(self, tensor)
 
-        return saved_tensors_hooks(keep, lambda kept: kept.tensor if isinstance(kept, _Held) else kept)
+        def unpack(packed: Tensor | _Held) -> Tensor:
+            return packed.tensor if isinstance(packed, _Held) else packed
+
+        return saved_tensors_hooks(pack, unpack)
 
     def counting(self, loss: Callable[[nn.Module, Any], Tensor]) -> Callable[[nn.Module, Any], Tensor]:
-        """The same loss, with what its forward passes save counted: the batch, too, but not the weights and buffers."""
+        """Wrap a loss function to count the tensors it saves, including the batch but not weights or buffers."""
 
         def counted(module: nn.Module, batch: Any) -> Tensor:
             with self.outside((*module.parameters(), *module.buffers())):
@@ -91,21 +98,22 @@ class Saved:
         return counted
 
     def add(self, tensor: Tensor, holders: int) -> None:
-        """One holder more, or less, of a tensor's storage."""
+        """Change the reference count of a tensor's storage by ``holders`` (1 or -1) and update the byte count."""
         storage = tensor.untyped_storage()
-        before = self._holders[storage.data_ptr()]
-        self._holders[storage.data_ptr()] = before + holders
+        before = self._ref_counts[storage.data_ptr()]
+        self._ref_counts[storage.data_ptr()] = before + holders
         if (before == 0) != (before + holders == 0):
             self.live += holders * storage.nbytes()
             self.peak = max(self.peak, self.live)
-            self._changed(self.live)
+            self._on_change(self.live)
 
 
 class _Held:
-    """Stands for a tensor in autograd's graph, and is counted until autograd lets go of it."""
+    """A wrapper for a saved tensor that counts as activation memory until autograd releases it."""
 
     def __init__(self, saved: Saved, tensor: Tensor) -> None:
-        self._saved, self.tensor = saved, tensor.detach()  # a layer that keeps its own output would keep itself alive
+        self._saved = saved
+        self.tensor = tensor.detach()  # Avoids a reference cycle when an operation saves its own output.
         saved.add(tensor, 1)
 
     def __del__(self) -> None:
@@ -113,23 +121,33 @@ class _Held:
 
 
 def live_activations(task: Task, model: nn.Module, data: Any, layers: str | list[str] = "module") -> Live:
-    """Count the bytes that autograd keeps for the backward pass, as `Saved` does, and when.
+    """Record the activation memory over one forward and backward pass through a copy of a model.
 
-    What was there before the pass (weights, buffers, the batch) does not count; nor do gradients, and what an operation
-    needs only while it runs.
+    Weights, buffers, the batch, gradients and the temporary memory of operations are not counted.
+
+    Args:
+        task: The task that provides the loss.
+        model: The model to measure.
+        data: One batch.
+        layers: How to group parameters into layers, as in `minilayup.train`.
     """
-    trial = copy.deepcopy(model)
+    model = copy.deepcopy(model)
     marks: list[tuple[int, float]] = []
     changes: list[tuple[float, int]] = []
     saved = Saved(lambda live: changes.append((time.perf_counter(), live)))
-    for i, (_, module, own) in enumerate(trainable(trial, layers)):
-        module.register_forward_pre_hook(lambda m, x, i=i: marks.append((i, time.perf_counter())))
-        for p in own:
-            p.register_post_accumulate_grad_hook(lambda p, i=i: marks.append((i, time.perf_counter())))
-    known = (*trial.parameters(), *trial.buffers(), *tensors(data))
-    with torch.random.fork_rng(devices=[]), saved.outside(known):
-        loss = task.loss(trial, data)
-        marks.append((-1, time.perf_counter()))
+
+    def mark(layer: int, *_: object) -> None:
+        marks.append((layer, time.perf_counter()))
+
+    for index, (_, module, parameters) in enumerate(trainable(model, layers)):
+        module.register_forward_pre_hook(partial(mark, index))
+        for parameter in parameters:
+            parameter.register_post_accumulate_grad_hook(partial(mark, index))
+
+    excluded = (*model.parameters(), *model.buffers(), *tensors(data))
+    with torch.random.fork_rng(devices=[]), saved.outside(excluded):
+        loss = task.loss(model, data)
+        mark(-1)
         loss.backward()
     return Live(marks, changes)
 
@@ -137,35 +155,42 @@ def live_activations(task: Task, model: nn.Module, data: Any, layers: str | list
 def gradient_memory(
     model: nn.Module, loss: Tensor, update: str, cut: str | list[str] = "module"
 ) -> tuple[int, list[tuple[str, str, int]]]:
-    """Back-propagate ``loss`` through minilayup's `Gradients`; count the bytes of the gradients that are alive.
+    """Run a backward pass with minilayup's gradient hooks and track gradient memory, without changing the weights.
 
-    The weights stay as they are.
+    Only finished parameter gradients count, not autograd's intermediate results.
+
+    Args:
+        model: The model that computed ``loss``.
+        loss: The scalar to differentiate.
+        update: "layer" releases each layer's gradients once they are ready. "block" holds them until the pass ends.
+        cut: How to group parameters into layers, like ``layers`` in `minilayup.train`.
 
     Returns:
-        The peak, and each event in order: (layer's name, "ready" or "written", bytes alive just after it).  Only
-        finished gradients count, not what autograd holds on the way to them.
+        The peak in bytes, and the events in order as ``(layer name, "ready" or "written", bytes held afterward)``.
     """
     layers = list(trainable(model, cut))
-    names, leaves = [name for name, _, _ in layers], [own for _, _, own in layers]
-    alive = peak = 0
+    names = [name for name, _, _ in layers]
+    leaves = [parameters for _, _, parameters in layers]
+    live_bytes = 0
+    peak = 0
     events = []
 
-    def arrived(leaf: Tensor) -> None:
-        nonlocal alive, peak
+    def on_accumulate(leaf: Tensor) -> None:
+        nonlocal live_bytes, peak
         assert leaf.grad is not None
-        alive += leaf.grad.nbytes
-        peak = max(peak, alive)
+        live_bytes += leaf.grad.nbytes
+        peak = max(peak, live_bytes)
 
-    def ready(index: int) -> None:
-        events.append((names[index], "ready", alive))
+    def on_ready(index: int) -> None:
+        events.append((names[index], "ready", live_bytes))
 
-    def write(index: int, grads: Grads) -> None:
-        nonlocal alive
-        alive -= sum(grad.nbytes for grad in grads if grad is not None)
-        events.append((names[index], "written", alive))
+    def on_update(index: int, grads: Grads) -> None:
+        nonlocal live_bytes
+        live_bytes -= sum(grad.nbytes for grad in grads if grad is not None)
+        events.append((names[index], "written", live_bytes))
 
-    handles = [leaf.register_post_accumulate_grad_hook(arrived) for own in leaves for leaf in own]
-    gradients = Gradients(leaves, names, ready, write, update)  # its hooks come after `arrived`
+    handles = [leaf.register_post_accumulate_grad_hook(on_accumulate) for layer in leaves for leaf in layer]
+    gradients = Gradients(leaves, names, on_ready, on_update, update)  # Its hooks run after `on_accumulate`.
     loss.backward()
     gradients.finish()
     for handle in handles:
@@ -173,17 +198,16 @@ def gradient_memory(
     return peak, events
 
 
-# -- a whole run -------------------------------------------------------------------------------------------------------
 @dataclass(frozen=True)
 class Footprint:
-    """The most bytes of a run that were alive at once, of all workers together.
+    """The peak memory of a training run in bytes, summed over all workers.
 
     Attributes:
-        activations: what autograd keeps from forward passes for backward passes, the batches included.
-        gradients: finished ones, until the method lets go of them.
-        together: of both.
-        kept: what a run has all the time: weights, the optimiser's state, copies of weights for backward passes, and
-            what a method keeps beside the model, such as local classifiers.
+        activations: Tensors saved for backward passes, including the batches.
+        gradients: Finished gradients that the method has not released yet.
+        together: Peak of the sum of activations and gradients.
+        kept: Persistent memory: weights, optimizer state, weight copies for backward passes, and auxiliary modules such
+            as local classifiers.
     """
 
     activations: int
@@ -193,47 +217,66 @@ class Footprint:
 
 
 def footprint(task: Task, method: Method, *, engine: Virtual | None = None, **options: Any) -> Footprint:
-    """Count a run's bytes on the virtual clock; nothing else about the run changes.
+    """Train on the virtual clock and measure peak activation and gradient memory, without affecting the run.
 
     Args:
-        options: those of `minilayup.train`.
+        task: The model, data and loss.
+        method: The training method.
+        engine: Settings of the virtual clock. It runs one thread at a time, so all threads' tensors can be inspected.
+        **options: Arguments for `minilayup.train`.
     """
     clock = Virtual() if engine is None else engine
-    check_type("engine", clock, Virtual, "a virtual clock: on it, one thread at a time can look at all others'")
-    saved, views, given = Saved(), dict[int, View](), list[ref[Tensor]]()
-    lasting: dict[int, int] = {}  # storage that a run has all the time: {address: bytes}
-    peak = together = 0
+    check_type("engine", clock, Virtual, "a virtual clock, such as minilayup.Virtual()")
 
-    def around(run: Run, view: View | None) -> saved_tensors_hooks | None:
-        own = [leaf for leaves in view.leaves for leaf in leaves] if view else run.memory.pieces
-        storage = [tensor.untyped_storage() for tensor in own if isinstance(tensor, Tensor)]
-        lasting.update((piece.data_ptr(), piece.nbytes()) for piece in storage)
-        return None if view else saved.beside(lasting)
+    saved = Saved()
+    views: dict[int, View] = {}
+    delivered: list[ref[Tensor]] = []  # Gradients passed to the method. Synchronous methods hold them until all-reduce.
+    persistent: dict[int, int] = {}  # Bytes by storage address.
+    gradient_peak = 0
+    combined_peak = 0
 
-    def look(view: View, layer: Layer, grads: Grads) -> None:
-        """The sum only falls when gradients are let go, so it is looked at just before."""
-        nonlocal given, peak, together
+    def on_setup(run: Run, view: View | None) -> saved_tensors_hooks | None:
+        buffers = [leaf for leaves in view.leaves for leaf in leaves] if view else run.memory.pieces
+        storages = [tensor.untyped_storage() for tensor in buffers if isinstance(tensor, Tensor)]
+        persistent.update((storage.data_ptr(), storage.nbytes()) for storage in storages)
+        return None if view else saved.excluding(persistent)
+
+    def on_gradients(view: View, layer: Layer, grads: Grads) -> None:
+        # Gradient memory only falls when the method releases gradients, so sampling just before that finds the peak.
+        nonlocal delivered, gradient_peak, combined_peak
         views[id(view)] = view
-        given = [grad for grad in given if grad() is not None]  # a synchronous method keeps them until all have met
-        given += [ref(grad) for grad in grads if grad is not None]
-        handed = [grad() for grad in given]
-        waiting = [leaf.grad for own in views.values() for leaves in own.leaves for leaf in leaves]
-        there = sum(grad.nbytes for grad in (*handed, *waiting) if grad is not None)
-        peak, together = max(peak, there), max(together, there + saved.live)
+        delivered = [reference for reference in delivered if reference() is not None]
+        delivered += [ref(grad) for grad in grads if grad is not None]
 
-    train(task, looked_at(method, look, around), engine=clock, progress=False, **options)
-    return Footprint(saved.peak, peak, max(saved.peak, together), sum(lasting.values()))
+        held = [reference() for reference in delivered]
+        for other in views.values():
+            held += [leaf.grad for leaves in other.leaves for leaf in leaves]
+        gradient_bytes = sum(grad.nbytes for grad in held if grad is not None)
+        gradient_peak = max(gradient_peak, gradient_bytes)
+        combined_peak = max(combined_peak, gradient_bytes + saved.live)
+
+    train(task, instrument(method, on_gradients, on_setup), engine=clock, progress=False, **options)
+    return Footprint(
+        activations=saved.peak,
+        gradients=gradient_peak,
+        together=max(saved.peak, combined_peak),
+        kept=sum(persistent.values()),
+    )
 
 
 def allocated(task: Task, method: Method, devices: list[str], **options: Any) -> dict[str, int]:
-    """The most bytes that torch has had allocated on each GPU during a run: weights, momentum, the data set, copies of
-    the weights for the evaluation, activations and gradients.
+    """Train on GPUs and return the peak bytes that PyTorch allocated on each.
+
+    The peak includes weights, momentum, the dataset, weight snapshots for evaluation, activations and gradients.
 
     Args:
-        options: those of `minilayup.train`.
+        task: The model, data and loss.
+        method: The training method.
+        devices: The GPUs to train on.
+        **options: Arguments for `minilayup.train`.
     """
     gpu = torch_of(torch.device(devices[0]))
-    gpu.init()  # the next call does not, and refuses devices that torch has not seen yet
+    gpu.init()  # `reset_peak_memory_stats` rejects devices until the backend is initialized.
     for device in set(devices):
         gpu.reset_peak_memory_stats(device)
     train(task, method, devices=devices, progress=False, **options)

@@ -1,5 +1,6 @@
-"""What a run was like: how stale its writes were over time, how old its gradients were when others saw them, how many
-batches were in flight.  All this is in its events.  `looked_at` lets a measure see gradients while a run goes on.
+"""Metrics computed from a run's trace: staleness over time, gradient ages and batches in flight.
+
+For metrics that need the gradients themselves, `instrument` adds a callback to a method.
 """
 
 from __future__ import annotations
@@ -20,120 +21,141 @@ from ..runtime.results.trace import Event, Trace
 from ..threads import Program
 from ..view import View
 
-Look = Callable[[View, Layer, Grads], None]
+GradientCallback = Callable[[View, Layer, Grads], None]
 
 
 def staleness_over_time(trace: Trace, parts: int = 10, layer: int | None = None) -> list[tuple[float, Counter[int]]]:
-    """The staleness of the writes, of one layer or of all, in so many equal parts of the time.
+    """Split a run into equal time intervals and return a staleness histogram for each.
 
-    Returns: for each part its end, in the clock's seconds, and how many writes had which staleness.  Events that the
-        trace has dropped are not there.
+    Args:
+        trace: The run's trace. Events that it has dropped are not counted.
+        parts: Number of intervals.
+        layer: Index of the layer to count, or None for all layers.
+
+    Returns:
+        For each interval, its end time in seconds and the number of updates at each staleness.
     """
     positive_int("parts", parts)
-    writes = [event for event in trace.events("write") if layer in (None, event.layer)]
-    if not writes:
+    updates = [event for event in trace.events("write") if layer in (None, event.layer)]
+    if not updates:
         return []
-    start, end = writes[0].start, max(event.end for event in writes)
+
+    start = updates[0].start
+    end = max(event.end for event in updates)
     width = (end - start) / parts or 1.0
-    found: list[Counter[int]] = [Counter() for _ in range(parts)]
-    for event in writes:
-        found[min(parts - 1, int((event.start - start) / width))][event.staleness] += 1
-    return [(start + (k + 1) * width, histogram) for k, histogram in enumerate(found)]
+    histograms: list[Counter[int]] = [Counter() for _ in range(parts)]
+    for event in updates:
+        index = min(parts - 1, int((event.start - start) / width))
+        histograms[index][event.staleness] += 1
+    return [(start + (index + 1) * width, histogram) for index, histogram in enumerate(histograms)]
 
 
 def ages(trace: Trace, skip: int = 0) -> list[list[float]]:
-    """Ages of the gradients in a run, layer by layer: seconds from "ready" to the next read by another program.
+    """Return each layer's gradient ages: the seconds from computing a gradient until another thread reads its update.
 
     Args:
-        skip: leave out the gradients of batches with a lower number, while the programs are still in step.
+        trace: The run's trace.
+        skip: Number of initial batches to ignore, because threads start in lockstep.
     """
-    ready = {(event.layer, event.batch): event.end for event in trace.events("backward")}
-    reads: dict[tuple[int, int], list[Event]] = {}  # a forward event starts when its layer is read
+    ready_times = {(event.layer, event.batch): event.end for event in trace.events("backward")}
+    reads: dict[tuple[int, int], list[Event]] = {}  # A forward event starts when its layer is read.
     for event in trace.events("forward"):
         reads.setdefault((event.layer, event.program), []).append(event)
-    found: list[list[float]] = [[] for _ in trace.layers]
-    for write in trace.events("write"):
-        seen = []
-        for (layer, program), theirs in reads.items():
-            if layer == write.layer and program != write.program and write.batch >= skip:
-                at = bisect_left(theirs, write.version, key=lambda event: event.read)  # versions never fall
-                seen += [event.start for event in theirs[at : at + 1]]
-        if seen:
-            found[write.layer].append(min(seen) - ready[write.layer, write.batch])
-    return found
+
+    ages_by_layer: list[list[float]] = [[] for _ in trace.layers]
+    for update in trace.events("write"):
+        if update.batch < skip:
+            continue
+        read_times = []
+        for (layer, thread), events in reads.items():
+            if layer == update.layer and thread != update.program:
+                index = bisect_left(events, update.version, key=lambda event: event.read)  # Versions never decrease.
+                if index < len(events):
+                    read_times.append(events[index].start)
+        if read_times:
+            ages_by_layer[update.layer].append(min(read_times) - ready_times[update.layer, update.batch])
+    return ages_by_layer
 
 
-def computed(trace: Trace) -> dict[int, list[tuple[float, float]]]:
-    """{worker: (start, end) of each batch that it computed, one after the other}, in the clock's seconds."""
-    found: dict[int, dict[int, tuple[float, float]]] = {}
-    for event in trace.events():  # in order of their start
+def batch_intervals(trace: Trace) -> dict[int, list[tuple[float, float]]]:
+    """Return the ``(start, end)`` times of each worker's batches, in seconds and in chronological order."""
+    by_worker: dict[int, dict[int, tuple[float, float]]] = {}
+    for event in trace.events():  # Sorted by start time.
         if event.kind in ("forward", "backward"):
-            own = found.setdefault(event.worker, {})
-            own[event.batch] = (own.get(event.batch, event[7:])[0], event.end)
-    return {worker: sorted(found[worker].values()) for worker in sorted(found)}
+            batches = by_worker.setdefault(event.worker, {})
+            start, _ = batches.get(event.batch, (event.start, event.end))
+            batches[event.batch] = (start, event.end)
+    return {worker: sorted(by_worker[worker].values()) for worker in sorted(by_worker)}
 
 
 def in_flight(trace: Trace, start: float, end: float) -> dict[int, float]:
-    """{n: share of the time from ``start`` to ``end`` in which n batches were between the beginning of their forward
-    and the end of their backward pass}."""
-    begins: dict[int, float] = {}
+    """Return ``{n: fraction of the time from start to end during which n batches were in flight}``.
+
+    A batch is in flight from the start of its forward pass to the end of its backward pass.
+    """
+    starts: dict[int, float] = {}
     ends: dict[int, float] = {}
     for event in trace.events():
         if event.kind == "forward":
-            begins.setdefault(event.batch, event.start)
+            starts.setdefault(event.batch, event.start)
         elif event.kind == "backward":
             ends[event.batch] = max(event.end, ends.get(event.batch, 0.0))
-    return shares([(begins[batch], ends[batch]) for batch in begins.keys() & ends.keys()], start, end)
+    return shares([(starts[batch], ends[batch]) for batch in starts.keys() & ends.keys()], start, end)
 
 
 def shares(spans: list[tuple[float, float]], first: float, last: float) -> dict[int, float]:
-    """{n: share of the time from first to last that exactly n of these spans cover}."""
+    """Return ``{n: fraction of the time from first to last that exactly n of the (start, end) spans cover}``."""
     edges = sorted([(start, 1) for start, _ in spans] + [(end, -1) for _, end in spans])
-    found: Counter[int] = Counter()
-    count, before = 0, first
-    for at, step in edges:
-        at = min(max(at, first), last)
-        if at > before:
-            found[count] += at - before  # type: ignore[assignment]
-            before = at
-        count += step
-    return {n: seconds / (last - first) for n, seconds in found.items()}
+    durations: dict[int, float] = {}
+    active = 0
+    previous_time = first
+    for time, change in edges:
+        time = min(max(time, first), last)
+        if time > previous_time:
+            durations[active] = durations.get(active, 0.0) + (time - previous_time)
+            previous_time = time
+        active += change
+    return {count: seconds / (last - first) for count, seconds in durations.items()}
 
 
-def looked_at(method: Method, look: Look, around: Callable[[Run, View | None], Any] | None = None) -> Method:
-    """The same method, whose gradients somebody looks at, on threads or on the virtual clock.
+def instrument(
+    method: Method, look: GradientCallback, around: Callable[[Run, View | None], Any] | None = None
+) -> Method:
+    """Return a copy of a method that passes every gradient to a callback. Requires the threads or virtual engine.
 
     Args:
-        around: called with the run and each new view; and with the run and None in each program's thread, for a context
-            that is entered there while the program runs.
-        look: called with a view, a layer and its gradients, before the method is given them: nothing of this layer and
-            batch is written yet.  No virtual time passes in it; on real threads the worker waits for it.
+        method: The method to observe.
+        look: Called as ``look(view, layer, grads)`` before the method receives and applies a layer's gradients. The
+            call takes no virtual time. With the threads engine, it blocks the worker.
+        around: Called as ``around(run, view)`` for each new view. Also called as ``around(run, None)`` at the start of
+            each thread, where it must return a context manager for the thread to run in.
     """
 
-    def programs(run: Run) -> list[Program]:
-        make = run.view
+    def make_programs(run: Run) -> list[Program]:
+        make_view = run.view
 
-        def view(replica: Any, on_layer: Look, *more: Any, **named: Any) -> View:
-            def first_look(view: View, layer: Layer, grads: Grads) -> None:
+        def make_observed_view(replica: Any, on_layer: GradientCallback, *args: Any, **kwargs: Any) -> View:
+            def on_gradients(view: View, layer: Layer, grads: Grads) -> None:
                 look(view, layer, grads)
                 on_layer(view, layer, grads)
 
-            made = make(replica, first_look, *more, **named)
+            view = make_view(replica, on_gradients, *args, **kwargs)
             if around is not None:
-                around(run, made)
-            return made
+                around(run, view)
+            return view
 
-        def inside(body: Callable[[], None]) -> None:
+        def run_in_context(body: Callable[[], None]) -> None:
             assert around is not None
             with around(run, None):
                 body()
 
-        run.view = view  # type: ignore[method-assign]
+        run.view = make_observed_view  # type: ignore[method-assign]
         programs = method.programs(run)
-        for program in programs if around is not None else []:
-            program.body = partial(inside, program.body)
+        if around is not None:
+            for program in programs:
+                program.body = partial(run_in_context, program.body)
         return programs
 
-    same = copy.copy(method)
-    object.__setattr__(same, "programs", programs)  # methods are frozen: this one is a copy
-    return same
+    instrumented = copy.copy(method)
+    object.__setattr__(instrumented, "programs", make_programs)  # Methods are frozen dataclasses.
+    return instrumented

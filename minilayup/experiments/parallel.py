@@ -1,4 +1,4 @@
-"""Work divided among processes, one for each core: for runs on the virtual clock, which do not disturb each other."""
+"""A process pool with one process per core, for runs on the virtual clock, whose results do not depend on load."""
 
 from __future__ import annotations
 
@@ -14,60 +14,68 @@ from ..runtime.engines.spawning import context_of, main_hidden
 
 
 def cores() -> list[int]:
-    """Those that this process may use."""
-    return sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else list(range(os.cpu_count() or 1))
+    """Return the IDs of the CPU cores that this process may use."""
+    if hasattr(os, "sched_getaffinity"):
+        return sorted(os.sched_getaffinity(0))
+    return list(range(os.cpu_count() or 1))
 
 
-def in_processes(work: Callable[[Any], Any], jobs: Sequence[Any]) -> Iterator[tuple[int, Any]]:
-    """``work(job)`` for each job, in other processes; yields each job's number and what came of it, as it comes.
+def map_in_processes(work: Callable[[Any], Any], jobs: Sequence[Any]) -> Iterator[tuple[int, Any]]:
+    """Call ``work(job)`` for each job in a process pool and yield ``(index, result)`` in order of completion.
 
-    However this ends (an error, Ctrl-C, nobody asks for the next one), no process is left.
+    A job's exception propagates. The pool is always terminated, also on Ctrl-C or if the iterator is closed early.
 
     Args:
-        work: a function that a module of this library has.  Jobs, and what comes of them, are plain values.
+        work: A module-level function of this library. It must return plain data.
+        jobs: The argument of each call, as plain data.
 
-    Raises: what a job has raised; `concurrent.futures.process.BrokenProcessPool` when a process is lost.
+    Raises:
+        concurrent.futures.process.BrokenProcessPool: If a pool process dies.
     """
     if not jobs:
         return
+
     context = context_of("forkserver" if "forkserver" in get_all_start_methods() else "spawn")
-    free, others = context.SimpleQueue(), set(active_children())
-    for core in (own := cores()[: len(jobs)]):
-        free.put(core)
-    pool = ProcessPoolExecutor(len(own), context, begin, (free,))
+    pool_cores = cores()[: len(jobs)]
+    free_cores = context.SimpleQueue()
+    for core in pool_cores:
+        free_cores.put(core)
+
+    unrelated_processes = set(active_children())
+    pool = ProcessPoolExecutor(len(pool_cores), mp_context=context, initializer=init_process, initargs=(free_cores,))
     try:
         with main_hidden(True):
-            numbers = {pool.submit(work, job): number for number, job in enumerate(jobs)}
-        for done in as_they_end(numbers):
-            yield numbers[done], done.result()
+            indices = {pool.submit(work, job): index for index, job in enumerate(jobs)}
+        for future in iter_completed(indices):
+            yield indices[future], future.result()
     finally:
-        for process in set(active_children()) - others:  # the pool itself would wait for what they have begun
+        for process in set(active_children()) - unrelated_processes:  # `shutdown` would wait for running jobs.
             process.terminate()
         pool.shutdown(cancel_futures=True)
 
 
-def as_they_end(futures: Iterable[Future[Any]]) -> Iterator[Future[Any]]:
-    """Each future when it is done.  Ctrl-C is heard at any time.
+def iter_completed(futures: Iterable[Future[Any]]) -> Iterator[Future[Any]]:
+    """Yield futures as they complete, while staying responsive to Ctrl-C.
 
-    ``as_completed`` can miss it: the system may hand the signal to another thread, and Python then handles it only when
-    the main thread wakes up.
+    `concurrent.futures.as_completed` can miss Ctrl-C: the operating system may deliver the signal to another thread,
+    and Python then handles it only when the main thread wakes up.
     """
-    left = set(futures)
-    while left:
-        done, left = wait(left, timeout=0.5, return_when=FIRST_COMPLETED)
+    pending = set(futures)
+    while pending:
+        done, pending = wait(pending, timeout=0.5, return_when=FIRST_COMPLETED)
         yield from done
 
 
-def begin(free: Any) -> None:
-    """A process begins: it takes a core of its own, and ends with the one that has started it."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the first process's business: it ends this one
+def init_process(free_cores: Any) -> None:
+    """Pin a new pool process to a core from the queue ``free_cores`` and make it exit when its parent does."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C and terminates the pool.
     if hasattr(os, "sched_setaffinity"):
-        os.sched_setaffinity(0, {free.get()})
-    Thread(target=end_with_parent, daemon=True).start()
+        os.sched_setaffinity(0, {free_cores.get()})
+    Thread(target=exit_with_parent, daemon=True).start()
 
 
-def end_with_parent() -> None:
-    """Nobody is left who could want what this process computes."""
+def exit_with_parent() -> None:
+    """Wait for the parent process to end, then exit this process so that it does not keep running as an orphan."""
     parent = parent_process()
     assert parent is not None
     parent.join()

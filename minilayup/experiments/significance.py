@@ -1,51 +1,104 @@
-"""Whether a difference between methods is more than noise."""
+"""Significance tests for differences between methods that were trained with the same seeds."""
 
 from __future__ import annotations
 
 import math
 import statistics
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
 
-CERTAIN = 0.05  # a p below it counts as a difference
+SIGNIFICANCE_LEVEL = 0.05
 
 
-def against_best(values: Mapping[str, Sequence[float]], least: bool) -> tuple[str, dict[str, float]]:
-    """Which method is the best on average, and for each other one the p of a difference from it.
+@dataclass(frozen=True)
+class Verdict:
+    """The outcome of testing one method against the best method of a comparison.
 
-    The values of one seed belong together, since its runs have the same initial weights and rows.  The p is the larger
-    of two: that of a paired t-test of the two methods alone; and that of Tukey's test in blocks (the seeds), which
-    allows for the best having been looked for among all of them, and takes the noise to be alike.  For two methods they
-    are the same.  Where all methods are equal, the best is called better than some other in about 5 of 100 comparisons;
-    where some are far noisier than others, more often: 10 of 100 for 17 methods whose noise differs threefold.
+    Attributes:
+        by_time: Whether methods were ranked by time to target. Otherwise they were ranked by final score.
+        p_value: The p-value of the difference from the best method, or None for the best method itself.
+    """
+
+    by_time: bool
+    p_value: float | None = None
+
+    @property
+    def is_best(self) -> bool:
+        """Whether the method has the best mean in its comparison."""
+        return self.p_value is None
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the method is significantly slower or worse than the best method."""
+        return self.p_value is not None and self.p_value < SIGNIFICANCE_LEVEL
+
+    def __str__(self) -> str:
+        # `Comparison.verdicts` returns these strings and user code compares against them, so they must not change.
+        if self.p_value is None:
+            return "fastest" if self.by_time else "best"
+        if not self.is_behind:
+            return f"unclear, p {self.p_value:.2f}"
+        label = "slower" if self.by_time else "worse"
+        p_value = "<0.001" if self.p_value < 0.001 else f"{self.p_value:.3f}"
+        return f"{label}, p {p_value}"
+
+
+def is_competitive(verdict: Verdict | None) -> bool:
+    """Return whether a method was tested and is not significantly behind the best method."""
+    return verdict is not None and not verdict.is_behind
+
+
+def compare_with_best(values: Mapping[str, Sequence[float]], least: bool) -> tuple[str, dict[str, float]]:
+    """Find the method with the best mean and test every other method against it.
+
+    Values are paired by seed, because runs with one seed share their initial weights and sample order. Each p-value is
+    the larger of two: that of a paired t-test, and that of Tukey's test with seeds as blocks. Tukey's test corrects for
+    selecting the best of several methods, but assumes equal variances. For two methods the tests coincide.
+
+    If all methods are equally good, about 5% of comparisons report a significant difference. Unequal variances raise
+    this rate, to 10% for 17 methods whose noise differs threefold.
 
     Args:
-        values: of each method, one a seed, in the same order; at least two methods and two seeds.
-        least: whether the smallest mean is the best.
+        values: One value per seed for each method, in the same seed order. Requires two or more methods and seeds.
+        least: Whether smaller values are better.
+
+    Returns:
+        The name of the best method, and the p-value of each other method.
     """
-    from scipy.stats import ttest_rel  # here, because it takes a second
+    from scipy.stats import ttest_rel  # Deferred because the import takes a second.
 
-    means = {name: statistics.fmean(own) for name, own in values.items()}
-    seeds = [statistics.fmean(column) for column in zip(*values.values(), strict=True)]
-    best, centre = (min if least else max)(means, key=lambda name: means[name]), statistics.fmean(seeds)
-    left = [value - means[name] - seed + centre for name, own in values.items() for value, seed in zip(own, seeds)]
-    freedom = (len(values) - 1) * (len(seeds) - 1)
-    error = math.sqrt(sum(x * x for x in left) / freedom / len(seeds))
-    found = {}
-    for name, own in values.items():
-        differences = [a - b for a, b in zip(own, values[best])]
-        if max(differences) - min(differences) <= 1e-12 * max(map(abs, (*own, *values[best]))):  # no noise at all
-            found[name] = 0.0 if any(differences) else 1.0
+    means = {name: statistics.fmean(per_seed) for name, per_seed in values.items()}
+    select_best = min if least else max
+    best = select_best(means, key=lambda name: means[name])
+
+    seed_means = [statistics.fmean(column) for column in zip(*values.values(), strict=True)]
+    grand_mean = statistics.fmean(seed_means)
+    residuals = [
+        value - means[name] - seed_mean + grand_mean
+        for name, per_seed in values.items()
+        for value, seed_mean in zip(per_seed, seed_means)
+    ]
+    degrees_of_freedom = (len(values) - 1) * (len(seed_means) - 1)
+    standard_error = math.sqrt(sum(x * x for x in residuals) / degrees_of_freedom / len(seed_means))
+
+    p_values = {}
+    for name, per_seed in values.items():
+        if name == best:
+            continue
+        differences = [a - b for a, b in zip(per_seed, values[best])]
+        scale = max(map(abs, (*per_seed, *values[best])))
+        if max(differences) - min(differences) <= 1e-12 * scale:  # The t statistic is undefined at zero variance.
+            p_values[name] = 0.0 if any(differences) else 1.0
         else:
-            among_all = chance_of_range(abs(means[name] - means[best]) / error, len(values), freedom)
-            found[name] = max(float(ttest_rel(own, values[best]).pvalue), among_all)
-    del found[best]
-    return best, found
+            tukey = tukey_p_value(abs(means[name] - means[best]) / standard_error, len(values), degrees_of_freedom)
+            p_values[name] = max(float(ttest_rel(per_seed, values[best]).pvalue), tukey)
+    return best, p_values
 
 
-@lru_cache(maxsize=4096)
-def chance_of_range(distance: float, groups: int, freedom: int) -> float:
-    """How often the largest of so many equal means is so many standard errors above the smallest.  Takes 20 ms."""
+@lru_cache(maxsize=4096)  # One evaluation takes 20 ms.
+def tukey_p_value(distance: float, groups: int, degrees_of_freedom: int) -> float:
+    """Return the probability that the means of ``groups`` identical methods span over ``distance`` standard errors."""
     from scipy.stats import studentized_range
 
-    return float(studentized_range.sf(distance, groups, freedom))
+    return float(studentized_range.sf(distance, groups, degrees_of_freedom))

@@ -1,6 +1,6 @@
-"""The same comparison under several conditions: how methods bear slow workers, latency, or unlike shares of the data.
+"""Comparison of methods under several conditions, such as stragglers, network latency or non-IID shards.
 
-What belongs to a method (its workers, its slack, its ratio) is compared by `minilayup.compare` itself.
+To vary a method's own settings (workers, slack, thread ratio), pass several instances to `minilayup.compare` instead.
 """
 
 from __future__ import annotations
@@ -8,10 +8,10 @@ from __future__ import annotations
 import inspect
 import json
 import math
-import statistics
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 from ..errors import ArgumentError, choose
@@ -20,20 +20,27 @@ from ..runtime.results.result import finite, machine
 from ..runtime.results.table import Table
 from ..task import Task
 from .compare import compare
-from .comparison import Comparison, in_digits, in_logs, write_csv
+from .comparison import Comparison, format_count, format_times, log_time, write_csv
+from .significance import SIGNIFICANCE_LEVEL, is_competitive
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
+TABLE_NOTE = (
+    f"* Fastest, or not significantly slower (p >= {SIGNIFICANCE_LEVEL}, paired by seed). In the geometric mean, a run "
+    "that missed the target counts with the duration of the longest run under the same condition."
+)
+
 
 @dataclass
 class Sweep:
-    """Comparisons under several conditions: ``comparisons[condition]``.
+    """The result of `minilayup.sweep`: one comparison of the same methods per condition.
 
     Attributes:
-        title: what was compared.
-        arguments: what is needed to run it again.
-        notes: sentences that belong to all of it.
+        title: Description of the experiment.
+        comparisons: The comparisons by condition name.
+        arguments: Settings needed to reproduce the sweep.
+        notes: Remarks that apply to all conditions.
     """
 
     title: str
@@ -43,109 +50,112 @@ class Sweep:
 
     @property
     def finished(self) -> list[str]:
-        """The runs that were finished, in words."""
+        """Descriptions of the finished runs, one per condition and method."""
         return [
-            f"{comparison.title}: {name}, {len(runs)} seed{'s' * (len(runs) != 1)}"
+            f"{comparison.title}: {name}, {format_count(len(runs), 'seed')}"
             for comparison in self.comparisons.values()
-            for name, runs in comparison.results.items()
-            if runs
+            for name, runs in comparison.completed.items()
         ]
+
+    def _list_methods(self) -> list[str]:
+        return list(dict.fromkeys(name for comparison in self.comparisons.values() for name in comparison.results))
 
     def table(self) -> Table:
-        """A row for each method: under each condition the time to the target, and the geometric mean of them all."""
-        names = list(dict.fromkeys(name for comparison in self.comparisons.values() for name in comparison.results))
-        columns, rows = ["method"], {name: [name] for name in names}
-        logs: dict[str, list[float]] = {name: [] for name in names}
-        for condition, comparison in self.comparisons.items():
-            columns.append(f"{condition}: {comparison.aim()}")
-            verdicts, longest = comparison.verdicts(), comparison.longest()
-            for name in names:
-                rows[name].append(comparison.reached(name) + " *" * is_good(verdicts.get(name)))
+        """Tabulate each method's time to target under each condition, and the geometric mean over conditions."""
+        verdicts = {condition: comparison.rank() for condition, comparison in self.comparisons.items()}
+        rows = []
+        for name in self._list_methods():
+            cells = []
+            log_times = []
+            for condition, comparison in self.comparisons.items():
+                star = " *" if is_competitive(verdicts[condition].get(name)) else ""
+                cells.append(comparison.reached(name) + star)
+                longest = comparison.longest()
                 times = [min(seconds, longest) for seconds in comparison.to_target(name)]
-                logs[name].append(in_logs(statistics.fmean(times)) if times else math.nan)
-        for name in names:
-            rows[name].append(in_digits([math.exp(statistics.fmean(logs[name]))]))
-        notes = [
-            *self.notes,
-            "* the fastest, or behind it by what may be noise, with p >= 0.05 of a paired test over the seeds. In the "
-            "geometric mean a run that never reaches the target counts as long as the longest run of its condition.",
-        ]
-        return Table(self.title, [*columns, "geometric mean"], list(rows.values()), notes)
+                log_times.append(log_time(fmean(times)) if times else math.nan)
+            rows.append([name, *cells, format_times([math.exp(fmean(log_times))])])
+
+        headings = [f"{condition}: {comparison.aim()}" for condition, comparison in self.comparisons.items()]
+        columns = ["method", *headings, "geometric mean"]
+        return Table(self.title, columns=columns, rows=rows, notes=[*self.notes, TABLE_NOTE])
 
     def plot(self) -> Figure:
-        """The table as a picture: a panel for each condition, a row for each method, mean and range of the seeds."""
+        """Plot each method's time to target as mean and range over seeds, with one panel per condition."""
         from matplotlib.figure import Figure
         from matplotlib.ticker import LogLocator, NullFormatter, StrMethodFormatter
 
         from ..runtime.results.plotting import COLOURS
 
-        names = list(dict.fromkeys(name for comparison in self.comparisons.values() for name in comparison.results))
+        names = self._list_methods()
         figure = Figure(figsize=(2.0 + 1.5 * len(self.comparisons), 1.5 + 0.22 * len(names)), layout="constrained")
-        panels = figure.subplots(1, len(self.comparisons), sharex=True, sharey=True, squeeze=False)[0]
-        marks = {
-            "fastest, or behind it by what may be noise": {"color": COLOURS[0], "marker": "o"},
-            "clearly slower, or not there with every seed": {"color": COLOURS[0], "marker": "o", "fillstyle": "none"},
-            "runs that did not get there": {"color": COLOURS[1], "marker": "x"},
-        }
-        good, bad, never = marks.values()
+        (panels,) = figure.subplots(1, len(self.comparisons), sharex=True, sharey=True, squeeze=False)
+        competitive = {"color": COLOURS[0], "marker": "o"}
+        behind = {**competitive, "fillstyle": "none"}
+        missed = {"color": COLOURS[1], "marker": "x"}
+
         for axes, (condition, comparison) in zip(panels, self.comparisons.items()):
-            verdicts = comparison.verdicts()
+            verdicts = comparison.rank()
             for row, name in enumerate(names):
                 times = comparison.to_target(name)
                 reached = [seconds for seconds in times if math.isfinite(seconds)]
                 if reached:
+                    style = competitive if is_competitive(verdicts.get(name)) else behind
                     axes.plot([min(reached), max(reached)], [row, row], color=COLOURS[0], linewidth=1)
-                    axes.plot(statistics.fmean(reached), row, **(good if is_good(verdicts.get(name)) else bad))
+                    axes.plot(fmean(reached), row, **style)
                 if len(reached) < len(times):
-                    axes.plot(comparison.longest(), row, **never)
+                    axes.plot(comparison.longest(), row, **missed)
+
             axes.set(xscale="log", xlabel=comparison.aim())
             axes.set_title(condition.replace(", ", "\n"))
             axes.xaxis.set_major_locator(LogLocator(subs=(1, 3)))
             axes.xaxis.set_major_formatter(StrMethodFormatter("{x:g}"))
             axes.xaxis.set_minor_formatter(NullFormatter())
             axes.grid(axis="x", linewidth=0.4)
-        panels[0].set_yticks(range(len(names)), names)
-        panels[0].set_ylim(len(names) - 0.5, -0.5)
-        handles = [panels[0].plot([], [], linestyle="", **mark)[0] for mark in marks.values()]
-        figure.legend(handles, marks, loc="outside upper left", ncols=3)
+
+        first_panel = panels[0]
+        first_panel.set_yticks(range(len(names)), names)
+        first_panel.set_ylim(len(names) - 0.5, -0.5)
+        first_panel.plot([], [], linestyle="", label="fastest, or not significantly slower", **competitive)
+        first_panel.plot([], [], linestyle="", label="significantly slower, or some runs missed", **behind)
+        first_panel.plot([], [], linestyle="", label="runs that missed the target", **missed)
+        figure.legend(loc="outside upper left", ncols=3)
         return figure
 
     def rows(self) -> list[dict[str, Any]]:
-        """One flat dict a run, as `Comparison.rows`, with its condition."""
-        return [{"condition": name, **row} for name, own in self.comparisons.items() for row in own.rows()]
+        """Return one flat dictionary per run, as `Comparison.rows` does, with an additional "condition" key."""
+        return [
+            {"condition": condition, **row}
+            for condition, comparison in self.comparisons.items()
+            for row in comparison.rows()
+        ]
 
     def summary(self) -> dict[str, dict[str, dict[str, Any]]]:
-        """{method: {condition: its learning rate, and for each seed the time to the target and the final score}}."""
-        found: dict[str, dict[str, dict[str, Any]]] = {}
+        """Return the learning rate and each seed's time to target and final score, by method and then by condition."""
+        by_method: dict[str, dict[str, dict[str, Any]]] = {}
         for condition, comparison in self.comparisons.items():
             for name, runs in comparison.results.items():
-                found.setdefault(name, {})[condition] = {
+                by_method.setdefault(name, {})[condition] = {
                     "lr": runs[0].settings["lr"] if runs else None,
                     "seconds_to_target": finite(comparison.to_target(name)),
                     "final_score": [run.score for run in runs],
                 }
-        return found
+        return by_method
 
     def to_csv(self, path: str | Path) -> Path:
-        """Write `rows`: a line for each run."""
+        """Write a CSV file with one line per run and return its path."""
         return write_csv(path, self.rows())
 
     def to_json(self, path: str | Path) -> Path:
-        """Write arguments, machine and all results as JSON."""
-        plain = {
+        """Write the arguments, a description of the machine and all results to a JSON file and return its path."""
+        content = {
             "arguments": self.arguments,
             "machine": machine(),
             "notes": self.notes,
             "comparisons": [comparison.to_dict() for comparison in self.comparisons.values()],
         }
         path = Path(path)
-        path.write_text(json.dumps(plain, indent=1, allow_nan=False), encoding="utf-8")
+        path.write_text(json.dumps(content, indent=1, allow_nan=False), encoding="utf-8")
         return path
-
-
-def is_good(verdict: str | None) -> bool:
-    """Whether a method is the best, or behind it by no more than noise."""
-    return verdict is not None and verdict.startswith(("fastest", "best", "unclear"))
 
 
 def sweep(
@@ -158,25 +168,32 @@ def sweep(
     finished: Callable[[Comparison], None] = lambda comparison: None,
     **options: Any,
 ) -> Sweep:
-    """Compare the methods under each condition.
+    """Compare methods under several conditions, calling `minilayup.compare` once for each.
 
     Args:
-        conditions: {name: arguments of `compare` that differ}, such as ``{"slow": {0: 4.0}}``, ``{"link": Link(1.0)}``
-            or ``{"task": task.skewed(1.0)}``.
-        into: a sweep to fill, so that an interrupted one keeps what was finished.
-        finished: called with each comparison.
-        options: arguments of `compare` that are common to all; ``target`` must be given, here or by each condition.
+        task: The model, data and loss.
+        methods: A list of methods, or ``{name: method}`` to choose their display names.
+        conditions: For each condition name, the arguments of `compare` to override, such as ``{"slow": {0: 4.0}}``,
+            ``{"link": Link(1.0)}`` or ``{"task": task.skewed(1.0)}``.
+        title: Title of the sweep. Defaults to the task's name.
+        into: A sweep to fill in place, so that finished runs survive an interrupt.
+        finished: Callback that receives each completed comparison.
+        **options: Arguments of `compare` for all conditions. ``target`` is required, here or in every condition.
     """
-    for changed in (options, *conditions.values()):
-        for name in changed:
+    for overrides in (options, *conditions.values()):
+        for name in overrides:
             choose("argument", name, inspect.signature(compare).parameters)
-    if any({**options, **changed}.get("target") is None for changed in conditions.values()):
-        raise ArgumentError("a sweep compares times to a target: give target=")
-    filled = Sweep(title or task.name) if into is None else into
-    for name, changed in conditions.items():
-        given = {"task": task, "methods": methods, **options, **changed}
-        comparison = given.setdefault("into", Comparison(f"{given['task'].name}: {name}", {}, given.get("target")))
-        filled.comparisons[name] = comparison
-        compare(**given)
-        finished(comparison)
-    return filled
+    for name, overrides in conditions.items():
+        if {**options, **overrides}.get("target") is None:
+            raise ArgumentError(
+                f"Condition {name!r} has no target score, but a sweep compares times to one. Pass target=."
+            )
+
+    result = Sweep(title or task.name) if into is None else into
+    for name, overrides in conditions.items():
+        arguments = {"task": task, "methods": methods, **options, **overrides}
+        arguments.setdefault("into", Comparison(f"{arguments['task'].name}: {name}", {}, target=arguments["target"]))
+        result.comparisons[name] = arguments["into"]
+        compare(**arguments)
+        finished(result.comparisons[name])
+    return result

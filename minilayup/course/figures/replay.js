@@ -1,126 +1,171 @@
-// The main job's race as it was run: who worked when on which batch, and whose model had learned enough first.
-// The figure's data is what minilayup/experiments/race/replay.py makes of a run's trace; times there are tenths of a second.
+// An animated replay of the preview race: each worker's batches and each method's progress toward the target accuracy.
+// The data comes from minilayup/experiments/race/replay.py. Batch and curve times are in tenths of a virtual second.
 
 import { BLUE, GREEN, GREY, ORANGE, clamp, tag, text } from "./living.js";
 
-// -- the model: the run's own time, slow enough at first to follow each lap, then ever faster --------------------------
+// Playback starts slowly enough to follow single batches and then accelerates.
+const DURATION = 24; // Playback seconds until the last method reaches the target.
+const SLOW_DURATION = 8; // Playback seconds before the acceleration starts.
+const INITIAL_SPEED = 6; // Virtual seconds per playback second.
 
-const FILM = 24, SLOWLY = 8, PACE = 6; // s to the last one's goal; of these slowly; the run's seconds in one of them
+const LANE = { left: 186, width: 180, spacing: 16 };
+const BAR = { left: 420, width: 290, height: 22 };
+const ROW_HEIGHT = 116;
+const TOP = 30;
 
-/** The run's second that is shown after so many seconds of the film. */
-export function shown(film, end) {
-  const fast = Math.max(0, film - SLOWLY), rest = Math.max(0, end - PACE * FILM);
-  return Math.min(end, PACE * film + rest * (fast / (FILM - SLOWLY)) ** 3);
+/** Convert the current playback time to virtual seconds of the race. */
+function virtualTime({ time, end }) {
+  const progress = Math.max(0, time - SLOW_DURATION) / (DURATION - SLOW_DURATION);
+  const remainder = Math.max(0, end - INITIAL_SPEED * DURATION);
+  return Math.min(end, INITIAL_SPEED * time + remainder * progress ** 3);
 }
 
-/** A worker's batches as [[begins, ends], …] in seconds. */
-export function laps(pauses) {
+/** Decode a worker's alternating idle and batch durations into the start and end of each batch, in seconds. */
+function decodeBatches(durations) {
   let now = 0;
-  return pauses.flatMap((tenths, k) => {
-    const begins = now / 10;
+  return durations.flatMap((tenths, index) => {
+    const start = now / 10;
     now += tenths;
-    return k % 2 ? [[begins, now / 10]] : [];
+    return index % 2 ? [{ start, end: now / 10 }] : [];
   });
 }
 
 function start({ race }, data) {
   const { teams = [], goal = 1 } = data?.[race] ?? {};
-  const found = teams.map((team) => ({ ...team, workers: team.workers.map(laps), there: team.there ?? Infinity }));
-  const end = Math.max(0, ...found.map((team) => (team.there < Infinity ? team.there : team.curve.at(-1)[0] / 10)));
-  return { time: 0, goal, teams: found, end };
+  const runs = teams.map((team) => ({
+    name: team.name,
+    hasBarrier: team.waits,
+    straggler: team.slow,
+    timeToTarget: team.there ?? Infinity,
+    curve: team.curve.map(([tenths, accuracy]) => ({ time: tenths / 10, accuracy })),
+    workers: team.workers.map(decodeBatches),
+  }));
+  const ends = runs.map((run) => (run.timeToTarget < Infinity ? run.timeToTarget : run.curve.at(-1).time));
+  return { time: 0, target: goal, runs, end: Math.max(0, ...ends) };
 }
 
-const advance = (m, seconds) => {
-  m.time += seconds;
-};
-
-/** The score at a second of the run. */
-function scoreAt(curve, second) {
-  const k = curve.findIndex(([tenths]) => tenths > 10 * second);
-  if (k < 1) return (k < 0 ? curve.at(-1) : curve[0])[1];
-  const [[t0, s0], [t1, s1]] = [curve[k - 1], curve[k]];
-  return s0 + ((10 * second - t0) / (t1 - t0)) * (s1 - s0);
+function advance(model, seconds) {
+  model.time += seconds;
 }
 
-/** The share of its time until now in which a worker has worked. */
-export function busy(batches, now) {
-  let worked = 0;
-  for (const [begins, ends] of batches) {
-    if (begins >= now) break;
-    worked += Math.min(ends, now) - begins;
+/** Interpolate the test accuracy at a virtual time. */
+function accuracyAt(curve, now) {
+  const index = curve.findIndex((point) => point.time > now);
+  if (index < 0) return curve.at(-1).accuracy;
+  if (index === 0) return curve[0].accuracy;
+
+  const before = curve[index - 1];
+  const after = curve[index];
+  return before.accuracy + ((now - before.time) / (after.time - before.time)) * (after.accuracy - before.accuracy);
+}
+
+/** Return the fraction of the time until `now` that a worker spent computing. */
+function utilization(batches, now) {
+  let busy = 0;
+  for (const batch of batches) {
+    if (batch.start >= now) break;
+    busy += Math.min(batch.end, now) - batch.start;
   }
-  return now > 0 ? worked / now : 1;
+  return now > 0 ? busy / now : 1;
 }
 
-// -- the picture: a row for each team; its workers' laps, and how much its model has learned ---------------------------
+const percent = (fraction) => `${Math.round(100 * fraction)}%`;
+const isFastForward = (model) => model.time > SLOW_DURATION + 2;
 
-const LANE = { left: 186, width: 180, apart: 16 }, BAR = { left: 420, width: 290, height: 22 }, ROW = 116, TOP = 30;
-
-/** A worker's lap as a dot; when laps are too fast for the eye, the share of the time in which it works as a bar. */
-function lane(batches, y, colour, now, fast) {
+/** Draw a worker's progress through its batch as a dot, or its utilization as a bar once batches pass too quickly. */
+function drawWorker(batches, { y, color, now, asBar }) {
   const { left, width } = LANE;
   const track = tag("line", { x1: left, x2: left + width, y1: y, y2: y, stroke: GREY, "stroke-opacity": 0.5 });
-  if (fast) return track + tag("rect", { x: left, y: y - 5, width: width * busy(batches, now), height: 10, fill: colour });
-  const [begins, ends] = batches.findLast((lap) => lap[0] <= now) ?? [now, now + 1], waits = now > ends;
-  const x = left + width * clamp((now - begins) / (ends - begins), 0, 1);
-  const dot = { cx: x, cy: y, r: 6, fill: waits ? "none" : colour, stroke: colour, "stroke-width": 2.5 };
-  return track + tag("circle", dot) + (waits ? text(x - 12, y + 4, "z z", { anchor: "end", size: 13 }) : "");
+  if (asBar) {
+    return track + tag("rect", { x: left, y: y - 5, width: width * utilization(batches, now), height: 10, fill: color });
+  }
+
+  const batch = batches.findLast((candidate) => candidate.start <= now) ?? { start: now, end: now + 1 };
+  const isIdle = now > batch.end;
+  const x = left + width * clamp((now - batch.start) / (batch.end - batch.start), 0, 1);
+  const dot = { cx: x, cy: y, r: 6, fill: isIdle ? "none" : color, stroke: color, "stroke-width": 2.5 };
+  return track + tag("circle", dot) + (isIdle ? text(x - 12, y + 4, "idle", { anchor: "end", size: 13 }) : "");
 }
 
-function gate(team, middle) {
-  const x = LANE.left + LANE.width + 12, half = (LANE.apart * team.workers.length) / 2 + 2;
-  const look = team.waits ? { "stroke-width": 5 } : { "stroke-width": 1.5, "stroke-dasharray": "3 5" };
-  return tag("line", { x1: x, x2: x, y1: middle - half, y2: middle + half, stroke: "currentColor", ...look });
+/** Draw the end of the lanes: a solid line if the workers wait at a barrier, otherwise a dashed line. */
+function drawBarrier(run, middle) {
+  if (run.workers.length === 1) return "";
+  const x = LANE.left + LANE.width + 12;
+  const half = (LANE.spacing * run.workers.length) / 2 + 2;
+  const style = run.hasBarrier ? { "stroke-width": 5 } : { "stroke-width": 1.5, "stroke-dasharray": "3 5" };
+  return tag("line", { x1: x, x2: x, y1: middle - half, y2: middle + half, stroke: "currentColor", ...style });
 }
 
-function learned(m, team, middle, now, there) {
-  const { left, width, height } = BAR, score = scoreAt(team.curve, now), end = left + width, y = middle - height / 2;
-  const share = Math.min(1, score / m.goal), box = { x: left, y, height, rx: 3 };
-  return tag("rect", { ...box, width: width * share, fill: there ? GREEN : BLUE })
+function drawAccuracy(run, { target, middle, now, isDone }) {
+  const { left, width, height } = BAR;
+  const accuracy = accuracyAt(run.curve, now);
+  const right = left + width;
+  const y = middle - height / 2;
+  const box = { x: left, y, height, rx: 3 };
+  const label = isDone
+    ? text(right + 12, middle + 7, `${Math.round(now)} s`, { size: 21, weight: 700 })
+    : text(right + 12, middle + 6, `${Math.floor(100 * accuracy)}%`, { size: 16 });
+
+  return tag("rect", { ...box, width: width * Math.min(1, accuracy / target), fill: isDone ? GREEN : BLUE })
     + tag("rect", { ...box, width, fill: "none", stroke: GREY })
-    + tag("line", { x1: end, x2: end, y1: y - 9, y2: y + height + 9, stroke: "currentColor", "stroke-width": 3 })
-    + (there
-      ? text(end + 12, middle + 7, `${Math.round(now)} s`, { size: 21, weight: 700 })
-      : text(end + 12, middle + 6, `${Math.floor(100 * score)} %`, { size: 16 }));
+    + tag("line", { x1: right, x2: right, y1: y - 9, y2: y + height + 9, stroke: "currentColor", "stroke-width": 3 })
+    + label;
 }
 
-const tooFast = (m) => m.time > SLOWLY + 2;
+function drawRun(model, run, row) {
+  const now = Math.min(virtualTime(model), run.timeToTarget);
+  const isDone = now >= run.timeToTarget;
+  const middle = TOP + (row + 0.5) * ROW_HEIGHT;
+  const count = run.workers.length;
+  const meanUtilization = run.workers.reduce((sum, batches) => sum + utilization(batches, now), 0) / count;
+  const lanes = run.workers.map((batches, worker) => drawWorker(batches, {
+    y: middle + (worker - (count - 1) / 2) * LANE.spacing,
+    color: worker === run.straggler ? ORANGE : BLUE,
+    now,
+    asBar: isDone || isFastForward(model),
+  }));
 
-function row(m, team, k) {
-  const second = shown(m.time, m.end), there = second >= team.there, now = Math.min(second, team.there);
-  const fast = there || tooFast(m), middle = TOP + (k + 0.5) * ROW, last = team.workers.length - 1;
-  const work = team.workers.reduce((sum, batches) => sum + busy(batches, now), 0) / team.workers.length;
-  return text(8, middle, team.name, { size: 16, weight: 650 })
-    + text(8, middle + 19, `at work ${Math.round(100 * work)} %`, { size: 13 })
-    + team.workers.map((batches, w) =>
-      lane(batches, middle + (w - last / 2) * LANE.apart, w === team.slow ? ORANGE : BLUE, now, fast)).join("")
-    + (last ? gate(team, middle) : "") + learned(m, team, middle, now, there);
+  return text(8, middle, run.name, { size: 16, weight: 650 })
+    + text(8, middle + 19, `utilization ${percent(meanUtilization)}`, { size: 13 })
+    + lanes.join("")
+    + drawBarrier(run, middle)
+    + drawAccuracy(run, { target: model.target, middle, now, isDone });
 }
 
-const percent = (share) => `${Math.round(100 * share)} %`;
+function draw(model) {
+  return text(LANE.left, 16, isFastForward(model) ? "utilization per worker" : "batch progress per worker")
+    + text(BAR.left, 16, `test accuracy (target: ${percent(model.target)})`)
+    + text(812, 16, `${Math.round(virtualTime(model))} virtual s`, { anchor: "end", weight: 650 })
+    + model.runs.map((run, row) => drawRun(model, run, row)).join("");
+}
 
-function say(m) {
-  const second = shown(m.time, m.end), there = m.teams.filter((team) => team.there <= second);
-  if (!m.teams.length) return "There is no run to replay.";
-  if (!there.length) return `Who has ${percent(m.goal)} of the test pictures right first? A lap is a batch.`;
-  const order = there.sort((a, b) => a.there - b.there).map((team) => `${team.name} after ${Math.round(team.there)} s`);
-  return `${percent(m.goal)} of the test pictures are right: ${order.join(", ")}.`;
+/** Return the status line, which lists the methods that have reached the target so far. */
+function describe(model) {
+  if (!model.runs.length) return "There is no run to replay.";
+
+  const target = `${percent(model.target)} test accuracy`;
+  const finished = model.runs.filter((run) => run.timeToTarget <= virtualTime(model));
+  if (!finished.length) return `Training to ${target}. Synchronous workers wait for each other after every batch.`;
+
+  finished.sort((a, b) => a.timeToTarget - b.timeToTarget);
+  const times = finished.map((run) => `${run.name} after ${Math.round(run.timeToTarget)} s`);
+  return `Reached ${target}: ${times.join(", ")}.`;
 }
 
 export default {
   name: "Replay",
-  title: "The race, replayed from its own trace",
-  controls: [{ name: "race", label: "Of the four workers in a team", value: "slowed",
-    options: { slowed: "one is slow (orange)", equal: "all are equally fast" } }],
+  title: "Replay of the recorded training runs",
+  controls: [{
+    name: "race",
+    label: "Worker speeds",
+    value: "slowed",
+    options: { slowed: "one straggler (slow worker, orange)", equal: "no straggler" },
+  }],
   start,
   advance,
-  ends: FILM,
+  ends: DURATION,
   pace: 1,
-  size: [820, TOP + 3 * ROW],
-  draw: (m) =>
-    text(LANE.left, 16, tooFast(m) ? "how much each one works" : "each lap is a batch")
-    + text(BAR.left, 16, `until ${percent(m.goal)} of the pictures are right`)
-    + text(812, 16, `${Math.round(shown(m.time, m.end))} virtual s`, { anchor: "end", weight: 650 })
-    + m.teams.map((team, k) => row(m, team, k)).join(""),
-  say,
+  size: [820, TOP + 3 * ROW_HEIGHT],
+  draw,
+  say: describe,
 };

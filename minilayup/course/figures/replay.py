@@ -1,4 +1,4 @@
-"""The main job's race, replayed: what its report opens with."""
+"""The animated replay at the top of the race report."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from .browser import Living
 
 
 class Replay(Living):
-    """Four workers train together, and one of them is slow: who has learned enough first?"""
+    """An animation of three methods training to a target accuracy, with and without a straggler among four workers."""
 
     module = "replay"
 
     def page(self) -> str:
-        """The figure as a piece of an HTML page; it begins by itself."""
-        start = 'for (const play of document.querySelectorAll(".minilayup-living .play")) play.click();'
-        return f'{super().page()}\n<script type="module">{start}</script>'
+        """Return the figure as an HTML fragment that starts playing automatically."""
+        autoplay = 'for (const play of document.querySelectorAll(".minilayup-living .play")) play.click();'
+        return f'{super().page()}\n<script type="module">{autoplay}</script>'

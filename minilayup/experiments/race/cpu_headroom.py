@@ -1,4 +1,4 @@
-"""Whether this machine can show who is faster: how many cores there are for the workers, and who else uses them."""
+"""A check that the machine has enough idle CPU cores for meaningful wall-clock timings."""
 
 from __future__ import annotations
 
@@ -7,37 +7,44 @@ import threading
 import time
 
 from ...runtime.results.result import machine
+from ..comparison import format_count
 
-BUSY = 0.8  # of its core is what a thread gets at least while nobody else is there
+MIN_CORE_SHARE = 0.8  # On an idle machine, a busy thread gets at least this fraction of a core.
 
 
-def what_is_missing(workers: int) -> str:
-    """Why differences between real threads or processes may not show here, in a sentence; empty if they may."""
-    if (cores := machine()["cores"]) < workers:
-        few = "one core" if cores == 1 else f"{cores} cores"
-        return f"This machine has {few} for {workers} workers, which take turns: too few to tell who is faster."
-    if (share := share_of_a_core(workers)) < BUSY:
+def check_cpu_headroom(workers: int) -> str:
+    """Return a warning if the machine is too small or too busy to time ``workers`` workers, and "" otherwise."""
+    cores = machine()["cores"]
+    if cores < workers:
         return (
-            f"Other programs are at work here, and each worker gets {share:.0%} of a core: expect noise, in which only "
-            "large differences show."
+            f"This machine has {format_count(cores, 'core')} for {workers} workers, so wall-clock times cannot show "
+            "which method is faster. Use --engine virtual to simulate one core per worker."
+        )
+
+    share = measure_core_share(workers)
+    if share < MIN_CORE_SHARE:
+        return (
+            f"This machine is busy: each worker gets {share:.0%} of a core. Timings will be noisy, and only large "
+            "differences will be significant."
         )
     return ""
 
 
-def share_of_a_core(threads: int, seconds: float = 0.4) -> float:
-    """How much of a core each of so many busy threads gets, from 0 to 1."""
+def measure_core_share(threads: int, seconds: float = 0.4) -> float:
+    """Keep ``threads`` threads busy for ``seconds`` and return the mean fraction of a core that each received."""
     shares: list[float] = []
     data = bytes(2**20)
 
-    def compute() -> None:
-        begun, used = time.perf_counter(), time.thread_time()
-        while time.perf_counter() < begun + seconds:
-            hashlib.sha256(data)  # which lets other threads run meanwhile
-        shares.append((time.thread_time() - used) / (time.perf_counter() - begun))
+    def spin() -> None:
+        wall_start = time.perf_counter()
+        cpu_start = time.thread_time()
+        while time.perf_counter() < wall_start + seconds:
+            hashlib.sha256(data)  # Hashing releases the GIL.
+        shares.append((time.thread_time() - cpu_start) / (time.perf_counter() - wall_start))
 
-    busy = [threading.Thread(target=compute, name=f"minilayup-room-{k}") for k in range(threads)]
-    for thread in busy:
+    probes = [threading.Thread(target=spin, name=f"minilayup-cpu-probe-{index}") for index in range(threads)]
+    for thread in probes:
         thread.start()
-    for thread in busy:
+    for thread in probes:
         thread.join()
     return sum(shares) / threads

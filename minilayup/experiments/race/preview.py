@@ -1,7 +1,7 @@
-"""The opening of the main job: four workers, one of them slow, on the virtual clock.
+"""The preview that opens `minilayup race`: four workers on the virtual clock, with and without a straggler.
 
-It takes half a minute on two cores and is the same on every machine, since nothing in it is timed.  A run ends when its
-mean model has reached the target, so a bar that grows while it trains shows how long that takes.
+It takes half a minute on two cores and gives the same results on every machine, because it uses no wall-clock time.
+Each run stops when the averaged model reaches the target, so the length of its bar shows its time to target.
 """
 
 from __future__ import annotations
@@ -12,101 +12,114 @@ from tempfile import TemporaryDirectory
 from ...methods import SGD, LayUp, Method, SyncSGD
 from ...rules import SGD as SGDRule
 from ...rules import WarmUp
-from ...run import Diverged
 from ...runtime.engines.watch import Watch
-from ...runtime.results.result import Result
 from ...task import Task
 from ...tasks import fashion_mnist
-from ..compare import trial
-from ..comparison import Comparison
-from ..findings import PLAIN, SLOWDOWN
+from ..compare import record_outcome, trial
+from ..comparison import Comparison, format_count
+from ..findings import CONDITION_LABELS, SLOWDOWN, format_headline, label_method
 from ..sweep import Sweep
 from ..trials import Outcome, Trial, run_all
 
-WORKERS, MODEL = 4, "small-mlp"
+WORKERS = 4
+MODEL = "small-mlp"
 TARGET = 0.80
-SAMPLES, BATCH, WARM_UP = 40_000, 32, 2_000  # at most; rows of a batch; samples
-SEEDS = 6  # as many as half a minute has room for
-MARK = 40.0  # virtual s that a mark of a bar stands for
-
-TITLES = {"equal": "All four are equally fast", "slowed": f"One of them is {SLOWDOWN:g} times slower"}
+MAX_SAMPLES = 40_000
+BATCH_SIZE = 32
+WARM_UP_SAMPLES = 2_000
+SEEDS = 6  # The most that fit into half a minute.
+SECONDS_PER_MARK = 40.0  # Virtual seconds per character of a bar.
 
 
 def contestants() -> dict[str, tuple[Method, float]]:
-    """One worker alone, and two ways for four to train together; each with the learning rate that
-    ``bench/tune_opening.py`` finds for it, with equal workers and with a slow one."""
+    """Return the preview's methods by name, each with its learning rate.
+
+    ``bench/tune_opening.py`` selects these rates, both with and without a straggler.
+    """
     return {"SGD": (SGD(), 0.1), "SyncSGD": (SyncSGD(WORKERS), 0.2), "LayUp": (LayUp(WORKERS), 0.2)}
 
 
-def trial_of(
-    task: Task, method: Method, lr: float, condition: str, seed: int, **watched: Callable[[Watch], None]
+def make_trial(
+    task: Task, method: Method, lr: float, condition: str, seed: int, **options: Callable[[Watch], None]
 ) -> Trial:
-    """One run of the race; ``condition`` is a key of `TITLES`, ``watch=`` is as in `train`."""
+    """Create one run of the preview. ``condition`` is "equal" or "slowed"; ``watch=`` is passed on to `train`."""
     return trial(
-        task, method, samples=SAMPLES, target=TARGET, batch_size=BATCH, evaluate_every=1_000, seed=seed,
-        rule=SGDRule(lr=lr), schedule=WarmUp(WARM_UP), engine="virtual",
-        slow={WORKERS - 1: SLOWDOWN} if condition == "slowed" else {}, **watched,
-    )  # fmt: skip
+        task,
+        method,
+        samples=MAX_SAMPLES,
+        target=TARGET,
+        batch_size=BATCH_SIZE,
+        evaluate_every=1_000,
+        seed=seed,
+        rule=SGDRule(lr=lr),
+        schedule=WarmUp(WARM_UP_SAMPLES),
+        engine="virtual",
+        slow={WORKERS - 1: SLOWDOWN} if condition == "slowed" else {},
+        **options,
+    )
 
 
-def run_opening(opening: Sweep, say: Callable[[str], object] = lambda text: None) -> None:
-    """Fill ``opening`` run by run: "equal" workers, then the last one "slowed"; and again from other initial weights.
+def run_preview(preview: Sweep, echo: Callable[[str], object] = lambda text: None) -> None:
+    """Run the preview race: the first seed with live bars, then the other seeds in parallel.
 
     Args:
-        say: told what happens as it happens, in pieces of a text, line ends included.
+        preview: The sweep to fill in place, so that finished runs survive an interrupt.
+        echo: Function that prints a piece of text without adding a newline.
     """
-    say(
-        f"Four workers learn to tell clothes apart. Who has {TARGET:.0%} of the test pictures right first?\n"
-        f"The clock is virtual, so this is the same on every machine. Each # is {MARK:g} of its seconds.\n"
+    echo(
+        f"{format_headline(TARGET, WORKERS)}\n"
+        "This preview uses a virtual clock: compute time is simulated, so every machine gives the same result.\n"
+        f"Each # is {SECONDS_PER_MARK:g} virtual seconds. Shorter is better.\n"
     )
     task = fashion_mnist(model=MODEL)
-    for condition, title in TITLES.items():
-        nothing = {name: list[Result]() for name in contestants()}
-        opening.comparisons[condition] = Comparison(f"{task.name}: {title}", nothing, TARGET)
-    runs = [  # alone, nobody is slow
-        (condition, name) for condition in TITLES for name in contestants() if (condition, name) != ("slowed", "SGD")
-    ]
-    for number, (condition, name) in enumerate(runs):
-        if number == 0 or condition != runs[number - 1][0]:
-            say(f"\n{TITLES[condition]}\n")
-        bar = Bar(name, say)
-        _keep(opening, condition, name, 0, trial_of(task, *contestants()[name], condition, 0, watch=bar).run())
-        bar.end(f"{opening.comparisons[condition].reached(name)} s")
-    say("\nAgain, from other initial weights, to see what may be chance ")
-    places = [(condition, name, seed) for seed in range(1, SEEDS) for condition, name in runs]
-    trials = [trial_of(task, *contestants()[name], condition, seed) for condition, name, seed in places]
-    with TemporaryDirectory() as folder:  # kept runs are made on all cores at the same time
-        for place, outcome in run_all(trials, folder):
-            _keep(opening, *places[place], outcome)
-            say(".")
-    say("\n")
+    methods = contestants()
+    for condition, label in CONDITION_LABELS.items():
+        preview.comparisons[condition] = Comparison(f"{task.name}: {label}", {name: [] for name in methods}, TARGET)
+
+    cases = []
+    for condition, label in CONDITION_LABELS.items():
+        echo(f"\n{label}\n")
+        for name, (method, lr) in methods.items():
+            if condition == "slowed" and name == "SGD":
+                continue
+            cases.append((condition, name))
+            time_bar = Bar(name, echo)
+            outcome = make_trial(task, method, lr, condition, seed=0, watch=time_bar).run()
+            _record(preview, condition, name, outcome, seed=0)
+            time_bar.end(f"{preview.comparisons[condition].reached(name)} s")
+
+    echo(f"\nRepeating with {format_count(SEEDS - 1, 'more seed')} to test for significance ")
+    keys = [(condition, name, seed) for seed in range(1, SEEDS) for condition, name in cases]
+    trials = [make_trial(task, *methods[name], condition, seed) for condition, name, seed in keys]
+    with TemporaryDirectory() as cache:  # Only cached trials run in parallel.
+        for index, outcome in run_all(trials, cache):
+            condition, name, seed = keys[index]
+            _record(preview, condition, name, outcome, seed=seed)
+            echo(".")
+    echo("\n")
 
 
-def _keep(opening: Sweep, condition: str, name: str, seed: int, outcome: Outcome) -> None:
-    """Put what a run has left where it belongs, in the order of the seeds."""
-    comparison = opening.comparisons[condition]
-    if isinstance(outcome, Diverged):
-        comparison.diverged.setdefault(name, []).append(f"seed {seed}: {outcome}")
-    else:
-        comparison.results[name].append(outcome)
-        comparison.results[name].sort(key=lambda run: int(run.settings["seed"]))
-    if (condition, name) == ("equal", "SGD"):
-        _keep(opening, "slowed", name, seed, outcome)
+def _record(preview: Sweep, condition: str, name: str, outcome: Outcome, seed: int) -> None:
+    """Add a run to the preview. Single-worker SGD has no straggler, so its runs count for both conditions."""
+    conditions = list(CONDITION_LABELS) if name == "SGD" else [condition]
+    for key in conditions:
+        record_outcome(preview.comparisons[key], name, outcome, seed=seed, seed_order=range(SEEDS))
 
 
 class Bar:
-    """A line that grows while a run goes on, a mark for each `MARK` virtual seconds; files can hold it, too."""
+    """A text bar that grows with a run's virtual time. It only appends characters, so it also works in log files."""
 
-    def __init__(self, name: str, say: Callable[[str], object]) -> None:
-        self._say, self._marks = say, 0
-        say(f"  {PLAIN.get(name, name):<18}")
+    def __init__(self, name: str, echo: Callable[[str], object]) -> None:
+        self._echo = echo
+        self._marks = 0
+        echo(f"  {label_method(name):<19}")
 
     def __call__(self, run: Watch) -> None:
-        """Grow to where the run is."""
-        more = int(run.seconds / MARK) - self._marks
-        self._say("#" * more)
-        self._marks += more
+        """Extend the bar to the run's current virtual time."""
+        marks = int(run.seconds / SECONDS_PER_MARK)
+        self._echo("#" * (marks - self._marks))
+        self._marks = marks
 
-    def end(self, words: str) -> None:
-        """Say at the end of the line what came out."""
-        self._say(f" {words}\n")
+    def end(self, label: str) -> None:
+        """Print ``label`` after the bar and end the line."""
+        self._echo(f" {label}\n")

@@ -1,4 +1,4 @@
-"""A race as data for a figure that replays it: when each worker began and ended each batch, and how the score rose."""
+"""Input data for the replay figure of the race report: each worker's batch times and each method's learning curve."""
 
 from __future__ import annotations
 
@@ -6,51 +6,51 @@ from typing import Any
 
 from ...runtime.results.result import Result, finite
 from ..comparison import Comparison
-from ..findings import PLAIN
-from ..measure import computed
+from ..findings import label_method
+from ..measure import batch_intervals
 from ..sweep import Sweep
 
 
-def replay(race: Sweep) -> dict[str, Any]:
-    """The first seed of each method under each condition; a few ten kB as JSON.
-
-    Times are whole tenths of the clock's seconds.
-    """
+def encode_race(race: Sweep) -> dict[str, Any]:
+    """Encode the first seed of each method and condition for the replay figure, in a few tens of kB of JSON."""
     return {
-        condition: {"goal": comparison.target, "teams": teams(comparison)}
+        condition: {"goal": comparison.target, "teams": encode_methods(comparison)}
         for condition, comparison in race.comparisons.items()
-        if any(comparison.results.values())
+        if comparison.completed
     }
 
 
-def teams(comparison: Comparison) -> list[dict[str, Any]]:
-    """What the figure needs of each method."""
+def encode_methods(comparison: Comparison) -> list[dict[str, Any]]:
+    """Encode the first run of each method of a comparison for the replay figure."""
+    first_runs = {name: runs[0] for name, runs in comparison.completed.items()}
     return [
         {
-            "name": PLAIN.get(name, name),
-            "waits": name == "SyncSGD",
-            "slow": next(map(int, runs[0].settings["slow"]), None),
-            "there": finite(runs[0].to_target(comparison.target or 0)),
-            "curve": [[tenths(point.seconds), round(point.score, 3)] for point in runs[0].points],
-            "workers": spans(runs[0]),
+            "name": label_method(name),
+            "waits": name == "SyncSGD",  # Whether the workers wait at a barrier.
+            "slow": next(map(int, run.settings["slow"]), None),  # The straggler's index.
+            "there": finite(run.to_target(comparison.target or 0)),  # Seconds to target.
+            "curve": [[to_tenths(point.seconds), round(point.score, 3)] for point in run.points],
+            "workers": encode_batches(run),
         }
-        for name, runs in comparison.results.items()
-        if runs
+        for name, run in first_runs.items()
     ]
 
 
-def spans(run: Result) -> list[list[int]]:
-    """For each worker the pause before a batch and the batch's duration, in turn."""
-    batches, found = computed(run.trace), list[list[int]]()
+def encode_batches(run: Result) -> list[list[int]]:
+    """Encode each worker's timeline as alternating idle and batch durations, in tenths of a second."""
+    intervals = batch_intervals(run.trace)
+    timelines = []
     for worker in range(run.workers):
-        now, own = 0, list[int]()
-        for start, end in batches.get(worker, []):
-            own += [tenths(start) - now, tenths(end) - tenths(start)]
-            now = tenths(end)
-        found.append(own)
-    return found
+        durations = []
+        previous_end = 0
+        for start, end in intervals.get(worker, []):
+            durations.append(to_tenths(start) - previous_end)
+            durations.append(to_tenths(end) - to_tenths(start))
+            previous_end = to_tenths(end)
+        timelines.append(durations)
+    return timelines
 
 
-def tenths(seconds: float) -> int:
-    """Whole tenths of a second."""
+def to_tenths(seconds: float) -> int:
+    """Round a time to an integer number of tenths of a second."""
     return round(10 * seconds)

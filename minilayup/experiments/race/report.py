@@ -1,25 +1,38 @@
-"""A race as one HTML page that opens offline: who did what when, curves, tables and staleness."""
+"""The race report: a self-contained HTML page with findings, learning curves, tables, timelines and staleness."""
 
 from __future__ import annotations
 
-import html
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from html import escape
 from pathlib import Path
+from statistics import fmean
 
 import matplotlib
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
-from ...runtime.results import plotting as picture
+from ...runtime.results import plotting
 from ...runtime.results.result import Result
-from ..comparison import Comparison
-from ..glance import at_a_glance
+from ...runtime.results.table import Table
+from ...runtime.results.trace import Event
+from ..comparison import COLUMN_LEGEND, Comparison
+from ..findings import (
+    CONDITION_LABELS,
+    describe_comparison,
+    describe_race,
+    describe_straggler_winner,
+    list_caveats,
+    tabulate_race,
+)
 from ..sweep import Sweep
 
-WIDTH = 10.4  # inches
-KINDS = dict(zip(("forward", "backward", "write", "put"), zip(picture.COLOURS, ("///", "", "", ""))))
+WIDTH = 10.4  # Inches.
+DEFAULT_TITLE = "Race: synchronous SGD, Hogwild!, PD-ASGD and LayUp"
+EVENT_LABELS = {"forward": "forward", "backward": "backward", "write": "update", "put": "send"}
 
-MARKS = {"write": 0.37, "put": -0.37}  # how far from the middle of a lane they are drawn
+# Updates and sends are too short for a bar, so they are drawn as ticks at this offset from the center of a lane.
+TICK_OFFSETS = {"write": 0.37, "put": -0.37}
 
 STYLE = """
 :root { color-scheme: light dark; --ink: #1b1b1b; --paper: #ffffff; --line: #767676; }
@@ -35,127 +48,184 @@ thead th { vertical-align: bottom; white-space: normal; max-width: 7.5rem; }
 th, td { padding: .25rem .5rem; border-bottom: 1px solid var(--line); text-align: right; }
 td, tbody th { white-space: nowrap; }
 th:first-child { text-align: left; }
+h1 { font-size: 1.6rem; margin-top: 2.5rem; }
 summary { cursor: pointer; font-weight: 600; }
-.minilayup-living .line { display: none; } /* a report is no lesson: nobody hands its settings on */
+.minilayup-living .line { display: none; } /* Only lessons need the State line of a figure. */
 """
 
 
-def _figure(columns: int, width: float, height: float) -> Figure:
-    figure = Figure(figsize=(width, height), layout="constrained")
-    figure.subplots(1, columns)
-    return figure
-
-
 def curves(comparison: Comparison) -> str:
-    """The score against samples and against seconds, as inline SVG: ``IPython.display.HTML(curves(race))``."""
-    finished = {name: runs for name, runs in comparison.results.items() if runs}
-    metric = next(runs[0].metric for runs in finished.values())
-    with matplotlib.rc_context(picture.STYLE):
-        figure = _figure(2, WIDTH, 3.8)
-        for axes, x in zip(figure.axes, ("samples", "seconds")):
+    """Plot each method's test score against samples and against time, and return the plot as inline SVG.
+
+    In a notebook, display it with ``IPython.display.HTML(curves(comparison))``.
+    """
+    with matplotlib.rc_context(plotting.STYLE):
+        figure = Figure(figsize=(WIDTH, 3.8), layout="constrained")
+        left, right = figure.subplots(1, 2)
+        for axes, x in ((left, "samples"), (right, "seconds")):
             comparison.plot(x, axes)
-            axes.legend().remove()  # one for both, above
-        figure.axes[1].set_ylabel("")
-        figure.legend(*figure.axes[0].get_legend_handles_labels(), loc="outside upper left", ncols=5)
-    form = ".1%" if metric == "accuracy" else ".4g"
-    ends = [f"{name} {sum(run.score for run in runs) / len(runs):{form}}" for name, runs in finished.items()]
-    return picture.render(
-        figure,
-        f"{comparison.title}. {metric.capitalize()} against samples and against seconds. At the end: {', '.join(ends)}",
-    )
+            axes.legend().remove()  # The panels share one legend.
+        right.set_ylabel("")
+        figure.legend(*left.get_legend_handles_labels(), loc="outside upper left", ncols=5)
+
+    metric = comparison.first_run.metric
+    spec = ".1%" if metric == "accuracy" else ".4g"
+    scores = [f"{name} {fmean(run.score for run in runs):{spec}}" for name, runs in comparison.completed.items()]
+    description = f"{comparison.title}. Test {metric} against samples and time. Final {metric}: {', '.join(scores)}"
+    return plotting.render(figure, description)
 
 
-def staleness(comparison: Comparison) -> str:
-    """How stale the writes of each method were, first seed."""
-    runs = {name: results[0] for name, results in comparison.results.items() if results and results[0].trace.on}
-    figure = _figure(1, 0.6 * WIDTH, 3.2)
-    axes = figure.axes[0]
-    for k, (name, run) in enumerate(runs.items()):
+def plot_staleness(comparison: Comparison) -> str:
+    """Plot the staleness distribution of each method's first run, and return the plot as inline SVG."""
+    first_runs = {name: runs[0] for name, runs in comparison.completed.items() if runs[0].trace.on}
+    figure = Figure(figsize=(0.6 * WIDTH, 3.2), layout="constrained")
+    axes = figure.subplots()
+    for index, (name, run) in enumerate(first_runs.items()):
         histogram = run.staleness()
-        total = sum(histogram.values())
-        taus = range(max(histogram, default=0) + 1)
-        colour, marker, dash = picture.STYLES[k % len(picture.STYLES)]
-        shares = [histogram[tau] / total for tau in taus]
-        axes.plot(list(taus), shares, color=colour, marker=marker, linestyle=dash, label=name)
-    axes.set_xlabel("staleness τ (writes to the layer between read and write)")
-    axes.set_ylabel("share of writes")
+        taus = list(range(max(histogram, default=0) + 1))
+        fractions = [histogram[tau] / histogram.total() for tau in taus]
+        color, marker, linestyle = plotting.STYLES[index % len(plotting.STYLES)]
+        axes.plot(taus, fractions, color=color, marker=marker, linestyle=linestyle, label=name)
+
+    axes.set_xlabel("staleness τ (updates to the layer since the forward pass)")
+    axes.set_ylabel("fraction of updates")
     axes.xaxis.set_major_locator(MaxNLocator(integer=True, min_n_ticks=1))
     figure.legend(loc="outside right upper")
-    means = ", ".join(f"{name} {run.trace.mean_staleness():.2f}" for name, run in runs.items())
-    return picture.render(figure, f"{comparison.title}. Staleness of the writes; mean: {means}")
+    means = ", ".join(f"{name} {run.trace.mean_staleness():.2f}" for name, run in first_runs.items())
+    return plotting.render(figure, f"{comparison.title}. Staleness distribution. Mean staleness: {means}")
 
 
-def lanes(runs: Mapping[str, Result], batches: float = 4.0) -> str:
-    """What each thread of each method did, in the middle of its run: forward, backward, write, put.
+def plot_timelines(runs: Mapping[str, Result], batches: float = 4.0) -> str:
+    """Plot each thread's forward passes, backward passes, updates and sends in the middle of its run.
 
-    All are on one time axis, as long as the slowest method takes for so many batches a worker.
+    Args:
+        runs: One run per method. Runs without trace events are skipped.
+        batches: Length of the shared time axis, in batches per worker of the slowest method.
+
+    Returns:
+        The plot as inline SVG, or "" if no run has trace events.
     """
     runs = {name: run for name, run in runs.items() if run.trace.events()}
     if not runs:
         return ""
-    span = max(batches * r.workers * r.seconds / max(1, r.samples / r.settings["batch_size"]) for r in runs.values())
+
+    duration = batches * max(map(_seconds_per_batch, runs.values()))
     threads = sum(run.threads for run in runs.values())
-    figure = _figure(1, WIDTH, 1.0 + 0.3 * threads + 0.15 * len(runs))
-    axes, row, ticks, said = figure.axes[0], 0.0, dict[float, str](), []
+    figure = Figure(figsize=(WIDTH, 1.0 + 0.3 * threads + 0.15 * len(runs)), layout="constrained")
+    axes = figure.subplots()
+
+    first_lane = 0.0
+    lane_labels = {}
+    backward_counts = []
     for name, run in runs.items():
         events = run.trace.events()
-        first, last = events[0].start, max(event.end for event in events)
-        middle = max(first, min((first + last) / 2, last - span))
-        shown = [event for event in events if event.end > middle and event.start < middle + span]
-        for kind, (colour, hatch) in KINDS.items():
-            own = [event for event in shown if event.kind == kind]
-            rows, starts = [row + event.program for event in own], [event.start - middle for event in own]
-            if own and kind in MARKS:  # they take next to no time: a mark above or below the lane
-                axes.scatter(starts, [at + MARKS[kind] for at in rows], s=20, marker="|", color=colour, label=kind)
-            elif own:
-                widths = [event.end - event.start for event in own]
-                axes.barh(rows, widths, left=starts, height=0.5, color=colour, hatch=hatch, label=kind, linewidth=0)
-        ticks |= {row + k: f"{name}  {p.group} {p.index}" for k, p in enumerate(run.trace.programs)}
-        row += run.threads + 0.5
-        said.append(f"{name} {sum(event.kind == 'backward' for event in shown)}")
-    axes.set_yticks(list(ticks), list(ticks.values()))
-    axes.set(ylim=(row - 0.9, -0.6), xlim=(0, span), xlabel=next(iter(runs.values())).unit)
-    handles = dict(zip(*reversed(axes.get_legend_handles_labels())))
-    order = [kind for kind in KINDS if kind in handles]
-    axes.legend([handles[kind] for kind in order], order, ncols=4, loc="lower right", bbox_to_anchor=(1, 1),
-                borderaxespad=0.2, markerscale=1.5)  # fmt: skip
+        run_start = events[0].start
+        run_end = max(event.end for event in events)
+        start = max(run_start, min((run_start + run_end) / 2, run_end - duration))
+        visible = [event for event in events if event.end > start and event.start < start + duration]
+        _draw_events(axes, visible, first_lane, start)
+
+        for index, program in enumerate(run.trace.programs):
+            lane_labels[first_lane + index] = f"{name}  {program.group} {program.index}"
+        first_lane += run.threads + 0.5
+        backward_counts.append(f"{name} {sum(event.kind == 'backward' for event in visible)}")
+
     unit = next(iter(runs.values())).unit
-    return picture.render(
-        figure, f"What {threads} threads did during the same {span:.3g} {unit}. Backward passes: {', '.join(said)}"
+    axes.set_yticks(list(lane_labels), list(lane_labels.values()))
+    axes.set(ylim=(first_lane - 0.9, -0.6), xlim=(0, duration), xlabel=f"time ({unit})")
+    handles = {label: handle for handle, label in zip(*axes.get_legend_handles_labels())}
+    unique_handles = [handles[label] for label in EVENT_LABELS.values() if label in handles]
+    axes.legend(
+        handles=unique_handles, ncols=4, loc="lower right", bbox_to_anchor=(1, 1), borderaxespad=0.2, markerscale=1.5
     )
+    description = f"Timelines of {threads} threads over {duration:.3g} {unit}."
+    return plotting.render(figure, f"{description} Backward passes through a layer: {', '.join(backward_counts)}")
 
 
-def page(race: Sweep, opening: str = "") -> str:
-    """The whole page: what came out and the curves; in a fold all numbers, and what each thread did.
+def _seconds_per_batch(run: Result) -> float:
+    batches = max(1, run.samples / int(run.settings["batch_size"]))
+    return run.workers * run.seconds / batches
+
+
+def _draw_events(axes: Axes, events: list[Event], first_lane: float, start: float) -> None:
+    """Draw a run's trace events with one lane per thread and times relative to ``start``."""
+    for (kind, label), color in zip(EVENT_LABELS.items(), plotting.COLOURS):
+        selected = [event for event in events if event.kind == kind]
+        if not selected:
+            continue
+        ys = [first_lane + event.program + TICK_OFFSETS.get(kind, 0) for event in selected]
+        xs = [event.start - start for event in selected]
+        if kind in TICK_OFFSETS:
+            axes.scatter(xs, ys, s=20, marker="|", color=color, label=label)
+        else:
+            widths = [event.end - event.start for event in selected]
+            hatch = "///" if kind == "forward" else ""
+            axes.barh(ys, widths, left=xs, height=0.5, color=color, hatch=hatch, label=label, linewidth=0)
+
+
+def render_page(race: Sweep, opening: str = "", title: str = DEFAULT_TITLE) -> str:
+    """Render the race report as an HTML document.
 
     Args:
-        opening: a piece of HTML that stands above all.
+        race: The runs of the full race.
+        opening: HTML to place at the top of the page.
+        title: Heading of the section on the full race.
     """
-    arguments = ", ".join(f"{key} {value}" for key, value in race.arguments.items() if value is not None)
-    run = [comparison for comparison in race.comparisons.values() if any(comparison.results.values())]
-    parts = [opening, "<h1>On this machine</h1>" if opening else "<h1>Race: sync SGD, Hogwild!, PD-ASGD and LayUp</h1>"]
-    parts += [f"<p>{html.escape(note)}</p>" for note in race.notes]
-    for comparison in run:
-        parts.append(f"<h2>{html.escape(comparison.title.rpartition(': ')[2].capitalize())}</h2>")
-        parts.append(f"<p>{html.escape(at_a_glance(comparison))}</p>")
-        parts.append(f"<figure>{curves(comparison)}<figcaption>Mean over seeds, range as a band.</figcaption></figure>")
-    parts.append("<details><summary>All numbers, and what each thread did</summary>")
-    parts.append(f"<p>{html.escape(arguments)}.</p>")
-    for comparison in run:
-        first = {name: runs[0] for name, runs in comparison.results.items() if runs}
-        parts.append(f'<div class="wide" tabindex="0">{comparison.table()._repr_html_()}</div>')
-        words = "What each thread did at the same time, from the middle of the run, first seed. Gaps are waiting."
-        parts.append(f"<figure>{lanes(first)}<figcaption>{words}</figcaption></figure>")
-        parts.append(
-            f"<figure>{staleness(comparison)}<figcaption>First seed, all layers together.</figcaption></figure>"
-        )
-    body = "\n".join([*parts, "</details>"])
+    comparisons = {condition: comparison for condition, comparison in race.comparisons.items() if comparison.completed}
+    parts = [opening, f"<h1>{escape(title)}</h1>", render_paragraphs(race.notes)]
+
+    sentences = []
+    if "equal" in comparisons and comparisons.keys() <= CONDITION_LABELS.keys():
+        parts.append(_render_table(tabulate_race(race)))
+        sentences += describe_race(race)
+    for comparison in comparisons.values():
+        sentences += list_caveats(comparison)
+    parts.append(render_paragraphs(dict.fromkeys(sentences)))
+
+    for condition, comparison in comparisons.items():
+        parts.append(f"<h2>{escape(CONDITION_LABELS.get(condition, condition))}</h2>")
+        is_reported = condition == "slowed" and bool(describe_straggler_winner(comparison))
+        if not is_reported:
+            parts.append(render_paragraphs([describe_comparison(comparison, caveats=False)]))
+        parts.append(_render_figure(curves(comparison), "Lines show the mean over seeds, and bands show the range."))
+
+    body = "\n".join([*parts, _render_details(race, comparisons.values())])
     head = '<meta charset="utf-8"><meta name="viewport" content="width=device-width"><title>minilayup race</title>'
     return f'<!doctype html>\n<html lang="en"><head>{head}<style>{STYLE}</style></head><body>\n{body}\n</body></html>\n'
 
 
-def write(race: Sweep, path: Path, opening: str = "") -> Path:
-    """Write `page` to a file; fonts stay text, so a browser finds and reads it."""
-    with matplotlib.rc_context(picture.STYLE):
-        path.write_text(page(race, opening), encoding="utf-8")
+def _render_details(race: Sweep, comparisons: Iterable[Comparison]) -> str:
+    """Render the report's collapsed section: the settings, and each condition's table, timelines and staleness."""
+    settings = ", ".join(f"{key}={value}" for key, value in race.arguments.items() if value is not None)
+    parts = [
+        "<details><summary>Full tables, thread timelines and staleness</summary>",
+        render_paragraphs([f"Settings: {settings}.", COLUMN_LEGEND]),
+    ]
+    for comparison in comparisons:
+        timelines = plot_timelines({name: runs[0] for name, runs in comparison.completed.items()})
+        parts += [
+            _render_table(comparison.table()),
+            _render_figure(timelines, "Thread activity in the middle of each method's first run. Gaps are idle time."),
+            _render_figure(plot_staleness(comparison), "Staleness in each method's first run, over all layers."),
+        ]
+    return "\n".join([*parts, "</details>"])
+
+
+def render_paragraphs(texts: Iterable[str]) -> str:
+    """Render each text as an escaped HTML paragraph."""
+    return "\n".join(f"<p>{escape(text)}</p>" for text in texts)
+
+
+def _render_table(table: Table) -> str:
+    return f'<div class="wide" tabindex="0">{table._repr_html_()}</div>'
+
+
+def _render_figure(svg: str, caption: str) -> str:
+    return f"<figure>{svg}<figcaption>{caption}</figcaption></figure>"
+
+
+def write(race: Sweep, path: Path, opening: str = "", title: str = DEFAULT_TITLE) -> Path:
+    """Write the report from `render_page` to ``path``. Plot labels remain text, so a browser can search them."""
+    with matplotlib.rc_context(plotting.STYLE):
+        path.write_text(render_page(race, opening, title), encoding="utf-8")
     return path

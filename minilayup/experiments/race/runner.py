@@ -1,8 +1,8 @@
-"""The main job: five methods, same model, same initial weights, same number of samples, side by side on real data.
+"""The full race: five methods trained on Fashion-MNIST with the same model, initial weights and sample budget.
 
-Fair by construction: each method's learning rate comes from one grid by one rule (the smallest within one standard
-error of the best mean final accuracy, over seeds that are not used in the race), found by ``bench/tune_race.py`` and
-stored in ``data/results/race_rates.json``.
+Every method's learning rate is selected from the same grid by the same criterion: the smallest rate within one standard
+error of the best mean final accuracy, on seeds that the race does not use. ``bench/tune_race.py`` runs this search and
+writes ``data/results/race_rates.json``.
 """
 
 from __future__ import annotations
@@ -26,38 +26,39 @@ from ...runtime.engines.in_process import Threads, Virtual
 from ...runtime.results.result import machine
 from ...tasks import fashion_mnist
 from ...train import ENGINES
-from ..comparison import Comparison, in_digits
+from ..comparison import Comparison, format_count, format_times
 from ..findings import SLOWDOWN
 from ..sweep import Sweep, sweep
 from ..trials import Outcome
 
 TARGET = 0.80
-WARM_UP = 2_000  # samples, for all: right after initialisation stale gradients do most harm
+WARM_UP = 2_000  # Samples, for all methods. Stale gradients do the most harm right after initialization.
 RATES = "results/race_rates.json"
 
 
 def default_workers() -> int:
-    """As many workers as a race is tuned for and this machine has cores: 2 or 4."""
+    """Return 4 on a machine with at least four cores, otherwise 2. The race is tuned for these worker counts."""
     return 4 if machine()["cores"] >= 4 else 2
 
 
-def suiting_engine(model: str, device: str = "cpu") -> str:
-    """ "processes" for models whose layers are so small that threads would take turns in Python; else "threads".
+def default_engine(model: str, device: str = "cpu") -> str:
+    """Return "processes" for MLPs, whose small layers make threads contend for the GIL, and "threads" otherwise.
 
-    Threads, too, where there is a GPU, no interpreter lock, or no way to start processes from a clean one (Windows).
+    MLPs also use threads on a GPU, on free-threaded Python and on platforms without a fork server (Windows).
     """
-    small = "mlp" in model and device == "cpu" and getattr(sys, "_is_gil_enabled", lambda: True)()
-    return "processes" if small and "forkserver" in get_all_start_methods() else "threads"
+    has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
+    is_gil_bound = "mlp" in model and device == "cpu" and has_gil
+    return "processes" if is_gil_bound and "forkserver" in get_all_start_methods() else "threads"
 
 
 def contestants(workers: int) -> dict[str, Method]:
-    """The five methods with ``workers`` threads each (SGD has one).
+    """Return the five methods of the race by name. All but SGD use ``workers`` threads.
 
-    PD-ASGD runs without slack, its most stable setting: with one waiting place its staleness reaches 2 and halves the
-    learning rate it bears.
+    PD-ASGD runs with ``slack=0``, its most stable setting. With one queued batch its staleness reaches 2, which halves
+    its largest stable learning rate.
     """
     if positive_int("workers", workers) < 2:
-        raise ArgumentError("a race needs workers >= 2: with one, every method is SGD")
+        raise ArgumentError(f"workers={workers} makes every method in the race plain SGD. Use at least 2 workers.")
     return {
         "SGD": SGD(),
         "SyncSGD": SyncSGD(workers),
@@ -68,26 +69,34 @@ def contestants(workers: int) -> dict[str, Method]:
 
 
 def tuned_rates(workers: int, condition: str) -> tuple[dict[str, Rule], str]:
-    """The stored learning rate of each contestant, and a sentence that says where it comes from.
+    """Load the tuned learning rates of the race.
 
     Args:
-        condition: "equal" or "slowed".
+        workers: Number of workers. The rates of the nearest tuned worker count are used.
+        condition: "equal" (no straggler) or "slowed" (one straggler).
+
+    Returns:
+        The optimizer of each method, and a table note that explains the tuning.
     """
     path = shipped_folder() / RATES
     try:
-        stored = json.loads(path.read_text(encoding="utf-8"))
-        tuned_for = min(map(int, stored["workers"]), key=lambda n: (abs(n - workers), n))
-        rates = list(stored["workers"][str(tuned_for)][condition]["rates"].values())
+        tuning = json.loads(path.read_text(encoding="utf-8"))
+        tuned_workers = min(map(int, tuning["workers"]), key=lambda count: (abs(count - workers), count))
+        rates = tuning["workers"][str(tuned_workers)][condition]["rates"].values()
     except (OSError, ValueError, KeyError) as error:
         raise DataError(
-            f"the tuned learning rates cannot be read from {path} ({error}): run bench/tune_race.py"
+            f"The tuned learning rates cannot be read from {path} ({error}). Recreate them with bench/tune_race.py."
         ) from None
-    grid = ", ".join(f"{rate:g}" for rate in stored["grid"])
-    words = f"Learning rates: {stored['rule']}; grid {grid}, seeds {stored['seeds']}, {condition} workers"
-    words += f", model {stored['model']}, {stored['samples']:,} samples"
-    if tuned_for != workers:
-        words += f"; tuned for {tuned_for} workers, not for {workers}"
-    return dict(zip(contestants(workers), (SGDRule(lr=rate) for rate in rates))), words + "."
+
+    grid = ", ".join(f"{rate:g}" for rate in tuning["grid"])
+    straggler = "one straggler" if condition == "slowed" else "no straggler"
+    note = (
+        f"Learning rates were tuned per method with model {tuning['model']}, {tuning['samples']:,} samples and "
+        f"{straggler} (grid: {grid}; seeds: {tuning['seeds']}). Criterion: {tuning['rule']}."
+    )
+    if tuned_workers != workers:
+        note += f" The rates were tuned for {tuned_workers} workers, not for {workers}."
+    return {name: SGDRule(lr=rate) for name, rate in zip(contestants(workers), rates)}, note
 
 
 def run_race(
@@ -104,55 +113,85 @@ def run_race(
     finished: Callable[[Comparison], None] = lambda comparison: None,
     say: Callable[[str], object] = lambda line: None,
 ) -> None:
-    """Fill ``race`` run by run: all workers equal, then one slow.
+    """Train the five methods of the race, first without and then with a straggler.
 
     Args:
-        devices: as in `minilayup.compare`.
-        equal_rate: one learning rate for all instead of the tuned ones: then synchronous SGD looks worse than it is,
-            since N workers make N times fewer updates from the same samples.
-        first: called when all arguments have been checked, before anything runs.
-        finished: called with each condition's comparison when it is complete.
-        say: told in a line what is about to run, and as each run ends what came of it.
+        race: The sweep to fill in place, so that finished runs survive an interrupt.
+        workers: Threads per method.
+        model: Name of a Fashion-MNIST model.
+        samples: Training samples per run.
+        seeds: Runs per method and condition.
+        engine: Engine name or object, as in `minilayup.train`.
+        devices: Devices to train on, as in `minilayup.compare`.
+        equal_rate: One learning rate for all methods instead of the tuned rates. This handicaps synchronous SGD, which
+            makes N times fewer updates from the same samples with N workers.
+        first: Callback invoked after argument validation and before the first run.
+        finished: Callback that receives each condition's completed comparison.
+        say: Function that prints a line: first the plan, then the outcome of each run.
     """
     positive_int("samples", samples)
-    kind = choose("engine", engine, ENGINES) if isinstance(engine, str) else str(engine)
+    if isinstance(engine, str):
+        choose("engine", engine, ENGINES)
     task = fashion_mnist(model=model)
     methods = contestants(workers)
+
     conditions: dict[str, dict[str, Any]] = {}
     for condition, slow in (("equal", {}), ("slowed", {workers - 1: SLOWDOWN})):
         if equal_rate is None:
-            rules, words = tuned_rates(workers, condition)
+            rules, note = tuned_rates(workers, condition)
         else:
             rules = {name: SGDRule(lr=equal_rate) for name in methods}
-            words = f"One learning rate for all, {equal_rate:g}, by request: not tuned for any method."
-        words += f" Warm-up over {WARM_UP:,} samples."
-        speed = "all workers equally fast" if not slow else f"thread {workers - 1} is {SLOWDOWN:g} times slower"
-        comparison = Comparison(f"{task.name}: {speed}", {}, TARGET, notes=[words])
+            note = f"All methods use the requested learning rate {equal_rate:g}, which was not tuned."
+        note += f" The warm-up lasts {WARM_UP:,} samples."
+        # The title is the only label of a condition in results.json, so scripts may depend on its wording.
+        speeds = f"thread {workers - 1} is {SLOWDOWN:g} times slower" if slow else "all workers equally fast"
+        comparison = Comparison(f"{task.name}: {speeds}", results={}, target=TARGET, notes=[note])
         conditions[condition] = {"rule": rules, "slow": slow, "into": comparison}
+
     runs = len(methods) * len(conditions) * positive_int("seeds", seeds)
-    check_devices(devices, virtual=kind.lower().startswith("virtual"), threads=workers)
+    check_devices(devices, virtual=engine == "virtual" or isinstance(engine, Virtual), threads=workers)
+
     first()
-    times = "once" if seeds == 1 else f"{seeds} times"
-    say(f"{len(methods)} methods learn {task.name} from {samples:,} samples, {times} each: first with {workers} equal "
-        f"workers, then with one {SLOWDOWN:g} times slower. {runs} runs, engine {kind}.")  # fmt: skip
-    # Without a terminal what is said of each run is enough.
-    sweep(task, methods, conditions, into=race, finished=finished, target=TARGET, samples=samples, seeds=seeds,
-          schedule=WarmUp(WARM_UP), engine=engine, devices=devices, done=lines(runs, say),
-          progress=sys.stderr.isatty())  # fmt: skip
+    say(
+        f"{runs} runs of {samples:,} samples: {len(methods)} methods with {format_count(seeds, 'seed')} each, first "
+        f"without and then with a straggler ({SLOWDOWN:g} times slower)."
+    )
+    sweep(
+        task,
+        methods,
+        conditions,
+        into=race,
+        finished=finished,
+        target=TARGET,
+        samples=samples,
+        seeds=seeds,
+        schedule=WarmUp(WARM_UP),
+        engine=engine,
+        devices=devices,
+        done=make_run_logger(runs, say),
+        progress=sys.stderr.isatty(),  # In a log file, one line per run is enough.
+    )
 
 
-def lines(runs: int, say: Callable[[str], object]) -> Callable[[str, Outcome], None]:
-    """What `compare` calls as each run ends: it says what came of it, and how long the others will take."""
-    begun, numbers = time.monotonic(), itertools.count(1)
+def make_run_logger(runs: int, echo: Callable[[str], object]) -> Callable[[str, Outcome], None]:
+    """Return a callback for `compare` that prints each run's outcome and the estimated time until all ``runs`` end."""
+    start = time.monotonic()
+    counter = itertools.count(1)
 
-    def done(name: str, outcome: Outcome) -> None:
-        number = next(numbers)
-        left = (time.monotonic() - begun) / number * (runs - number)
+    def on_run_end(name: str, outcome: Outcome) -> None:
+        count = next(counter)
         if isinstance(outcome, Diverged):
-            found = "diverged"
+            status = "diverged"
         else:
-            found = f"{outcome.metric} {outcome.score:.1%} after {in_digits([outcome.seconds])} {outcome.unit}"
-        rest = f"; about {left / 60:.0f} min left" if left >= 60 else f"; about {left:.0f} s left" if left else ""
-        say(f"{number:>3} of {runs}  {name}: {found}{rest}")
+            status = f"{outcome.metric} {outcome.score:.1%} after {format_times([outcome.seconds])} {outcome.unit}"
+            if outcome.settings["slow"]:
+                status += " with a straggler"
 
-    return done
+        remaining = (time.monotonic() - start) / count * (runs - count)
+        if remaining >= 60:
+            status += f"; about {remaining / 60:.0f} min left"
+        elif remaining:
+            status += f"; about {remaining:.0f} s left"
+        echo(f"{count:>3} of {runs}  {name}: {status}")
+
+    return on_run_end

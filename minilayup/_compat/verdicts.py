@@ -1,0 +1,6 @@
+"""The test on verdict strings that earlier releases offered. The package itself uses `Comparison.rank`."""
+
+
+def is_good(verdict: str | None) -> bool:
+    """Return whether a string from `Comparison.verdicts` marks the best method or one not significantly behind it."""
+    return verdict is not None and verdict.startswith(("fastest", "best", "unclear"))
