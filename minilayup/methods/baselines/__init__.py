@@ -1,1 +1,1 @@
-"""Data-parallel baselines that the taught methods are compared with."""
+"""Data-parallel baselines from the literature, for comparison with LayUp and PD-ASGD."""

@@ -1,4 +1,4 @@
-"""AD-PSGD: after each gradient, a worker and a random neighbour both go to the midpoint of their weights."""
+"""AD-PSGD: after computing each gradient, a worker averages its weights with those of a random neighbor."""
 
 from __future__ import annotations
 
@@ -21,15 +21,19 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class ADPSGD(Method):
-    """Asynchronous decentralised parallel SGD (Lian et al. 2018, arXiv 1710.06952, algorithm 1): a gradient at x_i,
-    then ``x_i, x_j = (x_i + x_j) / 2`` with a random neighbour j, then ``x_i -= lr opt(g)``.
+    """Asynchronous decentralized parallel SGD (Lian et al. 2018, arXiv 1710.06952, Algorithm 1).
 
-    The authors' code averages in a second thread, as often as the network allows, and whole models at once; here it is
-    once a batch, layer by layer.  Nobody is locked, so the graph need not be bipartite, as theirs must.
+    As in the paper, worker i computes a gradient g at its weights x_i, picks a random neighbor j and applies::
+
+        x_i = x_j = (x_i + x_j) / 2
+        x_i -= lr * optimizer(g)
+
+    The authors' code averages whole models in a second thread, as often as the network allows. This implementation
+    averages once per batch, layer by layer. It does not lock workers, so unlike theirs it needs no bipartite graph.
 
     Args:
-        workers: replicas.
-        topology: who is whose neighbour, as for `LayUp`.
+        workers: Number of workers, each with its own replica.
+        topology: Communication graph, as a name or a NetworkX graph. See `LayUp`.
     """
 
     workers: int = 2
@@ -40,21 +44,21 @@ class ADPSGD(Method):
         peers_of(self.topology, self.workers)
 
     def programs(self, run: Run) -> list[Program]:
-        x = [run.replica(i) for i in range(self.workers)]
+        replicas = [run.replica(i) for i in range(self.workers)]
         peers = peers_of(self.topology, self.workers)
 
         def worker(i: int) -> None:
-            j = i
+            peer = i
 
-            def average_and_write(view: View, layer: Layer, grads: Grads) -> None:
-                if j != i:
-                    run.put(i, j, layer)
+            def average_and_update(view: View, layer: Layer, grads: Grads) -> None:
+                if peer != i:
+                    run.put(i, peer, layer)
                 run.write(view, layer, grads)
 
-            view = run.view(x[i], average_and_write, "block")
+            view = run.view(replicas[i], average_and_update, update="block")
             for batch in run.batches(i):
                 if peers[i]:
-                    j = choose_peer(peers[i], run.random(i))
+                    peer = choose_peer(peers[i], run.random(i))
                 loss = view.forward(batch)
                 view.backward(loss)
 

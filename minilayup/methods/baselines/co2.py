@@ -1,4 +1,4 @@
-"""CO2: local SGD whose all-reduce has a whole round of time, because its mean is used one round late."""
+"""CO2: local SGD that applies each round's average one round late, so that the all-reduce overlaps with training."""
 
 from __future__ import annotations
 
@@ -16,22 +16,30 @@ from ..base import Method
 
 @dataclass(frozen=True)
 class CO2(Method):
-    """Full overlap of communication with computation (Sun et al. 2024, arXiv 2401.16265).
+    """Local SGD with full communication-computation overlap (Sun et al. 2024, arXiv 2401.16265).
 
-    Round t takes each worker from x_t to weights of its own, whose mean y_t is on its way during round t + 1:
-    ``m = clip(beta m + (x_(t-1) - y_(t-1)) / gap, -phi, phi)``, ``x_(t+1) = x_t - alpha m``.  At the end of the
-    run the last round's mean is waited for and used.
+    In round t, every worker trains locally from x_t. The mean y_t of the resulting weights is all-reduced during round
+    t + 1, so the outer update uses the previous round's mean::
 
-    The paper's text was not available; this is how we read its abstract and the released code.  There the clip has no
-    effect (``phi=None``), and the penalty on the gap between x_t and x_(t-1) is the constant ``gap``.  It is needed
-    where a round is so long that it reaches the bottom of a steep direction: late steps then go in circles.
+        m = clip(beta * m + (x_(t-1) - y_(t-1)) / gap, -phi, phi)
+        x_(t+1) = x_t - alpha * m
+
+    At the end of the run, workers wait for the last round's mean and apply it too.
+
+    The paper's full text was not available. This is our reconstruction from its abstract and the released code. In that
+    code, clipping has no effect (``phi=None``) and the penalty for the gap between x_t and x_(t-1) is the constant
+    ``gap``. The penalty is needed when a round is long enough to reach the minimum along a high-curvature direction,
+    because the delayed updates then oscillate.
+
+    The defaults are those of the released code, with its ``beta`` for up to 16 GPUs.
 
     Args:
-        workers: replicas.
-        steps: of a round; 48 and the other defaults are the code's, beta for up to 16 GPUs.
-        alpha, beta: outer learning rate and momentum.
-        gap: by which late steps are divided.
-        phi: largest element of the momentum; None: no limit.
+        workers: Number of workers, each with its own replica.
+        steps: Local steps per round.
+        alpha: Outer learning rate.
+        beta: Outer momentum.
+        gap: Staleness penalty by which the delayed update is divided.
+        phi: Element-wise clipping threshold for the outer momentum, or None to disable clipping.
     """
 
     workers: int = 2
@@ -57,19 +65,19 @@ class CO2(Method):
         momenta = [run.zeros_like(replica) for replica in replicas]
 
         def worker(i: int) -> None:
-            view = run.view(replicas[i], run.write, "block")
-            starts_before = [x.clone() for x in starts[i]]
-            coming: Reduction | None = None
+            view = run.view(replicas[i], run.write, update="block")
+            previous_starts = [x.clone() for x in starts[i]]
+            pending: Reduction | None = None
 
-            def outer_step(y_before: list[Tensor]) -> None:
-                for x, x_before, y, m in zip(starts[i], starts_before, y_before, momenta[i]):
-                    m.mul_(self.beta).add_(x_before - y, alpha=1 / self.gap)
+            def outer_step(previous_means: list[Tensor]) -> None:
+                for x, previous_x, y, m in zip(starts[i], previous_starts, previous_means, momenta[i]):
+                    m.mul_(self.beta).add_(previous_x - y, alpha=1 / self.gap)
                     if self.phi is not None:
                         m.clamp_(-self.phi, self.phi)
-                    x_before.copy_(x)
+                    previous_x.copy_(x)
                     x.sub_(m, alpha=self.alpha)
 
-            def go_on_from_start() -> None:
+            def load_outer_weights() -> None:
                 for layer, x in zip(replicas[i].layers, starts[i]):
                     run.overwrite(layer, x)
 
@@ -78,12 +86,13 @@ class CO2(Method):
                 view.backward(loss)
                 if batch.last:
                     y = [flat.clone() for flat in replicas[i].flats]
-                    if coming is not None:
-                        outer_step(coming.wait())
-                    coming = run.begin_all_reduce(i, y)
-                    go_on_from_start()
-            if coming is not None:
-                outer_step(coming.wait())
-                go_on_from_start()
+                    if pending is not None:
+                        outer_step(pending.wait())
+                    pending = run.begin_all_reduce(i, y)
+                    load_outer_weights()
+
+            if pending is not None:
+                outer_step(pending.wait())
+                load_outer_weights()
 
         return [Program(i, partial(worker, i)) for i in range(self.workers)]

@@ -1,4 +1,4 @@
-"""torch's own DistributedDataParallel: the synchronous baseline that everybody uses."""
+"""PyTorch's DistributedDataParallel, the standard synchronous baseline."""
 
 from __future__ import annotations
 
@@ -16,13 +16,17 @@ from ...threads import Program
 from ..base import Method
 
 
-class Whole(nn.Module):
-    """A model and its loss.  DistributedDataParallel only sees what it is called for itself, and a loss may call other
-    methods of the model than ``forward``."""
+class ModelWithLoss(nn.Module):
+    """A module whose forward pass computes a model's loss.
+
+    DistributedDataParallel tracks only calls to its own ``forward``, whereas a loss function may call any method of the
+    model. Wrapping both puts the whole computation inside that call.
+    """
 
     def __init__(self, model: nn.Module, loss: Callable[[nn.Module, Any], Tensor]) -> None:
         super().__init__()
-        self.model, self.loss = model, loss
+        self.model = model
+        self.loss = loss
 
     def forward(self, data: Any) -> Tensor:
         return self.loss(self.model, data)
@@ -30,14 +34,15 @@ class Whole(nn.Module):
 
 @dataclass(frozen=True)
 class DDP(Method):
-    """Synchronous SGD by ``torch.nn.parallel.DistributedDataParallel`` (Li et al. 2020, arXiv 2006.15704).
+    """Synchronous SGD with ``torch.nn.parallel.DistributedDataParallel`` (Li et al. 2020, arXiv 2006.15704).
 
-    It averages the gradients, in buckets, while the backward pass still computes; then each worker writes its replica.
-    The same numbers as `SyncSGD`, up to rounding.  Each worker is a process: ``engine="processes"``.
+    Gradients are all-reduced in buckets during the backward pass, and each worker then updates its replica. Results
+    match `SyncSGD` up to rounding. Each worker needs its own process, as with ``engine="processes"``.
 
     Args:
-        find_unused_parameters: torch's own: each batch may use other layers, which takes a little longer.  Where the
-            first batch does not use all, `minilayup.train` sets it.
+        workers: Number of workers, each with its own replica.
+        find_unused_parameters: Passed to DistributedDataParallel. It lets each batch use a different subset of the
+            layers, at a small cost. `minilayup.train` enables it if the first batch leaves some layers unused.
     """
 
     workers: int = 2
@@ -52,16 +57,17 @@ class DDP(Method):
     def programs(self, run: Run) -> list[Program]:
         replicas = [run.replica(i) for i in range(self.workers)]
 
-        def data_parallel(*model_and_loss: Any) -> nn.Module:
-            return DistributedDataParallel(Whole(*model_and_loss), find_unused_parameters=self.find_unused_parameters)
+        def wrap_in_ddp(model: nn.Module, loss: Callable[[nn.Module, Any], Tensor]) -> nn.Module:
+            module = ModelWithLoss(model, loss)
+            return DistributedDataParallel(module, find_unused_parameters=self.find_unused_parameters)
 
         def worker(i: int) -> None:
-            view = run.view(replicas[i], run.write, "block")
-            view.wrap(data_parallel)
-            size = sum(layer.flat.nbytes for layer in replicas[i].layers)
+            view = run.view(replicas[i], run.write, update="block")
+            view.wrap(wrap_in_ddp)
+            gradient_bytes = sum(layer.flat.nbytes for layer in replicas[i].layers)
             for batch in run.rounds(i):
                 loss = view.forward(batch)
                 view.backward(loss)
-                run.meeting.sent(i, size)
+                run.meeting.sent(i, gradient_bytes)
 
         return [Program(i, partial(worker, i)) for i in range(self.workers)]

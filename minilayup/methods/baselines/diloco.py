@@ -1,4 +1,4 @@
-"""DiLoCo: many local steps, then an outer optimiser takes the mean of the way they went for a gradient."""
+"""DiLoCo: after many local steps, an outer optimizer uses the workers' mean weight change as its gradient."""
 
 from __future__ import annotations
 
@@ -13,16 +13,22 @@ from ..base import Method
 
 @dataclass(frozen=True)
 class DiLoCo(Method):
-    """Each worker makes H steps from theta; then ``delta = mean_i (theta - theta_i)`` and SGD with Nesterov momentum:
-    ``v = mu v + delta``, ``theta -= eta (delta + mu v)`` (Douillard et al. 2023, arXiv 2311.08105, algorithm 1).
+    """Distributed low-communication training (Douillard et al. 2023, arXiv 2311.08105, Algorithm 1).
 
-    The paper's inner optimiser is AdamW, whose state stays with its worker: ``rule=rules.AdamW(...)``.
+    As in the paper, each worker i takes H local steps from the shared weights theta to theta_i. The outer optimizer,
+    SGD with Nesterov momentum, then applies::
+
+        delta = mean_i(theta - theta_i)
+        v = mu * v + delta
+        theta -= eta * (delta + mu * v)
+
+    The paper's inner optimizer is AdamW, with state local to each worker. Pass ``rule=rules.AdamW(...)`` to match it.
 
     Args:
-        workers: replicas.
-        steps: H; the paper's 500, though a short run wants fewer.
-        outer_lr: eta.
-        outer_momentum: mu.
+        workers: Number of workers, each with its own replica.
+        steps: Local steps per round, H. The default is the paper's; use fewer for a short run.
+        outer_lr: Outer learning rate, eta.
+        outer_momentum: Outer momentum, mu.
     """
 
     workers: int = 2
@@ -43,7 +49,7 @@ class DiLoCo(Method):
         momenta = [run.zeros_like(replica) for replica in replicas]
 
         def worker(i: int) -> None:
-            view = run.view(replicas[i], run.write, "block")
+            view = run.view(replicas[i], run.write, update="block")
             for batch in run.rounds(i, self.steps):
                 loss = view.forward(batch)
                 view.backward(loss)

@@ -1,4 +1,4 @@
-"""GoSGD: now and then a worker pushes its whole model into another one's queue."""
+"""GoSGD: a worker occasionally pushes its whole model into the inbox of a random peer."""
 
 from __future__ import annotations
 
@@ -16,15 +16,20 @@ from ..base import Method
 
 @dataclass(frozen=True)
 class GoSGD(Method):
-    """Gossip SGD with sum-weights (Blot et al. 2016, arXiv 1611.09726, and 2019, arXiv 1804.01852).
+    """Gossip SGD with push-sum weights (Blot et al. 2016, arXiv 1611.09726, and 2019, arXiv 1804.01852).
 
-    Each message (x_s, a_s) waits until its receiver begins its next batch, and is merged then:
-    ``x_i = (a_i x_i + a_s x_s) / (a_i + a_s)``, ``a_i += a_s``.  Ours differs in form only: masses sum to n
-    instead of 1, and each layer has its own.  The code in Theano-MPI merges after the gradient step, not before it.
+    A message holds the sender's parameters x_s and push-sum weight a_s. It stays in the inbox of worker i until that
+    worker starts its next batch and merges it::
+
+        x_i = (a_i * x_i + a_s * x_s) / (a_i + a_s)
+        a_i += a_s
+
+    This implementation differs from the papers only in form: the push-sum weights sum to the number of workers instead
+    of 1, and each layer has its own. The code in Theano-MPI merges after the gradient step rather than before it.
 
     Args:
-        workers: replicas.
-        probability: that a step is followed by a push; 0.01 as in that code, which is little for a short run.
+        workers: Number of workers, each with its own replica.
+        probability: Probability of a push after each step. The default is Theano-MPI's, which is low for a short run.
     """
 
     workers: int = 2
@@ -38,18 +43,18 @@ class GoSGD(Method):
         return Inbox()
 
     def programs(self, run: Run) -> list[Program]:
-        x = [run.replica(i) for i in range(self.workers)]
+        replicas = [run.replica(i) for i in range(self.workers)]
         peers = peers_of("complete", self.workers)
 
         def worker(i: int) -> None:
-            view = run.view(x[i], run.write, "block")
+            view = run.view(replicas[i], run.write, update="block")
             for batch in run.batches(i):
-                run.take(i)  # merge all that waits
+                run.take(i)  # Merge all messages in the inbox.
                 loss = view.forward(batch)
                 view.backward(loss)
                 if peers[i] and run.random(i).random() < self.probability:
-                    j = choose_peer(peers[i], run.random(i))
-                    for layer in x[i].layers:  # a_i /= 2; (x_i, a_i) waits for j
-                        run.put(i, j, layer)
+                    peer = choose_peer(peers[i], run.random(i))
+                    for layer in replicas[i].layers:
+                        run.put(i, peer, layer)  # Halve a_i, and queue (x_i, a_i) in the peer's inbox.
 
         return [Program(i, partial(worker, i)) for i in range(self.workers)]

@@ -1,4 +1,4 @@
-"""LAPSGD: Hogwild! on each device, and now and then the mean of all devices, for which nobody stops."""
+"""LAPSGD: Hogwild! on each device, with periodic averaging across devices that does not pause training."""
 
 from __future__ import annotations
 
@@ -19,27 +19,27 @@ from ..base import Method
 
 @dataclass(frozen=True)
 class LAPSGD(Method):
-    """Locally-asynchronous parallel SGD (Chatterjee, Kungurtsev and Alistarh 2022, arXiv 2203.06638).
+    """Locally asynchronous parallel SGD (Chatterjee, Kungurtsev and Alistarh 2022, arXiv 2203.06638).
 
-    The P trainers of a device share its weights x_i, without a lock, and each has a momentum of its own.  When the
-    fastest device has made K steps since the last time, one more program on each takes a copy y_i, has the mean y of
-    all, and adds the difference: ``x_i += y - y_i``.  So no step that is made meanwhile is lost.
+    On device i, P trainer threads update the shared weights x_i without locks, each with its own momentum. Whenever the
+    fastest device has taken another K steps, an extra thread on each device copies x_i to y_i, all-reduces the copies
+    to their mean y, and applies ``x_i += y - y_i``. Adding the difference preserves updates made during the all-reduce.
 
-    In the authors' code K counts from the slowest device's steps at the last time: with one that lags by K it averages
-    without a pause.  Here it counts from the fastest one's.
+    The authors' code counts K from the slowest device's step count at the previous averaging, so it averages
+    continuously once a device lags by K steps. This implementation counts from the fastest device's step count.
 
     Args:
-        workers: devices; each has a replica.
-        trainers: P.
-        steps: K.
-        post_local: samples after which K is that; until then it is 1.
+        workers: Number of devices, each with its own replica.
+        trainers: Trainer threads per device, P.
+        steps: Steps between two averaging rounds, K.
+        post_local: Number of initial training samples during which K is 1.
     """
 
     workers: int = 2
     trainers: int = 4
     steps: int = 16
     post_local: int = 0
-    synchronous = True  # for the mean all devices are needed
+    synchronous = True  # The all-reduce needs every device.
     common_memory = True
 
     def __post_init__(self) -> None:
@@ -56,42 +56,63 @@ class LAPSGD(Method):
         return {*range(self.workers), "worker"}
 
     def programs(self, run: Run) -> list[Program]:
-        x = [run.replica(i) for i in range(self.workers)]
-        averaged = run.memory.integers(self.workers)  # steps of the fastest device at the last time, by device
-        trainers = [
-            Program(i, partial(self.train, run, x[i], run.own_state(x[i]), p))
-            for i in range(self.workers)
-            for p in range(self.trainers)
-        ]
-        return trainers + [Program(i, partial(self.average, run, x, averaged, i), "mean") for i in range(self.workers)]
+        replicas = [run.replica(i) for i in range(self.workers)]
+        last_averaged = run.memory.integers(self.workers)
+
+        programs = []
+        for i, replica in enumerate(replicas):
+            for p in range(self.trainers):
+                programs.append(Program(i, partial(self.train, run, replica, run.own_state(replica), p)))
+        for i in range(self.workers):
+            programs.append(Program(i, partial(self.average, run, replicas, last_averaged, i), group="mean"))
+        return programs
 
     def train(self, run: Run, x: Replica, momentum: list[Any], p: int) -> None:
-        """Trainer p of a device."""
+        """Run one trainer thread.
+
+        Args:
+            run: The current run.
+            x: The replica that the device's trainers share.
+            momentum: This trainer's optimizer state, one entry per layer.
+            p: Index of the trainer on its device.
+        """
 
         def write(view: View, layer: Layer, grads: Grads) -> None:
             run.write(view, layer, grads, state=momentum[layer.index])
 
-        view = run.view(x, write, "block")
+        view = run.view(x, write, update="block")
         for batch in run.batches(x.worker):
             loss = view.forward(batch)
             view.backward(loss)
 
     def average(self, run: Run, x: list[Replica], averaged: list[int], i: int) -> None:
-        """The program of device i that has the mean taken."""
+        """Run the averaging thread of one device.
 
-        def fastest() -> int:
+        Args:
+            run: The current run.
+            x: The replicas of all devices.
+            averaged: Each device's record of the fastest device's step count at the previous averaging.
+            i: Index of this device.
+        """
+
+        def max_steps() -> int:
             return max(replica.batches for replica in x)
 
         def is_due() -> bool:
             samples = averaged[i] * self.workers * run.budget.batch_size
-            return fastest() >= averaged[i] + (1 if samples < self.post_local else self.steps)
+            interval = 1 if samples < self.post_local else self.steps
+            return max_steps() >= averaged[i] + interval
 
+        replica = x[i]
         while True:
             run.wait_until(is_due)
-            if not is_due():  # no batch is left
+            if not is_due():  # The wait ended because no batches are left.
                 return
-            y_i = [torch.tensor(float(fastest()), device=x[i].flats[0].device), *(flat.clone() for flat in x[i].flats)]
-            steps, *y = run.all_reduce(i, y_i)
-            for layer, mean, own in zip(x[i].layers, y, y_i[1:]):
-                run.add(layer, mean - own)
-            averaged[i] = int(steps)  # the same at all devices, though each may have seen another number
+
+            # Devices may read different step counts. All-reducing the count makes them agree on the next round.
+            steps = torch.tensor(float(max_steps()), device=replica.flats[0].device)
+            copies = [flat.clone() for flat in replica.flats]
+            mean_steps, *means = run.all_reduce(i, [steps, *copies])
+            for layer, mean, copy in zip(replica.layers, means, copies):
+                run.add(layer, mean - copy)
+            averaged[i] = int(mean_steps)

@@ -1,4 +1,4 @@
-"""Local SGD: workers train alone for H steps, then go on from the mean of their weights."""
+"""Local SGD: workers train independently for H steps and then average their weights."""
 
 from __future__ import annotations
 
@@ -13,15 +13,18 @@ from ..base import Method
 
 @dataclass(frozen=True)
 class LocalSGD(Method):
-    """H local steps of each worker, then ``x_i = 1/n sum_j x_j`` (Stich 2019, arXiv 1805.09767, algorithm 1).
+    """SGD with periodic weight averaging (Stich 2019, arXiv 1805.09767, Algorithm 1).
 
-    Post-local SGD (Lin et al. 2020, arXiv 1808.07217) averages after every step at first.  The optimiser's state and
-    BatchNorm statistics stay with their worker, as in the code of LPP-SGD (arXiv 2203.06638), whose H is the default.
+    As in the paper, each worker takes H local steps and then sets ``x_i = mean_j(x_j)``. Post-local SGD (Lin et al.
+    2020, arXiv 1808.07217) starts with a phase that averages after every step.
+
+    Following the code of LPP-SGD (arXiv 2203.06638), optimizer state and BatchNorm statistics stay local to each
+    worker. The default H also comes from that code.
 
     Args:
-        workers: replicas.
-        steps: H.
-        post_local: samples after which local steps begin; until then H is 1.
+        workers: Number of workers, each with its own replica.
+        steps: Local steps per round, H.
+        post_local: Number of initial training samples during which H is 1.
     """
 
     workers: int = 2
@@ -35,18 +38,19 @@ class LocalSGD(Method):
         positive_int("post_local", self.post_local, at_least=0)
 
     def programs(self, run: Run) -> list[Program]:
-        x = [run.replica(i) for i in range(self.workers)]
+        replicas = [run.replica(i) for i in range(self.workers)]
 
-        def steps(samples: int) -> int:
+        def round_length(samples: int) -> int:
             return 1 if samples < self.post_local else self.steps
 
         def worker(i: int) -> None:
-            view = run.view(x[i], run.write, "block")
-            for batch in run.rounds(i, steps):
+            view = run.view(replicas[i], run.write, update="block")
+            for batch in run.rounds(i, round_length):
                 loss = view.forward(batch)
                 view.backward(loss)
                 if batch.last:
-                    for layer, mean in zip(x[i].layers, run.all_reduce(i, x[i].flats)):
+                    means = run.all_reduce(i, replicas[i].flats)
+                    for layer, mean in zip(replicas[i].layers, means):
                         run.overwrite(layer, mean)
 
         return [Program(i, partial(worker, i)) for i in range(self.workers)]

@@ -1,4 +1,4 @@
-"""LPPSGD: as LAPSGD, but every other batch a trainer computes gradients for its own block of layers only."""
+"""LPPSGD: LAPSGD in which each trainer updates only its own block of layers on every other batch."""
 
 from __future__ import annotations
 
@@ -16,16 +16,21 @@ from .lapsgd import LAPSGD
 
 @dataclass(frozen=True)
 class LPPSGD(LAPSGD):
-    """Locally-partitioned asynchronous parallel SGD (Chatterjee, Kungurtsev and Alistarh 2022, arXiv 2203.06638).
+    """Locally partitioned asynchronous parallel SGD (Chatterjee, Kungurtsev and Alistarh 2022, arXiv 2203.06638).
 
-    The weights are cut into P blocks of about equal size, one for each trainer of a device.  It takes turns: one batch
-    for all gradients, one for those of its block, whose backward pass ends there and is shorter the nearer the block is
-    to the output.  The authors cut between tensors, here it is between layers; with more trainers than layers some have
-    no block, and compute all gradients each time.
+    This extends `LAPSGD`. The model is partitioned into P blocks of about equal size, one per trainer on a device. A
+    trainer alternates between a full backward pass and a partial one that computes only its block's gradients. The
+    partial pass stops at that block, so it is cheaper for blocks near the output.
+
+    The authors partition between tensors, whereas this implementation partitions between layers. With more trainers
+    than layers, some trainers get no block and always run full passes.
 
     Args:
-        workers, trainers, steps, post_local: as for `LAPSGD`.
-        full_until: samples until which all batches are for all gradients.
+        workers: Number of devices, each with its own replica.
+        trainers: Trainer threads per device, P.
+        steps: Steps between two averaging rounds.
+        post_local: Number of initial training samples during which the replicas are averaged after every step.
+        full_until: Number of initial training samples during which every backward pass is full.
     """
 
     full_until: int = 0
@@ -38,18 +43,24 @@ class LPPSGD(LAPSGD):
         def write(view: View, layer: Layer, grads: Grads) -> None:
             run.write(view, layer, grads, state=momentum[layer.index])
 
-        view = run.view(x, write, "block")
-        block, partly = blocks(x, self.trainers)[p], False
+        view = run.view(x, write, update="block")
+        block = partition_layers(x, self.trainers)[p]
+        is_partial = False
         for batch in run.batches(x.worker):
-            view.train_only(block if partly else None)
+            view.train_only(block if is_partial else None)
             loss = view.forward(batch)
             view.backward(loss)
-            partly = not partly and batch.samples >= self.full_until and len(block) > 0
+            is_partial = not is_partial and batch.samples >= self.full_until and len(block) > 0
 
 
-def blocks(x: Replica, count: int) -> list[range]:
-    """Cut a replica's layers into so many blocks in a row, of about as many weights each.  Some may be empty."""
-    sizes = [sum(tensor.numel() for tensor in layer.tensors) for layer in x.layers]
-    middles = [sum(sizes[:k]) + size / 2 for k, size in enumerate(sizes)]
-    starts = [sum(middle * count < p * sum(sizes) for middle in middles) for p in range(count + 1)]
-    return [range(start, stop) for start, stop in pairwise(starts)]
+def partition_layers(replica: Replica, count: int) -> list[range]:
+    """Split a replica's layer indices into ``count`` ranges with about equal parameter counts. Some may be empty."""
+    sizes = [sum(tensor.numel() for tensor in layer.tensors) for layer in replica.layers]
+    total = sum(sizes)
+
+    # A layer belongs to the block that contains its middle parameter.
+    midpoints = [sum(sizes[:index]) + size / 2 for index, size in enumerate(sizes)]
+    boundaries = []
+    for block in range(count + 1):
+        boundaries.append(sum(midpoint * count < block * total for midpoint in midpoints))
+    return [range(start, stop) for start, stop in pairwise(boundaries)]

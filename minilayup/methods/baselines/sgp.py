@@ -1,4 +1,4 @@
-"""SGP: after each step a worker pushes half of its weights to the next one on a graph that turns."""
+"""SGP: push-sum gossip after every step, over a directed graph that changes from step to step."""
 
 from __future__ import annotations
 
@@ -18,17 +18,21 @@ from ..base import Method
 
 @dataclass(frozen=True)
 class SGP(Method):
-    """Stochastic gradient push (Assran et al. 2019, arXiv 1811.10792, algorithm 1), and its overlap variant.
+    """Stochastic gradient push (Assran et al. 2019, arXiv 1811.10792, Algorithm 1) and its overlap variant.
 
-    Worker i has x_i with the mass w_i and computes at ``z_i = x_i / w_i``: ``x_i -= lr opt(g(z_i))``.  It sends half of
-    x_i and w_i to worker i + 1, 2, 4, … in turn, and adds what comes from worker i - 1, 2, 4, ….  Nobody waits for all.
+    In the paper, worker i holds parameters x_i and a push-sum weight w_i. It computes a gradient g at the de-biased
+    parameters ``z_i = x_i / w_i`` and applies ``x_i -= lr * optimizer(g)``. It then sends half of x_i and w_i to worker
+    i + h and adds what it receives from worker i - h, where h cycles through 1, 2, 4, and so on. No worker waits for
+    messages from all the others.
 
-    Here z_i is stored, so the step is divided by w_i.  Weight decay therefore acts on z_i; in the authors' code on x_i.
+    This implementation stores z_i and divides each step by w_i. Weight decay therefore acts on z_i, whereas in the
+    authors' code it acts on x_i.
 
     Args:
-        workers: replicas.
-        late: 0: the message is waited for after each step.  More is overlap SGP: one is sent every ``late`` steps and
-            merged when it is there, at the latest when the next one leaves.
+        workers: Number of workers, each with its own replica.
+        late: If 0, a worker waits for the incoming message after every step. A positive value selects overlap SGP,
+            which sends every ``late`` steps and merges each message once it arrives, at the latest before the next
+            send.
     """
 
     workers: int = 2
@@ -44,37 +48,39 @@ class SGP(Method):
 
     def programs(self, run: Run) -> list[Program]:
         n = self.workers
-        z = [run.replica(i) for i in range(n)]
+        replicas = [run.replica(i) for i in range(n)]
         hops = [2**k for k in range((n - 1).bit_length())]
 
         def write(view: View, layer: Layer, grads: Grads) -> None:
             run.write(view, layer, grads, scale=1 / run.mass(view.replica.worker, layer))
 
-        def push(i: int, turn: int) -> Push:
-            hop = hops[turn % len(hops)]
+        def push(i: int, push_index: int) -> Push:
+            hop = hops[push_index % len(hops)]
             return run.push(i, to=(i + hop) % n, source=(i - hop) % n)
 
         def worker(i: int) -> None:
-            view = run.view(z[i], write, "block")
+            view = run.view(replicas[i], write, update="block")
             for batch in run.rounds(i):
                 loss = view.forward(batch)
                 view.backward(loss)
                 if hops:
-                    push(i, turn=batch.index // n).merge()
+                    push(i, push_index=batch.index // n).merge()
 
         def overlapping_worker(i: int) -> None:
-            view = run.view(z[i], write, "block")
-            coming: Push | None = None
+            view = run.view(replicas[i], write, update="block")
+            pending: Push | None = None
             for batch in run.rounds(i):
-                turn, since = divmod(batch.index // n, self.late)
-                if coming is not None and (since == 0 or coming.is_there()):
-                    coming.merge()
-                    coming = None
-                if since == 0 and hops:
-                    coming = push(i, turn)
+                push_index, steps_since_push = divmod(batch.index // n, self.late)
+                if pending is not None and (steps_since_push == 0 or pending.is_there()):
+                    pending.merge()
+                    pending = None
+                if steps_since_push == 0 and hops:
+                    pending = push(i, push_index)
                 loss = view.forward(batch)
                 view.backward(loss)
-            if coming is not None:
-                coming.merge()
 
-        return [Program(i, partial(overlapping_worker if self.late else worker, i)) for i in range(n)]
+            if pending is not None:
+                pending.merge()
+
+        body = overlapping_worker if self.late else worker
+        return [Program(i, partial(body, i)) for i in range(n)]

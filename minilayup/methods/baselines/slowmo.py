@@ -1,4 +1,4 @@
-"""SlowMo: local SGD with a slow momentum over the rounds."""
+"""SlowMo: local SGD with an outer ("slow") momentum across averaging rounds."""
 
 from __future__ import annotations
 
@@ -13,18 +13,22 @@ from ..base import Method
 
 @dataclass(frozen=True)
 class SlowMo(Method):
-    """After tau local steps (Wang et al. 2020, arXiv 1910.00643, algorithm 1), with the round's start x, the workers'
-    mean m and the learning rate gamma: ``u = beta u + (x - m) / gamma``, ``x -= alpha gamma u``; all go on from x.
+    """Local SGD with slow momentum (Wang et al. 2020, arXiv 1910.00643, Algorithm 1).
 
-    Defaults are those of the code in fairscale.  It advises beta 0 below 4 machines, 0.2 for 4, 0.5 for 8 and 0.6 for
-    16, and also takes plain means every 3 steps within a round; here, as in the paper, workers meet at its end only.
-    The base method is local SGD; the paper's other one, SGP, is not there.
+    As in the paper, each worker takes tau local steps from x with learning rate gamma. With m the mean of the resulting
+    weights, the next round starts from the updated x::
+
+        u = beta * u + (x - m) / gamma
+        x -= alpha * gamma * u
+
+    The defaults come from FairScale, which also averages every 3 steps within a round. This implementation follows the
+    paper and averages only at the end of a round. The paper's other base method, SGP, is not supported.
 
     Args:
-        workers: replicas.
-        steps: tau.
-        alpha: slow learning rate.
-        beta: slow momentum.
+        workers: Number of workers, each with its own replica.
+        steps: Local steps per round, tau.
+        alpha: Slow learning rate.
+        beta: Slow momentum. FairScale recommends 0 for fewer than 4 nodes, 0.2 for 4, 0.5 for 8 and 0.6 for 16.
     """
 
     workers: int = 2
@@ -45,12 +49,13 @@ class SlowMo(Method):
         momenta = [run.zeros_like(replica) for replica in replicas]
 
         def worker(i: int) -> None:
-            view = run.view(replicas[i], run.write, "block")
+            view = run.view(replicas[i], run.write, update="block")
             for batch in run.rounds(i, self.steps):
                 loss = view.forward(batch)
                 view.backward(loss)
                 if batch.last:
-                    gamma = max(run.lr(batch), 1e-12)  # it cancels, but for momentum of other rates
+                    # Avoid dividing by zero. Gamma cancels out, except in momentum built up at other learning rates.
+                    gamma = max(run.lr(batch), 1e-12)
                     means = run.all_reduce(i, replicas[i].flats)
                     for layer, x, u, mean in zip(replicas[i].layers, starts[i], momenta[i], means):
                         u.mul_(self.beta).add_(x - mean, alpha=1 / gamma)

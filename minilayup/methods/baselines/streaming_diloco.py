@@ -1,4 +1,4 @@
-"""Streaming DiLoCo: the model is synchronised in fragments, one after the other, while training goes on."""
+"""Streaming DiLoCo: the model is synchronized one fragment at a time while training continues."""
 
 from __future__ import annotations
 
@@ -14,20 +14,22 @@ from ..base import Method
 
 @dataclass(frozen=True)
 class StreamingDiLoCo(Method):
-    """DiLoCo with overlapping communication (Douillard et al. 2025, arXiv 2501.18512, algorithm 2).
+    """DiLoCo with overlapping communication (Douillard et al. 2025, arXiv 2501.18512, Algorithm 2).
 
-    Every H/P steps it is the turn of one of P fragments (layers p, p + P, p + 2P, …: the paper's strided pattern).  Its
-    ``delta = mean_i (theta - theta_i)`` is on its way during tau steps; then comes DiLoCo's outer step, and
-    ``theta_i = (1 - alpha) theta + alpha theta_i``.  The paper's 4-bit messages are not there.
+    The model has P fragments in the paper's strided pattern: fragment p holds layers p, p + P, p + 2P, and so on. One
+    fragment is synchronized every H/P steps. Its ``delta = mean_i(theta - theta_i)`` is all-reduced during tau steps.
+    Each worker then applies the outer step of `DiLoCo` and sets ``theta_i = (1 - alpha) * theta + alpha * theta_i``.
+
+    The paper's 4-bit messages are not implemented. The defaults come from torchft and its example.
 
     Args:
-        workers, outer_lr, outer_momentum: as for `DiLoCo`.
-        steps: H, between two turns of the same fragment; a multiple of ``fragments``.
-        fragments: P.
-        delay: tau, less than H/P.
-        alpha: how much of its own weights a worker keeps.
-
-    The defaults are those of torchft and its example.
+        workers: Number of workers, each with its own replica.
+        steps: Steps between two synchronizations of the same fragment, H. Must be a multiple of ``fragments``.
+        fragments: Number of fragments, P.
+        delay: Steps that overlap with each all-reduce, tau. Must be less than H/P.
+        alpha: Fraction of its local weights that a worker keeps at a synchronization.
+        outer_lr: Outer learning rate.
+        outer_momentum: Outer Nesterov momentum.
     """
 
     workers: int = 2
@@ -41,14 +43,22 @@ class StreamingDiLoCo(Method):
 
     def __post_init__(self) -> None:
         positive_int("workers", self.workers)
-        if positive_int("steps", self.steps) % positive_int("fragments", self.fragments):
+        positive_int("steps", self.steps)
+        positive_int("fragments", self.fragments)
+        positive_int("delay", self.delay, at_least=0)
+
+        interval, remainder = divmod(self.steps, self.fragments)
+        if remainder:
             raise ArgumentError(
-                f"steps={self.steps} is not a multiple of fragments={self.fragments}: each has its turn"
+                f"steps={self.steps} is not a multiple of fragments={self.fragments}. "
+                f"Pass a multiple, such as steps={(interval + 1) * self.fragments}."
             )
-        if positive_int("delay", self.delay, at_least=0) >= self.steps // self.fragments:
+        if self.delay >= interval:
             raise ArgumentError(
-                f"delay={self.delay} is not allowed: a turn has {self.steps // self.fragments} steps, give fewer"
+                f"delay={self.delay} is too long, because a fragment is synchronized every {interval} steps. "
+                f"Pass a delay below {interval}, or increase steps."
             )
+
         number("alpha", self.alpha, 0, 1)
         number("outer_lr", self.outer_lr, 0, open_low=True)
         number("outer_momentum", self.outer_momentum, 0, 1, open_high=True)
@@ -57,24 +67,25 @@ class StreamingDiLoCo(Method):
         replicas = [run.replica(i) for i in range(self.workers)]
         thetas = [run.copy_of(replica) for replica in replicas]
         momenta = [run.zeros_like(replica) for replica in replicas]
-        turns = run.memory.integers(self.workers)  # how many each worker has seen
+        sync_counts = run.memory.integers(self.workers)  # Fragment synchronizations completed by each worker.
 
         def worker(i: int) -> None:
-            view = run.view(replicas[i], run.write, "block")
+            view = run.view(replicas[i], run.write, update="block")
             layers = list(zip(replicas[i].layers, thetas[i], momenta[i]))
-            on_its_way: Reduction | None = None
+            pending: Reduction | None = None
             for batch in run.rounds(i, self.steps // self.fragments):
                 loss = view.forward(batch)
                 view.backward(loss)
-                fragment = layers[turns[i] % self.fragments :: self.fragments]
-                if on_its_way is None and batch.left <= self.delay:
-                    on_its_way = run.begin_all_reduce(i, [theta - layer.flat for layer, theta, _ in fragment])
-                if on_its_way is not None and batch.last:
-                    for (layer, theta, v), delta in zip(fragment, on_its_way.wait()):
+
+                fragment = layers[sync_counts[i] % self.fragments :: self.fragments]
+                if pending is None and batch.left <= self.delay:
+                    pending = run.begin_all_reduce(i, [theta - layer.flat for layer, theta, _ in fragment])
+                if pending is not None and batch.last:
+                    for (layer, theta, v), delta in zip(fragment, pending.wait()):
                         v.mul_(self.outer_momentum).add_(delta)
                         theta.sub_(delta + self.outer_momentum * v, alpha=self.outer_lr)
                         run.overwrite(layer, theta.lerp(layer.flat, self.alpha))
-                    on_its_way = None
-                    turns[i] += 1
+                    pending = None
+                    sync_counts[i] += 1
 
         return [Program(i, partial(worker, i)) for i in range(self.workers)]

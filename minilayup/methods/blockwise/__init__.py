@@ -1,1 +1,1 @@
-"""A model as a line of blocks, each computed by a program of its own."""
+"""Methods that split a model into sequential blocks or replace backpropagation: pipelines and local learning."""

@@ -1,4 +1,4 @@
-"""A small network beside a block, such as a classifier of its own."""
+"""Auxiliary networks and fixed random weights that block-wise methods use in addition to the model."""
 
 from __future__ import annotations
 
@@ -15,20 +15,25 @@ from ...run import Run
 from ...threads import STREAMS
 
 
-class Beside:
-    """A network that one program alone trains and uses.  Its weights and its optimiser's state are saved with the run.
+class AuxiliaryNetwork:
+    """A small network, such as a block's local classifier, that a single thread trains and uses.
 
-    Make it where the programs are made, not in a program's body.  It computes in float32, whatever the model does.
+    Create it in `Method.programs`, before the threads start, so that checkpoints include its weights and optimizer
+    state. It computes in float32 regardless of the model's dtype.
 
     Args:
-        make: called for the network; its random numbers depend on the run's seed and on ``index`` alone.
-        rule: its optimiser; default the run's.  The run's schedule scales its rate, too.
+        run: The current run.
+        index: Identifier that, together with the run's seed, determines the initial weights.
+        make: Function that builds the network.
+        rule: The network's optimizer. Defaults to the run's. The run's learning rate schedule applies in either case.
     """
 
     def __init__(self, run: Run, index: int, make: Callable[[], nn.Module], rule: Rule | None = None) -> None:
-        with drawing(run, index):
+        with seeded_rng(run, index):
             module = make()
-        self._base, self._rule = run.rule, run.rule if rule is None else rule
+
+        self._run_rule = run.rule
+        self._rule = run.rule if rule is None else rule
         self._replica = Replica(module, memory=run.memory)
         for layer in self._replica.layers:
             layer.state = self._rule.begin(layer, run.memory)
@@ -36,7 +41,7 @@ class Beside:
 
     @property
     def weight(self) -> Tensor:
-        """Of a network that is one layer."""
+        """The weight matrix of a single-layer network."""
         weight: Tensor = self.module.get_parameter("weight")
         return weight
 
@@ -45,35 +50,41 @@ class Beside:
         return output
 
     def step(self, batch: Batch) -> None:
-        """Write what backward passes have left in ``.grad``, at the batch's learning rate."""
-        lr = batch.lr if self._rule is self._base else self._rule.lr * batch.lr / (self._base.lr or 1.0)
+        """Take an optimizer step at the batch's scheduled learning rate, and clear the gradients."""
+        if self._rule is self._run_rule:
+            lr = batch.lr
+        else:
+            lr = self._rule.lr * batch.lr / (self._run_rule.lr or 1.0)
+
         for layer in self._replica.layers:
-            self._rule.step(layer, [p.grad for p in layer.parameters], lr)
+            self._rule.step(layer, [parameter.grad for parameter in layer.parameters], lr)
         self.module.zero_grad()
 
 
-def fixed(run: Run, index: int, draw: Callable[[], Tensor]) -> Tensor:
-    """Random weights that nobody trains; they are saved with the run.
+def create_fixed_weights(run: Run, index: int, draw: Callable[[], Tensor]) -> Tensor:
+    """Create a random tensor that is never trained but is included in checkpoints.
 
     Args:
-        draw: called for them; its random numbers depend on the run's seed and on ``index`` alone.
+        run: The current run.
+        index: Identifier that, together with the run's seed, determines the values.
+        draw: Function that samples the tensor.
     """
-    with drawing(run, index):
-        drawn = draw()
-    kept = run.memory.zeros(drawn.shape, drawn.dtype, run.device(0))
+    with seeded_rng(run, index):
+        initial = draw()
+    weights = run.memory.zeros(initial.shape, initial.dtype, run.device(0))
     if run.memory.fresh:
-        kept.copy_(drawn)
-    return kept
+        weights.copy_(initial)
+    return weights
 
 
-def alike(output: Tensor, logits: Tensor) -> int:
-    """How many dimensions a block's output shares with the model's: 1, the rows; in a text 2, with the places."""
+def count_batch_dims(output: Tensor, logits: Tensor) -> int:
+    """Count the leading dimensions that a block's output shares with the logits: 1 (batch) or 2 (batch, sequence)."""
     return 2 if output.dim() == logits.dim() == 3 and output.shape[1] == logits.shape[1] else 1
 
 
 @contextmanager
-def drawing(run: Run, index: int) -> Iterator[None]:
-    """Inside, random numbers depend on the run's seed and on ``index`` alone; outside, nothing is changed."""
+def seeded_rng(run: Run, index: int) -> Iterator[None]:
+    """Seed PyTorch's RNG from the run's seed and ``index``, and restore the previous RNG state on exit."""
     with STREAMS, torch.random.fork_rng(devices=[]):
         torch.manual_seed(1_000_003 * run.seed + index)
         yield

@@ -1,4 +1,4 @@
-"""What methods share that cut the model into blocks."""
+"""The base class of methods that split the model into blocks."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from ..base import Method
 
 
 @dataclass(frozen=True)
-class InBlocks(Method):
-    """Each block, or stage, of the one replica has a program of its own.
+class BlockwiseMethod(Method):
+    """A method that trains a single replica with one thread per block (pipeline stage).
 
     Args:
-        blocks: how many the model is cut into, see `minilayup.methods.blockwise.partition.cut`.
+        blocks: Number of blocks. See `minilayup.methods.blockwise.partition.partition_model`.
     """
 
     blocks: int = 4

@@ -1,5 +1,4 @@
-"""Block-local learning: each block compares what it says about the input with what a feedback network says about the
-target."""
+"""Block-local learning: each block compares its output with a feedback network's message about the label."""
 
 from __future__ import annotations
 
@@ -13,50 +12,59 @@ from torch import Tensor, nn
 from ...budget import Batch
 from ...errors import ArgumentError, choose
 from ...run import Run
-from .auxiliary import Beside
-from .bll_released import QUIRKS, released
-from .chain import Line
-from .labels import count_classes, labels
-from .local import Local, Teacher
+from .auxiliary import AuxiliaryNetwork
+from .bll_released import QUIRKS, make_released_teacher
+from .chain import Chain
+from .labels import count_classes, get_labels
+from .local import LocalLearning, Teacher
 
-# The mean of z, given the natural parameters a of its distribution.
+# The mean of the latent variable z, given the natural parameters a of its distribution.
 MEANS: dict[str, Callable[[Tensor], Tensor]] = {
-    "gaussian": lambda a: a,  # of variance 1
-    "bernoulli": torch.sigmoid,  # each feature is on or off
-    "categorical": lambda a: torch.softmax(a, dim=1),  # one feature is on
+    "gaussian": lambda a: a,  # Unit variance.
+    "bernoulli": torch.sigmoid,  # Independent binary features.
+    "categorical": lambda a: torch.softmax(a, dim=1),  # Exactly one active feature.
 }
 
 
 def kl_gradient(distribution: str, a: Tensor, b: Tensor) -> Tensor:
-    """Of KL(posterior || alpha) by a, [B, features], where the message b moves a to the posterior, held fixed."""
+    """Return the gradient of KL(posterior || alpha) with respect to ``a``, holding the posterior fixed.
+
+    Args:
+        distribution: Family of both distributions: "gaussian", "bernoulli" or "categorical".
+        a: Natural parameters of the block's forward message alpha, of shape [batch, features].
+        b: Backward message, of the same shape. The posterior has natural parameters ``a + b``.
+    """
     if distribution == "gaussian":
-        return -b  # exactly, where a - (a + b) is not
+        return -b  # Equal to a - (a + b), without the rounding error.
     mean = MEANS[distribution]
     return mean(a) - mean(a + b)
 
 
 @dataclass(frozen=True)
-class BLL(Local):
+class BLL(LocalLearning):
     """Block-local learning (Kappel, Nazeer, Fokam, Mayr and Subramoney, arXiv 2305.14974).
 
-    **The paper's**, as far as its abstracts and reviews say it: a block's output holds the parameters a of a
-    distribution over a latent z (the forward message alpha); a feedback network with weights of its own carries the
-    target back (the backward message ``beta = q(y | z)``); both make the posterior, by Bayes; a local loss in each
-    block measures how far alpha is from it.  Gradients stay inside the blocks.
-    **The authors' code's**: ``feedback="released"``, see `minilayup.methods.blockwise.bll_released`.
-    **Our reconstruction**, since the equations were not available: everything else.  The feedback network gives each
-    label y a vector ``b_y`` as long as a block has features, and learns to make ``q(y | z) = softmax_y(b_y . z)``
-    right.  The block learns from ``KL(posterior || alpha)`` with the posterior held fixed; its gradient is
-    ``mean(a) - mean(a + d log q / dz)``.
+    **From the paper**, as far as its abstracts and reviews describe it: a block outputs the parameters a of a
+    distribution over a latent variable z (the forward message alpha). A feedback network with separate weights
+    propagates the target backward (the backward message ``beta = q(y | z)``). Bayes' rule combines both messages into a
+    posterior, and each block's local loss measures how far alpha is from it. No gradient crosses a block boundary.
 
-    The backward pass of a block uses its newest weights and its own activations.  Where "gaussian" and "direct" meet,
-    this is greedy learning with a linear classifier, see `Greedy`.
+    **From the authors' code**: ``feedback="released"``. See `minilayup.methods.blockwise.bll_released`.
+
+    **Our reconstruction**, because the paper's equations were not available: everything else. The feedback network maps
+    each label y to a vector ``b_y`` with one entry per block feature, and is trained so that
+    ``q(y | z) = softmax_y(b_y . z)`` predicts the label. The block minimizes ``KL(posterior || alpha)`` with the
+    posterior held fixed, which gives the gradient ``mean(a) - mean(a + d log q / dz)``.
+
+    A block's backward pass uses its latest weights and its own activations. With ``distribution="gaussian"`` and
+    ``feedback="direct"``, the method reduces to greedy learning with a linear classifier (see `Greedy`).
 
     Args:
-        distribution: of z: "gaussian", "bernoulli" or "categorical".
-        feedback: "chained": from the label down, each block's vectors are made from those of the block above; "direct":
-            from the label alone; "released": what the authors' code does, which is direct and knows no distribution.
-        repaired: quirks of the released code that are to be mended: "heads", "sign", "scale".
+        blocks: Number of blocks, each with its own thread.
+        distribution: Distribution of z: "gaussian", "bernoulli" or "categorical".
+        feedback: "chained" computes each block's label vectors from those of the next block. "direct" computes them
+            from the label alone. "released" follows the authors' code, which uses direct feedback and no distribution.
+        repaired: Quirks of the released code to fix: any of "heads", "sign" and "scale". See `bll_released.QUIRKS`.
     """
 
     distribution: str = "gaussian"
@@ -68,55 +76,69 @@ class BLL(Local):
         choose("distribution", self.distribution, MEANS)
         choose("feedback", self.feedback, ("chained", "direct", "released"))
         if not isinstance(self.repaired, tuple):
-            raise ArgumentError(f"repaired={self.repaired!r} is not allowed: it must be a tuple, such as ('sign',).")
+            raise ArgumentError(f"repaired={self.repaired!r} is not a tuple. Pass a tuple of names, such as ('sign',).")
         for quirk in self.repaired:
             choose("repaired", quirk, QUIRKS)
-        if self.feedback == "released" and self.distribution != "gaussian":
-            raise ArgumentError(f"distribution={self.distribution!r}: the released code has none; leave it out")
-        if self.feedback != "released" and self.repaired:
-            raise ArgumentError(f"repaired={self.repaired}: these are quirks of feedback='released' alone")
 
-    def teachers(self, run: Run, line: Line) -> list[Teacher]:
+        if self.feedback == "released" and self.distribution != "gaussian":
+            raise ArgumentError(
+                f"distribution={self.distribution!r} does not apply to feedback='released', which uses no "
+                "distribution. Omit the distribution argument."
+            )
+        if self.feedback != "released" and self.repaired:
+            raise ArgumentError(
+                f"repaired={self.repaired} does not apply to feedback={self.feedback!r}. "
+                "Pass feedback='released', or omit the repaired argument."
+            )
+
+    def teachers(self, run: Run, line: Chain) -> list[Teacher]:
         classes = count_classes(run, line.outputs[-1])
         if self.feedback == "released":
-            return [released(run, line, k, classes, self.repaired) for k in range(self.blocks - 1)]
-        features = [pooled(output).shape[1] for output in line.outputs[:-1]]
-        vectors = [run.memory.zeros((count, classes)) for count in features]  # for each block a column for each label
+            return [make_released_teacher(run, line, k, classes, self.repaired) for k in range(self.blocks - 1)]
+
+        features = [pool_features(output).shape[1] for output in line.outputs[:-1]]
+        label_vectors = [run.memory.zeros((count, classes)) for count in features]  # Column y holds b_y.
         mean = MEANS[self.distribution]
 
-        def teacher(k: int) -> Teacher:
-            chained = self.feedback == "chained" and k + 1 < len(features)
-            above = vectors[k + 1] if chained else torch.eye(classes)
-            layer = Beside(run, k, lambda: feedback_layer(len(above), features[k]))
+        def make_teacher(k: int) -> Teacher:
+            is_chained = self.feedback == "chained" and k + 1 < len(features)
+            feedback_input = label_vectors[k + 1] if is_chained else torch.eye(classes)
+            feedback = AuxiliaryNetwork(run, k, lambda: feedback_layer(len(feedback_input), features[k]))
             if run.memory.fresh:
-                vectors[k].copy_(layer.weight.detach() @ above)
+                label_vectors[k].copy_(feedback.weight.detach() @ feedback_input)
 
-            def gradient(batch: Batch, output: Tensor) -> Tensor:
-                rows = len(output)
-                a = pooled(output.requires_grad_())
+            def compute_gradient(batch: Batch, output: Tensor) -> Tensor:
+                batch_size = len(output)
+                a = pool_features(output.requires_grad_())
                 z = mean(a.detach()).requires_grad_()
-                b = layer.weight @ above.clone()  # as they are now: the block above may be about to write them
-                F.cross_entropy(z @ b, labels(batch)).backward()  # -log q(y | z)
+                b = feedback.weight @ feedback_input.clone()  # Cloned because the next block may overwrite it.
+                F.cross_entropy(z @ b, get_labels(batch)).backward()  # -log q(y | z)
+
                 assert z.grad is not None
-                a.backward(kl_gradient(self.distribution, a.detach(), -rows * z.grad) / rows)
-                layer.step(batch)
-                vectors[k].copy_(b.detach())
+                message = -batch_size * z.grad  # d log q / dz for each sample.
+                a.backward(kl_gradient(self.distribution, a.detach(), message) / batch_size)
+
+                feedback.step(batch)
+                label_vectors[k].copy_(b.detach())
                 assert output.grad is not None
                 return output.grad
 
-            return gradient
+            return compute_gradient
 
-        return [teacher(k) for k in reversed(range(len(features)))][::-1]  # the label's end of the chain first
+        # Start at the output, because each block's initial label vectors depend on those of the next block.
+        teachers = [make_teacher(k) for k in reversed(range(len(features)))]
+        return teachers[::-1]
 
 
-def pooled(output: Tensor, side: int = 4) -> Tensor:
-    """A block's features, [B, features]: of a picture the mean of each channel in side x side places."""
-    small = F.adaptive_avg_pool2d(output, side) if output.dim() == 4 and output.shape[-1] > side else output
-    return small.flatten(1)
+def pool_features(output: Tensor, side: int = 4) -> Tensor:
+    """Flatten a block's output to [batch, features], first average-pooling larger feature maps to side x side."""
+    if output.dim() == 4 and output.shape[-1] > side:
+        output = F.adaptive_avg_pool2d(output, side)
+    return output.flatten(1)
 
 
 def feedback_layer(above: int, features: int) -> nn.Module:
-    """Linear; what it makes of a vector is about as long as that, however many features there are."""
+    """Create a linear map from ``above`` inputs to ``features`` outputs that roughly preserves norms at any width."""
     layer = nn.Linear(above, features, bias=False)
     nn.init.uniform_(layer.weight, -(features**-0.5), features**-0.5)
     return layer

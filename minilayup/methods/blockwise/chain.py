@@ -1,4 +1,4 @@
-"""The blocks of a run's one replica, with a queue from each to the next."""
+"""A model's blocks, connected by queues that carry activations from each block to the next."""
 
 from __future__ import annotations
 
@@ -16,96 +16,112 @@ from ...errors import ArgumentError
 from ...queues import Queue
 from ...run import Run
 from ...threads import Program
-from .partition import cut
-from .probe import examples
-from .stage import Stage, input_of
+from .partition import partition_model
+from .probe import probe_blocks
+from .stage import Stage, extract_model_input
 
 
-class Line:
-    """What the programs of blocks in a line have in common.
+class Chain:
+    """The state that the threads of a block-wise method share: the replica, its blocks and the queues between them.
 
     Args:
-        blocks: how many, each a program.
-        places: batches that may wait before each block, so that a fast one does not run away; None: any number.
-        parts: whether a batch may be cut into micro-batches; each is then passed on by itself.
+        run: The current run.
+        blocks: Number of blocks, each with its own thread.
+        capacity: Maximum number of batches queued in front of a block, which keeps a fast block from running ahead.
+            None means unlimited.
+        allow_micro_batches: Whether the method supports micro-batches. Each one is then sent on separately.
 
     Attributes:
-        outputs: what each block computes for the first training rows, as an example of its form.
+        blocks: The blocks, from input to output.
+        replica: The replica that all blocks train.
+        outputs: Each block's output for the first training samples, used to infer shapes and dtypes.
     """
 
-    def __init__(self, run: Run, blocks: int, places: int | None = 1, parts: bool = False) -> None:
+    def __init__(self, run: Run, blocks: int, capacity: int | None = 1, allow_micro_batches: bool = False) -> None:
         self._run = run
-        self.blocks = cut(run.model, blocks, run.plan.layers)
-        if run.plan.micro_batches > 1 and not parts:
-            raise ArgumentError(f"micro_batches={run.plan.micro_batches}: blocks take each batch whole; leave it out")
+        self.blocks = partition_model(run.model, blocks, run.plan.layers)
+        if run.plan.micro_batches > 1 and not allow_micro_batches:
+            raise ArgumentError(
+                f"{run.plan.method} does not support micro_batches={run.plan.micro_batches}. "
+                "Omit micro_batches, or use SyncPipeline."
+            )
         if run.device(0).type != "cpu":
             raise ArgumentError(
-                "devices: a model in blocks is trained on the CPU, where each has a core of its own; leave devices out"
+                f"{run.plan.method} runs only on the CPU, with one core per block, not on {run.device(0)}. "
+                "Omit the devices argument."
             )
+
         self.replica = run.replica()
-        self.outputs = examples(run, self.blocks)
-        self._up: list[Queue[tuple[Batch, Tensor]]] = [run.clock.queue() for _ in self.blocks]
-        self._places: list[Queue[None]] = [run.clock.queue() for _ in self.blocks] if places else []
-        for free in self._places:
-            for _ in range(places or 0):
-                free.put(None)
+        self.outputs = probe_blocks(run, self.blocks)
+        self._activations: list[Queue[tuple[Batch, Tensor]]] = [run.clock.queue() for _ in self.blocks]
+
+        # These queues act as semaphores, with one token per free slot in front of a block.
+        self._free_slots: list[Queue[None]] = []
+        if capacity:
+            self._free_slots = [run.clock.queue() for _ in self.blocks]
+            for slots in self._free_slots:
+                for _ in range(capacity):
+                    slots.put(None)
 
     def stage(self, k: int, **options: Any) -> Stage:
-        """Block ``k`` for one batch at a time; options as for `Stage`."""
+        """Create a `Stage` for block ``k``, passing ``options`` to its constructor."""
         return Stage(self._run, self.replica, self.blocks[k], **options)
 
     def inputs(self, k: int) -> Iterator[tuple[Batch, Tensor]]:
-        """The batches that come to block ``k``, each with the block's input."""
+        """Yield each batch that reaches block ``k`` with the block's input, then close the next block's queue."""
         if k == 0:
-            parts = self._run.plan.micro_batches
+            count = self._run.plan.micro_batches
             for batch in self._run.batches(0):
-                for part in split(batch.data, parts) if parts > 1 else [batch.data]:
-                    yield replace(batch, data=part), input_of(self._run.task, part)
+                micro_batches = split(batch.data, count) if count > 1 else [batch.data]
+                for data in micro_batches:
+                    yield replace(batch, data=data), extract_model_input(self._run.task, data)
         else:
-            for batch, x in self._up[k]:
-                if self._places:
-                    self._places[k].put(None)
+            for batch, x in self._activations[k]:
+                if self._free_slots:
+                    self._free_slots[k].put(None)
                 yield batch, x
+
         if k + 1 < len(self.blocks):
-            self._up[k + 1].close()
+            self._activations[k + 1].close()
 
-    def waits(self, k: int) -> bool:
-        """Whether an input is there for block ``k``."""
-        return k == 0 or len(self._up[k]) > 0
+    def has_input(self, k: int) -> bool:
+        """Return whether an input is ready for block ``k``."""
+        return k == 0 or len(self._activations[k]) > 0
 
-    def pass_on(self, k: int, batch: Batch, output: Tensor) -> None:
-        """Give what block ``k`` has computed to the next one, if there is one."""
+    def send_forward(self, k: int, batch: Batch, output: Tensor) -> None:
+        """Send the output of block ``k`` to the next block, if there is one. Wait if that block's queue is full."""
         if k + 1 < len(self.blocks):
-            if self._places:
-                self._places[k + 1].get()
-            self._up[k + 1].put((batch, output.detach()))
+            if self._free_slots:
+                self._free_slots[k + 1].get()
+            self._activations[k + 1].put((batch, output.detach()))
 
-    def take_turns(self, k: int, backward: Callable[[Stage, Tensor], None], **options: Any) -> None:
-        """Let block ``k`` take turns between forward and backward passes ("1F1B", Harlap, Narayanan et al. 2018, arXiv
-        1806.03377), with as many batches under way as there are blocks from it to the end.
+    def run_1f1b(self, k: int, backward: Callable[[Stage, Tensor], None], **options: Any) -> None:
+        """Run block ``k`` on the one-forward-one-backward schedule (Harlap, Narayanan et al. 2018, arXiv 1806.03377).
 
         Args:
-            backward: called with a stage and its output, to back-propagate.
-            options: as for `Stage`.
+            k: Index of the block. Block k of N keeps N - k batches in flight.
+            backward: Function that runs the backward pass, given a stage and its output.
+            **options: Arguments for `Stage`.
         """
-        free = deque(self.stage(k, **options) for _ in range(len(self.blocks) - k))
-        under_way: deque[tuple[Stage, Tensor]] = deque()
+        idle_stages = deque(self.stage(k, **options) for _ in range(len(self.blocks) - k))
+        in_flight: deque[tuple[Stage, Tensor]] = deque()
 
-        def oldest() -> None:
-            stage, output = under_way.popleft()
+        def backward_oldest() -> None:
+            stage, output = in_flight.popleft()
             backward(stage, output)
-            free.append(stage)
+            idle_stages.append(stage)
 
         for batch, x in self.inputs(k):
-            stage = free.popleft()
+            stage = idle_stages.popleft()
             output = stage.forward(batch, x)
-            self.pass_on(k, batch, output)
-            under_way.append((stage, output))
-            if not free:
-                oldest()
-        while under_way:
-            oldest()
+            self.send_forward(k, batch, output)
+            in_flight.append((stage, output))
+            if not idle_stages:
+                backward_oldest()
+
+        while in_flight:
+            backward_oldest()
 
     def programs(self, body: Callable[[int], None]) -> list[Program]:
-        """One for each block, whose number its body is given."""
+        """Return one `Program` per block, which calls ``body`` with the block's index."""
         return [Program(k, partial(body, k)) for k in range(len(self.blocks))]

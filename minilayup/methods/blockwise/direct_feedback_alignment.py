@@ -1,4 +1,4 @@
-"""Direct feedback alignment: the error at the model's output goes to each block, through fixed random weights."""
+"""Direct feedback alignment: each block receives the model's output error through fixed random weights."""
 
 from __future__ import annotations
 
@@ -12,50 +12,61 @@ from torch import Tensor
 from ...queues import Queue
 from ...run import Run
 from ...threads import Program
-from .auxiliary import alike, fixed
-from .base import InBlocks
-from .chain import Line
+from .auxiliary import count_batch_dims, create_fixed_weights
+from .base import BlockwiseMethod
+from .chain import Chain
 from .stage import Stage
 
 
 @dataclass(frozen=True)
-class DirectFeedbackAlignment(InBlocks):
-    """``dL/dh_k = e B_k`` with the error ``e = dL/dlogits`` (Nøkland 2016, arXiv 1609.01596).  ``B_k`` is random and
-    never changes.
+class DirectFeedbackAlignment(BlockwiseMethod):
+    """Direct feedback alignment (Nøkland 2016, arXiv 1609.01596).
 
-    No block waits for the one above, only for the error of the last one.  Meanwhile it computes the next batches, so
-    block k of N writes gradients that are N - 1 - k writes old.  Its backward pass uses its newest weights and the
-    forward pass's activations.
+    As in the paper, the gradient of the output h_k is replaced by ``e B_k``, where ``e = dL/dlogits`` is the model's
+    output error and ``B_k`` is a fixed random matrix.
+
+    This implementation pipelines the blocks. A block waits only for the last block's error and runs the forward passes
+    of later batches in the meantime, so the gradients of block k of N have staleness N - 1 - k. The backward pass uses
+    the block's latest weights and the activations saved by the forward pass.
+
+    Args:
+        blocks: Number of blocks, each with its own thread.
     """
 
     def programs(self, run: Run) -> list[Program]:
-        line = Line(run, self.blocks, places=None)  # the blocks' views bound what is under way
-        logits = line.outputs[-1]
-        B = [fixed(run, k, partial(random_feedback, logits, h)) for k, h in enumerate(line.outputs)]
-        errors: list[Queue[Tensor]] = [run.clock.queue() for _ in line.blocks]
+        chain = Chain(run, self.blocks, capacity=None)  # The 1F1B schedule already limits the batches in flight.
+        logits = chain.outputs[-1]
+        B = [
+            create_fixed_weights(run, k, partial(draw_feedback_matrix, logits, h)) for k, h in enumerate(chain.outputs)
+        ]
+        errors: list[Queue[Tensor]] = [run.clock.queue() for _ in chain.blocks]
 
-        def block(k: int) -> None:
+        def run_block(k: int) -> None:
             def backward(stage: Stage, output: Tensor) -> None:
-                if not stage.block.last:
-                    e = errors[k].get().float().reshape(-1, len(B[k]))
-                    stage.backward(output, (e @ B[k]).view_as(output))
-                    return
-                (e,) = torch.autograd.grad(output, stage.output, retain_graph=True)
-                for below in errors[:-1]:
-                    below.put(e)
-                stage.backward(output)
+                if stage.block.last:
+                    (error,) = torch.autograd.grad(output, stage.output, retain_graph=True)
+                    for queue in errors[:-1]:
+                        queue.put(error)
+                    stage.backward(output)
+                else:
+                    error = errors[k].get().float().reshape(-1, len(B[k]))
+                    stage.backward(output, (error @ B[k]).view_as(output))
 
-            line.take_turns(k, backward)
+            chain.run_1f1b(k, backward)
 
-        return line.programs(block)
+        return chain.programs(run_block)
 
 
-def random_feedback(logits: Tensor, output: Tensor) -> Tensor:
-    """[logits, features] for a block whose output looks like this; in a text the same for each place.
+def draw_feedback_matrix(logits: Tensor, output: Tensor) -> Tensor:
+    """Draw a feedback matrix of shape [logits, features] that roughly preserves the error's norm at any width.
 
-    What it makes of an error is about as long as that, however many features there are.
+    For sequences, all positions share the matrix.
+
+    Args:
+        logits: An example of the model's output.
+        output: An example of the block's output.
     """
-    shared = alike(output, logits)
-    features = prod(output.shape[shared:])
-    drawn: Tensor = torch.randn(prod(logits.shape[shared:]), features) / features**0.5
-    return drawn
+    batch_dims = count_batch_dims(output, logits)
+    features = prod(output.shape[batch_dims:])
+    matrix: Tensor = torch.randn(prod(logits.shape[batch_dims:]), features) / features**0.5
+    return matrix

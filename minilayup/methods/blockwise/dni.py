@@ -1,4 +1,4 @@
-"""Synthetic gradients: each block learns from what a small network expects its gradient to be."""
+"""Synthetic gradients: each block trains on a small network's prediction of its gradient."""
 
 from __future__ import annotations
 
@@ -15,25 +15,28 @@ from ...queues import Queue
 from ...rules import AdamW
 from ...run import Run
 from ...threads import Program
-from .auxiliary import Beside, drawing
-from .base import InBlocks
-from .chain import Line
+from .auxiliary import AuxiliaryNetwork, seeded_rng
+from .base import BlockwiseMethod
+from .chain import Chain
 from .labels import count_classes, one_hot
-from .stage import Computed, input_of
+from .stage import PrecomputedModel, extract_model_input
 
 
 @dataclass(frozen=True)
-class DNI(InBlocks):
-    """Decoupled neural interfaces (Jaderberg et al. 2017, arXiv 1608.05343): block k learns from the gradient that its
-    predictor S_k expects, and S_k learns from the gradient that block k + 1 then finds at its input, which rests on a
-    prediction itself.
+class DNI(BlockwiseMethod):
+    """Decoupled neural interfaces (Jaderberg et al. 2017, arXiv 1608.05343).
 
-    The backward pass of a block uses its newest weights and its own activations.  S_k learns before the next batch
-    comes, for which the block waits until the one above has learnt.
+    As in the paper, block k backpropagates a synthetic gradient from its predictor. The predictor is trained to match
+    the gradient at the input of block k + 1, which is itself based on a prediction.
+
+    In this implementation, the predictor is updated before the next batch starts, so block k waits for the backward
+    pass of block k + 1. Synthetic gradients are clipped to the initial magnitude of the true gradients. A block's
+    backward pass uses its latest weights and its own activations.
 
     Args:
-        conditioned: whether the predictors see the labels, too (the paper's cDNI, which learns much faster).
-        rate: the predictors' learning rate, for Adam.
+        blocks: Number of blocks, each with its own thread.
+        conditioned: Whether the predictors also receive the labels (the paper's cDNI, which learns much faster).
+        rate: Learning rate of the predictors' Adam optimizer.
     """
 
     conditioned: bool = True
@@ -44,74 +47,94 @@ class DNI(InBlocks):
         number("rate", self.rate, 0)
 
     def programs(self, run: Run) -> list[Program]:
-        line = Line(run, self.blocks)
-        classes = count_classes(run, line.outputs[-1]) if self.conditioned else 0
-        rule = AdamW(self.rate, weight_decay=0.0)
-        S = [Beside(run, k, partial(Predictor, h, classes), rule) for k, h in enumerate(line.outputs[:-1])]
-        rows = run.plan.batch_size  # S expects the gradient of each sample's own loss: that of the mean is tiny
-        sizes = gradient_sizes(run, line)
-        found: list[Queue[Tensor]] = [run.clock.queue() for _ in line.blocks]  # gradients at the blocks' inputs
+        chain = Chain(run, self.blocks)
+        classes = count_classes(run, chain.outputs[-1]) if self.conditioned else 0
+        optimizer = AdamW(self.rate, weight_decay=0.0)
+        predictors = [
+            AuxiliaryNetwork(run, k, partial(Predictor, output, classes), optimizer)
+            for k, output in enumerate(chain.outputs[:-1])
+        ]
+        batch_size = run.plan.batch_size
+        max_rms = measure_gradient_rms(run, chain)
+        input_gradients: list[Queue[Tensor]] = [run.clock.queue() for _ in chain.blocks]
 
-        def block(k: int) -> None:
-            stage = line.stage(k)
-            for batch, x in line.inputs(k):
+        def run_block(k: int) -> None:
+            stage = chain.stage(k)
+
+            def backward(output: Tensor, output_gradient: Tensor | None = None) -> None:
+                input_gradient = stage.backward(output, output_gradient)
+                if input_gradient is not None:
+                    input_gradients[k].put(input_gradient)
+
+            for batch, x in chain.inputs(k):
                 output = stage.forward(batch, x)
-                line.pass_on(k, batch, output)
+                chain.send_forward(k, batch, output)
                 if stage.block.last:
-                    if (gradient := stage.backward(output)) is not None:
-                        found[k].put(gradient)
+                    backward(output)
                     continue
-                with stage.beside():
-                    expected = S[k](output.detach().float(), one_hot(batch, classes) if classes else None)
-                gradient = stage.backward(output, no_longer(expected.detach() / rows, sizes[k]))
-                if gradient is not None:
-                    found[k].put(gradient)
-                target = found[k + 1].get().float()
-                with stage.beside():
-                    ((expected - rows * target).square().sum() / (2 * rows)).backward()
-                    S[k].step(batch)
 
-        return line.programs(block)
+                # Predict the gradient of each sample's loss, because that of the batch mean is tiny.
+                with stage.time_auxiliary():
+                    labels = one_hot(batch, classes) if classes else None
+                    predicted = predictors[k](output.detach().float(), labels)
+                backward(output, clip_rms(predicted.detach() / batch_size, max_rms[k]))
+
+                target = input_gradients[k + 1].get().float()
+                with stage.time_auxiliary():
+                    predictor_loss = (predicted - batch_size * target).square().sum() / (2 * batch_size)
+                    predictor_loss.backward()
+                    predictors[k].step(batch)
+
+        return chain.programs(run_block)
 
 
-def gradient_sizes(run: Run, line: Line) -> list[float]:
-    """Root mean square of the gradient of each block's output, before any training."""
+def measure_gradient_rms(run: Run, chain: Chain) -> list[float]:
+    """Return the root mean square of the true gradient at each block's output, for the untrained model."""
     model = copy.deepcopy(run.model)
     data = run.task.batch(torch.arange(run.plan.batch_size), run.device(0), run.seed, 0)
-    outputs = [input_of(run.task, data)]
-    with drawing(run, 0):
-        for block in line.blocks:
-            outputs.append(block.of(model)(outputs[-1]))
-        found = torch.autograd.grad(run.task.loss(Computed(outputs[-1]), data), outputs[1:])
-    return [float(gradient.square().mean().sqrt()) for gradient in found]
+    outputs = [extract_model_input(run.task, data)]
+    with seeded_rng(run, 0):
+        for block in chain.blocks:
+            outputs.append(block.extract(model)(outputs[-1]))
+        loss = run.task.loss(PrecomputedModel(outputs[-1]), data)
+        gradients = torch.autograd.grad(loss, outputs[1:])
+    return [float(gradient.square().mean().sqrt()) for gradient in gradients]
 
 
-def no_longer(expected: Tensor, size: float) -> Tensor:
-    """The expected gradient, at most as large as true ones are at first: a predictor that learns overshoots."""
-    return expected * min(1.0, size / max(1e-30, float(expected.square().mean().sqrt())))
+def clip_rms(gradient: Tensor, max_rms: float) -> Tensor:
+    """Limit a synthetic gradient's root mean square to ``max_rms``, because predictors overshoot while they learn."""
+    rms = float(gradient.square().mean().sqrt())
+    return gradient * min(1.0, max_rms / max(1e-30, rms))
 
 
 class Predictor(nn.Module):
-    """One hidden layer, twice as wide as the output, at each place of a picture.  At first it expects 0, from which no
-    block learns.
+    """A network that predicts the gradient of a block's output.
+
+    It has one hidden layer twice as wide as that output, and is applied at each spatial or sequence position. It
+    initially predicts zero, so an untrained predictor contributes no gradient.
 
     Args:
-        output: of the block, as an example: [B, features], [B, channels, height, width] or [B, T, features].
-        classes: of the labels that it is told; 0: none.
+        output: An example of the block's output, of shape [batch, features], [batch, channels, height, width] or
+            [batch, sequence, features].
+        classes: Number of classes to condition on, or 0 for no conditioning.
     """
 
     def __init__(self, output: Tensor, classes: int) -> None:
         super().__init__()
         width = output.shape[1 if output.dim() == 4 else -1]
-        self.first, self.last = nn.Linear(width, 2 * width), nn.Linear(2 * width, width)
+        self.first = nn.Linear(width, 2 * width)
+        self.last = nn.Linear(2 * width, width)
         self.label = nn.Linear(max(1, classes), 2 * width, bias=False)
-        nn.init.zeros_(self.last.weight), nn.init.zeros_(self.last.bias)
+        nn.init.zeros_(self.last.weight)
+        nn.init.zeros_(self.last.bias)
 
     def forward(self, output: Tensor, label: Tensor | None) -> Tensor:
         features = output.movedim(1, -1) if output.dim() == 4 else output
         hidden = self.first(features)
         if label is not None:
-            told: Tensor = self.label(label)
-            hidden = hidden + told.reshape(len(told), *[1] * (hidden.dim() - 2), -1)
-        expected: Tensor = self.last(F.relu(hidden))
-        return expected.movedim(-1, 1) if output.dim() == 4 else expected
+            embedding: Tensor = self.label(label)
+            broadcast_dims = [1] * (hidden.dim() - 2)
+            hidden = hidden + embedding.reshape(len(embedding), *broadcast_dims, -1)
+
+        predicted: Tensor = self.last(F.relu(hidden))
+        return predicted.movedim(-1, 1) if output.dim() == 4 else predicted

@@ -1,4 +1,4 @@
-"""Feedback alignment: the backward pass goes through fixed random weights instead of the transposed ones."""
+"""Feedback alignment: the backward pass uses fixed random weights instead of the transposed forward weights."""
 
 from __future__ import annotations
 
@@ -14,21 +14,24 @@ from ...errors import choose
 from ...run import Run
 from ...threads import Program
 from ..base import Method
-from .auxiliary import fixed
+from .auxiliary import create_fixed_weights
 
 
 @dataclass(frozen=True)
 class FeedbackAlignment(Method):
-    """``dL/dx = dL/dy B`` for a layer ``y = x W^T`` (Lillicrap, Cownden, Tweed and Akerman 2016, arXiv 1411.0247).
+    """Feedback alignment (Lillicrap, Cownden, Tweed and Akerman 2016, arXiv 1411.0247).
 
-    Nothing but the transport of the weights is gone: the backward pass still waits for the whole forward pass, and each
-    layer for the one above.  It uses the forward pass's weights and activations, and ``B`` in linear layers and
-    convolutions; through all else, such as torch's own attention, the gradient goes as ever.
+    As in the paper, a layer ``y = x W^T`` propagates ``dL/dx = dL/dy B``, with a feedback matrix B in place of W. This
+    removes only weight transport: the backward pass still waits for the whole forward pass, and each layer waits for
+    the next one. It uses the weights and activations of the forward pass.
+
+    This implementation applies B in linear layers and convolutions. All other modules, such as PyTorch's built-in
+    attention, use ordinary backpropagation.
 
     Args:
-        feedback: what B is.  "random": fixed, drawn from the layer's initial weights; "sign": as random, with the signs
-            that W has (Liao, Leibo and Poggio 2016, arXiv 1510.05067); "transpose": W itself, which is
-            backpropagation.
+        feedback: Choice of B. "random" is a fixed permutation of the layer's initial weights. "sign" has the same
+            magnitudes with the current signs of W (Liao, Leibo and Poggio 2016, arXiv 1510.05067). "transpose" is W
+            itself, which gives backpropagation.
     """
 
     feedback: str = "random"
@@ -37,18 +40,19 @@ class FeedbackAlignment(Method):
         choose("feedback", self.feedback, ("random", "sign", "transpose"))
 
     def programs(self, run: Run) -> list[Program]:
-        x = run.replica()
-        drawn = {
-            name: fixed(run, index, partial(shuffled, layer.weight.detach()))
+        replica = run.replica()
+        feedback_weights = {
+            name: create_fixed_weights(run, index, partial(shuffle_elements, layer.weight.detach()))
             for index, (name, layer) in enumerate(run.model.named_modules())
             if isinstance(layer, (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d))
         }
 
         def worker() -> None:
-            view = run.view(x, run.write, "block")
-            for name, B in drawn.items():
+            view = run.view(replica, run.write, update="block")
+            for name, B in feedback_weights.items():
                 layer = view.module.get_submodule(name)
                 layer.forward = partial(self.aligned, layer, B)
+
             for batch in run.batches(0):
                 loss = view.forward(batch)
                 view.backward(loss)
@@ -56,18 +60,19 @@ class FeedbackAlignment(Method):
         return [Program(0, worker)]
 
     def aligned(self, layer: Any, B: Tensor, x: Tensor) -> Tensor:
-        """The layer's output; its gradient goes to the layer's weights as ever, and to ``x`` through B."""
-        y: Tensor = type(layer).forward(layer, x.detach())  # the layer's own `forward` is this function
+        """Compute ``layer(x)`` so that the input gradient uses the feedback weights ``B`` instead of the layer's."""
+        y: Tensor = type(layer).forward(layer, x.detach())  # `layer.forward` is patched to call this method.
         if not x.requires_grad:
             return y
+
         if self.feedback != "random":
             W = layer.weight.detach()
             B = W if self.feedback == "transpose" else B.abs() * W.sign()
-        path: Tensor = F.linear(x, B) if isinstance(layer, nn.Linear) else layer._conv_forward(x, B, None)
-        return y + (path - path.detach())  # adds zeros, and a way for the gradient
+        surrogate: Tensor = F.linear(x, B) if isinstance(layer, nn.Linear) else layer._conv_forward(x, B, None)
+        return y + (surrogate - surrogate.detach())  # Adds zero to the output, but routes the gradient through B.
 
 
-def shuffled(weights: Tensor) -> Tensor:
-    """The same numbers in another order."""
-    mixed: Tensor = weights.flatten()[torch.randperm(weights.numel())].view_as(weights)
-    return mixed
+def shuffle_elements(weights: Tensor) -> Tensor:
+    """Return a copy of a tensor with its elements randomly permuted."""
+    permuted: Tensor = weights.flatten()[torch.randperm(weights.numel())].view_as(weights)
+    return permuted

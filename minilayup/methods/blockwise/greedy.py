@@ -1,4 +1,4 @@
-"""Greedy learning: each block has a small classifier of its own, and learns to make that one right."""
+"""Greedy learning: each block is trained through its own small auxiliary classifier."""
 
 from __future__ import annotations
 
@@ -10,34 +10,45 @@ from torch import Tensor, nn
 
 from ...budget import Batch
 from ...run import Run
-from .auxiliary import Beside, alike
-from .chain import Line
-from .local import Local, Teacher
-from .stage import Computed
+from .auxiliary import AuxiliaryNetwork, count_batch_dims
+from .chain import Chain
+from .local import LocalLearning, Teacher
+from .stage import PrecomputedModel
 
 
 @dataclass(frozen=True)
-class Greedy(Local):
-    """Decoupled greedy learning (Belilovsky, Eickenberg and Oyallon 2020, arXiv 1901.08164): all blocks learn in
-    parallel, each from the task's loss of an auxiliary network on its own output.
+class Greedy(LocalLearning):
+    """Decoupled greedy learning (Belilovsky, Eickenberg and Oyallon 2020, arXiv 1901.08164).
 
-    The backward pass of a block uses its newest weights and its own activations; nothing comes from above.  The
-    auxiliary network is linear here, the smallest of the paper's.
+    As in the paper, all blocks train in parallel. Each feeds its output to an auxiliary network and minimizes the
+    task's loss on that network's prediction. This implementation uses a linear network, the smallest of the paper's.
+
+    A block's backward pass uses its latest weights and its own activations. It receives nothing from later blocks.
+
+    Args:
+        blocks: Number of blocks, each with its own thread.
     """
 
-    def teachers(self, run: Run, line: Line) -> list[Teacher]:
-        def teacher(k: int) -> Teacher:
-            shared = alike(line.outputs[k], line.outputs[-1])
-            form = line.outputs[-1].shape[shared:]
-            classifier = Beside(run, k, partial(nn.Linear, prod(line.outputs[k].shape[shared:]), prod(form)))
+    def teachers(self, run: Run, line: Chain) -> list[Teacher]:
+        example_logits = line.outputs[-1]
 
-            def gradient(batch: Batch, output: Tensor) -> Tensor:
-                logits = classifier(output.requires_grad_().flatten(shared)).view(*output.shape[:shared], *form)
-                run.task.loss(Computed(logits.to(line.outputs[-1].dtype)), batch.data).backward()
+        def make_teacher(k: int) -> Teacher:
+            example = line.outputs[k]
+            batch_dims = count_batch_dims(example, example_logits)
+            logit_shape = example_logits.shape[batch_dims:]
+            classifier = AuxiliaryNetwork(
+                run, k, partial(nn.Linear, prod(example.shape[batch_dims:]), prod(logit_shape))
+            )
+
+            def compute_gradient(batch: Batch, output: Tensor) -> Tensor:
+                features = output.requires_grad_().flatten(batch_dims)
+                logits = classifier(features).view(*output.shape[:batch_dims], *logit_shape)
+                loss = run.task.loss(PrecomputedModel(logits.to(example_logits.dtype)), batch.data)
+                loss.backward()
                 classifier.step(batch)
                 assert output.grad is not None
                 return output.grad
 
-            return gradient
+            return compute_gradient
 
-        return [teacher(k) for k in range(self.blocks - 1)]
+        return [make_teacher(k) for k in range(self.blocks - 1)]

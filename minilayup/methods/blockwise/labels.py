@@ -1,4 +1,4 @@
-"""The labels of classification tasks, for methods whose blocks are told them."""
+"""Access to class labels, for methods that give them to every block."""
 
 from __future__ import annotations
 
@@ -13,31 +13,34 @@ from ...run import Run
 
 
 def count_classes(run: Run, logits: Tensor) -> int:
-    """How many classes the task has, where its rows have labels and the model gives a number for each class.
+    """Return the number of classes of a classification task.
 
     Args:
-        logits: what the model computes, for an example.
+        run: The current run.
+        logits: An example of the model's output, of shape [batch, classes].
 
-    Raises: `ArgumentError` for other tasks.
+    Raises:
+        ArgumentError: If the samples have no integer labels, or the model does not output one logit per class.
     """
-    rows = torch.arange(min(100, len(run.task.train)))
-    found = labels_in(run.task.batch(rows, run.device(0), run.seed, 0))
-    if found is None or logits.dim() != 2 or int(found.max()) >= logits.shape[1]:
+    indices = torch.arange(min(100, len(run.task.train)))
+    labels = labels_in(run.task.batch(indices, run.device(0), run.seed, 0))
+    if labels is None or logits.dim() != 2 or int(labels.max()) >= logits.shape[1]:
         raise ArgumentError(
-            f"{run.plan.method} tells each block the labels, and {run.task.name} has none that it knows: rows must be "
-            "(x, y) with a whole number y, and the model must compute a number for each class. Greedy() and "
-            "DNI(conditioned=False) need no labels"
+            f"{run.plan.method} needs class labels, but '{run.task.name}' is not a classification task. Provide (x, y) "
+            "samples with an integer y and a model with one logit per class, or use Greedy() or "
+            "DNI(conditioned=False), which need no labels."
         )
     return logits.shape[1]
 
 
-def labels(batch: Batch) -> Tensor:
-    """The labels of a batch, int64 [B]."""
-    found = labels_in(batch.data)
-    assert found is not None  # `count_classes` has looked
-    return found
+def get_labels(batch: Batch) -> Tensor:
+    """Return a batch's class labels as an int64 tensor of shape [batch]."""
+    labels = labels_in(batch.data)
+    assert labels is not None  # `count_classes` has checked the task.
+    return labels
 
 
 def one_hot(batch: Batch, classes: int) -> Tensor:
-    """The labels of a batch, [B, classes]; zeros where there is none, for which torch's losses write -100."""
-    return F.one_hot(labels(batch).clamp(min=-1) + 1, classes + 1)[:, 1:].float()
+    """Return one-hot labels of shape [batch, classes]. A missing label (PyTorch's ignore index, -100) gives zeros."""
+    shifted = get_labels(batch).clamp(min=-1) + 1  # Missing labels land in column 0, which is dropped.
+    return F.one_hot(shifted, classes + 1)[:, 1:].float()

@@ -1,4 +1,4 @@
-"""Blocks that learn at once: none waits for what the blocks above it make of its output."""
+"""Local learning: each block updates from a local signal, without waiting for gradients from later blocks."""
 
 from __future__ import annotations
 
@@ -11,38 +11,39 @@ from torch import Tensor
 from ...budget import Batch
 from ...run import Run
 from ...threads import Program
-from .base import InBlocks
-from .chain import Line
+from .base import BlockwiseMethod
+from .chain import Chain
 
-# A batch and a block's output for it, in float32 -> the gradient of that output.
+# A teacher maps a batch and a block's float32 output to the gradient that the block backpropagates from that output.
 Teacher = Callable[[Batch, Tensor], Tensor]
 
 
 @dataclass(frozen=True)
-class Local(InBlocks):
-    """What greedy, block-local and similar learning share: the loop of each block.
+class LocalLearning(BlockwiseMethod):
+    """The training loop shared by local learning methods such as `Greedy` and `BLL`.
 
-    A method says who teaches each block.  The last block has the task's loss.  One block is backpropagation.
+    Subclasses implement `teachers`, which supplies the blocks' local gradients. The last block uses the task's loss, so
+    ``blocks=1`` is ordinary backpropagation.
     """
 
     @abstractmethod
-    def teachers(self, run: Run, line: Line) -> list[Teacher]:
-        """For each block but the last, who says from its output and the batch alone how the output is to change."""
+    def teachers(self, run: Run, line: Chain) -> list[Teacher]:
+        """Return one function per block except the last, which computes a local gradient from a batch and an output."""
 
     def programs(self, run: Run) -> list[Program]:
-        line = Line(run, self.blocks)
-        teachers = self.teachers(run, line)
+        chain = Chain(run, self.blocks)
+        teachers = self.teachers(run, chain)
 
-        def block(k: int) -> None:
-            stage = line.stage(k)
-            for batch, x in line.inputs(k):
+        def run_block(k: int) -> None:
+            stage = chain.stage(k)
+            for batch, x in chain.inputs(k):
                 output = stage.forward(batch, x)
-                line.pass_on(k, batch, output)
+                chain.send_forward(k, batch, output)
                 if stage.block.last:
                     stage.backward(output)
                 else:
-                    with stage.beside():
+                    with stage.time_auxiliary():
                         gradient = teachers[k](batch, output.detach().float())
                     stage.backward(output, gradient)
 
-        return line.programs(block)
+        return chain.programs(run_block)

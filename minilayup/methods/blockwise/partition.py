@@ -1,56 +1,65 @@
-"""A model as a line of modules, cut into blocks."""
+"""Partitioning a sequential model into blocks of consecutive modules."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from torch import nn
+from torch import Tensor, nn
 
 from ...errors import ArgumentError, positive_int
 from ...replica import trainable
 
 
-def line_of(model: nn.Module) -> list[nn.Module]:
-    """The modules that a model applies one after the other, each to the output of the one before.
+def sequential_modules(model: nn.Module) -> list[nn.Module]:
+    """Return a model's modules in execution order, such that each takes the previous one's output.
 
-    Known are `nn.Sequential`, also nested, and torchvision's ResNets.  Any other model can say it itself, by a method
-    ``in_order()`` that returns them, as `minilayup.models.GPT` does.
+    `nn.Sequential` (including nested ones) and torchvision's ResNets are supported directly. Any other model must
+    return its modules from an ``in_order()`` method, as `minilayup.models.GPT` does.
 
-    Raises: `ArgumentError` for a model that is no such line.
+    Raises:
+        ArgumentError: If the order is unknown, or ``in_order()`` returns something other than modules.
     """
     if callable(in_order := getattr(model, "in_order", None)):
-        line = list(in_order())
-        if others := [part for part in line if not isinstance(part, nn.Module)]:
-            raise ArgumentError(f"in_order() must return modules, such as nn.ReLU(); {others[0]!r} is none")
-        return line
+        modules = list(in_order())
+        for module in modules:
+            if not isinstance(module, nn.Module):
+                raise ArgumentError(
+                    f"in_order() returned {module!r}, which is not an nn.Module. Use a module, such as nn.ReLU()."
+                )
+        return modules
     if isinstance(model, nn.Sequential):
-        return list(_flat(model))
-    from torchvision.models import ResNet  # here, because it takes a second
+        return list(_flatten_sequential(model))
+
+    from torchvision.models import ResNet  # Imported lazily because it takes about a second.
 
     if isinstance(model, ResNet):
-        stem, stacks = [model.conv1, model.bn1, model.relu, model.maxpool], [model.layer1, model.layer2, model.layer3]
-        return [*stem, *_flat(nn.Sequential(*stacks, model.layer4)), model.avgpool, nn.Flatten(), model.fc]
+        stem = [model.conv1, model.bn1, model.relu, model.maxpool]
+        stages = nn.Sequential(model.layer1, model.layer2, model.layer3, model.layer4)
+        return [*stem, *_flatten_sequential(stages), model.avgpool, nn.Flatten(), model.fc]
     raise ArgumentError(
-        f"{type(model).__name__} cannot be cut into blocks: nothing says which of its modules follow one another. Give "
-        "an nn.Sequential, a ResNet of torchvision, or a model with a method in_order() that returns them"
+        f"{type(model).__name__} cannot be split into blocks because the order of its modules is unknown. Use an "
+        "nn.Sequential or a torchvision ResNet, or add an in_order() method that returns the modules in order."
     )
 
 
-def _flat(model: nn.Sequential) -> Iterator[nn.Module]:
+def _flatten_sequential(model: nn.Sequential) -> Iterator[nn.Module]:
     for module in model:
         if type(module) is nn.Sequential:
-            yield from _flat(module)
+            yield from _flatten_sequential(module)
         else:
             yield module
 
 
 @dataclass(frozen=True)
 class Block:
-    """A piece of the line.
+    """A range of consecutive modules of a model.
 
-    index: its place, input side first.  last: whether the line ends with it.
-    modules: their places in the line.  layers: those of the replica, see `minilayup.replica.trainable`.
+    Attributes:
+        index: Position of the block, counted from the input.
+        last: Whether the block produces the model's output.
+        modules: Indices of its modules in the list from `sequential_modules`.
+        layers: Indices of its layers in `Replica.layers`.
     """
 
     index: int
@@ -58,60 +67,98 @@ class Block:
     modules: range
     layers: range
 
-    def of(self, model: nn.Module) -> nn.Sequential:
-        """The block itself, in this copy of the model."""
-        return nn.Sequential(*line_of(model)[self.modules.start : self.modules.stop])
+    def extract(self, model: nn.Module) -> nn.Sequential:
+        """Return this block's modules from the given copy of the model."""
+        return nn.Sequential(*sequential_modules(model)[self.modules.start : self.modules.stop])
 
 
-def cut(model: nn.Module, blocks: int, layers: str | list[str] = "module") -> list[Block]:
-    """Cut a model into blocks that hold about equally many layers.  A module without weights goes with the one before,
-    but for `nn.Flatten`: so a block's output is a picture as long as it can be.
+def partition_model(model: nn.Module, blocks: int, layers: str | list[str] = "module") -> list[Block]:
+    """Split a model into blocks with about the same number of layers.
 
-    For torchvision's ResNets and ``blocks=4``: the stem and layer1; layer2; layer3; layer4 and the classifier.
+    A module without parameters joins the preceding block. `nn.Flatten` joins the following one instead, so that block
+    outputs keep their spatial dimensions. With ``blocks=4``, a torchvision ResNet splits into the stem with layer1,
+    layer2, layer3, and layer4 with the classifier.
 
-    Raises: `ArgumentError` if that cannot be done.
+    Args:
+        model: A model that `sequential_modules` supports.
+        blocks: Number of blocks.
+        layers: How parameters are grouped into layers, as in `minilayup.train`.
+
+    Raises:
+        ArgumentError: If the model cannot be split into that many independent blocks.
     """
     positive_int("blocks", blocks)
-    line, parts = line_of(model), list(trainable(model, layers))
-    place = {id(p): index for index, (_, _, own) in enumerate(parts) for p in own}
-    held = [{place[id(p)] for p in module.parameters() if id(p) in place} for module in line]
-    if left_out := set(range(len(parts))).difference(*held):
-        raise ArgumentError(
-            f"the model cannot be cut into blocks: '{parts[min(left_out)][0]}' is in none of the modules that "
-            "in_order() returns, so nobody would train it. Make it part of one, or freeze it by requires_grad_(False)"
-        )
-    where = _divide([len(own.difference(*held[:index])) for index, own in enumerate(held)], blocks)
-    for index in reversed(range(len(line) - 1)):
-        if isinstance(line[index], nn.Flatten):
-            where[index] = where[index + 1]
-    found: list[Block] = []
+    modules = sequential_modules(model)
+    layer_names, module_layers = _find_module_layers(model, modules, layers)
+    assignment = _assign_blocks(modules, module_layers, blocks)
+
+    partition = []
+    assigned_layers: set[int] = set()
     for index in range(blocks):
-        modules = [place for place, block in enumerate(where) if block == index]
-        inside = sorted(set().union(*(held[place] for place in modules)))
-        if shared := [parts[layer][0] for layer in inside if any(layer in block.layers for block in found)]:
+        positions = [position for position, block in enumerate(assignment) if block == index]
+        block_layers = {layer for position in positions for layer in module_layers[position]}
+        if shared := block_layers & assigned_layers:
             raise ArgumentError(
-                f"blocks={blocks}: two of them would share the weights of '{shared[0]}': untie these, or take fewer "
-                "blocks"
+                f"With blocks={blocks}, two blocks would share the weights of '{layer_names[min(shared)]}'. "
+                "Untie these weights or use fewer blocks."
             )
-        if inside != list(range(inside[0], inside[-1] + 1)):
+        assigned_layers |= block_layers
+
+        layer_range = range(min(block_layers), max(block_layers) + 1)
+        if len(layer_range) != len(block_layers):
             raise ArgumentError(
-                f"blocks={blocks}: the model cannot be cut so, since it defines its modules in another order than it "
-                "applies them. In __init__, define them in the order of in_order()"
+                f"The model cannot be split with blocks={blocks} because it defines its modules in a different order "
+                "than it runs them. Define them in __init__ in the order that in_order() returns."
             )
-        both = range(modules[0], modules[-1] + 1), range(inside[0], inside[-1] + 1)
-        found.append(Block(index, index == blocks - 1, *both))
-    return found
+        module_range = range(positions[0], positions[-1] + 1)
+        partition.append(Block(index, last=index == blocks - 1, modules=module_range, layers=layer_range))
+    return partition
 
 
-def _divide(new: list[int], blocks: int) -> list[int]:
-    """The block of each module, given how many layers are used first in it."""
-    left, done, at, where = sum(map(bool, new)), 0, -1, []
-    if left < blocks:
-        raise ArgumentError(f"blocks={blocks}: the model cannot be cut so often; {left} of its modules can be trained")
-    for count in new:
+def _find_module_layers(
+    model: nn.Module, modules: list[nn.Module], layers: str | list[str]
+) -> tuple[list[str], list[set[int]]]:
+    """Return the names of the model's trainable layers and, for each module, the indices of the layers it uses."""
+    names = []
+    layer_of: dict[Tensor, int] = {}
+    for index, (name, _, parameters) in enumerate(trainable(model, layers)):
+        names.append(name)
+        layer_of.update(dict.fromkeys(parameters, index))
+
+    module_layers = []
+    for module in modules:
+        module_layers.append({layer_of[parameter] for parameter in module.parameters() if parameter in layer_of})
+
+    if missing := set(range(len(names))).difference(*module_layers):
+        raise ArgumentError(
+            f"Layer '{names[min(missing)]}' is missing from the modules that in_order() returns, so no block would "
+            "train it. Include it in one of them, or freeze it with requires_grad_(False)."
+        )
+    return names, module_layers
+
+
+def _assign_blocks(modules: list[nn.Module], module_layers: list[set[int]], blocks: int) -> list[int]:
+    """Return the block index of each module, balancing the number of layers per block."""
+    # A shared layer counts only for the first module that uses it.
+    counts = [len(layers.difference(*module_layers[:position])) for position, layers in enumerate(module_layers)]
+    remaining_modules = sum(count > 0 for count in counts)
+    if remaining_modules < blocks:
+        raise ArgumentError(
+            f"blocks={blocks} exceeds the model's number of trainable modules, {remaining_modules}. Use fewer blocks."
+        )
+
+    assignment = []
+    preceding_layers = 0
+    block = -1
+    for count in counts:
         if count:
-            even = int(blocks * (done + count / 2) / sum(new))
-            at = max(min(even, at + 1), blocks - left)  # no block stays empty
-            done, left = done + count, left - 1
-        where.append(max(at, 0))
-    return where
+            balanced = int(blocks * (preceding_layers + count / 2) / sum(counts))
+            block = max(min(balanced, block + 1), blocks - remaining_modules)  # Leave no block empty.
+            preceding_layers += count
+            remaining_modules -= 1
+        assignment.append(max(block, 0))
+
+    for position in reversed(range(len(modules) - 1)):
+        if isinstance(modules[position], nn.Flatten):
+            assignment[position] = assignment[position + 1]
+    return assignment

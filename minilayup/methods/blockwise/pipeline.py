@@ -1,9 +1,9 @@
-"""Asynchronous pipelines: each block computes the batches that the one before passes on, and never waits for a batch to
-be complete."""
+"""Asynchronous pipeline parallelism: blocks start new batches without waiting for earlier ones to finish."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 
 from torch import Tensor
 
@@ -15,23 +15,24 @@ from ...rules import SGD
 from ...run import Run
 from ...threads import Program
 from ...view import View
-from .base import InBlocks
-from .chain import Line
+from .base import BlockwiseMethod
+from .chain import Chain
 from .stage import Stage
 
 
 @dataclass(frozen=True)
-class Pipeline(InBlocks):
-    """PipeDream on one machine (Harlap, Narayanan et al. 2018, arXiv 1806.03377), with a program for each block.
+class Pipeline(BlockwiseMethod):
+    """PipeDream (Harlap, Narayanan et al. 2018, arXiv 1806.03377) on a single node, with one thread per block.
 
-    Block k of N has N - k batches under way and takes turns between forward and backward passes ("1F1B").  So each of
-    its gradients is N - 1 - k writes old when it is written.  The backward pass uses the forward pass's activations.
+    Block k of N keeps N - k batches in flight and alternates between forward and backward passes (1F1B). Its gradients
+    therefore have staleness N - 1 - k. The backward pass uses the activations saved by the forward pass.
 
     Args:
-        weights: which the backward pass uses.  "stashed": the forward pass's (PipeDream), at the price of a copy of the
-            block's weights for each batch under way; "live": the newest.
-        compensated: whether each gradient takes at once the steps that momentum would have made of it, had it come in
-            time (spike compensation, Kosson et al. 2021, arXiv 2003.11666).  Only for the rule SGD.
+        blocks: Number of pipeline stages, N.
+        weights: Which weights the backward pass uses. "stashed" uses those of the forward pass, as in PipeDream, and
+            costs one copy of the block's weights per batch in flight. "live" uses the latest weights.
+        compensated: Whether to use spike compensation (Kosson et al. 2021, arXiv 2003.11666), which immediately applies
+            the momentum steps that a gradient missed while it was delayed. Requires `rules.SGD`.
     """
 
     weights: str = "stashed"
@@ -43,26 +44,38 @@ class Pipeline(InBlocks):
 
     def programs(self, run: Run) -> list[Program]:
         if self.compensated and not isinstance(run.rule, SGD):
-            raise ArgumentError(f"compensated=True is for the momentum of rules.SGD, not for {run.rule}")
-        line = Line(run, self.blocks, places=None)  # the blocks' views bound what is under way
-        down: list[Queue[Tensor]] = [run.clock.queue() for _ in line.blocks]
+            raise ArgumentError(
+                f"compensated=True corrects SGD momentum and does not support {run.rule}. "
+                "Pass rule=rules.SGD(...) or compensated=False."
+            )
 
-        def block(k: int) -> None:
+        chain = Chain(run, self.blocks, capacity=None)  # The 1F1B schedule already limits the batches in flight.
+        input_gradients: list[Queue[Tensor]] = [run.clock.queue() for _ in chain.blocks]
+
+        def run_block(k: int) -> None:
             def backward(stage: Stage, output: Tensor) -> None:
-                gradient = stage.backward(output, None if stage.block.last else down[k + 1].get())
-                if gradient is not None:
-                    down[k].put(gradient)
+                output_gradient = None if stage.block.last else input_gradients[k + 1].get()
+                input_gradient = stage.backward(output, output_gradient)
+                if input_gradient is not None:
+                    input_gradients[k].put(input_gradient)
 
-            def with_spike(view: View, layer: Layer, grads: Grads) -> None:
-                """v = m v + g; x -= lr (a v + b g), with a and b for a gradient that is so many writes old."""
-                assert view.batch is not None and isinstance(run.rule, SGD)
-                m, old = run.rule.momentum, self.blocks - 1 - k
-                b = (1 - run.rule.dampening) * sum(m**step for step in range(old))
-                pairs = [(x, g + run.rule.weight_decay * x) for x, g in zip(layer.tensors, grads) if g is not None]
-                run.write(view, layer, grads, scale=m**old)
-                for x, g in pairs:
-                    x.add_(g, alpha=-view.batch.lr * b)
+            staleness = self.blocks - 1 - k
+            on_layer = partial(_update_with_spike, run, staleness) if self.compensated else None
+            chain.run_1f1b(k, backward, on_layer=on_layer, weights=self.weights)
 
-            line.take_turns(k, backward, on_layer=with_spike if self.compensated else None, weights=self.weights)
+        return chain.programs(run_block)
 
-        return line.programs(block)
+
+def _update_with_spike(run: Run, staleness: int, view: View, layer: Layer, grads: Grads) -> None:
+    """Apply an SGD update with spike compensation: ``v = momentum * v + g``, then ``x -= lr * (a * v + b * g)``."""
+    rule = run.rule
+    assert isinstance(rule, SGD)
+    assert view.batch is not None
+    a = rule.momentum**staleness
+    b = (1 - rule.dampening) * sum(rule.momentum**step for step in range(staleness))
+
+    # Weight decay must use the weights from before the update.
+    spikes = [(x, g + rule.weight_decay * x) for x, g in zip(layer.tensors, grads) if g is not None]
+    run.write(view, layer, grads, scale=a)
+    for x, g in spikes:
+        x.add_(g, alpha=-view.batch.lr * b)

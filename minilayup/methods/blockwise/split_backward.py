@@ -1,67 +1,95 @@
-"""A backward pass in two halves: the gradient of the input, which the stage below waits for, and later those of the
-weights, for which nobody waits."""
+"""A backward pass split into an input-gradient pass and a weight-gradient pass.
+
+The previous pipeline stage waits only for the input gradient, so the weight gradients can be deferred. These are the B
+and W passes of zero-bubble pipelines (Qi, Wan, Huang and Lin 2024, arXiv 2401.10241).
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 
-Outputs = list[tuple[GradientEdge, list[nn.Parameter]]]
+
+class SplitPoint(NamedTuple):
+    """A point in the autograd graph at which the weight-gradient pass starts.
+
+    Attributes:
+        edge: The graph edge of a module's output.
+        parameters: The parameters whose gradients are computed from that edge.
+    """
+
+    edge: GradientEdge
+    parameters: list[nn.Parameter]
 
 
-class Halves:
-    """Zero bubble's B and W (Qi, Wan, Huang and Lin 2024, arXiv 2401.10241), for the modules of a block.
+class SplitPointRecorder:
+    """Forward hooks that record a `SplitPoint` at the output of each trainable module in a block.
 
-    During a forward pass it notes where the output of each module with weights enters autograd's graph.  The first half
-    ends there; the second goes from there to the weights.  It computes nothing again but inside of a module that has
-    several layers, such as a block of a GPT.
+    The input-gradient pass saves the gradient at each point, and the weight-gradient pass continues from there. Work is
+    repeated only inside modules that contain several layers, such as a transformer block.
     """
 
     def __init__(self, block: nn.Sequential) -> None:
-        self._outputs: Outputs = []
-        self._waiting: list[nn.Parameter] = []  # of modules whose output is no tensor: the next one's leads there, too
+        self._points: list[SplitPoint] = []
+        # If a module's output is not a tensor, its parameters are attached to the next split point.
+        self._unassigned: list[nn.Parameter] = []
         for module in dict.fromkeys(block):
-            module.register_forward_hook(self._note)
+            module.register_forward_hook(self._on_forward)
 
-    def _note(self, module: nn.Module, inputs: Any, output: Any) -> None:
-        self._waiting += [p for p in module.parameters() if p.requires_grad]
-        if self._waiting and isinstance(output, Tensor) and output.requires_grad:
-            new = {id(p) for p in self._waiting}
-            while any(id(p) in new for _, own in self._outputs for p in own):  # used twice: all between goes with them
-                self._waiting += self._outputs.pop()[1]
-            # Not the tensor itself: an in-place ReLU makes it stand for its own output.
-            self._outputs.append((get_gradient_edge(output), list(dict.fromkeys(self._waiting))))
-            self._waiting = []
+    def _on_forward(self, module: nn.Module, inputs: Any, output: Any) -> None:
+        self._unassigned += [parameter for parameter in module.parameters() if parameter.requires_grad]
+        if not (self._unassigned and isinstance(output, Tensor) and output.requires_grad):
+            return
 
-    def take(self) -> Outputs:
-        """What the last forward pass has noted."""
-        outputs, self._outputs = self._outputs, []
-        return outputs
+        # If a parameter is reused, merge all points since its first use into this one.
+        parameters = set(self._unassigned)
+        while any(parameters.intersection(point.parameters) for point in self._points):
+            self._unassigned += self._points.pop().parameters
+
+        # Keep the edge rather than the tensor, which after an in-place ReLU would refer to the ReLU's output.
+        self._points.append(SplitPoint(get_gradient_edge(output), list(dict.fromkeys(self._unassigned))))
+        self._unassigned = []
+
+    def take(self) -> list[SplitPoint]:
+        """Return and clear the split points of the last forward pass."""
+        points = self._points
+        self._points = []
+        return points
 
 
-class Weights:
-    """The second half, as something that has a ``backward()``."""
+class WeightGradientPass:
+    """The deferred half of a split backward pass. `View.backward` accepts it in place of a loss."""
 
-    def __init__(self, outputs: Outputs, gradients: Sequence[Tensor]) -> None:
-        self._left = list(zip(outputs, gradients))
+    def __init__(self, points: list[SplitPoint], gradients: Sequence[Tensor]) -> None:
+        self._remaining = list(zip(points, gradients))
 
     def backward(self) -> None:
-        """Compute the weights' gradients, the last layer's first."""
-        while self._left:
-            (edge, own), arrived = self._left.pop()
-            torch.autograd.backward(edge, arrived, inputs=own)
+        """Compute the weight gradients, starting with the last layer."""
+        while self._remaining:
+            point, gradient = self._remaining.pop()
+            torch.autograd.backward(point.edge, gradient, inputs=point.parameters)
 
 
-def first_half(output: Tensor, gradient: Tensor | None, x: Tensor, outputs: Outputs) -> Weights:
-    """Put the gradient of the input into ``x.grad``, if it needs one.  Returns what is left to compute."""
-    edges = [edge for edge, _ in outputs]
+def backward_to_input(
+    output: Tensor, gradient: Tensor | None, x: Tensor, points: list[SplitPoint]
+) -> WeightGradientPass:
+    """Compute a block's input gradient, and return the pass that computes its weight gradients later.
+
+    Args:
+        output: The block's output, or the loss for the last block.
+        gradient: Gradient with respect to ``output``, or None if ``output`` is the loss.
+        x: The block's input. If it requires a gradient, the result is stored in ``x.grad``.
+        points: The split points recorded during the forward pass.
+    """
+    edges = [point.edge for point in points]
     if x.requires_grad:
         edges.insert(0, get_gradient_edge(x))
-    found = torch.autograd.grad(output, edges, gradient, retain_graph=True)
+
+    gradients = list(torch.autograd.grad(output, edges, gradient, retain_graph=True))
     if x.requires_grad:
-        x.grad, found = found[0], found[1:]
-    return Weights(outputs, found)
+        x.grad = gradients.pop(0)
+    return WeightGradientPass(points, gradients)

@@ -1,4 +1,4 @@
-"""One block of a replica, as a program computes it: forward from the input that it is given, backward to it."""
+"""Forward and backward passes through a single block of a replica."""
 
 from __future__ import annotations
 
@@ -15,23 +15,28 @@ from ...hooks import Grads
 from ...replica import Layer, Replica
 from ...run import Run
 from ...runtime.gpu.formats import autocasting
+from ...runtime.results.trace import AUXILIARY
 from ...task import Task
 from ...view import View
 from .partition import Block
 
 
 class Stage:
-    """A `View` of one block.  It takes one batch at a time.
+    """A `View` restricted to one block. It processes one batch at a time.
 
     Args:
-        on_layer: default `Run.write`.
-        update, weights: see `View`.
+        run: The current run.
+        replica: The replica that holds the block's weights.
+        block: The block to compute.
+        on_layer: Callback that applies a layer's gradients. Defaults to `Run.write`.
+        update: When gradients are applied: "layer" or "block". See `View`.
+        weights: Which weights the backward pass uses: "live" or "stashed". See `View`.
 
     Attributes:
-        view: what it computes with.
-        block: which block.
-        x: the input of the last forward pass; after the backward pass ``x.grad`` is its gradient.
-        output: what it has computed then; of the last block, before the loss.
+        view: The underlying view.
+        module: The block's modules in that view.
+        x: Input of the last forward pass. After the backward pass, ``x.grad`` holds its gradient.
+        output: Output of the last forward pass. For the last block, this is the model's output, not the loss.
     """
 
     def __init__(
@@ -43,25 +48,26 @@ class Stage:
         update: str = "block",
         weights: str = "live",
     ) -> None:
-        own = copy.copy(replica)
-        own.layers = replica.layers[block.layers.start : block.layers.stop]
-        self.block = block
-        self.view = run.view(own, run.write if on_layer is None else on_layer, update, weights)
-        self.module = block.of(self.view.module)
+        block_replica = copy.copy(replica)
+        block_replica.layers = replica.layers[block.layers.start : block.layers.stop]
 
-        def part(model: nn.Module, loss: Callable[[nn.Module, Any], Tensor]) -> Callable[[Any], Tensor]:
+        self.block = block
+        self.view = run.view(block_replica, run.write if on_layer is None else on_layer, update=update, weights=weights)
+        self.module = block.extract(self.view.module)
+
+        def restrict_to_block(model: nn.Module, loss: Callable[[nn.Module, Any], Tensor]) -> Callable[[Any], Tensor]:
             def compute(data: tuple[Tensor, Any]) -> Tensor:
-                self.x, rest = data
+                self.x, batch_data = data
                 with autocasting(run.device(0), run.plan.autocast):
                     self.output: Tensor = self.module(self.x)
-                return loss(Computed(self.output), rest) if block.last else self.output
+                return loss(PrecomputedModel(self.output), batch_data) if block.last else self.output
 
             return compute
 
-        self.view.wrap(part)
+        self.view.wrap(restrict_to_block)
 
     def forward(self, batch: Batch, x: Tensor) -> Tensor:
-        """The block's output for its input; of the last block, the batch's loss."""
+        """Start a batch and return the block's output for input ``x``. The last block returns the loss."""
         self.view.begin(batch)
         output = self.compute(batch, x)
         if self.block.last:
@@ -69,73 +75,82 @@ class Stage:
         return output
 
     def compute(self, part: Batch, x: Tensor) -> Tensor:
-        """As `forward`, for a part of the batch that the view has begun."""
-        return self.view.compute((x.detach().requires_grad_(self.block.index > 0), part.data))
+        """Run the forward pass for the micro-batch ``part`` of a batch that the view has already started."""
+        x = x.detach().requires_grad_(self.block.index > 0)
+        return self.view.compute((x, part.data))
 
     def backward(self, output: Tensor, gradient: Tensor | None = None) -> Tensor | None:
-        """Back-propagate through the block and write it.
+        """Backpropagate through the block and update its weights.
 
         Args:
-            gradient: of the output; None: it is the loss.
+            output: The tensor that `forward` returned.
+            gradient: Gradient with respect to ``output``, or None if ``output`` is the loss.
 
-        Returns: the gradient of the input; None for the first block.
+        Returns:
+            The gradient with respect to the block's input, or None for the first block.
         """
-        self.view.backward(Towards(output, gradient))
+        self.view.backward(BackwardPass(output, gradient))
         return self.x.grad
 
     @contextmanager
-    def beside(self) -> Iterator[None]:
-        """Inside, something is computed that is no pass of the block, such as a local loss."""
-        self.view.observer.began(self.view, "beside")
+    def time_auxiliary(self) -> Iterator[None]:
+        """Trace and time the enclosed code as an auxiliary computation, such as a local loss."""
+        self.view.observer.began(self.view, AUXILIARY)
         yield
-        self.view.observer.ended(self.view, "beside")
+        self.view.observer.ended(self.view, AUXILIARY)
 
 
-class Towards:
-    """An output with its gradient, as something that has a ``backward()``."""
+class BackwardPass:
+    """An output paired with its gradient. `View.backward` accepts it in place of a loss."""
 
     def __init__(self, output: Tensor, gradient: Tensor | None) -> None:
-        self._output, self._gradient = output, gradient
+        self._output = output
+        self._gradient = gradient
 
     def backward(self) -> None:
-        """Back-propagate from it."""
-        gradient = self._gradient
-        self._output.backward(gradient if gradient is None else gradient.to(self._output.dtype))
+        """Backpropagate the stored gradient from the output."""
+        gradient = None if self._gradient is None else self._gradient.to(self._output.dtype)
+        self._output.backward(gradient)
 
 
-class Computed(nn.Module):
-    """Stands for a model in the task's loss, which gets what has been computed elsewhere."""
+class PrecomputedModel(nn.Module):
+    """A stand-in model that returns a precomputed output, so that the task's loss can be applied to that output."""
 
     def __init__(self, output: Tensor) -> None:
         super().__init__()
         self._output = output
 
-    def forward(self, *inputs: Any, **named: Any) -> Tensor:
+    def forward(self, *inputs: Any, **kwargs: Any) -> Tensor:
         return self._output
 
 
-class _Asked(BaseException):
-    """Ends a loss where it calls the model."""
+class _ModelCalled(BaseException):
+    """The signal that aborts a loss function when it calls the model. ``args`` holds the model's inputs."""
 
 
-class _Asks(nn.Module):
-    def forward(self, *inputs: Any, **named: Any) -> Tensor:
-        raise _Asked(*inputs, *named.values())
+class _InputInterceptor(nn.Module):
+    """A stand-in model that raises `_ModelCalled` with its inputs."""
+
+    def forward(self, *inputs: Any, **kwargs: Any) -> Tensor:
+        raise _ModelCalled(*inputs, *kwargs.values())
 
 
-def input_of(task: Task, data: Any) -> Tensor:
-    """What the task's loss gives to the model.
+def extract_model_input(task: Task, data: Any) -> Tensor:
+    """Return the tensor that the task's loss function passes to the model for a batch.
 
-    Raises: `ArgumentError` if that is not one tensor.
+    Raises:
+        ArgumentError: If the loss does not call the model with exactly one tensor.
     """
-    given: tuple[Any, ...] = ()
+    inputs: tuple[Any, ...] = ()
     try:
-        task.loss(_Asks(), data)
-    except _Asked as asked:
-        given = asked.args
-    if len(given) != 1 or not isinstance(given[0], Tensor):
+        task.loss(_InputInterceptor(), data)
+    except _ModelCalled as call:
+        inputs = call.args
+
+    if len(inputs) != 1 or not isinstance(inputs[0], Tensor):
+        types = ", ".join(type(value).__name__ for value in inputs)
         raise ArgumentError(
-            f"the loss calls the model with {len(given)} inputs; a model in blocks is given one tensor, which "
-            "goes from each to the next"
+            f"The loss calls the model with {len(inputs)} inputs ({types}), but block-wise methods pass a single "
+            "tensor from block to block. Call the model with exactly one tensor."
         )
-    return given[0]
+    return inputs[0]

@@ -1,97 +1,150 @@
-"""Synchronous pipelines: the parts of a batch follow one another through the stages, and all weights wait for them."""
+"""Synchronous pipeline parallelism: micro-batches flow through the stages, and weights are updated once per batch."""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import chain, islice
+from typing import NamedTuple
 
 from torch import Tensor
 
 from ...budget import Batch
 from ...queues import Queue
 from ...run import Run
+from ...runtime.results.trace import INPUT_GRADIENTS
 from ...threads import Program
-from .base import InBlocks
-from .chain import Line
-from .split_backward import Halves, Outputs, Weights, first_half
-from .stage import Towards
+from .base import BlockwiseMethod
+from .chain import Chain
+from .split_backward import SplitPoint, SplitPointRecorder, WeightGradientPass, backward_to_input
+from .stage import BackwardPass
 
 
 @dataclass(frozen=True)
-class SyncPipeline(InBlocks):
-    """Backpropagation in a pipeline, with a program for each block.  ``micro_batches=M`` of `minilayup.train` says in
-    how many parts a batch goes through it.
+class SyncPipeline(BlockwiseMethod):
+    """Exact backpropagation in a pipeline, with one thread per block.
 
-    A block takes turns between forward and backward passes ("1F1B", Narayanan et al. 2021, arXiv 2006.09503) and writes
-    when all parts are back.  Its backward pass uses the forward pass's weights and activations: nothing is written
-    between them.  While the line fills and empties it waits: (N - 1) / (M + N - 1) of the time, with N blocks.
+    Pass ``micro_batches=M`` to `minilayup.train` to split each batch. A block alternates between forward and backward
+    passes (1F1B, Narayanan et al. 2021, arXiv 2006.09503) and updates its weights after the last micro-batch. Both
+    passes therefore use the same weights and activations. While the pipeline fills and drains, each of the N blocks is
+    idle for a fraction (N - 1) / (M + N - 1) of the time, known as the pipeline bubble.
 
     Args:
-        split: zero bubble's schedule ZB-H1 (Qi, Wan, Huang and Lin 2024, arXiv 2401.10241): a block computes the
-            gradient that the one below waits for first, and those of its weights when it would wait itself.  Where all
-            three kinds of passes take equally long, that leaves a third of the waiting.
+        blocks: Number of pipeline stages, N.
+        split: Whether to use the zero-bubble schedule ZB-H1 (Qi, Wan, Huang and Lin 2024, arXiv 2401.10241). A block
+            computes its input gradient first and defers its weight gradients until it would otherwise be idle. If these
+            two passes each take as long as the forward pass, the bubble shrinks to a third.
     """
 
     split: bool = False
 
     def programs(self, run: Run) -> list[Program]:
-        line = Line(run, self.blocks, places=None, parts=True)  # the turns bound what is under way
-        down: list[Queue[Tensor]] = [run.clock.queue() for _ in line.blocks]
-        parts = run.plan.micro_batches
+        # The 1F1B schedule already limits the micro-batches in flight.
+        chain = Chain(run, self.blocks, capacity=None, allow_micro_batches=True)
+        input_gradients: list[Queue[Tensor]] = [run.clock.queue() for _ in chain.blocks]
 
-        def block(k: int) -> None:
-            stage, inputs = line.stage(k), line.inputs(k)
-            view, last = stage.view, stage.block.last
-            halves = Halves(stage.module) if self.split else None
-            under_way: deque[tuple[Tensor, Tensor, Outputs]] = deque()
-            later: deque[Weights] = deque()
-            left = 0  # parts of the batch that are not in the weights' gradients yet
+        def run_block(k: int) -> None:
+            _StageRunner(run, chain, k, input_gradients, split=self.split).train()
 
-            def forward(part: Batch, x: Tensor) -> None:
-                output = stage.compute(part, x)
-                line.pass_on(k, part, output)
-                outputs = halves.take() if halves else []
-                under_way.append((stage.x, output / parts if last and parts > 1 else output, outputs))
+        return chain.programs(run_block)
 
-            def backward() -> None:
-                x, output, outputs = under_way.popleft()
-                gradient = None if last else down[k + 1].get()
-                if self.split:
-                    view.observer.began(view, "inputs")
-                    later.append(first_half(output, gradient, x, outputs))
-                    view.observer.ended(view, "inputs")
-                else:
-                    weights(Towards(output, gradient))
-                if x.grad is not None:
-                    down[k].put(x.grad)
 
-            def weights(part: Towards | Weights) -> None:
-                nonlocal left
-                left -= 1
-                (view.accumulate if left else view.backward)(part)  # the last part writes the batch
+class _InFlight(NamedTuple):
+    """A micro-batch whose forward pass is complete and whose backward pass is pending."""
 
-            def use_time_until(ready: Callable[[], bool]) -> None:
-                while later:
-                    run.clock.sleep(0)  # who is ready at this very moment goes first
-                    if ready():
-                        return
-                    weights(later.popleft())
+    x: Tensor
+    output: Tensor
+    split_points: list[SplitPoint]
 
-            ahead = self.blocks - k
-            for first in inputs:
-                view.begin(first[0])
-                batch, left = chain([first], islice(inputs, parts - 1)), parts
-                for turn in range(parts + ahead):
-                    if turn >= ahead:
-                        use_time_until(lambda: last or len(down[k + 1]) > 0)
-                        backward()
-                    if turn < parts:
-                        use_time_until(lambda: line.waits(k))
-                        forward(*next(batch))
-                    if last and turn == parts - 1:
-                        view.know(first[0])
-                use_time_until(lambda: False)
 
-        return line.programs(block)
+class _StageRunner:
+    """The schedule of one block in a synchronous pipeline.
+
+    Args:
+        run: The current run.
+        chain: The chain of blocks.
+        k: Index of this block.
+        input_gradients: For each block, the queue that carries its input gradients to the previous block.
+        split: Whether to defer weight gradients to idle time.
+    """
+
+    def __init__(self, run: Run, chain: Chain, k: int, input_gradients: list[Queue[Tensor]], split: bool) -> None:
+        self.clock = run.clock
+        self.micro_batches = run.plan.micro_batches
+        self.chain = chain
+        self.k = k
+        self.input_gradients = input_gradients
+
+        self.stage = chain.stage(k)
+        self.view = self.stage.view
+        self.is_last = self.stage.block.last
+        self.recorder = SplitPointRecorder(self.stage.module) if split else None
+
+        self.in_flight: deque[_InFlight] = deque()
+        self.deferred: deque[WeightGradientPass] = deque()
+        self.remaining = 0  # Micro-batches of the current batch whose weight gradients are still missing.
+
+    def train(self) -> None:
+        """Process every batch on the 1F1B schedule, draining the pipeline after each one."""
+        warmup_steps = len(self.chain.blocks) - self.k
+        inputs = self.chain.inputs(self.k)
+
+        # The outer loop receives the first micro-batch of each batch, and the inner loop receives the rest.
+        for batch, first_x in inputs:
+            self.view.begin(batch)
+            self.remaining = self.micro_batches
+            for step in range(self.micro_batches + warmup_steps):
+                if step >= warmup_steps:
+                    self._run_deferred(until=self._has_output_gradient)
+                    self._backward()
+
+                if step == 0:
+                    self._forward(batch, first_x)
+                elif step < self.micro_batches:
+                    self._run_deferred(until=lambda: self.chain.has_input(self.k))
+                    self._forward(*next(inputs))
+
+                if self.is_last and step == self.micro_batches - 1:
+                    self.view.know(batch)
+            self._run_deferred(until=lambda: False)
+
+    def _has_output_gradient(self) -> bool:
+        return self.is_last or len(self.input_gradients[self.k + 1]) > 0
+
+    def _forward(self, micro_batch: Batch, x: Tensor) -> None:
+        output = self.stage.compute(micro_batch, x)
+        self.chain.send_forward(self.k, micro_batch, output)
+
+        if self.is_last and self.micro_batches > 1:
+            output = output / self.micro_batches
+        split_points = self.recorder.take() if self.recorder else []
+        self.in_flight.append(_InFlight(self.stage.x, output, split_points))
+
+    def _backward(self) -> None:
+        x, output, split_points = self.in_flight.popleft()
+        gradient = None if self.is_last else self.input_gradients[self.k + 1].get()
+        if self.recorder:
+            self.view.observer.began(self.view, INPUT_GRADIENTS)
+            self.deferred.append(backward_to_input(output, gradient, x, split_points))
+            self.view.observer.ended(self.view, INPUT_GRADIENTS)
+        else:
+            self._accumulate(BackwardPass(output, gradient))
+
+        if x.grad is not None:
+            self.input_gradients[self.k].put(x.grad)
+
+    def _accumulate(self, backward_pass: BackwardPass | WeightGradientPass) -> None:
+        """Accumulate one micro-batch's weight gradients, and update the weights after the batch's last one."""
+        self.remaining -= 1
+        if self.remaining:
+            self.view.accumulate(backward_pass)
+        else:
+            self.view.backward(backward_pass)
+
+    def _run_deferred(self, until: Callable[[], bool]) -> None:
+        """Run deferred weight-gradient passes until none is left or ``until()`` is true."""
+        while self.deferred:
+            self.clock.sleep(0)  # Yield to threads that are ready at this same instant.
+            if until():
+                return
+            self._accumulate(self.deferred.popleft())
