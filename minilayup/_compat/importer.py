@@ -108,7 +108,8 @@ def add_old_members(cls: Any, renamed: Mapping[str, str]) -> None:
         super(cls, subclass).__init_subclass__(**options)
         link_overrides(subclass)
 
-    link_overrides(cls)
+    for child in cls.__subclasses__():
+        link_overrides(child)
     cls.__init_subclass__ = classmethod(init_subclass)
 
 
