@@ -20,7 +20,8 @@ from .runtime.engines.devices import check_devices
 from .runtime.engines.in_process import Virtual
 from .runtime.engines.watch import Watch
 from .runtime.gpu.formats import model_pixel_by_pixel
-from .runtime.results.result import Result, machine
+from .runtime.results.result import Result
+from .runtime.results.serialization import machine_info
 from .task import Task
 from .train import ENGINES, Engine, initialize_model, run_plan
 
@@ -107,7 +108,7 @@ def resume(
     settings = {
         **config,
         "resumed": str(path),
-        "machine": machine(),
+        "machine": machine_info(),
         "lr": plan.rule.lr,
         "rule": repr(plan.rule),
         "schedule": repr(plan.schedule),

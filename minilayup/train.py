@@ -27,9 +27,10 @@ from .runtime.engines.watch import Watch
 from .runtime.gpu.formats import backward_weights, model_pixel_by_pixel
 from .runtime.gpu.streams import give_back
 from .runtime.multinode.engine import Torchrun, run_on_hosts
-from .runtime.results.result import Result, machine
+from .runtime.results.result import Result
+from .runtime.results.serialization import machine_info
 from .task import Task
-from .threads import STREAMS
+from .threads import RNG_LOCK
 from .transport import Link
 
 Engine = Threads | Virtual | Processes | Torchrun
@@ -167,7 +168,7 @@ def train(
         **summarize_plan(plan),
         "engine": repr(engine),
         "weights": backward_weights(getattr(method, "weights", "live"), autocast, model.parameters()),
-        "machine": machine(),
+        "machine": machine_info(),
     }
     return run_plan(
         plan, engine, settings, save=save, save_every=save_every, state=None, progress=progress, watch=watch
@@ -178,7 +179,7 @@ def initialize_model(task: Task, seed: int, devices: list[torch.device]) -> nn.M
     """Create the task's model from ``seed``, on the first device, without changing the caller's RNG state."""
     seed = positive_int("seed", seed, at_least=0)
     # The global RNG is locked because other threads may be starting runs too.
-    with STREAMS, seeded(seed, devices):
+    with RNG_LOCK, seeded(seed, devices):
         return task.model().to(devices[0])
 
 
@@ -206,7 +207,7 @@ def run_plan(
     """
     path = None if save is None else Path(save)
     # A virtual run is reproducible only if no other run draws from the global RNG, so it holds the lock throughout.
-    rng_lock = STREAMS if isinstance(engine, Virtual) else nullcontext()
+    rng_lock = RNG_LOCK if isinstance(engine, Virtual) else nullcontext()
 
     with rng_lock, seeded(plan.seed, plan.devices):
         if isinstance(engine, Virtual):

@@ -21,7 +21,7 @@ from .plan import Plan
 from .rules import SGD, Constant, Rule, Schedule
 from .runtime.engines.assembly import Assembly
 from .runtime.engines.preflight import check_data, check_loss, check_rule, check_schedule, check_score
-from .runtime.results.score import rows_at_once
+from .runtime.results.score import eval_batch_size
 from .task import Task
 from .transport import Link
 
@@ -147,7 +147,7 @@ def dry_run(plan: Plan) -> Plan:
     first_batch = task.batch(torch.arange(plan.batch_size), plan.devices[0], plan.seed, 0)
     is_stashed = getattr(plan.method, "weights", "live") == "stashed"
     unused_parameters = check_loss(task, plan.model, first_batch, autocast=plan.autocast, stashed=is_stashed)
-    check_score(task, plan.model, rows_at_once(task, plan.batch_size // plan.micro_batches))
+    check_score(task, plan.model, eval_batch_size(task, plan.batch_size // plan.micro_batches))
 
     if unused_parameters and isinstance(plan.method, DDP):
         return replace(plan, method=replace(plan.method, find_unused_parameters=True))

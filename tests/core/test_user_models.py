@@ -16,7 +16,7 @@ import minilayup as lu
 from minilayup.errors import ArgumentError
 from minilayup.runtime.checkpoint import file as checkpoint
 from minilayup.runtime.engines import progress
-from minilayup.runtime.results.score import parts, rows_at_once, score
+from minilayup.runtime.results.score import eval_batch_size, score, split_indices
 
 RNG = torch.Generator().manual_seed(0)
 X = torch.randn(200, 6, generator=RNG)
@@ -248,7 +248,7 @@ def test_variable_length_samples_train_with_a_collate_fn():
 
 @pytest.mark.parametrize(("count", "size"), [(501, 500), (501, 64), (7, 64), (64, 64), (1, 1), (130, 64), (100, 7)])
 def test_evaluation_batches_partition_the_test_set_evenly(count, size):
-    batches = parts(count, size)
+    batches = split_indices(count, size)
     lengths = [len(indices) for indices in batches]
     assert sorted(torch.cat(batches).tolist()) == list(range(count))
     assert max(lengths) - min(lengths) <= 1
@@ -257,9 +257,9 @@ def test_evaluation_batches_partition_the_test_set_evenly(count, size):
 
 def test_built_in_tasks_use_larger_evaluation_batches():
     built_in = lu.tasks.quadratic()
-    assert rows_at_once(built_in, 8) == 500
-    assert rows_at_once(built_in, 800) == 800
-    assert rows_at_once(make_task(make_mlp), 8) == 8
+    assert eval_batch_size(built_in, 8) == 500
+    assert eval_batch_size(built_in, 800) == 800
+    assert eval_batch_size(make_task(make_mlp), 8) == 8
 
 
 def test_score_is_independent_of_sample_order():

@@ -33,7 +33,7 @@ def load_buffers(run: Run, saved: list[Any]) -> None:
     frozen_pointers: set[int] = set()
     for module in _get_local_modules(run):
         frozen_pointers.update(parameter.data_ptr() for parameter in _get_frozen_parameters(module))
-    frozen_mask = [isinstance(buffer, Tensor) and buffer.data_ptr() in frozen_pointers for buffer in run.memory.pieces]
+    frozen_mask = [isinstance(buffer, Tensor) and buffer.data_ptr() in frozen_pointers for buffer in run.memory.buffers]
 
     # Checkpoints in format 1 have no entries for frozen parameters.
     if len(saved) == frozen_mask.count(False):
@@ -44,7 +44,7 @@ def load_buffers(run: Run, saved: list[Any]) -> None:
 
 def _get_local_modules(run: Run) -> list[nn.Module]:
     """Return the modules of the replicas whose weights this process can access."""
-    return [replica.module for replica in run.replicas if replica.here]
+    return [replica.module for replica in run.replicas if replica.is_local]
 
 
 def _get_frozen_parameters(model: nn.Module) -> list[nn.Parameter]:

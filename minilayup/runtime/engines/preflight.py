@@ -22,7 +22,7 @@ from ...errors import ArgumentError, check_type, choose, number, positive_int
 from ...rules import Rule
 from ...task import Task
 from ..gpu.formats import NUMBERS, autocasting
-from ..results.score import device_of, evaluating, measured, parts, rated
+from ..results.score import call_metric, device_of, eval_mode, score_batch, split_indices
 from .process_state import undisturbed
 
 
@@ -125,7 +125,7 @@ def check_data(task: Task, model: nn.Module, batch_size: int) -> None:
         batch = to_device(samples.batch(indices), device)
 
         with _trial_call(f"the loss of {split} samples with NaN or infinite values", batch, device):
-            loss = float(measured(task.loss, copy.deepcopy(model), batch))
+            loss = float(call_metric(task.loss, copy.deepcopy(model), batch))
         if not math.isfinite(loss):
             raise ArgumentError(
                 f"The {split} data has NaN or infinite values, first in sample {indices[0]}, and they make the loss "
@@ -208,15 +208,15 @@ def check_score(task: Task, model: nn.Module, batch_size: int) -> None:
     model_copy = copy.deepcopy(model)
     metric = "loss" if task.accuracy is None else "accuracy"
 
-    test_batches = parts(len(task.test), batch_size)
+    test_batches = split_indices(len(task.test), batch_size)
     selected = [test_batches[0]]
     if len(test_batches[-1]) != len(test_batches[0]):
         selected.append(test_batches[-1])
 
     for indices in selected:
         batch = to_device(task.test.batch(indices), device)
-        with _trial_call(f"the {metric} of {len(indices)} test samples", batch, device), evaluating(model_copy):
-            rated(task, model_copy, batch)
+        with _trial_call(f"the {metric} of {len(indices)} test samples", batch, device), eval_mode(model_copy):
+            score_batch(task, model_copy, batch)
 
 
 def leaves(loss: Tensor) -> list[Tensor]:
