@@ -1,1 +1,1 @@
-"""Layer-wise updates and gossip in a training loop of one's own."""
+"""Layer-wise updates and gossip for custom training loops."""

@@ -1,8 +1,8 @@
-"""Where a model's parameters lie in a replica, and how a loop follows when somebody changes them between two steps."""
+"""The bindings between a model's parameters and its replica's storage, which user code can break between steps."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -10,87 +10,120 @@ from torch import Tensor, nn
 from ...replica import Replica
 
 
-class Places:
-    """The place of each trained parameter in the storage of its layer.
+class Binding(NamedTuple):
+    """A named parameter and its slot: the slice of a layer's flat storage that the optimizer updates."""
 
-    ``parameter.data = …`` lets it lie elsewhere, and so does ``model.double()``; ``requires_grad_()`` and a new head
-    give parameters that have no place yet.  Who is frozen for a while keeps its place.
+    name: str
+    parameter: nn.Parameter
+    slot: Tensor
+
+    @property
+    def is_compatible(self) -> bool:
+        """Whether the parameter still has the shape, dtype and device of its slot."""
+        return (
+            self.parameter.shape == self.slot.shape
+            and self.parameter.dtype == self.slot.dtype
+            and self.parameter.device == self.slot.device
+        )
+
+
+class ParameterState(NamedTuple):
+    """A parameter's optimizer state and the parameter shape that it is valid for."""
+
+    shape: torch.Size
+    state: Any
+
+
+class ParameterBindings:
+    """The slot of each trained parameter in the flat storage of its layer.
+
+    Assigning ``parameter.data`` or calling ``model.double()`` moves a parameter out of its slot. Unfreezing a layer or
+    replacing the head adds parameters that have no slot. A parameter that is frozen temporarily keeps its slot.
 
     Args:
-        leaves: the parameters of each layer of the replica.
+        model: The user's model.
+        leaves: The parameters of each layer of the replica.
+        replica: The replica that stores the parameters.
     """
 
     def __init__(self, model: nn.Module, leaves: list[list[nn.Parameter]], replica: Replica) -> None:
-        self._model, self._replica = model, replica
+        self._model = model
+        self._replica = replica
+
         names = {id(parameter): name for name, parameter in model.named_parameters()}
-        self._places = {
-            id(leaf): (names[id(leaf)], leaf, tensor)
-            for own, layer in zip(leaves, replica.layers)
-            for leaf, tensor in zip(own, layer.tensors)
-        }
-        self._addresses = {key: tensor.data_ptr() for key, (_, _, tensor) in self._places.items()}
+        self._bindings: dict[int, Binding] = {}
+        for parameters, layer in zip(leaves, replica.layers):
+            for parameter, slot in zip(parameters, layer.tensors):
+                self._bindings[id(parameter)] = Binding(names[id(parameter)], parameter, slot)
+        self._addresses = {key: binding.slot.data_ptr() for key, binding in self._bindings.items()}
 
     @property
     def parameters(self) -> list[nn.Parameter]:
-        """All that have a place."""
-        return [parameter for _, parameter, _ in self._places.values()]
+        """The parameters that are stored in the replica."""
+        return [binding.parameter for binding in self._bindings.values()]
 
-    def missing(self) -> str | None:
-        """Why the replica does not fit the model any more, in words; None: it does."""
+    def find_mismatch(self) -> str | None:
+        """Describe the first trainable parameter that no longer fits the replica, or return None if all fit."""
         for parameter in self._model.parameters():
-            if parameter.data_ptr() == self._addresses.get(id(parameter)):  # nearly always, so this comes first
+            if parameter.data_ptr() == self._addresses.get(id(parameter)):  # The common case, so test it first.
                 continue
-            # What torch.func.functional_call puts into a model for one call is no Parameter.
+            # torch.func.functional_call substitutes plain tensors for the duration of one call.
             if not parameter.requires_grad or not isinstance(parameter, nn.Parameter):
                 continue
-            name = next(name for name, own in self._model.named_parameters() if own is parameter)
-            if id(parameter) not in self._places:
-                return f"'{name}' is to be trained, too"
-            place = self._places[id(parameter)][2]
-            if not _alike(parameter, place):
-                now, before = (f"{tuple(t.shape)}, {t.dtype}, {t.device}" for t in (parameter, place))
-                return f"'{name}' is {now}, and was {before}"
+
+            name = next(name for name, candidate in self._model.named_parameters() if candidate is parameter)
+            binding = self._bindings.get(id(parameter))
+            if binding is None:
+                return f"Parameter '{name}' was added or unfrozen."
+            if not binding.is_compatible:
+                return f"Parameter '{name}' changed from {_describe(binding.slot)} to {_describe(parameter)}."
         return None
 
-    def take_back(self) -> None:
-        """Bring numbers that somebody has assigned to where they belong, and let the parameter lie there again."""
-        assigned = [(p, place) for p, place in self._elsewhere() if _alike(p, place)]
-        numbers = [parameter.detach().clone() for parameter, _ in assigned]  # two may have changed places
-        for (parameter, place), given in zip(assigned, numbers):
-            place.copy_(given)
-            parameter.data = place
+    def rebind(self) -> None:
+        """Copy reassigned parameters into the replica's storage and point them at that storage again."""
+        reassigned = [binding for binding in self._find_moved() if binding.is_compatible]
+        # Clone first, because two parameters may have swapped their storage.
+        values = [binding.parameter.detach().clone() for binding in reassigned]
+        for binding, value in zip(reassigned, values):
+            binding.slot.copy_(value)
+            binding.parameter.data = binding.slot
 
-    def hand_out(self) -> None:
-        """Give the numbers in the replica to parameters that were converted since."""
+    def update_converted(self) -> None:
+        """Copy the replica's weights into the parameters that were converted to another dtype or device."""
         with torch.no_grad():
-            for parameter, place in self._elsewhere():
-                if parameter.shape == place.shape:
-                    parameter.copy_(place)
+            for binding in self._find_moved():
+                if binding.parameter.shape == binding.slot.shape:
+                    binding.parameter.copy_(binding.slot)
 
-    def _elsewhere(self) -> list[tuple[nn.Parameter, Tensor]]:
-        return [
-            (parameter, place)
-            for _, parameter, place in self._places.values()
-            if parameter.data_ptr() != place.data_ptr() or parameter.stride() != place.stride()
-        ]
+    def get_optimizer_states(self) -> dict[str, ParameterState]:
+        """Return the optimizer state of each parameter, keyed by parameter name."""
+        states = [state for layer in self._replica.layers for state in layer.state]
+        return {
+            binding.name: ParameterState(binding.slot.shape, state)
+            for binding, state in zip(self._bindings.values(), states)
+        }
 
-    def states(self) -> dict[str, tuple[torch.Size, Any]]:
-        """The rule's state of each parameter by name, with the shape that it is for."""
-        entries = [entry for layer in self._replica.layers for entry in layer.state]
-        return {name: (place.shape, entry) for (name, _, place), entry in zip(self._places.values(), entries)}
+    def _find_moved(self) -> list[Binding]:
+        """Return the bindings whose parameter no longer aliases the replica's storage."""
+        moved = []
+        for binding in self._bindings.values():
+            _, parameter, slot = binding
+            if parameter.data_ptr() != slot.data_ptr() or parameter.stride() != slot.stride():
+                moved.append(binding)
+        return moved
 
 
-def _alike(parameter: Tensor, place: Tensor) -> bool:
-    return (parameter.shape, parameter.dtype, parameter.device) == (place.shape, place.dtype, place.device)
+def _describe(tensor: Tensor) -> str:
+    return f"{tensor.dtype} of shape {tuple(tensor.shape)} on {tensor.device}"
 
 
-def carry(old: Any, new: Any) -> None:
-    """Copy one parameter's state (tensors, numbers, lists and tuples of them) into a new one, in place."""
+def copy_optimizer_state(old: Any, new: Any) -> None:
+    """Copy a parameter's optimizer state into ``new`` in place. It may nest tensors and numbers in lists and tuples."""
     if isinstance(new, Tensor):
         new.copy_(old)
     elif isinstance(new, (list, tuple)):
-        for k, (before, after) in enumerate(zip(old, new)):
-            if isinstance(after, (Tensor, list, tuple)):
-                carry(before, after)
+        for index, (old_item, new_item) in enumerate(zip(old, new)):
+            if isinstance(new_item, (Tensor, list, tuple)):
+                copy_optimizer_state(old_item, new_item)
             elif isinstance(new, list):
-                new[k] = before
+                new[index] = old_item

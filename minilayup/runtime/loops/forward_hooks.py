@@ -1,4 +1,4 @@
-"""When a model is called, from outside or through one of its parts."""
+"""Callbacks before and after each forward pass of a user's model."""
 
 from __future__ import annotations
 
@@ -12,49 +12,53 @@ from torch.nn.modules.module import register_module_forward_hook, register_modul
 from ...data.batches import tensors
 
 
-class Calls:
-    """Tells before and after each call of a model, or of a part: nobody calls an ``nn.ModuleList`` itself.
+class ForwardHooks:
+    """Hooks around each outermost call of a model or of any of its submodules.
 
-    What a model's modules call within it is no call of its own.  It hears them through torch's hooks for all modules:
-    hooks of the model's own would go with it into each copy and each file.
+    Submodules count because containers such as ``nn.ModuleList`` are never called themselves. Nested calls are ignored.
+    The hooks are global, since hooks on the model would be copied and saved with it.
 
     Args:
-        before: called before a call.
-        after: called after it with the tensors that went in and those that came out.
+        model: The model to observe.
+        before: Called before the forward pass.
+        after: Called after a successful forward pass with its input tensors and its output tensors.
 
     Attributes:
-        modules: the model with all its parts.
+        modules: The model and all its submodules.
     """
 
     def __init__(
         self,
         model: nn.Module,
         before: Callable[[], None],
-        after: Callable[[list[Tensor], list[Tensor]], None] = lambda given, got: None,
+        after: Callable[[list[Tensor], list[Tensor]], None] = lambda inputs, outputs: None,
     ) -> None:
-        self.modules, self._before, self._after = set(model.modules()), before, after
-        self._called: nn.Module | None = None
+        self.modules = set(model.modules())
+        self._before = before
+        self._after = after
+        self._outermost: nn.Module | None = None
         self._handles = [
-            register_module_forward_pre_hook(self._begin),
-            register_module_forward_hook(self._end, with_kwargs=True, always_call=True),
+            register_module_forward_pre_hook(self._on_call),
+            register_module_forward_hook(self._on_return, with_kwargs=True, always_call=True),
         ]
 
     def remove(self) -> None:
-        """Hear no more."""
+        """Unregister the forward hooks."""
         for handle in self._handles:
             handle.remove()
 
-    def _begin(self, module: nn.Module, inputs: Any) -> None:
-        if torch._C._current_graph_task_id() != -1:  # activation checkpointing computes a part once more
+    def _on_call(self, module: nn.Module, args: Any) -> None:
+        if torch._C._current_graph_task_id() != -1:  # Activation checkpointing is recomputing during backward.
             return
-        # The same one again: Ctrl-C has ended the call before, and torch says nothing of that.
-        if module in self.modules and self._called in (None, module):
-            self._called = module
+        # The module is still recorded if Ctrl-C interrupted its previous call, because PyTorch runs no hook then.
+        if module in self.modules and self._outermost in (None, module):
+            self._outermost = module
             self._before()
 
-    def _end(self, module: nn.Module, inputs: Any, *said: Any) -> None:
-        """``said``: keyword arguments and the output; after an exception only that there is none."""
-        if module is self._called:
-            self._called = None
-            if len(said) == 2:
-                self._after([*tensors(inputs), *tensors(said[0])], list(tensors(said[1])))
+    def _on_return(self, module: nn.Module, args: Any, *rest: Any) -> None:
+        if module is not self._outermost:
+            return
+        self._outermost = None
+        if len(rest) == 2:  # After an exception, PyTorch omits the keyword arguments.
+            kwargs, output = rest
+            self._after([*tensors(args), *tensors(kwargs)], list(tensors(output)))

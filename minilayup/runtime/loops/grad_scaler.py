@@ -1,9 +1,10 @@
-"""``torch.amp.GradScaler`` and layers that are written during the backward pass do not go together."""
+"""A guard against ``torch.amp.GradScaler``, which cannot unscale gradients that the backward pass already applies."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from torch import Tensor
@@ -13,48 +14,51 @@ from ...data.batches import tensors
 from ...errors import ArgumentError
 from ..engines.preflight import leaves
 
-CHANGING = threading.Lock()
+_PATCH_LOCK = threading.Lock()
 
 
-class Scale:
-    """Stands in for ``GradScaler.scale`` while a loop is open, and refuses losses of which a loop would learn.
+class GradScalerGuard:
+    """A replacement for ``GradScaler.scale`` that rejects the losses of models inside `layerwise`.
 
-    Nothing else could tell: a loss that was multiplied looks like any other.  Losses for other optimisers pass, in each
-    thread.  The first loop puts it in place, and the last one gives torch its own back.
+    Patching is necessary because a scaled loss looks like any other loss. Losses for other optimizers are scaled as
+    usual, on every thread.
 
     Args:
-        trained: whether an open loop writes a parameter.
+        is_trained: Returns whether an active `layerwise` context updates a parameter.
     """
 
-    def __init__(self, trained: Callable[[Tensor], bool]) -> None:
-        self._trained, self._own, self._loops = trained, GradScaler.__dict__["scale"], 0
+    def __init__(self, is_trained: Callable[[Tensor], bool]) -> None:
+        self._is_trained = is_trained
+        self._original = GradScaler.__dict__["scale"]
+        self._reference_count = 0
 
-    def __get__(self, scaler: GradScaler | None, kind: type | None = None) -> Any:
-        """As a function does, become a method of the scaler."""
-        return self if scaler is None else lambda outputs: self._scale(scaler, outputs)
+    def __get__(self, scaler: GradScaler | None, owner: type | None = None) -> Any:
+        """Bind the guard to a ``GradScaler`` instance, like an ordinary method."""
+        return self if scaler is None else partial(self._scale, scaler)
 
     def _scale(self, scaler: GradScaler, outputs: Any) -> Any:
-        if scaler.is_enabled() and any(self._trained(leaf) for loss in tensors(outputs) for leaf in leaves(loss)):
+        parameters = (leaf for loss in tensors(outputs) for leaf in leaves(loss))
+        if scaler.is_enabled() and any(map(self._is_trained, parameters)):
             raise ArgumentError(
-                f"GradScaler multiplies this loss by {scaler.get_scale():g}, and each layer is written in the backward "
-                "pass, before anybody could divide its gradient again. Leave the scaler out, and compute in bfloat16, "
-                "which needs none: torch.autocast(device, dtype=torch.bfloat16)"
+                f"GradScaler would multiply this loss by {scaler.get_scale():g}, but each layer is updated during the "
+                "backward pass, before its gradient can be unscaled. Remove the scaler and use bfloat16, which needs "
+                "no loss scaling: torch.autocast(device, dtype=torch.bfloat16)."
             )
-        return self._own(scaler, outputs)
+        return self._original(scaler, outputs)
 
     @staticmethod
-    def begin(trained: Callable[[Tensor], bool]) -> None:
-        """A loop begins."""
-        with CHANGING:
-            if not isinstance(GradScaler.__dict__["scale"], Scale):
-                GradScaler.scale = Scale(trained)  # type: ignore[method-assign, assignment]
-            GradScaler.__dict__["scale"]._loops += 1
+    def install(is_trained: Callable[[Tensor], bool]) -> None:
+        """Patch ``GradScaler.scale`` unless it is already patched. Pair every call with `uninstall`."""
+        with _PATCH_LOCK:
+            if not isinstance(GradScaler.__dict__["scale"], GradScalerGuard):
+                GradScaler.scale = GradScalerGuard(is_trained)  # type: ignore[method-assign, assignment]
+            GradScaler.__dict__["scale"]._reference_count += 1
 
     @staticmethod
-    def end() -> None:
-        """A loop has ended."""
-        with CHANGING:
-            scale = GradScaler.__dict__["scale"]
-            scale._loops -= 1
-            if scale._loops == 0:
-                GradScaler.scale = scale._own  # type: ignore[method-assign]
+    def uninstall() -> None:
+        """Undo one call of `install`. The last call restores the original ``GradScaler.scale``."""
+        with _PATCH_LOCK:
+            guard = GradScaler.__dict__["scale"]
+            guard._reference_count -= 1
+            if guard._reference_count == 0:
+                GradScaler.scale = guard._original  # type: ignore[method-assign]

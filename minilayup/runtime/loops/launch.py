@@ -1,10 +1,11 @@
-"""One's own loop in several processes of this machine: what torchrun does, from a script or a notebook."""
+"""A single-node alternative to torchrun that can be called from a script or a notebook."""
 
 from __future__ import annotations
 
 import os
 import tempfile
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,56 +18,76 @@ from ...errors import WorkerLost, positive_int
 from ..engines.process_state import begin_as_in
 from ..engines.shared_payload import Parcel
 from ..engines.spawning import check_importable, check_system, context_of, main_hidden, sharing_memory, suspects
-from ..multinode.gather import pack, unpack
-from ..multinode.rendezvous import Ranks
 
-HERE = "127.0.0.1"
+LOOPBACK = "127.0.0.1"
 
 
 def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start: str = "forkserver") -> list[Any]:
-    """Call a function in so many processes at once, each with a rank of its own, as torchrun would.
+    """Call a function in several processes on this machine, each with its own rank, as torchrun would.
 
-    Inside, `minilayup.layup` and ``torch.distributed.init_process_group`` find the other ranks.  Each process computes
-    with one thread, starts processes of its own (a DataLoader's workers) in this platform's usual way, and draws
-    random numbers of its own from NumPy and ``random``; torch's begin alike on all ranks until you seed them.
+    Inside the function, `minilayup.layup` and ``torch.distributed.init_process_group`` find the other ranks. Each
+    process uses one intra-op thread and starts its subprocesses, such as ``DataLoader`` workers, with the platform's
+    default method. NumPy and ``random`` are seeded differently on each rank. PyTorch's RNG state is the same on all
+    ranks until you seed it.
 
     Args:
-        function: from a file that the processes can import (in a notebook: ``%%writefile my_loop.py``).
-        start: "forkserver", which takes a moment, or "spawn", which starts Python anew, in seconds.  CUDA works with
-            both.
+        function: A function defined in an importable file. In a notebook, create one with ``%%writefile my_loop.py``.
+        ranks: Number of processes.
+        *arguments: Positional arguments for the function.
+        start: The start method: "forkserver" is fast, and "spawn" takes seconds to start a new interpreter. CUDA works
+            with both.
 
-    Returns: what each rank has returned: plain values and tensors, such as a ``state_dict()``.
+    Returns:
+        The return value of each rank. It must consist of plain values and tensors, like a ``state_dict()``.
 
     Raises:
-        ArgumentError: if the processes could not import the function, or its arguments do not fit into shared memory.
-        WorkerLost: if a process ends without a word; the others end, too.
-        torch.multiprocessing.ProcessRaisedException: with the traceback of the first rank that fails; the others end.
+        ArgumentError: If the function cannot be imported or its arguments do not fit into shared memory.
+        WorkerLost: If a process dies without raising an exception. The other processes are terminated.
+        torch.multiprocessing.ProcessRaisedException: If a rank raises an exception, with the traceback of the first
+            rank that did. The other processes are terminated.
     """
     check_system("use lu.layerwise, which trains in this process")
     positive_int("ranks", ranks)
-    own_main = check_importable("the function", function)
-    context_of(start)  # `start_processes` makes it again, by name: the forkserver is one for all
-    store = TCPStore(HERE, 0, is_master=True, wait_for_workers=False)
+    needs_main = check_importable("the function", function)
+    context_of(start)  # Configures the process-wide forkserver, which `start_processes` looks up by name.
+    store = TCPStore(LOOPBACK, port=0, is_master=True, wait_for_workers=False)
+
     with tempfile.TemporaryDirectory(prefix="minilayup-") as folder:
-        with main_hidden(not own_main), sharing_memory("load the data inside of the function"):
-            given = (dict(os.environ), Parcel((function, arguments)), ranks, store.port, folder)
-            context = start_processes(_one, given, nprocs=ranks, join=False, start_method=start)
+        result_paths = [Path(folder) / str(rank) for rank in range(ranks)]
+        with main_hidden(not needs_main), sharing_memory("load the data inside the function"):
+            run_rank = partial(
+                _run_rank,
+                world_size=ranks,
+                port=store.port,
+                environment=dict(os.environ),
+                payload=Parcel((function, arguments)),
+                result_paths=result_paths,
+            )
+            context = start_processes(run_rank, nprocs=ranks, join=False, start_method=start)
+
         try:
             while not context.join():
                 pass
         except ProcessExitedException as error:
-            raise WorkerLost(f"{error}{suspects(own_main)}") from None
+            raise WorkerLost(f"{error}{suspects(needs_main)}") from None
         finally:
             for process in context.processes:
                 process.kill()
                 process.join()
-        return [unpack((Path(folder) / str(rank)).read_bytes()) for rank in range(ranks)]
+        return [torch.load(path, weights_only=True, map_location="cpu") for path in result_paths]
 
 
-def _one(rank: int, environment: dict[str, str], parcel: Parcel, ranks: int, port: int, folder: str) -> None:
+def _run_rank(
+    rank: int, *, world_size: int, port: int, environment: dict[str, str], payload: Parcel, result_paths: list[Path]
+) -> None:
+    """Set up a child process as torchrun would, call the user's function and save its return value."""
+    from ..multinode.rendezvous import Ranks  # Deferred because it loads ZeroMQ.
+
     begin_as_in(environment)
-    function, arguments = parcel.open()
+    function, arguments = payload.open()
     torch.set_num_threads(1)
-    numpy.random.seed()  # the forkserver has given each rank a copy of one random state; Python's own begins anew
-    os.environ |= {**Ranks(rank, ranks, rank, ranks, HERE, port).environment(), "TORCHELASTIC_USE_AGENT_STORE": "True"}
-    (Path(folder) / str(rank)).write_bytes(pack(function(*arguments)))
+    numpy.random.seed()  # Every rank inherits the forkserver's NumPy RNG state. Python's `random` reseeds itself.
+
+    ranks = Ranks(rank=rank, ranks=world_size, local=rank, here=world_size, address=LOOPBACK, port=port)
+    os.environ.update(ranks.environment(), TORCHELASTIC_USE_AGENT_STORE="True")
+    torch.save(function(*arguments), result_paths[rank])

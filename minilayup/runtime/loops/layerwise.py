@@ -1,6 +1,7 @@
-"""For those who have a training loop: in `layerwise`, ``loss.backward()`` writes each layer when its gradient is there.
+"""Layer-wise updates for a custom training loop.
 
-The loop stays as it is, but for one line: there is no ``optimizer.step()``.
+Inside `layerwise`, ``loss.backward()`` updates each layer as soon as its gradient is ready. The only change to the
+loop is to remove ``optimizer.step()``.
 """
 
 from __future__ import annotations
@@ -17,48 +18,51 @@ from ...memory import Memory, alike
 from ...replica import Replica, trainable
 from ...rules import SGD, Constant, Rule, Schedule
 from ..engines.preflight import check_model, check_rule, check_schedule
-from .bindings import Places, carry
-from .forward_hooks import Calls
-from .grad_scaler import Scale
-from .pass_through import Bystander
+from .bindings import ParameterBindings, ParameterState, copy_optimizer_state
+from .forward_hooks import ForwardHooks
+from .grad_scaler import GradScalerGuard
+from .pass_through import PassThroughGuard
 
 
 class layerwise:
-    """The optimiser in the backward pass, for one's own loop in one thread.
+    """A context manager that runs the optimizer inside the backward pass of a single-threaded training loop.
 
-    Not for loops that do something with the gradients between ``backward()`` and ``step()``: when ``backward()``
-    returns, they are used and gone.  Instead of
-
-    - clipping by the norm of all: limit each one by itself, ``p.register_hook(lambda grad: grad.clamp(-1, 1))``
-    - a ``GradScaler``, which is refused: compute in bfloat16
-    - ``backward()`` for the gradient of an input, say for adversarial examples: ``torch.autograd.grad(loss, x)``
-    - throwing a model's gradients away: ``requires_grad_(False)`` on it during that pass
-
-    or stay with ``torch.optim``.  All else is as there: layers can be frozen and unfrozen, weights assigned, the model
-    converted and copied.  Models that learn from one loss share a loop, ``lu.layerwise(nn.ModuleList([one, other]))``.
-
-    ::
+    Example::
 
         with lu.layerwise(model, lu.rules.SGD(lr=0.1)):
             for x, y in loader:
                 loss = F.cross_entropy(model(x), y)
                 loss.backward()
 
-    The same hooks, layers and rules as in `minilayup.methods.SGD` with ``update="layer"``; one layer's gradient exists
-    at a time.  On leaving, hooks and gradients are gone and the parameters are plain ones with the trained values.
+    It uses the same hooks, layers and optimizers as `minilayup.methods.SGD` with ``update="layer"``, so only one
+    layer's gradient exists at a time. On exit, hooks and gradients are removed, and the model has ordinary parameters
+    with the trained values.
+
+    When ``backward()`` returns, the gradients have been applied and freed. If your loop needs them between
+    ``backward()`` and ``step()``, keep ``torch.optim`` or use these alternatives:
+
+    - Instead of clipping by global norm, clip each gradient: ``p.register_hook(lambda grad: grad.clamp(-1, 1))``.
+    - Instead of a ``GradScaler``, which raises an error, compute in bfloat16.
+    - For the gradient of an input, as in adversarial training, call ``torch.autograd.grad(loss, x)``.
+    - Instead of discarding a model's gradients, call ``requires_grad_(False)`` on the model for that pass.
+
+    Everything else works as with ``torch.optim``: you can freeze and unfreeze layers, assign weights, and convert or
+    copy the model. Models that learn from one loss share a context: ``lu.layerwise(nn.ModuleList([first, second]))``.
 
     Args:
-        model: one's own; inside, its parameters lie over the flat storage of their layers.
-        rule: default `minilayup.rules.SGD`.
-        schedule: samples seen -> factor on the learning rate; needs ``batch_size``.
-        batch_size: rows of one step, for the schedule.
-        micro_batches: calls of ``backward()`` for one step: gradients add up, as in torch; divide each loss yourself.
-        layers: how the model is cut, see `minilayup.replica.trainable`.
+        model: The model to train in place. Inside the context, its parameters alias the flat storage of their layers.
+        rule: The optimizer. Defaults to `minilayup.rules.SGD`.
+        schedule: Function from the number of samples seen to a learning rate multiplier. Requires ``batch_size``.
+        batch_size: Samples per optimizer step. Only the schedule uses it.
+        micro_batches: Calls of ``backward()`` per optimizer step. Gradients are summed, as in PyTorch, so divide each
+            loss yourself.
+        layers: How parameters are grouped into layers. See `minilayup.replica.trainable`.
 
     Attributes:
-        steps: steps made.
+        steps: Number of completed optimizer steps.
 
-    Raises: `ArgumentError` for models that cannot be trained layer by layer, or that are inside another loop.
+    Raises:
+        ArgumentError: If the model cannot be trained layer by layer or is already inside another context.
     """
 
     def __init__(
@@ -75,162 +79,204 @@ class layerwise:
         self.rule = SGD() if rule is None else rule
         check_rule(self.rule)
         if schedule is not None and batch_size is None:
-            raise ArgumentError("a schedule counts samples: give batch_size=, the rows of one step")
+            raise ArgumentError("schedule= needs the number of samples per optimizer step. Pass batch_size= as well.")
         self.schedule = Constant() if schedule is None else schedule
         check_schedule(self.schedule)
         check_model(model)
-        self._rows = positive_int("batch_size", 1 if batch_size is None else batch_size)
-        self._parts = positive_int("micro_batches", micro_batches)
-        self._model, self._layers = model, layers
-        self._part, self._in_pass, self._learns = 0, False, False
-        self._bystander = Bystander(_loop_of, self._run_through)
-        self._known: dict[str, tuple[torch.Size, Any]] = {}  # the rule's state of parameters that were laid out before
+
+        self._model = model
+        self._layers = layers
+        self._batch_size = positive_int("batch_size", 1 if batch_size is None else batch_size)
+        self._micro_batches = positive_int("micro_batches", micro_batches)
+
         self.steps = 0
-        self._entered = False
+        self._micro_batch = 0  # Index within the current step.
+        self._was_entered = False
+        self._is_in_backward = False
+        self._has_parameter_grads = False  # Whether the current backward pass has reached a parameter.
+        self._pass_through = PassThroughGuard(_find_owner, self._on_pass_through)
+        self._previous_states: dict[str, ParameterState] = {}  # Optimizer state from before `_rebuild`, by name.
 
     def __enter__(self) -> layerwise:
-        if self._entered:
-            raise ArgumentError("this loop has been entered before: make a new one")
-        if any(p._post_accumulate_grad_hooks for p in self._model.parameters()):
-            raise ArgumentError("the model's parameters have such hooks already: leave the other loop first")
-        self._entered = True
-        self._lay()
+        if self._was_entered:
+            raise ArgumentError(f"This lu.{type(self).__name__} context has already been used. Create a new one.")
+        if any(parameter._post_accumulate_grad_hooks for parameter in self._model.parameters()):
+            raise ArgumentError(
+                "The model's parameters already have post-accumulate-grad hooks. "
+                "Exit the other lu.layerwise or lu.layup context first, or remove the hooks."
+            )
+        self._was_entered = True
+
+        self._attach()
         self._gradients.clear()
-        self._gradients.accumulating = self._parts > 1
-        self._calls = Calls(self._model, self._forward, self._returned)
-        Scale.begin(lambda leaf: _loop_of(leaf) is not None)
+        self._prepare_micro_batch()
+        self._forward_hooks = ForwardHooks(self._model, before=self._on_forward_start, after=self._on_forward_end)
+        GradScalerGuard.install(lambda parameter: _find_owner(parameter) is not None)
         return self
-
-    def _lay(self) -> None:
-        """Lay the trainable parameters over a replica, with the rule's state as far as there was one, and hook them."""
-        leaves = [parameters for _, _, parameters in trainable(self._model, self._layers)]
-        memory = Memory()
-        self._replica = self._lay_out(leaves[0][0].device, memory)
-        before = len(memory.pieces)
-        for layer in self._replica.layers:
-            layer.state = self.rule.begin(layer, memory)
-        self._state = memory.pieces[before:]
-        self._places = Places(self._model, leaves, self._replica)
-        self._first = [p.register_post_accumulate_grad_hook(self._arrived) for own in leaves for p in own]
-        self._gradients = Gradients(leaves, [layer.name for layer in self._replica.layers], None, self._write)
-
-    def _lay_out(self, device: torch.device, memory: Memory) -> Replica:
-        return Replica(self._model, layers=self._layers, device=device, memory=memory)
-
-    def _lay_anew(self, why: str) -> None:
-        """The model has changed so that the replica does not fit it any more."""
-        self._known |= self._places.states()
-        accumulating = self._gradients.accumulating
-        self._unhook()
-        self._lay()
-        self._gradients.accumulating = accumulating
-        self._calls.modules = set(self._model.modules())
-        for name, (shape, state) in self._places.states().items():
-            if name in self._known and self._known[name][0] == shape:
-                carry(self._known[name][1], state)
-
-    def _unhook(self) -> None:
-        self._gradients.remove()
-        for handle in self._first:
-            handle.remove()
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
     ) -> None:
-        Scale.end()
-        self._calls.remove()
-        self._places.take_back()
+        GradScalerGuard.uninstall()
+        self._forward_hooks.remove()
+        self._bindings.rebind()
         self._gradients.clear()
-        self._unhook()
+        self._remove_grad_hooks()
         for tensor in (*self._model.parameters(), *self._model.buffers()):
-            tensor.data = tensor.data.clone()
-
-    def _forward(self) -> None:
-        """The model is about to be called."""
-        if self._in_pass:  # the backward pass before ended with an exception
-            self._in_pass, self._part = False, 0
-            self._bystander.put_back()
-            self._gradients.clear()
-            self._gradients.accumulating = self._parts > 1
-        if why := self._places.missing():
-            self._lay_anew(why)
-        self._places.take_back()
-
-    def _returned(self, given: list[Tensor], got: list[Tensor]) -> None:
-        """The model was called with some tensors, and has given others."""
-        for tensor in got:
-            if tensor.grad_fn is not None:  # a backward pass may have others within it: this one is the whole
-                tensor.register_hook(lambda grad: self._begin_pass())
-        if any(tensor.requires_grad for tensor in given) and any(p.requires_grad for p in self._places.parameters):
-            self._bystander.look(self, self.steps, given, got)
-
-    def _run_through(self) -> None:
-        """A backward pass for another loop's parameters has reached the model's output."""
-        if not self._bystander.stands_by:
-            self._begin_pass()
-            self._bystander.set_aside(self._places.parameters)
-            self._gradients.accumulating = True
-
-    def _arrived(self, leaf: Tensor) -> None:
-        self._begin_pass()
-        self._learns = True
-
-    def _begin_pass(self) -> None:
-        if not self._in_pass:
-            self._in_pass, self._learns = True, False
-            # Called at the end of this backward pass; torch's own data-parallel modules end theirs with it.
-            torch.autograd.Variable._execution_engine.queue_callback(self._passed)
-            self._places.take_back()  # what was assigned since the forward pass
-
-    def _passed(self) -> None:
-        """A backward pass is over."""
-        self._in_pass = False
-        if self._bystander.stands_by:
-            self._bystander.put_back()
-            self._gradients.rewind()
-            self._gradients.accumulating = self._part < self._parts - 1
-            return
-        if not self._learns:  # torch.autograd.grad has differentiated by something else
-            return
-        self._part = (self._part + 1) % self._parts
-        if self._part == 0:
-            self._gradients.finish()
-            self._gradients.clear()
-            self._stepped()
-        else:
-            self._gradients.rewind()
-        self._gradients.accumulating = self._part < self._parts - 1
-
-    def _stepped(self) -> None:
-        """A step is complete."""
-        self.steps += 1
-
-    def _write(self, index: int, grads: Grads) -> None:
-        with torch.no_grad():
-            lr = self.rule.lr * self.schedule(self.steps * self._rows)
-            self.rule.step(self._replica.layers[index], grads, lr)
+            tensor.data = tensor.data.clone()  # Give each tensor its own storage again.
 
     def state_dict(self) -> dict[str, Any]:
-        """The rule's state (momentum, …) and the steps made, for ``torch.save``; the weights are the model's own."""
-        rule = [piece.clone() if isinstance(piece, Tensor) else list(piece) for piece in self._state]
-        return {"rule": rule, "steps": self.steps}
+        """Return the optimizer state and the step count for ``torch.save``. Save the model's weights separately."""
+        buffers = [buffer.clone() if isinstance(buffer, Tensor) else list(buffer) for buffer in self._optimizer_buffers]
+        return {"rule": buffers, "steps": self.steps}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on from what `state_dict` gave; inside the loop.
+        """Restore the optimizer state and the step count from `state_dict`. Call this inside the context.
 
-        Raises: `DataError` if it is that of another model or rule.
+        Raises:
+            DataError: If the state belongs to a different model or optimizer.
         """
-        if len(state["rule"]) != len(self._state) or not all(map(alike, self._state, state["rule"])):
-            raise DataError("this state is that of another model or rule")
-        for piece, saved in zip(self._state, state["rule"]):
-            if isinstance(piece, Tensor):
-                piece.copy_(saved)
+        buffers = self._optimizer_buffers
+        if len(state["rule"]) != len(buffers) or not all(map(alike, buffers, state["rule"])):
+            raise DataError(
+                "The state dict belongs to a different model or optimizer. Use the model and rule= it was saved with."
+            )
+
+        for buffer, saved in zip(buffers, state["rule"]):
+            if isinstance(buffer, Tensor):
+                buffer.copy_(saved)
             else:
-                piece[:] = saved
+                buffer[:] = saved
         self.steps = state["steps"]
 
+    # Replica and hooks
 
-def _loop_of(leaf: Tensor) -> layerwise | None:
-    """The loop that trains a parameter: its hook is there."""
-    owners = (getattr(hook, "__self__", None) for hook in (leaf._post_accumulate_grad_hooks or {}).values())
-    return next((owner for owner in owners if isinstance(owner, layerwise)), None)
+    def _attach(self) -> None:
+        """Move the trainable parameters into a new replica, create the optimizer state and register gradient hooks."""
+        leaves = [parameters for _, _, parameters in trainable(self._model, self._layers)]
+        parameters = [parameter for layer_parameters in leaves for parameter in layer_parameters]
+        memory = Memory()
+        self._replica = self._create_replica(parameters[0].device, memory)
+
+        first_optimizer_buffer = len(memory.pieces)
+        for layer in self._replica.layers:
+            layer.state = self.rule.begin(layer, memory)
+        self._optimizer_buffers = memory.pieces[first_optimizer_buffer:]
+        self._bindings = ParameterBindings(self._model, leaves, self._replica)
+
+        # Hooks run in the order of registration, and `_on_grad` must run before the layer is updated.
+        self._grad_handles = [parameter.register_post_accumulate_grad_hook(self._on_grad) for parameter in parameters]
+        self._gradients = Gradients(leaves, [layer.name for layer in self._replica.layers], None, self._update_layer)
+
+    def _create_replica(self, device: torch.device, memory: Memory) -> Replica:
+        return Replica(self._model, layers=self._layers, device=device, memory=memory)
+
+    def _rebuild(self, mismatch: str) -> None:
+        """Replace the replica after the model has changed, keeping the optimizer state where names and shapes match.
+
+        Args:
+            mismatch: A sentence that describes the change, for subclasses that reject it.
+        """
+        self._previous_states |= self._bindings.get_optimizer_states()
+        accumulating = self._gradients.accumulating
+        self._remove_grad_hooks()
+        self._attach()
+        self._gradients.accumulating = accumulating
+        self._forward_hooks.modules = set(self._model.modules())
+
+        for name, current in self._bindings.get_optimizer_states().items():
+            previous = self._previous_states.get(name)
+            if previous is not None and previous.shape == current.shape:
+                copy_optimizer_state(previous.state, current.state)
+
+    def _remove_grad_hooks(self) -> None:
+        self._gradients.remove()
+        for handle in self._grad_handles:
+            handle.remove()
+
+    def _prepare_micro_batch(self) -> None:
+        """Make the next backward pass only accumulate gradients, unless it is the last micro-batch of a step."""
+        self._gradients.accumulating = self._micro_batch < self._micro_batches - 1
+
+    # Callbacks, in the order of a training step
+
+    def _on_forward_start(self) -> None:
+        """Clean up after a failed backward pass, and pick up any changes that the user made to the model."""
+        if self._is_in_backward:  # The previous backward pass raised an exception.
+            self._is_in_backward = False
+            self._pass_through.restore_grads()
+            self._gradients.clear()
+            self._micro_batch = 0
+            self._prepare_micro_batch()
+
+        if mismatch := self._bindings.find_mismatch():
+            self._rebuild(mismatch)
+        self._bindings.rebind()
+
+    def _on_forward_end(self, inputs: list[Tensor], outputs: list[Tensor]) -> None:
+        """Hook the model's outputs to detect when the backward pass starts and which context it belongs to."""
+        for output in outputs:
+            # Backward passes can be nested. The one that reaches the outputs is the outermost.
+            if output.grad_fn is not None:
+                output.register_hook(lambda grad: self._on_backward_start())
+
+        inputs_require_grad = any(tensor.requires_grad for tensor in inputs)
+        if inputs_require_grad and any(parameter.requires_grad for parameter in self._bindings.parameters):
+            self._pass_through.inspect_forward(self, self.steps, inputs, outputs)
+
+    def _on_backward_start(self) -> None:
+        if self._is_in_backward:
+            return
+        self._is_in_backward = True
+        self._has_parameter_grads = False
+        # PyTorch's data-parallel wrappers detect the end of the backward pass with the same private API.
+        torch.autograd.Variable._execution_engine.queue_callback(self._on_backward_end)
+        self._bindings.rebind()  # Weights may have been assigned since the forward pass.
+
+    def _on_pass_through(self) -> None:
+        """Suspend updates while a backward pass for another `layerwise` context runs through this model."""
+        if not self._pass_through.is_active:
+            self._on_backward_start()
+            self._pass_through.stash_grads(self._bindings.parameters)
+            self._gradients.accumulating = True
+
+    def _on_grad(self, parameter: Tensor) -> None:
+        self._on_backward_start()
+        self._has_parameter_grads = True
+
+    def _update_layer(self, index: int, grads: Grads) -> None:
+        with torch.no_grad():
+            lr = self.rule.lr * self.schedule(self.steps * self._batch_size)
+            self.rule.step(self._replica.layers[index], grads, lr)
+
+    def _on_backward_end(self) -> None:
+        """Advance to the next micro-batch or step, unless the backward pass was not meant to train this model."""
+        self._is_in_backward = False
+        if self._pass_through.is_active:
+            self._pass_through.restore_grads()
+            self._gradients.rewind()
+            self._prepare_micro_batch()
+            return
+        if not self._has_parameter_grads:  # For example, torch.autograd.grad with respect to an input.
+            return
+
+        self._micro_batch = (self._micro_batch + 1) % self._micro_batches
+        if self._micro_batch == 0:
+            self._gradients.finish()
+            self._gradients.clear()
+            self._on_step_end()
+        else:
+            self._gradients.rewind()
+        self._prepare_micro_batch()
+
+    def _on_step_end(self) -> None:
+        self.steps += 1
+
+
+def _find_owner(parameter: Tensor) -> layerwise | None:
+    """Return the `layerwise` context that has a gradient hook on a parameter, or None."""
+    for hook in (parameter._post_accumulate_grad_hooks or {}).values():
+        owner = getattr(hook, "__self__", None)
+        if isinstance(owner, layerwise):
+            return owner
+    return None

@@ -1,4 +1,4 @@
-"""A backward pass that runs through a model to the parameters of another loop, as in the generator's step of a GAN."""
+"""Backward passes that run through one model in order to train another, as in the generator step of a GAN."""
 
 from __future__ import annotations
 
@@ -10,66 +10,75 @@ from torch import Tensor, nn
 from ...errors import ArgumentError
 from ..engines.preflight import leaves
 
-WAYS_OUT = (
-    "If both are to learn, train them in one loop: lu.layerwise(nn.ModuleList([one, other])). If only the other "
-    "one is, call requires_grad_(False) on this model meanwhile; if only this one is, give it the other's output with "
-    ".detach()"
+ADVICE = (
+    "To train both models, use one context: lu.layerwise(nn.ModuleList([first, second])). To train only the upstream "
+    "model, call requires_grad_(False) on this model for that pass. To train only this model, call .detach() on its "
+    "input."
 )
 
 
-class Bystander:
-    """Keeps a model's gradients as they are while a backward pass runs through it to another loop's parameters.
+class PassThroughGuard:
+    """A guard that preserves a model's gradients while a backward pass for another `layerwise` context runs through it.
 
-    Two optimisers have the same effect: what the generator's pass leaves at the critic is thrown away by the critic's
-    ``zero_grad()``.
+    This matches a GAN with two optimizers, where the critic's ``zero_grad()`` discards the gradients that the
+    generator step leaves in the critic.
 
     Args:
-        loop_of: which loop trains a parameter; None: none.
-        begin: called when such a backward pass reaches the model.
+        find_owner: Returns the `layerwise` context that trains a parameter, or None.
+        on_pass_through: Called when such a backward pass reaches the model's output.
     """
 
-    def __init__(self, loop_of: Callable[[Tensor], object], begin: Callable[[], None]) -> None:
-        self._loop_of, self._begin = loop_of, begin
-        self._kept: list[tuple[nn.Parameter, Tensor | None]] | None = None
-        self._told = False
+    def __init__(self, find_owner: Callable[[Tensor], object], on_pass_through: Callable[[], None]) -> None:
+        self._find_owner = find_owner
+        self._on_pass_through = on_pass_through
+        self._stashed_grads: list[tuple[nn.Parameter, Tensor | None]] | None = None
+        self._has_warned = False
 
     @property
-    def stands_by(self) -> bool:
-        """Whether the backward pass that is under way is another loop's."""
-        return self._kept is not None
+    def is_active(self) -> bool:
+        """Whether the current backward pass belongs to another `layerwise` context."""
+        return self._stashed_grads is not None
 
-    def look(self, loop: object, steps: int, given: list[Tensor], got: list[Tensor]) -> None:
-        """After a call of the model of a loop that has made so many steps: whose backward pass will it be?
+    def inspect_forward(self, owner: object, steps: int, inputs: list[Tensor], outputs: list[Tensor]) -> None:
+        """Hook the outputs of a forward pass if its inputs come from a model in another `layerwise` context.
 
-        Raises: `ArgumentError` if that cannot be known, since the model has never had a step of its own.
+        Args:
+            owner: The context that trains this model.
+            steps: Number of optimizer steps that ``owner`` has completed.
+            inputs: Input tensors of the forward pass.
+            outputs: Output tensors of the forward pass.
+
+        Raises:
+            ArgumentError: If this model has never taken a step, so the user may intend to train both models.
         """
-        got = [tensor for tensor in got if tensor.grad_fn is not None]
-        from_others = (self._loop_of(leaf) not in (None, loop) for tensor in given for leaf in leaves(tensor))
-        if not got or not any(from_others):
+        outputs = [tensor for tensor in outputs if tensor.grad_fn is not None]
+        upstream_owners = (self._find_owner(leaf) for tensor in inputs for leaf in leaves(tensor))
+        if not outputs or all(upstream in (None, owner) for upstream in upstream_owners):
             return
+
         if steps == 0:
             raise ArgumentError(
-                "the model's input comes from a model that another lu.layerwise trains, and it is not clear which of "
-                f"the two the backward pass is for. {WAYS_OUT}"
+                "This model's input comes from a model in another lu.layerwise context, so it is unclear which model "
+                f"the backward pass should train. {ADVICE}"
             )
-        if not self._told:
-            self._told = True
+        if not self._has_warned:
+            self._has_warned = True
             warnings.warn(
-                "a backward pass runs through this model to one that another lu.layerwise trains: it is taken for a "
-                f"step of that one alone, and leaves this model as it is. {WAYS_OUT}",
-                stacklevel=7,  # the line that calls the model: torch and this package are between
+                "This model's input comes from a model in another lu.layerwise context. The backward pass updates only "
+                f"that upstream model and leaves this model unchanged. {ADVICE}",
+                stacklevel=7,  # Skips this package and PyTorch, up to the line that calls the model.
             )
-        for tensor in got:
-            tensor.register_hook(lambda grad: self._begin())
+        for tensor in outputs:
+            tensor.register_hook(lambda grad: self._on_pass_through())
 
-    def set_aside(self, parameters: Iterable[nn.Parameter]) -> None:
-        """Keep the gradients that are there from micro-batches before."""
-        self._kept = [(parameter, parameter.grad) for parameter in parameters]
-        for parameter, _ in self._kept:
+    def stash_grads(self, parameters: Iterable[nn.Parameter]) -> None:
+        """Save and clear the gradients that earlier micro-batches have accumulated."""
+        self._stashed_grads = [(parameter, parameter.grad) for parameter in parameters]
+        for parameter, _ in self._stashed_grads:
             parameter.grad = None
 
-    def put_back(self) -> None:
-        """Throw away what has come since, and put back what was there."""
-        for parameter, grad in self._kept or ():
+    def restore_grads(self) -> None:
+        """Replace the current gradients with those that `stash_grads` saved, if it was called."""
+        for parameter, grad in self._stashed_grads or ():
             parameter.grad = grad
-        self._kept = None
+        self._stashed_grads = None

@@ -1,1 +1,4 @@
-"""Runs over several machines: how ranks meet, talk, lose one another, and bring the result together."""
+"""Multi-node training: rendezvous, messaging between ranks, failure detection and gathering of the result.
+
+``import minilayup`` loads only `engine`. The other modules, and ZeroMQ with them, are loaded on first use.
+"""

@@ -1,12 +1,11 @@
-"""How several machines begin with the same weights, and how their result comes together: each rank keeps copies of its
-own replica, and at the end the lowest living rank has all of them, evaluates, and tells the others.
+"""Evaluation of a multi-node run.
+
+Each rank takes snapshots of its own replica. The leader gathers and evaluates them, then broadcasts the result.
 """
 
 from __future__ import annotations
 
 import copy
-import hashlib
-import io
 from collections import Counter
 from dataclasses import asdict, fields
 from typing import Any
@@ -14,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...errors import ArgumentError, WorkerLost
+from ...errors import WorkerLost
 from ...methods.base import Method
 from ...replica import Replica, trainable
 from ...run import Run
@@ -22,216 +21,213 @@ from ..results.evaluate import KEEP_AT_MOST, Evaluator
 from ..results.result import Point, Result
 from ..results.snapshot import Snapshot
 from .mesh import Mesh
-from .sockets import PART, Frame
+from .serialization import list_weights, pack, unpack
+from .sockets import Frame, FrameType
 
-ELSEWHERE = ("model", "trace", "state", "settings")  # of a result: not told
-
-
-def pack(what: Any) -> bytes:
-    """Plain values and tensors as bytes."""
-    buffer = io.BytesIO()
-    torch.save(what, buffer)
-    return buffer.getvalue()
+LOCAL_RESULT_FIELDS = ("model", "trace", "state", "settings")  # Each rank fills in these fields itself.
 
 
-def unpack(packed: bytes) -> Any:
-    """What `pack` has packed; nothing in it is executed."""
-    return torch.load(io.BytesIO(packed), weights_only=True, map_location="cpu")
+class DistributedEvaluator(Evaluator):
+    """The evaluator of one rank in a multi-node run.
 
-
-def agree(mesh: Mesh, said: dict[str, str], weights: list[Tensor], limit: float) -> None:
-    """All ranks must say the same; where their initial weights differ (a model that was made without a seed), they take
-    the leader's, as with DistributedDataParallel.
+    During training, a snapshot holds only this rank's replica. Snapshots go to the leader at the end of the segment,
+    or immediately if they would use too much memory or the run stops at a target.
 
     Args:
-        said: what -> how it is here.
-        weights: parameters and buffers; they are written to.
-        limit: seconds for all to report.
-
-    Raises: `ArgumentError` naming what differs.
-    """
-    said = {**said, "model": repr([(tuple(weight.shape), weight.dtype) for weight in weights])}
-    digest = hashlib.sha256(pack([weight.cpu() for weight in weights])).hexdigest()
-
-    def compare(reports: dict[int, bytes]) -> bytes:
-        others = {rank: unpack(packed) for rank, packed in reports.items()}
-        for what, mine in said.items():
-            for rank, theirs in sorted(others.items()):
-                if theirs["said"][what] != mine:
-                    return pack({"wrong": f"rank {rank} was started with another {what} than rank {mesh.rank}"})
-        same = all(theirs["digest"] == digest for theirs in others.values())
-        return pack({"weights": [] if same else weights})
-
-    verdict = unpack(mesh.decide(pack({"said": said, "digest": digest}), compare, limit))
-    if "wrong" in verdict:
-        raise ArgumentError(f"{verdict['wrong']}: start all ranks with the same command")
-    for weight, leaders in zip(weights, verdict["weights"]):
-        weight.copy_(leaders)
-
-
-class Gathered(Evaluator):
-    """The evaluator of one rank.
-
-    Snapshots hold the replicas that are here: elsewhere than at the end only this rank's own.  They are kept until the
-    end, or sent at once where they would be large or the run is to end at a target.
+        run: This rank's run.
+        every: Samples between evaluations.
+        on_the_fly: Whether to evaluate during training.
+        mesh: This rank's connections.
     """
 
     def __init__(self, run: Run, every: int, on_the_fly: bool, mesh: Mesh) -> None:
         super().__init__(run, every, on_the_fly)
+        self.keep = self._store_or_send
+        # True only on the leader, once all ranks have reported. A rank that replaces a lost leader has no reports.
+        self.complete = False
+
         self._mesh = mesh
-        self._parts: dict[int, dict[int, Snapshot]] = {}  # number of the evaluation -> rank -> its part
-        self._last: dict[int, Snapshot] = {}  # rank -> its newest part that was evaluated
-        self._own: dict[int, Snapshot] = {}
-        self._heard: list[tuple[int, bytes]] = []
-        self.keep = self._keep
-        self.complete = False  # until the others have reported; the next leader, once this one is gone, has nothing
-        mesh.on[PART] = lambda peer, frame: self._heard.append((peer, bytes(frame.data)))
+        self._local_snapshots: dict[int, Snapshot] = {}  # By evaluation index.
+        self._gathered: dict[int, dict[int, Snapshot]] = {}  # By evaluation index, then by rank.
+        self._last_evaluated: dict[int, Snapshot] = {}  # By rank.
+        self._inbox: list[tuple[int, bytes]] = []  # Senders and their serialized snapshots.
+        mesh.on[FrameType.SNAPSHOT] = lambda peer, frame: self._inbox.append((peer, bytes(frame.data)))
 
     @property
-    def leads(self) -> bool:
-        """Whether this rank evaluates on the way, and gathers what the others have."""
+    def is_leader(self) -> bool:
+        """Whether this rank gathers and evaluates the snapshots of all ranks."""
         return self._mesh.leader == self._mesh.rank
 
-    def _keep(self, snapshot: Snapshot) -> None:
-        number = snapshot.samples // self.every
-        size = sum(layer.nbytes for layer in snapshot.layers[0])
-        if self.leads:
-            self._own[number] = snapshot
-        elif self.run.identical:  # the leader's is enough
-            pass
-        elif self.on_the_fly or size * (len(self._own) + 1) > KEEP_AT_MOST:
-            packed = pack({"number": number, "part": vars(snapshot)})
-            self._mesh.send(self._mesh.leader, Frame(PART, data=packed))
-        else:
-            self._own[number] = snapshot
-
-    def report(self) -> dict[str, Any]:
-        """What this rank has and the leader must know, at the end of a segment, when nothing is under way."""
-        run, rank, transport = self.run, self._mesh.rank, self.run.transport
+    def make_report(self) -> dict[str, Any]:
+        """Return this rank's snapshots, replica, counters and trace for the leader. No message may be in flight."""
+        run = self.run
+        rank = self._mesh.rank
         replica = run.replicas[rank]
+
+        traces = {}
+        for program in run.trace.programs:
+            if program.worker % run.workers == rank:
+                events, count, staleness = run.trace.export(program.index)
+                traces[program.index] = [events, count, [dict(histogram) for histogram in staleness]]
+
         return {
-            "parts": {number: vars(part) for number, part in self._own.items()},
+            "snapshots": {index: vars(snapshot) for index, snapshot in self._local_snapshots.items()},
             "layers": [layer.flat for layer in replica.layers],
             "buffers": self.changed(replica),
-            "masses": torch.from_numpy(transport.exchange.ledger.cells[:, rank].copy()),
-            "counts": [
-                list(counts) for counts in (transport.bytes, transport.merges, transport.skipped, transport.lost)
-            ],
-            "all_reduced": run.meeting.bytes[rank],
-            "losses": [list(self._losses), list(self._batches), list(self._before)],
-            "recorded": {
-                p.index: [events, count, [dict(histogram) for histogram in staleness]]
-                for p in run.trace.programs
-                if p.worker % run.workers == rank
-                for events, count, staleness in [run.trace.export(p.index)]
-            },
+            "masses": torch.from_numpy(run.transport.exchange.ledger.cells[:, rank].copy()),
+            "counters": [list(counter) for counter in self._list_counters()],
+            "collective_bytes": run.meeting.bytes[rank],
+            "traces": traces,
         }
 
-    def absorb(self, rank: int, report: dict[str, Any]) -> None:
-        """Take over what another rank has reported: from now on its replica is here, too."""
-        run, transport = self.run, self.run.transport
-        for number, part in report["parts"].items():
-            self._parts.setdefault(number, {})[rank] = Snapshot(**part)
+    def add_report(self, rank: int, report: dict[str, Any]) -> None:
+        """Add the output of another rank's `make_report` to the leader's run, including that rank's replica."""
+        run = self.run
+        for index, snapshot_fields in report["snapshots"].items():
+            self._add_snapshot(index, rank, Snapshot(**snapshot_fields))
         if not run.identical:
-            bring(run.replicas[rank], copy.deepcopy(run.model).cpu(), report["layers"], report["buffers"])
-        transport.exchange.ledger.cells[:, rank] = report["masses"].numpy()
-        mine = (transport.bytes, transport.merges, transport.skipped, transport.lost)
-        for counts, theirs in zip(
-            (*mine, self._losses, self._batches, self._before), (*report["counts"], *report["losses"])
-        ):
-            for k, count in enumerate(theirs):
-                counts[k] += count  # type: ignore[index]
-        run.meeting.bytes[rank] = report["all_reduced"]
-        for program, (events, count, staleness) in report["recorded"].items():
+            module = copy.deepcopy(run.model).cpu()
+            materialize_replica(run.replicas[rank], module, report["layers"], report["buffers"])
+        run.transport.exchange.ledger.cells[:, rank] = report["masses"].numpy()
+
+        for counter, remote_counter in zip(self._list_counters(), report["counters"]):
+            for slot, value in enumerate(remote_counter):
+                counter[slot] += value
+        run.meeting.bytes[rank] = report["collective_bytes"]
+
+        for program, (events, count, staleness) in report["traces"].items():
             run.trace.absorb(program, (events, count, [Counter(histogram) for histogram in staleness]))
 
     def merge(self, at_end: bool) -> None:
-        """Evaluate each snapshot that no rank has a part to add to; at the end, all.  A rank that has not seen the
-        crossing, because it was already further when the news came, is taken as it was before."""
-        while self._heard:
-            rank, packed = self._heard.pop(0)
-            said = unpack(packed)
-            self._parts.setdefault(said["number"], {})[rank] = Snapshot(**said["part"])
-        for number in list(self._own):
-            self._parts.setdefault(number, {})[self._mesh.rank] = self._own.pop(number)
-        living = [self._mesh.leader] if self.run.identical else self._mesh.living
-        newest = {rank: number for number in sorted(self._parts) for rank in self._parts[number]}
-        for number in sorted(self._parts):
-            if not at_end and any(newest.get(rank, -1) < number for rank in living):
+        """Combine the ranks' snapshots and evaluate every point that all live ranks have reached.
+
+        A rank skips an evaluation point if its peers' progress reports make the sample count jump past it. The rank's
+        previous snapshot is used in that case.
+
+        Args:
+            at_end: Whether the segment is over. All remaining points are evaluated then.
+        """
+        mesh = self._mesh
+        while self._inbox:
+            rank, payload = self._inbox.pop(0)
+            message = unpack(payload)
+            self._add_snapshot(message["index"], rank, Snapshot(**message["snapshot"]))
+        for index in list(self._local_snapshots):
+            self._add_snapshot(index, mesh.rank, self._local_snapshots.pop(index))
+
+        expected_ranks = [mesh.leader] if self.run.identical else mesh.live_ranks
+        indices = sorted(self._gathered)
+        latest_index = {rank: index for index in indices for rank in self._gathered[index]}
+        for index in indices:
+            if not at_end and any(latest_index.get(rank, -1) < index for rank in expected_ranks):
                 return
-            parts = self._parts.pop(number)
-            self._last |= parts
-            self.evaluate(joined([self._last[rank] for rank in sorted(self._last) if rank in parts or rank in living]))
+            snapshots = self._gathered.pop(index)
+            self._last_evaluated |= snapshots
+            ranks = [rank for rank in sorted(self._last_evaluated) if rank in snapshots or rank in expected_ranks]
+            self.evaluate(combine_snapshots([self._last_evaluated[rank] for rank in ranks]))
         self.complete = at_end
 
     def settle(self) -> None:
-        """As in one process; elsewhere than where all has been gathered there is nothing to evaluate."""
+        """Evaluate the stored snapshots if this rank has gathered those of all ranks."""
         if self.complete:
             super().settle()
 
     def result(self, method: Method, settings: dict[str, Any]) -> Result:
-        """The run's result, on every rank: the leader evaluates and tells the others.  Only it has everyone's events.
+        """Compute the result on the leader and return it on every rank. Only the leader's trace covers all ranks.
 
-        Raises: `WorkerLost` if the leader is lost meanwhile, and the other ranks' snapshots with it.
+        Raises:
+            WorkerLost: If the leader is lost after it has gathered the snapshots.
         """
-        made: list[Result] = []
+        compute_result = super().result
+        leader_result: Result | None = None
 
-        def evaluate(reports: dict[int, bytes]) -> bytes:
+        def evaluate_on_leader(reports: dict[int, bytes]) -> bytes:
+            nonlocal leader_result
             if not self.complete:
                 raise WorkerLost(
-                    "the rank that evaluates was lost, and what it had gathered; `resume` can go on from a save"
+                    "The rank that gathered the replicas was lost before it could evaluate them. "
+                    "If the run saved a checkpoint, continue from it with lu.resume."
                 )
-            made.append(super(Gathered, self).result(method, settings))
-            told: dict[str, Any] = {f.name: getattr(made[0], f.name) for f in fields(Result) if f.name not in ELSEWHERE}
-            told["points"] = [asdict(point) for point in made[0].points]
-            model = made[0].model
-            return pack(
-                {
-                    "leader": self._mesh.rank,
-                    "result": told,
-                    "weights": [p.detach() for p in (*model.parameters(), *model.buffers())],
-                }
-            )
+            leader_result = compute_result(method, settings)
+            return pack(self._encode_result(leader_result))
 
-        told = unpack(self._mesh.decide(b"", evaluate, None))
-        ranks = {"rank": self._mesh.rank, "leader": told["leader"]}
-        if self.complete:
-            made[0].settings = {**settings, **ranks}
-            return made[0]
-        self.points = [Point(**{**p, "drift_layers": tuple(p["drift_layers"])}) for p in told["result"].pop("points")]
+        message = unpack(self._mesh.decide(b"", evaluate_on_leader, limit=None))
+        rank_settings = {**settings, "rank": self._mesh.rank, "leader": message["leader"]}
+        if leader_result is None:
+            return self._decode_result(message, rank_settings)
+        leader_result.settings = rank_settings
+        return leader_result
+
+    def _encode_result(self, result: Result) -> dict[str, Any]:
+        names = [field.name for field in fields(Result) if field.name not in LOCAL_RESULT_FIELDS]
+        values = {name: getattr(result, name) for name in names}
+        values["points"] = [asdict(point) for point in result.points]
+        return {"leader": self._mesh.rank, "values": values, "weights": list_weights(result.model)}
+
+    def _decode_result(self, message: dict[str, Any], settings: dict[str, Any]) -> Result:
+        values = message["values"]
+        self.points = [Point(**point) for point in values.pop("points")]
         model = self.model_here().module
-        for weight, tensor in zip((*model.parameters(), *model.buffers()), told["weights"], strict=True):
-            weight.data.copy_(tensor)
-        own: dict[str, Any] = {"settings": {**settings, **ranks}, "model": model, "trace": self.run.trace}
-        return Result(**told["result"], **own, points=self.points)
+        for weight, leader_weight in zip(list_weights(model), message["weights"], strict=True):
+            weight.data.copy_(leader_weight)
+        return Result(**values, points=self.points, settings=settings, model=model, trace=self.run.trace)
+
+    def _store_or_send(self, snapshot: Snapshot) -> None:
+        """Keep a snapshot of this rank's replica for later, or send it to the leader now."""
+        is_leader = self.is_leader
+        if self.run.identical and not is_leader:
+            return  # The leader's replica has the same weights.
+
+        index = snapshot.samples // self.every
+        snapshot_bytes = sum(layer.nbytes for layer in snapshot.layers[0])
+        exceeds_limit = snapshot_bytes * (len(self._local_snapshots) + 1) > KEEP_AT_MOST
+        if not is_leader and (self.on_the_fly or exceeds_limit):
+            payload = pack({"index": index, "snapshot": vars(snapshot)})
+            self._mesh.send(self._mesh.leader, Frame(FrameType.SNAPSHOT, data=payload))
+        else:
+            self._local_snapshots[index] = snapshot
+
+    def _add_snapshot(self, index: int, rank: int, snapshot: Snapshot) -> None:
+        self._gathered.setdefault(index, {})[rank] = snapshot
+
+    def _list_counters(self) -> list[Any]:
+        """Return the message and training-loss counters that the leader sums over all ranks."""
+        transport = self.run.transport
+        message_counters = [transport.bytes, transport.merges, transport.skipped, transport.lost]
+        return [*message_counters, self._losses, self._batches, self._before]
 
 
-def bring(replica: Replica, module: nn.Module, flats: list[Tensor], buffers: list[Tensor | None]) -> None:
-    """Copies of the weights of a replica on another machine have come: from now on it is here.
+def materialize_replica(replica: Replica, module: nn.Module, flats: list[Tensor], buffers: list[Tensor | None]) -> None:
+    """Turn the placeholder for a remote replica into a local replica with the received weights.
 
-    module: a fresh model on the CPU, which becomes the replica's own.
+    Args:
+        replica: The placeholder on the meta device, which is modified in place.
+        module: A fresh copy of the model on the CPU, which becomes the replica's module.
+        flats: The flat weights of each layer.
+        buffers: The buffers and frozen parameters, with None for each that still has its initial value.
     """
     replica.module = module
-    for layer, flat, (_, _, own) in zip(replica.layers, flats, trainable(module, replica.cut), strict=True):
-        layer.flat, layer.tensors = flat, layer.over(flat)
-        for parameter, tensor in zip(own, layer.tensors, strict=True):
+    for layer, flat, (_, _, parameters) in zip(replica.layers, flats, trainable(module, replica.cut), strict=True):
+        layer.flat = flat
+        layer.tensors = layer.over(flat)
+        for parameter, tensor in zip(parameters, layer.tensors, strict=True):
             parameter.data = tensor
-    for buffer, brought in zip(replica.buffers(), buffers, strict=True):
-        if brought is not None:
-            buffer.data = brought
+
+    for buffer, received in zip(replica.buffers(), buffers, strict=True):
+        if received is not None:
+            buffer.data = received
 
 
-def joined(parts: list[Snapshot]) -> Snapshot:
-    """One snapshot of the replicas of several ranks, taken at nearly the same time."""
-    whole = parts[0]
+def combine_snapshots(parts: list[Snapshot]) -> Snapshot:
+    """Combine snapshots that several ranks took at about the same time into one snapshot of all their replicas."""
     if len(parts) == 1:
-        return whole
+        return parts[0]
     return Snapshot(
-        max(part.samples for part in parts),
-        max(part.updates for part in parts),
-        max(part.seconds for part in parts),
-        sum(part.loss for part in parts) / len(parts),
-        [layers for part in parts for layers in part.layers],
-        [buffers for part in parts for buffers in part.buffers],
-        [weights for part in parts for weights in part.weights],
+        samples=max(part.samples for part in parts),
+        updates=max(part.updates for part in parts),
+        seconds=max(part.seconds for part in parts),
+        loss=sum(part.loss for part in parts) / len(parts),
+        layers=[layers for part in parts for layers in part.layers],
+        buffers=[buffers for part in parts for buffers in part.buffers],
+        weights=[weights for part in parts for weights in part.weights],
     )

@@ -1,12 +1,13 @@
-"""The connections of one rank with all others, who of them is lost, and what all decide together.
+"""The connections from one rank to all others: messaging, heartbeats and a collective that survives lost ranks.
 
-``torch.distributed`` starts the ranks and brings them together (`minilayup.runtime.multinode.rendezvous`) and does the
-all-reduces of synchronous methods.  It cannot carry gossip: in gloo a receive that waits longer than its time limit
-closes the connection, so a peer that has nothing to say, or a layer on a slow cable, would count as lost.
+``torch.distributed`` launches the ranks, provides the rendezvous store and runs the all-reduces of synchronous methods.
+It cannot carry gossip: gloo closes a connection when a receive times out, so an idle peer or a large layer on a slow
+link would count as a failure.
 """
 
 from __future__ import annotations
 
+import math
 import socket
 import threading
 import time
@@ -18,257 +19,320 @@ import torch
 import zmq
 
 from ...errors import WorkerLost
-from .sockets import ALIVE, GIVEN_UP, HEARD, LEAVING, PULSE, REPORT, VERDICT, Doors, Frame, Pipes
+from .sockets import Frame, FrameType, Listener, PeerConnection
 
-BEAT = 0.02  # seconds between two chances to say something unasked
-BREATHS = 16  # times in its permitted silence that a rank says that it lives
-TURN = 16  # frames that are taken before something else has its turn
-GRACE = 2.0  # seconds for the last word to be heard when a mesh is closed
-UNSAID = "closed its connection without a word"
+POLL_INTERVAL_MS = 20  # Longest sleep of the mesh thread between progress reports.
+HEARTBEATS_PER_TIMEOUT = 16
+MAX_FRAMES_PER_POLL = 16  # Keeps a burst of incoming frames from starving sends and heartbeats.
+GRACE_SECONDS = 2.0  # Time for the peers to learn that a rank has failed.
 
 
 class Mesh:
-    """All connections of one rank.
+    """A rank's connections to all other ranks.
 
-    A frame is never waited for: `send` leaves it to the mesh's thread, which also calls the handlers in ``on``.
+    A background thread, the mesh thread, owns the sockets. It sends queued frames and heartbeats, detects lost peers
+    and runs all callbacks. A peer that misses the heartbeat timeout is *evicted*: it counts as lost, and it stops
+    with an error if it turns out to be alive.
 
     Args:
-        rank: this one's.
-        doors: where it hears the others.
-        peers: rank -> the addresses of its doors.
-        token: 16 bytes that prove that a frame belongs to this run.
-        silence: seconds without a frame after which a peer is lost.
+        rank: This process's rank.
+        doors: This rank's listening sockets.
+        peers: The `Listener.addresses` of each other rank.
+        token: 16 bytes that identify the frames of this run.
+        silence: Heartbeat timeout: seconds without a frame before a peer counts as lost.
 
     Attributes:
-        ranks: how many there are, the lost ones included.
-        on: kind of frame -> called with (peer, frame); the frame's data is gone when it returns.
-        on_lost: called with (peer, why) when a connection ends without a word or is silent.
-        beat: called every few milliseconds; what it returns is sent to every peer as a pulse, None: nothing.
-        lost: rank -> why.
-        given_up: why the others have given this rank up, or None.
-        error: what a handler has raised; the mesh has ended with it.
+        ranks: Number of ranks, including lost ones.
+        on: Handler for each frame type, called as ``handler(peer, frame)``. The payload is valid only during the call.
+        on_lost: Called as ``on_lost(peer, reason)`` when a peer fails, disconnects unexpectedly or is evicted.
+        poll_progress: If set, called every few milliseconds. Any result other than None is sent to every peer.
+        lost: The reason why each lost rank left. It is empty for a rank that finished normally.
+        eviction_reason: The reason why this rank was evicted, or None.
+        error: The exception that stopped the mesh thread, or None.
+        changed: Condition that is notified after each handled frame and each lost peer.
     """
 
-    def __init__(self, rank: int, doors: Doors, peers: dict[int, list[str]], token: bytes, silence: float) -> None:
-        self.rank, self.ranks, self.silence = rank, len(peers) + 1, silence
+    poll_progress: Callable[[], bytes | None] | None = None
+    eviction_reason: str | None = None
+
+    def __init__(self, rank: int, doors: Listener, peers: dict[int, list[str]], token: bytes, silence: float) -> None:
+        self.rank = rank
+        self.ranks = len(peers) + 1
+        self.silence = silence
         self.on: dict[int, Callable[[int, Frame], None]] = {}
-        self.on_lost: Callable[[int, str], None] = lambda peer, why: None
-        self.beat: Callable[[], bytes | None] = lambda: None
+        self.on_lost: Callable[[int, str], None] = lambda peer, reason: None
         self.lost: dict[int, str] = {}
-        self.given_up: str | None = None
         self.error: BaseException | None = None
-        self.changed = threading.Condition()  # notified after each frame that was handled and each loss
-        self._decision = 0
-        self._reports: dict[int, dict[int, bytes]] = {}  # number of the decision -> rank -> what it reports
-        self._verdicts: dict[int, bytes] = {}
-        self._doors, self._token = doors, token
-        self._peers = {peer: Pipes(doors, addresses) for peer, addresses in peers.items()}
-        self._leaving: deque[tuple[int, Frame]] = deque()  # to be sent by the mesh's thread, which has the pipes
-        self._bell, self._ear = socket.socketpair()
-        for end in (self._bell, self._ear):
-            end.setblocking(False)
-        self._closing: float | None = None  # when it has to be closed at the latest
-        self._in_order = False  # nobody misses this rank then
+        self.changed = threading.Condition()
+
+        self._sequence = 0  # Number of `decide` calls so far.
+        self._reports: dict[int, dict[int, bytes]] = {}  # By sequence number, then by rank.
+        self._decisions: dict[int, bytes] = {}  # By sequence number.
+
+        self._listener = doors
+        self._token = token
+        self._connections = {peer: PeerConnection(doors, addresses) for peer, addresses in peers.items()}
+        self._outbox: deque[tuple[int, Frame]] = deque()
+        self._wakeup_writer, self._wakeup_reader = socket.socketpair()  # Lets `send` interrupt the thread's poll.
+        self._wakeup_writer.setblocking(False)
+        self._wakeup_reader.setblocking(False)
+
+        self._close_deadline: float | None = None  # None until `close` is called.
         self._thread = threading.Thread(target=self._serve, name="minilayup-mesh", daemon=True)
         self._thread.start()
 
-    # -- for everybody -----------------------------------------------------------------------------------------------
     @property
-    def living(self) -> list[int]:
-        """The ranks that are not lost, this one among them."""
+    def live_ranks(self) -> list[int]:
+        """The ranks that are not lost, including this rank."""
         return [rank for rank in range(self.ranks) if rank not in self.lost]
 
     @property
-    def leader(self) -> int:
-        """The lowest living rank."""
-        return self.living[0]
+    def live_peers(self) -> list[int]:
+        """The ranks that are not lost, excluding this rank."""
+        return [rank for rank in self.live_ranks if rank != self.rank]
 
     @property
-    def unheard(self) -> list[int]:
-        """Those from which nothing has come yet."""
-        return [rank for rank, peer in self._peers.items() if not peer.alive]
+    def leader(self) -> int:
+        """The lowest rank that is not lost."""
+        return self.live_ranks[0]
 
-    def heard(self, peer: int) -> float:
-        """When the last frame of a peer came, by ``time.monotonic()``."""
-        return self._peers[peer].heard
+    @property
+    def pending_peers(self) -> list[int]:
+        """The peers from which no frame has arrived yet."""
+        return [peer for peer, connection in self._connections.items() if not connection.has_responded]
+
+    def get_last_received(self, peer: int) -> float:
+        """Return the ``time.monotonic()`` at which the last frame from a peer arrived."""
+        return self._connections[peer].last_received
 
     def send(self, peer: int, frame: Frame) -> None:
-        """Have a frame sent; ``frame.data`` must stay as it is until then.  Nothing happens if the peer is lost."""
-        self._leaving.append((peer, frame))
+        """Queue a frame for a peer without blocking.
+
+        ``frame.data`` must not change until it is sent. Frames for a lost peer are discarded.
+        """
+        self._outbox.append((peer, frame))
         try:
-            self._bell.send(b"!")
-        except BlockingIOError:  # it has been rung often enough
+            self._wakeup_writer.send(b"!")
+        except BlockingIOError:  # The buffer is full of wakeups already.
             pass
 
     def send_all(self, frame: Frame) -> None:
-        """Send a frame to every living peer."""
-        for peer in self._peers:
+        """Queue a frame for every live peer."""
+        for peer in self._connections:
             self.send(peer, frame)
 
     def wait(self, true: Callable[[], bool], limit: float | None = None) -> bool:
-        """Wait until something is true that a frame or a loss makes true; whether it is.
+        """Block until a predicate holds, and return False on timeout. Raise the same errors as `check`.
 
-        Raises: what a handler has raised; `WorkerLost` if the others have given this rank up.
+        Args:
+            true: The predicate. It is tested again after each received frame and each lost peer.
+            limit: Timeout in seconds, or None to wait indefinitely.
         """
         with self.changed:
-            done = self.changed.wait_for(lambda: self._ended() or true(), limit)
+            is_done = self.changed.wait_for(lambda: self._has_failed() or true(), limit)
             self.check()
-            return done
+            return is_done
 
     def check(self) -> None:
-        """Raise what `wait` raises."""
+        """Raise the exception of a failed frame handler, or `WorkerLost` if this rank has been evicted."""
         if self.error is not None:
             raise self.error
-        if self.given_up is not None:
-            raise WorkerLost(f"the other ranks have given up rank {self.rank}: {self.given_up}")
-
-    def _ended(self) -> bool:
-        return self.error is not None or self.given_up is not None
+        if self.eviction_reason is not None:
+            raise WorkerLost(
+                f"Rank {self.rank} was evicted from the run because it {self.eviction_reason}. "
+                "If such pauses are expected, increase silence=."
+            )
 
     def decide(self, mine: bytes, by: Callable[[dict[int, bytes]], bytes], limit: float | None) -> bytes:
-        """All ranks report; the leader decides, knowing the reports of all who live; its verdict is everyone's.
+        """Gather a report from every live rank, compute a decision on the leader and return it on all ranks.
 
-        To be called by all ranks, in the same order.
+        This is a collective, so all ranks must make the same calls in the same order. If the leader is lost, the next
+        rank takes over.
 
-        Raises: `WorkerLost` if somebody who lives does not report within ``limit`` seconds (None: there is no limit).
+        Args:
+            mine: This rank's report.
+            by: Function from the reports, keyed by rank, to the decision. Only the leader calls it.
+            limit: Timeout in seconds, or None to wait indefinitely.
+
+        Raises:
+            WorkerLost: If a live rank does not respond in time.
         """
-        self._decision += 1
-        number, told = self._decision, -1
-        begun = time.monotonic()
+        self._sequence += 1
+        sequence = self._sequence
+        start = time.monotonic()
 
-        def left() -> float | None:
-            return None if limit is None else max(0.0, begun + limit - time.monotonic())
+        def get_timeout() -> float | None:
+            return None if limit is None else max(0.0, start + limit - time.monotonic())
+
+        def is_decided_or_replaced(leader: int) -> bool:
+            return sequence in self._decisions or self.leader != leader
 
         with self.changed:
-            self._reports.setdefault(number, {})[self.rank] = mine
-        while number not in self._verdicts and (leader := self.leader) != self.rank:
-            if told != leader:  # also when the one before was lost
-                told = leader
-                self.send(told, Frame(REPORT, number, data=mine))
-            if not self.wait(partial(self._settled, number, leader), left()):
-                raise WorkerLost(f"rank {leader} has not decided within {limit:g} s")
-        if number in self._verdicts:  # perhaps the leader has left since
-            return self._verdicts.pop(number)
-        there = self._reports[number]
-        if not self.wait(lambda: there.keys() >= set(self.living), left()):
-            raise WorkerLost(f"ranks {sorted(set(self.living) - set(there))} have not reported within {limit:g} s")
-        verdict = by(dict(there))
-        del self._reports[number]
-        self.send_all(Frame(VERDICT, number, data=verdict))
-        return verdict
+            reports = self._reports.setdefault(sequence, {})
+            reports[self.rank] = mine
 
-    def _settled(self, number: int, leader: int) -> bool:
-        return number in self._verdicts or self.leader != leader
+        # Report to the leader, and again to its successor if it is lost.
+        while sequence not in self._decisions and (leader := self.leader) != self.rank:
+            self.send(leader, Frame(FrameType.REPORT, sequence, data=mine))
+            if not self.wait(partial(is_decided_or_replaced, leader), get_timeout()):
+                raise WorkerLost(f"Rank {leader} did not complete a collective within {limit:g} s. Check its output.")
+        if sequence in self._decisions:  # Valid even if the leader has left since.
+            return self._decisions.pop(sequence)
+
+        # This rank is the leader.
+        if not self.wait(lambda: reports.keys() >= set(self.live_ranks), get_timeout()):
+            missing = sorted(set(self.live_ranks) - set(reports))
+            raise WorkerLost(f"Ranks {missing} did not enter a collective within {limit:g} s. Check their output.")
+        decision = by(dict(reports))
+        del self._reports[sequence]
+        self.send_all(Frame(FrameType.DECISION, sequence, data=decision))
+        return decision
+
+    def barrier(self, timeout: float) -> None:
+        """Block until every live rank has called this method, or raise `WorkerLost` after ``timeout`` seconds."""
+        self.decide(b"", lambda reports: b"", timeout)
 
     def close(self, why: str | None = None) -> None:
-        """Send what is left, end the thread, close the connections.
+        """Send the queued frames, stop the mesh thread and close the sockets. Later calls do nothing.
 
-        why: this rank leaves while the others go on: their reason for its loss.  It does not wait for long then.
+        Args:
+            why: The failure to report to the peers, as a phrase that follows "rank N", or None after a normal finish.
+                A normal finish waits until every live peer has received everything. A failure waits only briefly.
         """
-        if self._closing is not None:
+        if self._is_closing:
             return
-        self.send_all(Frame(LEAVING, data=(why or "").encode()))
-        self._in_order, self._closing = why is None, time.monotonic() + GRACE
+        self.send_all(Frame(FrameType.CLOSE, data=(why or "").encode()))
+        self._close_deadline = math.inf if why is None else time.monotonic() + GRACE_SECONDS
         if self._thread is not threading.current_thread():
             self._thread.join()
-        self._doors.close()
-        self._bell.close()
-        self._ear.close()
 
-    # -- the mesh's thread -------------------------------------------------------------------------------------------
+        self._listener.close()
+        self._wakeup_writer.close()
+        self._wakeup_reader.close()
+
+    def close_with_error(self, error: BaseException) -> None:
+        """Close the mesh and report an exception to the peers as the reason."""
+        self.close(f"failed with {type(error).__name__}: {error}")
+
+    @property
+    def _is_closing(self) -> bool:
+        return self._close_deadline is not None
+
+    def _has_failed(self) -> bool:
+        return self.error is not None or self.eviction_reason is not None
+
+    # The methods below run on the mesh thread.
+
     def _serve(self) -> None:
+        """Exchange frames until the mesh is closed, and store any exception for `check`."""
         try:
-            torch.set_num_threads(1)  # what handlers compute
-            poller, awake = zmq.Poller(), time.monotonic()
-            ends = [pipes.ended for pipes in self._peers.values()]
-            for source in [self._ear, self._doors.short, self._doors.long, *ends]:
+            torch.set_num_threads(1)  # Handlers merge tensors on this thread.
+            poller = zmq.Poller()
+            monitors = [connection.monitor for connection in self._connections.values()]
+            for source in [self._wakeup_reader, self._listener.priority, self._listener.bulk, *monitors]:
                 poller.register(source, zmq.POLLIN)
-            self.send_all(Frame(ALIVE))
-            while not self._may_end():
-                before, awake = awake, time.monotonic()
-                if awake - before > self.silence and self._closing is None:
-                    self.given_up = f"it was frozen for {awake - before:.0f} s"
-                ready = dict(poller.poll(int(1000 * BEAT)))
-                if self._ear.fileno() in ready:
-                    self._ear.recv(4096)
-                self._read()
-                pulse = self.beat() if self._closing is None else None
-                if pulse is not None:
-                    self.send_all(Frame(PULSE, data=pulse))
-                while self._leaving:
-                    self._write(*self._leaving.popleft())
-                for number, pipes in self._peers.items():
-                    if number not in self.lost:
-                        self._keep_up(number, pipes, pipes.ended in ready)
-                    if number in self.lost and pipes.ended in poller:
-                        poller.unregister(pipes.ended)
-                        pipes.close()
+            self.send_all(Frame(FrameType.HEARTBEAT))
+
+            last_poll = time.monotonic()
+            while not self._is_done():
+                now = time.monotonic()
+                if now - last_poll > self.silence and not self._is_closing:  # The peers have timed out meanwhile.
+                    self.eviction_reason = f"was frozen for {now - last_poll:.0f} s"
+                last_poll = now
+                self._poll(poller)
         except BaseException as error:
             with self.changed:
                 self.error = error
                 self.changed.notify_all()
 
-    def _may_end(self) -> bool:
-        if self._closing is None or self._leaving:
+    def _poll(self, poller: zmq.Poller) -> None:
+        """Wait briefly for socket activity, then receive frames, send frames and check each peer."""
+        readable = dict(poller.poll(POLL_INTERVAL_MS))
+        if self._wakeup_reader.fileno() in readable:
+            self._wakeup_reader.recv(4096)
+        self._receive_frames()
+
+        poll_progress = self.poll_progress  # Read once, because another thread may reset it.
+        progress = poll_progress() if poll_progress and not self._is_closing else None
+        if progress is not None:
+            self.send_all(Frame(FrameType.PROGRESS, data=progress))
+        while self._outbox:
+            self._write(*self._outbox.popleft())
+
+        for peer, connection in self._connections.items():
+            if peer not in self.lost:
+                self._check_peer(peer, is_disconnected=connection.monitor in readable)
+            if peer in self.lost and connection.monitor in poller:
+                poller.unregister(connection.monitor)
+                connection.close()
+
+    def _is_done(self) -> bool:
+        """Return whether the mesh is closing and has nothing left to wait for."""
+        if self._close_deadline is None or self._outbox:
             return False
-        behind = [peer for number, peer in self._peers.items() if number not in self.lost and not peer.told]
-        return not behind or (not self._in_order and time.monotonic() > self._closing)
+        is_acknowledged = all(self._connections[peer].has_acknowledged_close for peer in self.live_peers)
+        return is_acknowledged or time.monotonic() > self._close_deadline
 
-    def _keep_up(self, number: int, pipes: Pipes, ended: bool) -> None:
-        """A peer whose connection has ended or that is silent is lost, and hears so if it lives."""
+    def _check_peer(self, peer: int, is_disconnected: bool) -> None:
+        """Mark a disconnected or silent peer as lost. Otherwise send it a heartbeat if one is due."""
+        connection = self._connections[peer]
         now = time.monotonic()
-        if ended:
-            self._broken(number)
-        elif now - pipes.heard > self.silence:
-            why = f"was silent for {self.silence:g} s"
-            self._write(number, Frame(GIVEN_UP, data=why.encode()))
-            self._lose(number, why)
-        elif now - pipes.said > self.silence / BREATHS:
-            self._write(number, Frame(ALIVE))
+        if is_disconnected:
+            self._on_disconnect(peer)
+        elif now - connection.last_received > self.silence:
+            reason = f"sent no heartbeat for {self.silence:g} s"
+            self._write(peer, Frame(FrameType.EVICTED, data=reason.encode()))
+            self._mark_lost(peer, reason)
+        elif now - connection.last_sent > self.silence / HEARTBEATS_PER_TIMEOUT:
+            self._write(peer, Frame(FrameType.HEARTBEAT))
 
-    def _write(self, number: int, frame: Frame) -> None:
-        if number not in self.lost and not self._peers[number].write(self._token, self.rank, frame):
-            self._broken(number)
+    def _write(self, peer: int, frame: Frame) -> None:
+        if peer not in self.lost and not self._connections[peer].write(self._token, self.rank, frame):
+            self._on_disconnect(peer)
 
-    def _broken(self, number: int) -> None:
-        while self._read():  # it may have said why
+    def _on_disconnect(self, peer: int) -> None:
+        while self._receive_frames():  # The peer may have sent a reason before it disconnected.
             pass
-        self._lose(number, UNSAID)
+        self._mark_lost(peer, "disconnected unexpectedly")
 
-    def _read(self) -> bool:
-        """Take what has come, but not too much at once; whether there may be more."""
-        for _ in range(TURN):
-            if (came := self._doors.take(self._token)) is None:
-                return False
-            number, frame = came
-            if number in self._peers and number not in self.lost:
-                self._peers[number].heard, self._peers[number].alive = time.monotonic(), True
-                self._handle(number, frame)
-        return True
-
-    def _lose(self, peer: int, why: str) -> None:
+    def _mark_lost(self, peer: int, reason: str) -> None:
         if peer in self.lost:
             return
-        self.lost[peer] = why
-        if why and self._closing is None:
-            self.on_lost(peer, why)
+        self.lost[peer] = reason
+        if reason and not self._is_closing:  # An empty reason means that the peer finished normally.
+            self.on_lost(peer, reason)
         with self.changed:
             self.changed.notify_all()
 
-    def _handle(self, number: int, frame: Frame) -> None:
-        with self.changed:
-            if frame.kind == REPORT:
-                self._reports.setdefault(frame.number, {})[number] = bytes(frame.data)
-            elif frame.kind == VERDICT:
-                self._verdicts[frame.number] = bytes(frame.data)
-            elif frame.kind == GIVEN_UP:
-                self.given_up = bytes(frame.data).decode()
-        if frame.kind == LEAVING:
-            self._write(number, Frame(HEARD))
-            self._lose(number, bytes(frame.data).decode())  # without a reason: it has done all it had to do
-        elif frame.kind == HEARD:
-            self._peers[number].told = True
-        elif frame.kind in self.on:
-            self.on[frame.kind](number, frame)
+    def _receive_frames(self) -> bool:
+        """Handle a limited number of incoming frames, and return whether more may be waiting."""
+        for _ in range(MAX_FRAMES_PER_POLL):
+            received = self._listener.receive(self._token)
+            if received is None:
+                return False
+            peer, frame = received
+            if peer in self._connections and peer not in self.lost:
+                connection = self._connections[peer]
+                connection.last_received = time.monotonic()
+                connection.has_responded = True
+                self._dispatch(peer, frame)
+        return True
+
+    def _dispatch(self, peer: int, frame: Frame) -> None:
+        if frame.kind in self.on:
+            self.on[frame.kind](peer, frame)
+        elif frame.kind == FrameType.REPORT:
+            with self.changed:
+                self._reports.setdefault(frame.number, {})[peer] = bytes(frame.data)
+        elif frame.kind == FrameType.DECISION:
+            self._decisions[frame.number] = bytes(frame.data)
+        elif frame.kind == FrameType.EVICTED:
+            self.eviction_reason = bytes(frame.data).decode()
+        elif frame.kind == FrameType.CLOSE:
+            self._write(peer, Frame(FrameType.CLOSE_ACK))
+            self._mark_lost(peer, bytes(frame.data).decode())
+        elif frame.kind == FrameType.CLOSE_ACK:
+            self._connections[peer].has_acknowledged_close = True
+
         with self.changed:
             self.changed.notify_all()

@@ -1,15 +1,14 @@
-"""The ``torch.distributed`` group in which the ranks of synchronous methods take their means."""
+"""The ``torch.distributed`` process group that synchronous methods use for their collectives."""
 
 from __future__ import annotations
 
-import contextlib
 import gc
 import os
 import socket
 import struct
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 
 import torch
@@ -21,91 +20,115 @@ from ...errors import ArgumentError, WorkerLost
 from ...methods.base import Method
 from ..comm.pending import backend
 from ..gpu.streams import is_gpu, torch_of
-from .mesh import GRACE, Mesh
-from .rendezvous import Ranks, own_address
+from .mesh import GRACE_SECONDS, Mesh
+from .rendezvous import Ranks, find_local_address
 
 if sys.platform == "linux":
     import fcntl
 
-SIOCGIFADDR = 0x8915  # asks Linux for an interface's IPv4 address
+SIOCGIFADDR = 0x8915  # The Linux ioctl that returns an interface's IPv4 address.
 
 
 @contextmanager
-def group(
-    method: Method, ranks: Ranks, store: Store, mesh: Mesh, device: torch.device, patience: float
+def ensure_process_group(
+    method: Method, ranks: Ranks, store: Store, mesh: Mesh, device: torch.device, timeout: float
 ) -> Iterator[None]:
-    """A ``torch.distributed`` group of all ranks for methods that need one; somebody's own is used if there is one.
+    """Provide a default process group for a synchronous method, reusing the user's group if there is one.
 
     Args:
-        patience: seconds after which waiting for the others is an error.
+        method: The training method. Asynchronous methods need no group.
+        ranks: This process's torchrun environment.
+        store: The run's namespace in the rendezvous store.
+        mesh: This rank's connections, used to name a lost rank in the error.
+        device: This rank's device, which determines the backend.
+        timeout: Seconds before a collective fails.
 
-    Raises: `WorkerLost` if the group cannot be made; `ArgumentError` if somebody's own cannot serve.
+    Raises:
+        ArgumentError: If the existing group has no CPU backend.
+        WorkerLost: If the group cannot be created.
     """
-    if not method.synchronous or dist.is_initialized():
-        if method.synchronous and "cpu:" not in dist.get_backend_config():
-            raise ArgumentError(
-                f"the torch.distributed group that is there ({dist.get_backend_config()}) serves no CPU tensors, which "
-                "ranks agree on their rounds with: make it by init_process_group('cpu:gloo,cuda:nccl')"
-            )
+    if not method.synchronous:
         yield
         return
-    number = store.add(f"groups-{ranks.rank}", 1)
+    if dist.is_initialized():
+        _check_cpu_backend()
+        yield
+        return
+
+    group_index = store.add(f"groups-{ranks.rank}", 1)
     try:
         try:
-            with _towards_the_others(ranks):
-                own = PrefixStore(f"group-{number}", store)
-                dist.init_process_group(
-                    backend(device, _have_a_gpu_each(ranks, own, device)),
-                    store=own,
-                    rank=ranks.rank,
-                    world_size=ranks.ranks,
-                    timeout=timedelta(seconds=patience),
-                )
-            if method.needs_processes:  # what the first of these imports, for seconds, is not to count as training
+            _init_process_group(ranks, PrefixStore(f"group-{group_index}", store), device, timeout)
+            if method.needs_processes:
+                # The first DDP instance spends seconds on imports, which must not count as training time.
                 DistributedDataParallel(torch.nn.Linear(1, 1).to(device))
         except RuntimeError as error:
-            mesh.wait(lambda: bool(mesh.lost), GRACE)  # a rank that is gone is the reason
-            lost = "; ".join(f"rank {rank} {why}" for rank, why in mesh.lost.items())
-            raise WorkerLost(f"{lost or error}; torch.distributed cannot join the ranks") from None
+            mesh.wait(lambda: bool(mesh.lost), GRACE_SECONDS)  # A lost rank is the likely cause.
+            reasons = "; ".join(f"rank {rank} {reason}" for rank, reason in mesh.lost.items())
+            raise WorkerLost(f"Could not create the torch.distributed process group: {reasons or error}") from None
         yield
     finally:
         if dist.is_initialized():
-            with contextlib.suppress(RuntimeError):  # a rank is gone: there is nobody to say goodbye to
+            with suppress(RuntimeError):  # The shutdown can fail if a rank is lost.
                 dist.destroy_process_group()
-            gc.collect()  # what DDP has made is a cycle of objects, and holds the group's threads and sockets
+            gc.collect()  # DDP leaves a reference cycle that keeps the group's threads and sockets alive.
 
 
-def _have_a_gpu_each(ranks: Ranks, store: Store, device: torch.device) -> bool:
-    """Whether no two ranks are on one GPU."""
+def _check_cpu_backend() -> None:
+    if "cpu:" not in dist.get_backend_config():
+        raise ArgumentError(
+            f"The existing torch.distributed process group ({dist.get_backend_config()}) has no CPU backend, which "
+            "the ranks need to coordinate their steps. Create it with init_process_group('cpu:gloo,cuda:nccl')."
+        )
+
+
+def _init_process_group(ranks: Ranks, store: Store, device: torch.device, timeout: float) -> None:
+    with _select_gloo_interface(ranks):
+        dist.init_process_group(
+            backend(device, _has_one_gpu_per_rank(ranks, store, device)),
+            store=store,
+            rank=ranks.rank,
+            world_size=ranks.ranks,
+            timeout=timedelta(seconds=timeout),
+        )
+
+
+def _has_one_gpu_per_rank(ranks: Ranks, store: Store, device: torch.device) -> bool:
+    """Return whether every rank has a GPU that no other rank uses."""
     if not is_gpu(device):
         return False
     store.set(f"gpu-{ranks.rank}", str(torch_of(device).get_device_properties(device).uuid))
-    return len({store.get(f"gpu-{rank}") for rank in range(ranks.ranks)}) == ranks.ranks
+    uuids = {store.get(f"gpu-{rank}") for rank in range(ranks.ranks)}
+    return len(uuids) == ranks.ranks
 
 
 @contextmanager
-def _towards_the_others(ranks: Ranks) -> Iterator[None]:
-    """Let gloo use the network interface on the way to the store.  By itself it takes the one that this machine's name
-    means, which on many is the loopback: there no other machine can reach it."""
-    name = "GLOO_SOCKET_IFNAME"
-    found = None if name in os.environ else interface_of(own_address(ranks))
-    if found is None:
+def _select_gloo_interface(ranks: Ranks) -> Iterator[None]:
+    """Make gloo use the network interface that routes to the rendezvous store, unless the user has chosen one.
+
+    By default gloo resolves the host name. On many machines that gives a loopback address, which other nodes cannot
+    reach.
+    """
+    variable = "GLOO_SOCKET_IFNAME"
+    interface = None if variable in os.environ else find_interface(find_local_address(ranks))
+    if interface is None:
         yield
         return
-    os.environ[name] = found
+
+    os.environ[variable] = interface
     try:
         yield
     finally:
-        del os.environ[name]
+        del os.environ[variable]
 
 
-def interface_of(address: str) -> str | None:
-    """The network interface that has an IPv4 address; None if none has, or where only Linux could say."""
+def find_interface(address: str) -> str | None:
+    """Return the name of the network interface with an IPv4 address, or None if there is none or this is not Linux."""
     if sys.platform == "linux":
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
             for _, name in socket.if_nameindex():
-                with contextlib.suppress(OSError):  # it has no address
-                    said = fcntl.ioctl(asked, SIOCGIFADDR, struct.pack("256s", name.encode()))
-                    if socket.inet_ntoa(said[20:24]) == address:
+                with suppress(OSError):  # The interface has no address.
+                    ifreq = fcntl.ioctl(probe, SIOCGIFADDR, struct.pack("256s", name.encode()))
+                    if socket.inet_ntoa(ifreq[20:24]) == address:
                         return name
     return None

@@ -1,11 +1,11 @@
-"""How the ranks of several machines find one another: by torchrun's store.
+"""Rendezvous: the ranks exchange their addresses through torchrun's key-value store and connect to each other.
 
-torchrun tells each process its ``RANK``, how many there are (``WORLD_SIZE``) and where the store is (``MASTER_ADDR``,
-``MASTER_PORT``).  Each rank listens, writes its addresses into the store, and has pipes to all others.
+torchrun gives each process its ``RANK``, the ``WORLD_SIZE`` and the store's location (``MASTER_ADDR`` and
+``MASTER_PORT``). Each rank opens listening sockets, publishes their addresses and connects to all other ranks.
 
-The store may be older than these processes: it keeps what earlier runs have left, and what was written by processes
-that torchrun has replaced since (``--max-restarts``).  How often it has is no help, for each machine counts for itself.
-So rank 0 opens a room with a new name in the store for each run, and lists who has come.
+The store can contain stale entries from earlier runs and from processes that torchrun has restarted
+(``--max-restarts``). The restart count cannot identify them, because each node counts separately. Rank 0 therefore
+creates a randomly named namespace for each run and publishes the list of ranks that have joined it.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import secrets
 import socket
 import threading
 import time
+from concurrent.futures import Future
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -23,20 +24,30 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
 from ...errors import ArgumentError, WorkerLost
-from .mesh import GRACE, Mesh
-from .sockets import Doors
+from .mesh import GRACE_SECONDS, Mesh
+from .sockets import Listener
 
-TOKEN = 16  # bytes that name a run, and prove that a frame belongs to it
-ALONE = (
-    "; after a restart by torchrun the others may be going on without this machine: start all with --max-restarts 0, "
-    "and continue from a save with lu.resume"
+TOKEN_BYTES = 16  # Length of the random token that names a run's namespace and identifies its frames.
+RETRY_SECONDS = 0.02
+RESTART_HINT = (
+    "This node was restarted by torchrun, and the other nodes may be continuing without it. "
+    "Start all nodes with --max-restarts 0 and continue from a checkpoint with lu.resume."
 )
-Address = list[str]  # of both doors, and a word that no other process has
+Registration = list[str]  # A rank's entry in the store: its two listening addresses and a random nonce.
 
 
 @dataclass(frozen=True)
 class Ranks:
-    """This process among those that torchrun has started.  ``local``: its number on this machine."""
+    """The distributed environment of one process, as set by torchrun.
+
+    Attributes:
+        rank: The global rank (``RANK``).
+        ranks: Number of ranks (``WORLD_SIZE``).
+        local: The rank within this node (``LOCAL_RANK``).
+        here: Number of ranks on this node (``LOCAL_WORLD_SIZE``).
+        address: Host of the rendezvous store (``MASTER_ADDR``).
+        port: Port of the rendezvous store (``MASTER_PORT``).
+    """
 
     rank: int
     ranks: int
@@ -47,180 +58,219 @@ class Ranks:
 
     @classmethod
     def from_environment(cls) -> Ranks:
-        """What torchrun has told this process.
+        """Read the environment variables that torchrun sets.
 
-        Raises: `ArgumentError` if nobody has.
+        Raises:
+            ArgumentError: If a variable is missing or invalid.
         """
         try:
-            rank, ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-            port = int(os.environ["MASTER_PORT"])
+            rank = int(os.environ["RANK"])
+            world_size = int(os.environ["WORLD_SIZE"])
             return cls(
-                rank,
-                ranks,
-                int(os.environ.get("LOCAL_RANK", rank)),
-                int(os.environ.get("LOCAL_WORLD_SIZE", ranks)),
-                os.environ["MASTER_ADDR"],
-                port,
+                rank=rank,
+                ranks=world_size,
+                local=int(os.environ.get("LOCAL_RANK", rank)),
+                here=int(os.environ.get("LOCAL_WORLD_SIZE", world_size)),
+                address=os.environ["MASTER_ADDR"],
+                port=int(os.environ["MASTER_PORT"]),
             )
         except (KeyError, ValueError):
             raise ArgumentError(
-                "RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT are not set, as torchrun does: start with "
-                "'torchrun --nproc-per-node 2 -m minilayup train layup --engine torchrun', say; on one machine "
-                "engine='processes' needs no launcher"
+                "RANK, WORLD_SIZE, MASTER_ADDR or MASTER_PORT is missing or invalid. Launch with torchrun, for example "
+                "'torchrun --nproc-per-node 2 -m minilayup train layup --engine torchrun'. "
+                "On a single machine, engine='processes' needs no launcher."
             ) from None
 
     @property
     def store(self) -> str:
-        """Where the store is that all ranks share."""
+        """The ``host:port`` of the rendezvous store."""
         return f"{self.address}:{self.port}"
 
+    @property
+    def is_multinode(self) -> bool:
+        """Whether some ranks run on other nodes."""
+        return self.here < self.ranks
+
     def environment(self) -> dict[str, str]:
-        """What torchrun would tell such a process."""
-        told = {"RANK": self.rank, "WORLD_SIZE": self.ranks, "LOCAL_RANK": self.local, "LOCAL_WORLD_SIZE": self.here,
-                "MASTER_ADDR": self.address, "MASTER_PORT": self.port}  # fmt: skip
-        return {name: str(value) for name, value in told.items()}
+        """Return the environment variables that torchrun would set for this rank."""
+        return {
+            "RANK": str(self.rank),
+            "WORLD_SIZE": str(self.ranks),
+            "LOCAL_RANK": str(self.local),
+            "LOCAL_WORLD_SIZE": str(self.here),
+            "MASTER_ADDR": self.address,
+            "MASTER_PORT": str(self.port),
+        }
 
 
 class Deadline:
-    """Until when to wait.  ``give_up`` ends the waiting at once, also of another thread."""
+    """A timeout that spans several blocking calls and expires ``limit`` seconds after its creation."""
 
     def __init__(self, limit: float) -> None:
-        self.limit, self._end = limit, time.monotonic() + limit
+        self.limit = limit
+        self._end = time.monotonic() + limit
 
     @property
-    def left(self) -> float:
-        """Seconds, for a call that must have some."""
+    def remaining(self) -> float:
+        """Seconds until the deadline, but at least 0.1, for calls that need a positive timeout."""
         return max(0.1, self._end - time.monotonic())
 
     @property
-    def over(self) -> bool:
+    def is_expired(self) -> bool:
+        """Whether the deadline has passed."""
         return time.monotonic() > self._end
 
-    def give_up(self) -> None:
+    def expire(self) -> None:
+        """Make the deadline expire now, which also stops another thread that is polling it."""
         self._end = 0.0
 
 
-def assemble(ranks: Ranks, limit: float, silence: float) -> tuple[Store, Mesh]:
-    """Open the store that all ranks share, and connect this rank with all others; returns this run's room in it.
-
-    Where the launcher has no store, each run of rank 0 has one of its own.  Who is early for the next run finds that of
-    the last one, which closes, and tries again.
+def connect_ranks(ranks: Ranks, limit: float, silence: float) -> tuple[Store, Mesh]:
+    """Open the rendezvous store and connect this rank to all other ranks.
 
     Args:
-        limit: seconds for all to be there.
-        silence: see `minilayup.runtime.multinode.mesh.Mesh`.
+        ranks: This process's torchrun environment.
+        limit: Seconds to wait for all ranks to join.
+        silence: Heartbeat timeout of the mesh in seconds.
 
-    Raises: `WorkerLost` if the store cannot be reached in time, or naming those who are not there.
+    Returns:
+        The run's namespace in the store, and the connected mesh.
+
+    Raises:
+        WorkerLost: If the store is unreachable or a rank does not join in time.
     """
     deadline = Deadline(limit)
-    came: list[tuple[Store, Mesh] | BaseException] = []
+    outcome: Future[tuple[Store, Mesh]] = Future()
 
-    def come() -> None:
+    def connect() -> None:
         try:
-            came.append(_try_to_meet(ranks, deadline, silence))
+            outcome.set_result(_connect_with_retries(ranks, deadline, silence))
         except BaseException as error:
-            came.append(error)
+            outcome.set_exception(error)
 
-    # If the store's host freezes, torch waits for its answer without end.  So somebody else does that.
-    thread = threading.Thread(target=come, name="minilayup-meet", daemon=True)
+    # TCPStore blocks forever if its host freezes, so connect on a thread that can be abandoned.
+    thread = threading.Thread(target=connect, name="minilayup-rendezvous", daemon=True)
     thread.start()
     try:
-        thread.join(limit + GRACE)
-    finally:  # also after Ctrl-C
-        deadline.give_up()
-        thread.join(GRACE)
-    if not came:
+        thread.join(limit + GRACE_SECONDS)
+    finally:  # Stop the thread after Ctrl-C as well.
+        deadline.expire()
+        thread.join(GRACE_SECONDS)
+
+    if not outcome.done():
         raise WorkerLost(
-            f"rank {ranks.rank} has no answer from the store at {ranks.store} within {limit:g} s: is it frozen?"
+            f"Rank {ranks.rank} got no response from the rendezvous store at {ranks.store} within {limit:g} s. "
+            "Check whether that host is frozen."
         )
-    if isinstance(came[0], BaseException):
-        raise came[0]
-    return came[0]
+    return outcome.result()
 
 
-def _try_to_meet(ranks: Ranks, deadline: Deadline, silence: float) -> tuple[Store, Mesh]:
+def _connect_with_retries(ranks: Ranks, deadline: Deadline, silence: float) -> tuple[Store, Mesh]:
+    """Repeat the rendezvous after store errors until the deadline.
+
+    If the launcher provides no store, rank 0 hosts a new one for each run. A rank that is early for the next run can
+    reach the previous store just before it closes.
+    """
     while True:
         try:
-            return meet(ranks, open_store(ranks, deadline.left), deadline, silence)
+            return connect_through_store(ranks, open_store(ranks, deadline.remaining), deadline, silence)
         except dist.DistError as error:
-            if deadline.over:
+            if deadline.is_expired:
                 raise WorkerLost(
-                    f"rank {ranks.rank} cannot reach the store at {ranks.store} within {deadline.limit:g} s ({error})"
+                    f"Rank {ranks.rank} could not reach the rendezvous store at {ranks.store} within "
+                    f"{deadline.limit:g} s ({error}). Check MASTER_ADDR and MASTER_PORT."
                 ) from None
-            time.sleep(0.02)
+            time.sleep(RETRY_SECONDS)
 
 
 def open_store(ranks: Ranks, limit: float) -> Store:
-    """The store that all ranks share: the launcher's own, or rank 0's."""
-    by_launcher = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+    """Open the rendezvous store with a timeout of ``limit`` seconds. Rank 0 hosts it unless the launcher does."""
+    is_hosted_by_launcher = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     store = TCPStore(
         ranks.address,
         ranks.port,
-        ranks.ranks,
-        is_master=ranks.rank == 0 and not by_launcher,
+        world_size=ranks.ranks,
+        is_master=ranks.rank == 0 and not is_hosted_by_launcher,
         timeout=timedelta(seconds=limit),
         wait_for_workers=False,
-        multi_tenant=True,  # somebody's init_process_group may have made one on the same port
+        multi_tenant=True,  # The user's init_process_group may have opened a store on the same port.
     )
     return PrefixStore("minilayup", store)
 
 
-def meet(ranks: Ranks, store: Store, deadline: Deadline, silence: float) -> tuple[Store, Mesh]:
-    """Connect this rank with all others, as `assemble` does, through an open store."""
-    host = own_address(ranks)
-    doors = Doors(host)
+def connect_through_store(ranks: Ranks, store: Store, deadline: Deadline, silence: float) -> tuple[Store, Mesh]:
+    """Connect this rank to all other ranks through an open store, and return the run's namespace and the mesh."""
+    listener = Listener(find_local_address(ranks))
     try:
-        own = [*doors.addresses, secrets.token_hex(4)]  # an earlier process may have had the same ports
-        name, addresses = _gather(ranks, store, own, deadline)
+        nonce = secrets.token_hex(4)  # An earlier process may have used the same ports.
+        token, registrations = _register(ranks, store, [*listener.addresses, nonce], deadline)
     except BaseException:
-        doors.close()
+        listener.close()
         raise
-    peers = {peer: address[:2] for peer, address in enumerate(addresses) if peer != ranks.rank}
-    mesh = Mesh(ranks.rank, doors, peers, bytes.fromhex(name), silence)
-    while not mesh.wait(lambda: not mesh.unheard, deadline.left):
-        if deadline.over:
-            missing = ", ".join(f"{peer} at {addresses[peer][0]}" for peer in mesh.unheard)
-            mesh.close("was not heard by all")
-            raise WorkerLost(f"rank {ranks.rank} has not heard rank {missing} within {deadline.limit:g} s")
-    return PrefixStore(name, store), mesh
 
-
-def _gather(ranks: Ranks, store: Store, own: Address, deadline: Deadline) -> tuple[str, list[Address]]:
-    """Enter the newest room until this rank is on the list there (at first it may be an earlier run's); the room's name
-    and the addresses of all."""
-    if ranks.rank == 0:
-        store.set("room", secrets.token_hex(TOKEN))
-    while True:
-        missing = [0]
-        if store.check(["room"]):
-            name = store.get("room").decode()
-            room = PrefixStore(name, store)
-            room.set(str(ranks.rank), json.dumps(own))
-            missing = [rank for rank in range(ranks.ranks) if not room.check([str(rank)])]
-            if ranks.rank == 0 and not missing:
-                room.set("all", json.dumps([json.loads(room.get(str(rank))) for rank in range(ranks.ranks)]))
-            if room.check(["all"]) and own in (addresses := json.loads(room.get("all"))):
-                return name, addresses
-        if deadline.over:
-            who = ", ".join(map(str, missing or [0]))  # an earlier room is complete: rank 0 has opened no new one
-            restarted = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0" and ranks.here < ranks.ranks
-            raise WorkerLost(f"ranks {who} were not there within {deadline.limit:g} s{ALONE * restarted}")
-        time.sleep(0.02)
-
-
-def own_address(ranks: Ranks) -> str:
-    """The address of this machine on the way to the store.
-
-    Raises: `ArgumentError` if only this machine could reach it, but there are others.
-    """
-    family, kind, protocol, _, where = socket.getaddrinfo(ranks.address, ranks.port, type=socket.SOCK_DGRAM)[0]
-    with socket.socket(family, kind, protocol) as probe:
-        probe.connect(where)  # sends nothing
-        address = str(probe.getsockname()[0])
-    if address.startswith("127.") or address == "::1":
-        if ranks.here < ranks.ranks:
-            raise ArgumentError(
-                f"rank {ranks.rank} would be at {address}, where others cannot reach it: {ranks.address!r} means "
-                "this machine itself here. Give torchrun the address that the others use"
+    peers = {peer: addresses for peer, (*addresses, _) in enumerate(registrations) if peer != ranks.rank}
+    mesh = Mesh(ranks.rank, listener, peers, token=bytes.fromhex(token), silence=silence)
+    while not mesh.wait(lambda: not mesh.pending_peers, deadline.remaining):
+        if deadline.is_expired:
+            missing = ", ".join(f"rank {peer} at {peers[peer][0]}" for peer in mesh.pending_peers)
+            mesh.close("could not connect to all ranks")
+            raise WorkerLost(
+                f"Rank {ranks.rank} received no heartbeat from {missing} within {deadline.limit:g} s. "
+                "Check that the nodes can reach each other on any TCP port."
             )
+    return PrefixStore(token, store), mesh
+
+
+def _register(
+    ranks: Ranks, store: Store, registration: Registration, deadline: Deadline
+) -> tuple[str, list[Registration]]:
+    """Register this rank in the store, and return the run's token and the registrations of all ranks.
+
+    The latest namespace may still be that of an earlier run, so this retries until rank 0 lists the registration.
+    """
+    if ranks.rank == 0:
+        store.set("token", secrets.token_hex(TOKEN_BYTES))
+
+    while True:
+        missing = []
+        if store.check(["token"]):
+            token = store.get("token").decode()
+            namespace = PrefixStore(token, store)
+            namespace.set(str(ranks.rank), json.dumps(registration))
+
+            missing = [rank for rank in range(ranks.ranks) if not namespace.check([str(rank)])]
+            if ranks.rank == 0 and not missing:
+                registrations = [json.loads(namespace.get(str(rank))) for rank in range(ranks.ranks)]
+                namespace.set("all", json.dumps(registrations))
+            if namespace.check(["all"]):
+                registrations = json.loads(namespace.get("all"))
+                if registration in registrations:
+                    return token, registrations
+
+        if deadline.is_expired:
+            missing = missing or [0]  # No namespace, or only a complete old one: rank 0 has not created this run's.
+            was_restarted = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+            hint = RESTART_HINT if was_restarted and ranks.is_multinode else "Check that they were started."
+            raise WorkerLost(f"Ranks {missing} did not join the run within {deadline.limit:g} s. {hint}")
+        time.sleep(RETRY_SECONDS)
+
+
+def find_local_address(ranks: Ranks) -> str:
+    """Return this node's IP address on the route to the rendezvous store.
+
+    Raises:
+        ArgumentError: If it is a loopback address although the run has several nodes.
+    """
+    candidates = socket.getaddrinfo(ranks.address, ranks.port, type=socket.SOCK_DGRAM)
+    family, socket_type, protocol, _, store_address = candidates[0]
+    with socket.socket(family, socket_type, protocol) as probe:
+        probe.connect(store_address)  # Connecting a UDP socket selects a route and sends nothing.
+        address = str(probe.getsockname()[0])
+
+    is_loopback = address.startswith("127.") or address == "::1"
+    if is_loopback and ranks.is_multinode:
+        raise ArgumentError(
+            f"With MASTER_ADDR={ranks.address!r}, rank {ranks.rank} would listen on the loopback address {address}, "
+            "which other nodes cannot reach. Pass torchrun the address that the other nodes use for this node."
+        )
     return address

@@ -1,6 +1,6 @@
-"""What goes from one machine to another, through ZeroMQ: frames, each a short head and the bytes that follow it.
+"""The ZeroMQ sockets between ranks and the frames they carry. A frame is a fixed-size header and a payload.
 
-Each rank has two doors at which it hears all others, and two pipes to each of them: short frames overtake long ones.
+There are two channels from each rank to each peer, so that priority frames such as heartbeats overtake bulk data.
 """
 
 from __future__ import annotations
@@ -8,102 +8,168 @@ from __future__ import annotations
 import struct
 import time
 from collections.abc import Callable
+from enum import IntEnum
 from typing import NamedTuple
 
 import zmq
 
-BUFFER = 1 << 19  # bytes that the kernel may hold of what we send: on a slow network short frames wait behind them
-LAST_WORD = 2000  # milliseconds that it has to leave
+SEND_BUFFER_BYTES = 1 << 19  # Limits the kernel's backlog, which delays priority frames on a slow network.
+LINGER_MS = 2000  # Time for a closing socket to deliver its last frames.
+HEADER = struct.Struct("<16sIBId")  # Run token, sending rank, frame type, number, push-sum weight.
 
-# What a frame is.
-PUT, ANSWER, PULSE, LAST, PART, REPORT, VERDICT, ALIVE, LEAVING, GIVEN_UP, HEARD = range(11)
-SHORT = {ANSWER, PULSE, LAST, ALIVE, GIVEN_UP, HEARD}  # these go through the pipe for short ones
-HEADER = struct.Struct("<16sIBId")  # the run's token, who sends, kind, number, mass
+
+class FrameType(IntEnum):
+    """The type of a message between ranks."""
+
+    LAYER = 0  # A layer to merge.
+    REPLY = 1  # Acknowledges a LAYER, with the exchange rule's reply if it has one.
+    PROGRESS = 2  # The sender's batch and sample counts.
+    FINISHED = 3  # The sender will send no more layers in this segment.
+    SNAPSHOT = 4  # A copy of the sender's replica for the leader to evaluate.
+    REPORT = 5  # A rank's input to `Mesh.decide`.
+    DECISION = 6  # The leader's output of `Mesh.decide`.
+    HEARTBEAT = 7  # The sender is alive.
+    CLOSE = 8  # The sender is disconnecting. The payload is the reason if it failed, and empty otherwise.
+    EVICTED = 9  # The sender considers the receiver lost. The payload is the reason.
+    CLOSE_ACK = 10  # Acknowledges a CLOSE.
+
+
+PRIORITY_TYPES = {
+    FrameType.REPLY,
+    FrameType.PROGRESS,
+    FrameType.FINISHED,
+    FrameType.HEARTBEAT,
+    FrameType.EVICTED,
+    FrameType.CLOSE_ACK,
+}
 
 
 class Frame(NamedTuple):
-    """One message.  ``number``: of the layer, or of what is decided.  ``data``: bytes that follow; ``there`` is called
-    before they are read, and waits for a GPU that still copies them."""
+    """A message between two ranks.
+
+    Attributes:
+        kind: The `FrameType`.
+        number: Index of the layer, or sequence number of the `Mesh.decide` call.
+        mass: Push-sum weight sent with a layer.
+        data: The payload.
+        wait_for_data: Function that blocks until a pending copy from the GPU into ``data`` is complete.
+    """
 
     kind: int
     number: int = 0
     mass: float = 0.0
     data: memoryview | bytes = b""
-    there: Callable[[], object] = lambda: None
+    wait_for_data: Callable[[], object] = lambda: None
 
 
-class Doors:
-    """Where a rank hears the others.
+class Listener:
+    """The two sockets on which a rank receives from all peers, and the ZeroMQ context for all its sockets.
+
+    Args:
+        host: Local IP address to bind. The operating system chooses the ports.
 
     Attributes:
-        addresses: of the door for short frames and of that for long ones.
+        addresses: The endpoints of the `priority` and `bulk` sockets, in that order.
     """
 
     def __init__(self, host: str) -> None:
         self._context = zmq.Context()
-        self.short, self.long = (self.socket(zmq.PULL) for _ in range(2))
-        for door in (self.short, self.long):
-            door.bind(f"tcp://{f'[{host}]' if ':' in host else host}:*")
-        self.addresses = [door.getsockopt_string(zmq.LAST_ENDPOINT) for door in (self.short, self.long)]
+        self._priority = self.socket(zmq.PULL)
+        self._bulk = self.socket(zmq.PULL)
+
+        endpoint = f"tcp://[{host}]:*" if ":" in host else f"tcp://{host}:*"
+        self.addresses: list[str] = []
+        for socket in (self._priority, self._bulk):
+            socket.bind(endpoint)
+            self.addresses.append(socket.getsockopt_string(zmq.LAST_ENDPOINT))
+
+    @property
+    def priority(self) -> zmq.Socket[bytes]:
+        """The socket that receives heartbeats, replies and the other `PRIORITY_TYPES`."""
+        return self._priority
+
+    @property
+    def bulk(self) -> zmq.Socket[bytes]:
+        """The socket that receives layers, snapshots and all other frames without priority."""
+        return self._bulk
 
     def socket(self, kind: int) -> zmq.Socket[bytes]:
-        """One end of a pipe.  Whatever is put into it fits; when its connection has ended, there is no new one."""
-        end = self._context.socket(kind)
-        end.set_hwm(0)
-        end.ipv6, end.linger, end.sndbuf, end.reconnect_ivl = True, 0, BUFFER, -1
-        return end
+        """Create a ZeroMQ socket of type ``kind`` that has an unbounded queue and never reconnects."""
+        socket = self._context.socket(kind)
+        socket.set_hwm(0)
+        socket.ipv6 = True
+        socket.linger = 0
+        socket.sndbuf = SEND_BUFFER_BYTES
+        socket.reconnect_ivl = -1
+        return socket
 
-    def take(self, token: bytes) -> tuple[int, Frame] | None:
-        """The next frame of this run and who has sent it, if there is one; strangers are passed over."""
+    def receive(self, token: bytes) -> tuple[int, Frame] | None:
+        """Return the sending rank and the next frame, or None if none is waiting.
+
+        Messages that are malformed or lack the run's ``token`` are discarded.
+        """
         while True:
             try:
-                parts = self.short.recv_multipart(zmq.NOBLOCK, copy=False)
+                parts = self._priority.recv_multipart(zmq.NOBLOCK, copy=False)
             except zmq.Again:
                 try:
-                    parts = self.long.recv_multipart(zmq.NOBLOCK, copy=False)
+                    parts = self._bulk.recv_multipart(zmq.NOBLOCK, copy=False)
                 except zmq.Again:
                     return None
-            if len(parts) == 2 and len(parts[0]) == HEADER.size:
-                said, sender, kind, number, mass = HEADER.unpack(parts[0].buffer)
-                if said == token:
-                    return sender, Frame(kind, number, mass, parts[1].buffer)
+
+            if len(parts) != 2 or len(parts[0]) != HEADER.size:
+                continue
+            header, payload = parts
+            received_token, sender, frame_type, number, mass = HEADER.unpack(header.buffer)
+            if received_token == token:
+                return sender, Frame(frame_type, number, mass, payload.buffer)
 
     def close(self) -> None:
-        """Close all sockets, those of `Pipes` included."""
-        self._context.destroy(linger=LAST_WORD)
+        """Close all of this rank's sockets, including those of every `PeerConnection`."""
+        self._context.destroy(linger=LINGER_MS)
 
 
-class Pipes:
-    """The way to another rank.
+class PeerConnection:
+    """The two sockets on which a rank sends to one peer, and that peer's heartbeat state.
+
+    Args:
+        listener: This rank's listener, whose context owns the sockets.
+        addresses: The peer's `Listener.addresses`.
 
     Attributes:
-        ended: a socket at which something is to be read when the connection has ended.
-        heard, said: when something last came from there and went there, by ``time.monotonic()``.
-        alive: whether it has been heard at all.
-        told: whether it has heard that this rank leaves.
+        monitor: A socket that becomes readable when the peer disconnects.
+        last_received: ``time.monotonic()`` of the last frame from the peer.
+        last_sent: ``time.monotonic()`` of the last frame to the peer.
+        has_responded: Whether any frame has arrived from the peer.
+        has_acknowledged_close: Whether the peer knows that this rank is disconnecting.
     """
 
-    def __init__(self, doors: Doors, addresses: list[str]) -> None:
-        self._short, self._long = (doors.socket(zmq.PUSH) for _ in range(2))
-        self.ended = self._short.get_monitor_socket(zmq.EVENT_DISCONNECTED)
-        for pipe, address in zip((self._short, self._long), addresses):
-            pipe.connect(address)
-        self.heard = self.said = time.monotonic()
-        self.alive = self.told = False
+    def __init__(self, listener: Listener, addresses: list[str]) -> None:
+        self._priority = listener.socket(zmq.PUSH)
+        self._bulk = listener.socket(zmq.PUSH)
+        self.monitor = self._priority.get_monitor_socket(zmq.EVENT_DISCONNECTED)
+        for socket, address in zip((self._priority, self._bulk), addresses):
+            socket.connect(address)
+
+        self.last_received = time.monotonic()
+        self.last_sent = self.last_received
+        self.has_responded = False
+        self.has_acknowledged_close = False
 
     def write(self, token: bytes, sender: int, frame: Frame) -> bool:
-        """Send a frame, without waiting for the network; whether anybody is there."""
-        frame.there()
-        pipe = self._short if frame.kind in SHORT else self._long
+        """Send a frame without waiting for the network. Return False if the peer has disconnected."""
+        frame.wait_for_data()
+        socket = self._priority if frame.kind in PRIORITY_TYPES else self._bulk
+        header = HEADER.pack(token, sender, frame.kind, frame.number, frame.mass)
         try:
-            pipe.send_multipart([HEADER.pack(token, sender, *frame[:3]), frame.data], zmq.NOBLOCK)
+            socket.send_multipart([header, frame.data], zmq.NOBLOCK)
         except zmq.Again:
             return False
-        self.said = time.monotonic()
+        self.last_sent = time.monotonic()
         return True
 
     def close(self) -> None:
-        """Forget what has not been sent, but for short frames."""
-        self._short.disable_monitor()
-        self._short.close(linger=LAST_WORD)
-        self._long.close()
+        """Close both sockets. Queued priority frames get time to be delivered, and bulk frames are discarded."""
+        self._priority.disable_monitor()
+        self._priority.close(linger=LINGER_MS)
+        self._bulk.close()

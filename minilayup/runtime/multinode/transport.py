@@ -1,7 +1,8 @@
-"""Puts between replicas on different machines: the sender leaves a copy of the layer to the `Mesh`, and never waits.
+"""One-sided sends of layers between ranks. The sender hands a copy of the layer to the `Mesh` and never waits.
 
-A message is on its way until the receiver has merged it and said so.  While the last one of a layer to a peer is still
-on its way, a new one is not sent: it is counted as skipped, its mass stays.  Masses travel with the layers.
+A message carries a layer and its push-sum weight. It is in flight until the receiving rank has merged it and replied.
+Only one message per peer and layer can be in flight. Further sends count as skipped, and the sender keeps their
+push-sum weight.
 """
 
 from __future__ import annotations
@@ -18,16 +19,25 @@ from ...threads import Clock
 from ..comm.gpu_transport import GPUPuts
 from ..gpu.streams import Handed, SideStreams, is_gpu, synchronize, when_computed
 from .mesh import Mesh
-from .sockets import ANSWER, LAST, PUT, Frame
+from .sockets import Frame, FrameType
 
-MERGING = -1  # whose side streams merge what comes: no worker's, for which the mesh's thread would have to wait
+# Owner of the CUDA streams that merge incoming layers. On a worker's streams the mesh thread would have to wait.
+MERGE_STREAM_OWNER = -1
 
 
-class Wire(GPUPuts):
-    """The puts of one rank, and the merging of what its peers put.
+class MeshTransport(GPUPuts):
+    """A transport that sends this rank's layers over the network and merges the layers that its peers send.
+
+    Args:
+        mesh: This rank's connections.
+        clock: The run's clock.
+        sides: CUDA streams for copies and merges.
+        exchange: The exchange rule.
+        writers: Number of threads that update the replica, including the mesh thread.
+        memory: Allocator for the counters.
 
     Attributes:
-        replica: this rank's own; to be set before a peer may put.
+        replica: This rank's replica. It must be set before any peer sends a layer.
     """
 
     def __init__(
@@ -39,91 +49,109 @@ class Wire(GPUPuts):
         writers: int,
         memory: Memory,
     ) -> None:
-        super().__init__(clock, sides, None, exchange, writers, memory)
-        self._mesh, self.replica = mesh, None
-        self._under_way: dict[tuple[int, int], Message] = {}  # (peer, layer)
-        self._copies: dict[tuple[int, int], Tensor] = {}  # on the CPU, of what is on its way
-        self._ended: set[int] = set()  # peers that put no more
-        mesh.on |= {
-            PUT: self._receive_put,
-            ANSWER: self._receive_answer,
-            LAST: lambda peer, frame: self._ended.add(peer),
-        }
+        super().__init__(clock, sides, link=None, exchange=exchange, writers=writers, memory=memory)
+        self.replica: Replica | None = None
+        self._mesh = mesh
+        self._unacknowledged: dict[tuple[int, int], Message] = {}  # Keyed by (peer, layer).
+        self._send_buffers: dict[tuple[int, int], Tensor] = {}  # Reusable CPU tensors, with the same keys.
+        self._finished_peers: set[int] = set()
 
-    replica: Replica | None
+        mesh.on[FrameType.LAYER] = self._on_layer
+        mesh.on[FrameType.REPLY] = self._on_reply
+        mesh.on[FrameType.FINISHED] = lambda peer, frame: self._finished_peers.add(peer)
 
     def put(self, mine: Replica, theirs: Replica, layer: int, writer: int, chance: random.Random) -> None:
         self.send(theirs.worker, layer, writer)
 
     def send(self, j: int, layer: int, writer: int) -> None:
-        """Have one layer of this rank's replica sent to rank j, as the exchange rule says.  Never waits."""
+        """Send one layer of this rank's replica according to the exchange rule, without blocking.
+
+        Args:
+            j: The receiving rank.
+            layer: Index of the layer.
+            writer: Index of the calling thread's counters.
+        """
         assert self.replica is not None
         with self.sides(self.replica.worker, self.replica.device):
-            self._send(j, self.replica.layers[layer], writer)
-
-    def _send(self, j: int, mine: Layer, writer: int) -> None:
-        layer = mine.index
-        message = None if (j, layer) in self._under_way else self.exchange.send(self._mesh.rank, j, mine)
-        if message is None:
-            self.skipped[writer] += 1
-            return
-        copy = self._copies.get((j, layer))
-        if copy is None:
-            pinned = is_gpu(mine.flat.device)  # so that nobody waits for the copy but the mesh's thread
-            copy = self._copies[j, layer] = torch.empty_like(message.flat, device="cpu", pin_memory=pinned)
-        copy.copy_(message.flat, non_blocking=True)  # the sender goes on writing its layer
-        self._under_way[j, layer] = message._replace(flat=copy)
-        self.bytes[writer] += copy.nbytes
-        self._mesh.send(j, Frame(PUT, layer, message.mass, as_bytes(copy), when_computed(mine.flat.device)))
-        if j in self._mesh.lost:
-            self.forget(j)
+            self._enqueue_layer(j, self.replica.layers[layer], writer)
 
     def finish(self) -> None:
-        """This rank puts no more: wait until all it has sent is merged, say so, and wait for the others to say so."""
-        self._mesh.wait(lambda: not self._under_way)
-        self._mesh.send_all(Frame(LAST))
-        self._mesh.wait(lambda: self._ended >= set(self._mesh.living) - {self._mesh.rank})
+        """Wait until every layer that this rank sent is merged, then until all live peers have done the same."""
+        mesh = self._mesh
+        mesh.wait(lambda: not self._unacknowledged)
+        mesh.send_all(Frame(FrameType.FINISHED))
+        mesh.wait(lambda: self._finished_peers.issuperset(mesh.live_peers))
         assert self.replica is not None
         synchronize([self.replica.device])
 
-    def forget(self, peer: int) -> None:
-        """A peer is lost, and what was on its way to it."""
+    def drop_peer(self, peer: int) -> None:
+        """Count every message in flight to a lost peer as lost."""
         assert self.replica is not None
-        for key in list(self._under_way):
-            if key[0] == peer and (message := self._under_way.pop(key, None)) is not None:
+        for receiver, index in list(self._unacknowledged):
+            if receiver != peer:
+                continue
+            message = self._unacknowledged.pop((peer, index), None)
+            if message is not None:  # The worker and the mesh thread may both be here.
                 self.lost[self._courier] += 1
-                self.exchange.lost(self.replica.worker, peer, self.replica.layers[key[1]], message)
+                self.exchange.lost(self.replica.worker, peer, self.replica.layers[index], message)
 
-    def _receive_put(self, peer: int, frame: Frame) -> None:
-        mine, brought = self._layer(frame), Handed([as_flat(frame, self._layer(frame))])
-        answer: memoryview | bytes = b""
-        with self.sides(MERGING, mine.flat.device):
-            message = Message(brought.take(mine.flat.device)[0], frame.mass)
-            reply = self.exchange.receive(peer, self._mesh.rank, mine, message)
-            self._merged(mine, self._courier)
+    def _enqueue_layer(self, peer: int, layer: Layer, writer: int) -> None:
+        key = (peer, layer.index)
+        message = None if key in self._unacknowledged else self.exchange.send(self._mesh.rank, peer, layer)
+        if message is None:
+            self.skipped[writer] += 1
+            return
+
+        device = layer.flat.device
+        buffer = self._send_buffers.get(key)
+        if buffer is None:
+            # With pinned memory, only the mesh thread waits for the copy from the GPU.
+            buffer = torch.empty_like(message.flat, device="cpu", pin_memory=is_gpu(device))
+            self._send_buffers[key] = buffer
+        buffer.copy_(message.flat, non_blocking=True)  # The worker keeps updating the layer itself.
+
+        self._unacknowledged[key] = message._replace(flat=buffer)
+        self.bytes[writer] += buffer.nbytes
+        frame = Frame(FrameType.LAYER, layer.index, message.mass, as_bytes(buffer), wait_for_data=when_computed(device))
+        self._mesh.send(peer, frame)
+        if peer in self._mesh.lost:
+            self.drop_peer(peer)
+
+    def _on_layer(self, peer: int, frame: Frame) -> None:
+        """Merge a peer's layer and acknowledge it, attaching the exchange rule's reply if there is one."""
+        layer = self._get_layer(frame)
+        incoming = Handed([as_flat(frame, layer)])
+        payload: memoryview | bytes = b""
+        with self.sides(MERGE_STREAM_OWNER, layer.flat.device):
+            (flat,) = incoming.take(layer.flat.device)
+            reply = self.exchange.receive(peer, self._mesh.rank, layer, Message(flat, frame.mass))
+            self._merged(layer, self._courier)
             if reply is not None:
                 self.bytes[self._courier] += reply.flat.nbytes
-                answer = as_bytes(reply.flat.cpu())
-        self._mesh.send(peer, Frame(ANSWER, frame.number, data=answer))
+                payload = as_bytes(reply.flat.cpu())
+        self._mesh.send(peer, Frame(FrameType.REPLY, frame.number, data=payload))
 
-    def _receive_answer(self, peer: int, frame: Frame) -> None:
+    def _on_reply(self, peer: int, frame: Frame) -> None:
+        """Merge the payload of a peer's reply, if any, and allow the layer to be sent to that peer again."""
         if len(frame.data):
-            mine, brought = self._layer(frame), Handed([as_flat(frame, self._layer(frame))])
-            with self.sides(MERGING, mine.flat.device):
-                self.exchange.settle(self._mesh.rank, peer, mine, Message(brought.take(mine.flat.device)[0]))
-                self._merged(mine, self._courier)
-        self._under_way.pop((peer, frame.number), None)
+            layer = self._get_layer(frame)
+            incoming = Handed([as_flat(frame, layer)])
+            with self.sides(MERGE_STREAM_OWNER, layer.flat.device):
+                (flat,) = incoming.take(layer.flat.device)
+                self.exchange.settle(self._mesh.rank, peer, layer, Message(flat))
+                self._merged(layer, self._courier)
+        self._unacknowledged.pop((peer, frame.number), None)
 
-    def _layer(self, frame: Frame) -> Layer:
+    def _get_layer(self, frame: Frame) -> Layer:
         assert self.replica is not None
         return self.replica.layers[frame.number]
 
 
 def as_bytes(flat: Tensor) -> memoryview:
-    """The bytes of a tensor on the CPU, which must stay as it is until they are sent."""
+    """Return the bytes of a CPU tensor without copying them. The tensor must not change until they are sent."""
     return flat.view(torch.uint8).numpy().data
 
 
 def as_flat(frame: Frame, layer: Layer) -> Tensor:
-    """What a frame carries, as a tensor on the layer's device, over the frame's own bytes where that is the CPU."""
+    """Return a frame's payload as a flat tensor on the layer's device. On the CPU it shares the frame's memory."""
     return torch.frombuffer(frame.data, dtype=layer.flat.dtype).to(layer.flat.device)

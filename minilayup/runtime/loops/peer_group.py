@@ -1,0 +1,96 @@
+"""The communication behind `minilayup.layup`: connecting the ranks, sending layers and averaging the final replicas."""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+
+from ...clocks import RealClock
+from ...errors import ArgumentError
+from ...gossip import Exchange
+from ...memory import Memory
+from ...methods.base import Method
+from ...replica import Replica
+from ...rules import Rule
+from ..checkpoint.config import describe
+from ..gpu.streams import SideStreams
+from ..multinode.engine import Torchrun
+from ..multinode.gather import combine_snapshots
+from ..multinode.mesh import Mesh
+from ..multinode.rendezvous import Ranks, connect_ranks
+from ..multinode.serialization import list_weights, pack, unpack
+from ..multinode.startup import synchronize_ranks
+from ..multinode.transport import MeshTransport
+from ..results.snapshot import Snapshot, load, mean_buffers, mean_layers
+
+START_TIMEOUT = Torchrun().start
+
+
+class PeerGroup:
+    """One rank's link to the other ranks of a `minilayup.layup` context.
+
+    Attributes:
+        rank: This process's rank.
+        world_size: Number of ranks.
+        mesh: The connections, available after `connect`.
+        transport: The transport for layers, available after `attach`.
+
+    Raises:
+        ArgumentError: If neither torchrun nor `minilayup.launch` started this process.
+    """
+
+    mesh: Mesh
+    transport: MeshTransport
+
+    def __init__(self) -> None:
+        try:
+            self._environment = Ranks.from_environment()
+        except ArgumentError:
+            raise ArgumentError(
+                "lu.layup needs a launcher, but this process has no rank. Put the training loop in a function in a "
+                "file and call lu.launch(my_loop.loop, 2), or run 'torchrun --nproc-per-node 2 my_loop.py'."
+            ) from None
+        self.rank = self._environment.rank
+        self.world_size = self._environment.ranks
+
+    def connect(self, silence: float) -> None:
+        """Connect to all other ranks, with a heartbeat timeout of ``silence`` seconds."""
+        _, self.mesh = connect_ranks(self._environment, START_TIMEOUT, silence)
+
+    def synchronize(self, model: nn.Module, method: Method, rule: Rule) -> None:
+        """Check that all ranks have the same model, method and optimizer, and give them the same initial weights."""
+        settings = {"method": repr(describe(method)), "optimizer": repr(describe(rule))}
+        synchronize_ranks(self.mesh, settings, list_weights(model), START_TIMEOUT)
+
+    def attach(self, replica: Replica, exchange: Exchange, writers: int, memory: Memory) -> None:
+        """Create the transport that sends the layers of ``replica`` and merges incoming layers into it."""
+        exchange.begin(len(replica.layers), self.world_size, memory)
+        exchange.join(replica, memory)
+        streams = SideStreams(in_order=exchange.in_order)
+        self.transport = MeshTransport(self.mesh, RealClock(), streams, exchange, writers=writers, memory=memory)
+        self.transport.replica = replica
+        self.mesh.on_lost = lambda peer, reason: self.transport.drop_peer(peer)
+
+    def wait_until_ready(self) -> None:
+        """Block until every rank is ready to receive layers."""
+        self.mesh.barrier(START_TIMEOUT)
+
+    def average(self, replica: Replica) -> None:
+        """Overwrite the replica with the weighted average over all live ranks that the exchange rule conserves."""
+        local_snapshot = Snapshot(
+            samples=0,
+            updates=0,
+            seconds=0.0,
+            loss=0.0,
+            layers=[[layer.flat for layer in replica.layers]],
+            buffers=[replica.buffers()],
+            weights=[[self.transport.exchange.weight(layer.index, self.rank) for layer in replica.layers]],
+        )
+
+        def compute_average(payloads: dict[int, bytes]) -> bytes:
+            snapshot = combine_snapshots([Snapshot(**unpack(payloads[rank])) for rank in sorted(payloads)])
+            return pack([mean_layers(snapshot), mean_buffers(snapshot)])
+
+        layers, buffers = unpack(self.mesh.decide(pack(vars(local_snapshot)), compute_average, limit=None))
+        with torch.no_grad():
+            load(replica, layers, buffers)
