@@ -1,4 +1,6 @@
-"""A task whose gradients are known in one line, and the replicas that a method leaves: for re-computations."""
+"""A quadratic task with closed-form gradients, for comparing methods with short reference implementations."""
+
+from typing import NamedTuple
 
 import torch
 from torch import nn
@@ -6,70 +8,79 @@ from torch import nn
 import minilayup as lu
 from minilayup.data import Stream
 
-STEPS, BATCH, LR, SEED = 20, 4, 0.1, 5
+STEPS = 20
+BATCH = 4
+LR = 0.1
+SEED = 5
 CURVATURE = torch.linspace(0.2, 1.5, 7, dtype=torch.float64)
+LAYERS = [slice(0, 2), slice(2, 6), slice(6, 7)]  # Position of each layer in the flat weight vector.
 
 
-class Bowls(nn.Module):
-    """Three layers of 2, 4 and 1 weights; each pulls towards its part of the rows, the steeper the later."""
+class Quadratic(nn.Module):
+    """Three layers of 2, 4 and 1 weights, whose loss is their curvature-weighted squared distance to the samples."""
 
     def __init__(self):
         super().__init__()
-        noise = torch.Generator().manual_seed(1)
+        generator = torch.Generator().manual_seed(1)
         for name, size in (("one", 2), ("two", 4), ("three", 1)):
             layer = nn.Module()
-            layer.x = nn.Parameter(torch.randn(size, generator=noise, dtype=torch.float64))
+            layer.x = nn.Parameter(torch.randn(size, generator=generator, dtype=torch.float64))
             self.add_module(name, layer)
 
-    def forward(self, rows):
+    def forward(self, samples):
         x = torch.cat([self.one.x, self.two.x, self.three.x])
-        return 0.5 * (CURVATURE * (x - rows).square()).sum(1).mean()
+        return 0.5 * (CURVATURE * (x - samples).square()).sum(1).mean()
 
 
-def loss(module, rows):
-    return module(rows)
+def loss(module, samples):
+    return module(samples)
 
 
-def task():
-    rows = torch.randn(48, 7, generator=torch.Generator().manual_seed(2), dtype=torch.float64)
-    return lu.Task(Bowls, rows, rows, loss)
+def make_task():
+    samples = torch.randn(48, 7, generator=torch.Generator().manual_seed(2), dtype=torch.float64)
+    return lu.Task(Quadratic, samples, samples, loss)
 
 
-def start():
-    """The initial weights."""
-    return torch.cat([p.detach() for p in Bowls().parameters()])
+DATASET = make_task().train
+SAMPLER = Stream(DATASET, BATCH, SEED, shuffle=True)
+
+
+def initial_weights():
+    """Return the model's initial weights as a flat vector."""
+    return torch.cat([parameter.detach() for parameter in Quadratic().parameters()])
 
 
 def gradient(x, batch):
-    """Of batch number ``batch`` of a run, at the weights x."""
-    return CURVATURE * (x - ROWS.batch(STREAM.rows(batch)).mean(0))
+    """Return the gradient at the weights ``x`` for the batch with index ``batch``."""
+    return CURVATURE * (x - DATASET.batch(SAMPLER.rows(batch)).mean(0))
 
 
-ROWS = task().train
-STREAM = Stream(ROWS, BATCH, SEED, shuffle=True)
+class Outcome(NamedTuple):
+    """The final weights, of shape [replicas, 7], and the run that produced them."""
+
+    weights: torch.Tensor
+    run: lu.Run
 
 
-def watched(method):
-    """The method, and the runs that it will be asked for programs."""
+def train(method, **options):
+    """Train for `STEPS` batches per worker on a virtual clock without jitter, and return the `Outcome`."""
     runs = []
 
-    class Watched(type(method)):
+    class Recording(type(method)):
         def programs(self, run):
             runs.append(run)
             return super().programs(run)
 
-    return Watched(**vars(method)), runs
+    defaults = dict(samples=STEPS * BATCH * method.workers, rule=lu.rules.SGD(LR), engine=lu.Virtual(jitter=0))
+    lu.train(make_task(), Recording(**vars(method)), batch_size=BATCH, seed=SEED, progress=False, **defaults | options)
 
-
-def trained(method, steps=STEPS, **options):
-    """The replicas after so many batches of each worker, [worker, weights], and the run."""
-    method, runs = watched(method)
-    given = dict(samples=steps * BATCH * method.workers, rule=lu.rules.SGD(LR), engine=lu.Virtual(jitter=0))
-    lu.train(task(), method, batch_size=BATCH, seed=SEED, progress=False, **{**given, **options})
     (run,) = runs
-    return torch.stack([torch.cat([t for layer in x.layers for t in layer.tensors]) for x in run.replicas]), run
+    weights = []
+    for replica in run.replicas:
+        weights.append(torch.cat([tensor for layer in replica.layers for tensor in layer.tensors]))
+    return Outcome(torch.stack(weights), run)
 
 
-def assert_exact(found, wanted):
-    """Equal but for the last bits of float64."""
-    torch.testing.assert_close(found, wanted, rtol=0, atol=1e-12)
+def assert_exact(actual, expected):
+    """Assert that two tensors are equal up to float64 rounding."""
+    torch.testing.assert_close(actual, expected, rtol=0, atol=1e-12)

@@ -1,4 +1,4 @@
-"""Baselines whose workers go at their own pace, each against a few lines that compute its update anew."""
+"""Gossip and locally asynchronous baselines, each compared with a short reference implementation."""
 
 import heapq
 import math
@@ -6,186 +6,218 @@ import random
 
 import pytest
 import torch
-from quadratic import BATCH, LR, SEED, STEPS, assert_exact, gradient, start, trained
+from quadratic import BATCH, LAYERS, LR, SEED, STEPS, assert_exact, gradient, initial_weights, train
 from torch import nn
 
 import minilayup as lu
-from minilayup.methods.baselines.lppsgd import blocks
+from minilayup.methods.baselines.lppsgd import partition_layers
 from minilayup.replica import Replica
 
-SLOW = {0: 1.0, 1: 1.3, 2: 1.7}  # no two events at the same time, so that their order is plain
+SLOW = {0: 1.0, 1: 1.3, 2: 1.7}  # Distinct speeds make the order of events unambiguous.
 
 
-# -- gossip ------------------------------------------------------------------------------------------------------------
-def ends_and_beginnings(workers):
-    """What happens when all go at their own pace, in order: (worker, batch that it ends, batch that it begins)."""
+def simulate_schedule(workers):
+    """Yield (worker, finished batch, started batch) in time order. A batch takes 3 seconds times the slowdown."""
     yield from ((i, None, i) for i in range(workers))
-    events, taken = [(3 * SLOW[i], i, i) for i in range(workers)], workers
+    events = [(3 * SLOW[i], i, i) for i in range(workers)]
+    next_batch = workers
     while events:
-        now, i, ended = heapq.heappop(events)
-        if taken < STEPS * workers:
-            heapq.heappush(events, (now + 3 * SLOW[i], i, taken))
-            yield i, ended, taken
-            taken += 1
+        now, i, finished = heapq.heappop(events)
+        if next_batch < STEPS * workers:
+            heapq.heappush(events, (now + 3 * SLOW[i], i, next_batch))
+            yield i, finished, next_batch
+            next_batch += 1
         else:
-            yield i, ended, None
+            yield i, finished, None
 
 
-def sources(workers):
-    """Where each worker draws its peers."""
+def make_rngs(workers):
+    """Return the generators from which the workers draw their peers."""
     return [random.Random(f"worker {i} of seed {SEED}") for i in range(workers)]
 
 
-def others(workers, i):
+def list_peers(workers, i):
     return [j for j in range(workers) if j != i]
 
 
-def test_gosgd():
-    workers, p = 3, 0.6
-    x, draw = start().repeat(workers, 1), sources(workers)
-    a, queue = [1.0] * workers, [[] for _ in range(workers)]
-    for i, ended, begun in ends_and_beginnings(workers):
-        if ended is not None:
-            x[i] -= LR * gradient(x[i], ended)
-            if draw[i].random() < p:
+def test_gosgd_matches_reference():
+    workers = 3
+    p = 0.6
+    x = initial_weights().repeat(workers, 1)
+    rngs = make_rngs(workers)
+    a = [1.0] * workers
+    inboxes = [[] for _ in range(workers)]
+
+    for i, finished, started in simulate_schedule(workers):
+        if finished is not None:
+            x[i] -= LR * gradient(x[i], finished)
+            if rngs[i].random() < p:
                 a[i] /= 2
-                queue[draw[i].choice(others(workers, i))].append((x[i].clone(), a[i]))
-        if begun is not None:
-            for x_s, a_s in queue[i]:
+                inboxes[rngs[i].choice(list_peers(workers, i))].append((x[i].clone(), a[i]))
+        if started is not None:
+            for x_s, a_s in inboxes[i]:
                 x[i] = (a[i] * x[i] + a_s * x_s) / (a[i] + a_s)
                 a[i] += a_s
-            queue[i] = []
-    found, run = trained(lu.GoSGD(workers, p), slow=SLOW)
-    assert_exact(found, x)
-    rule = run.transport.exchange
-    assert [rule.weight(0, i) for i in range(workers)] == a and sum(a) < workers  # the rest waits
-    assert sum(a) + sum(rule.waiting(i, 0).mass for i in range(workers)) == workers
+            inboxes[i] = []
+
+    weights, run = train(lu.GoSGD(workers, p), slow=SLOW)
+    assert_exact(weights, x)
+
+    exchange = run.transport.exchange
+    assert [exchange.weight(0, i) for i in range(workers)] == a
+    assert sum(a) < workers  # The remaining push-sum weight is still in the inboxes.
+    assert sum(a) + sum(exchange.waiting(i, 0).mass for i in range(workers)) == workers
 
 
-def test_ad_psgd():
+def test_ad_psgd_matches_reference():
     workers = 3
-    x, draw = start().repeat(workers, 1), sources(workers)
-    g, steps, peer = torch.zeros_like(x), torch.zeros_like(x[0]), [0] * workers
-    for i, ended, begun in ends_and_beginnings(workers):
-        if ended is not None:
+    x = initial_weights().repeat(workers, 1)
+    rngs = make_rngs(workers)
+    g = torch.zeros_like(x)
+    steps = torch.zeros_like(x[0])
+    peer = [0] * workers
+
+    for i, finished, started in simulate_schedule(workers):
+        if finished is not None:
             x[[i, peer[i]]] = (x[i] + x[peer[i]]) / 2
             x[i] -= LR * g[i]
             steps -= LR * g[i]
-        if begun is not None:
-            peer[i] = draw[i].choice(others(workers, i))
-            g[i] = gradient(x[i], begun)
-    found, _ = trained(lu.ADPSGD(workers), slow=SLOW)
-    assert_exact(found, x)
-    assert_exact(found.sum(0), workers * start() + steps)  # what the averages keep
+        if started is not None:
+            peer[i] = rngs[i].choice(list_peers(workers, i))
+            g[i] = gradient(x[i], started)
+
+    weights = train(lu.ADPSGD(workers), slow=SLOW).weights
+    assert_exact(weights, x)
+    assert_exact(weights.sum(0), workers * initial_weights() + steps)  # Pairwise averaging conserves the sum.
 
 
 @pytest.mark.parametrize(
     "workers, late, latency", [(2, 0, 0), (4, 0, 0), (3, 1, 0), (4, 2, 0), (4, 5, 7.0), (3, 2, 100.0)]
 )
-def test_sgp(workers, late, latency):
-    """With x and w, as the paper has it; ours stores x / w."""
-    x, w, hops = start().repeat(workers, 1), torch.ones(workers, 1, dtype=torch.float64), [1, 2][: workers - 1]
-    steps, on_its_way = torch.zeros_like(x[0]), None
-    takes = min(late, max(1, math.ceil(latency / 3)))  # steps, of 3 s each, until a message is merged
+def test_sgp_matches_reference(workers, late, latency):
+    """The reference tracks x and w as the paper does, whereas the library stores x / w."""
+    x = initial_weights().repeat(workers, 1)
+    w = torch.ones(workers, 1, dtype=torch.float64)
+    hops = [1, 2][: workers - 1]
+    steps = torch.zeros_like(x[0])
+    in_flight = None
+    merge_delay = min(late, max(1, math.ceil(latency / 3)))  # In steps, which take 3 seconds each.
 
-    def push(turn):
+    def push(push_index):
         nonlocal x, w
-        x, w = x / 2, w / 2
-        return [part.roll(hops[turn % len(hops)], 0) for part in (x, w)]
+        x = x / 2
+        w = w / 2
+        return [part.roll(hops[push_index % len(hops)], 0) for part in (x, w)]
 
     for step in range(STEPS):
         if late and step % late == 0:
-            on_its_way = push(step // late)
+            in_flight = push(step // late)
         g = torch.stack([gradient(x[i] / w[i], step * workers + i) for i in range(workers)])
         x = x - LR * g
         steps -= LR * g.sum(0)
         if not late:
-            on_its_way = push(step)
-        if on_its_way and (not late or step % late == takes - 1 or step == STEPS - 1):
-            x, w, on_its_way = x + on_its_way[0], w + on_its_way[1], None
-    found, run = trained(lu.SGP(workers, late), link=lu.Link(latency=latency) if late else None)
-    assert_exact(found, x / w)
+            in_flight = push(step)
+        if in_flight and (not late or step % late == merge_delay - 1 or step == STEPS - 1):
+            received_x, received_w = in_flight
+            x = x + received_x
+            w = w + received_w
+            in_flight = None
+
+    weights, run = train(lu.SGP(workers, late), link=lu.Link(latency=latency) if late else None)
+    assert_exact(weights, x / w)
     assert [run.mass(i, run.replicas[i].layers[0]) for i in range(workers)] == w.flatten().tolist()
-    assert_exact((w * found).sum(0), workers * start() + steps)
+    assert_exact((w * weights).sum(0), workers * initial_weights() + steps)
 
 
-# -- shared replicas with a mean -------------------------------------------------------------------------------------
 @pytest.mark.parametrize("trainers, steps", [(1, 3), (2, 5)])
-def test_lapsgd(trainers, steps):
-    workers, mu, slow = 2, 0.5, [1.0, 1.37]
-    x, made, averaged = start().repeat(workers, 1), [0] * workers, 0
-    trainer = [dict(device=k // trainers, v=torch.zeros(7)) for k in range(workers * trainers)]
-    events, taken = [], 0
+def test_lapsgd_matches_reference(trainers, steps):
+    workers = 2
+    momentum = 0.5
+    slow = {0: 1.0, 1: 1.37}
+    x = initial_weights().repeat(workers, 1)
+    velocity = torch.zeros(workers * trainers, 7, dtype=torch.float64)
+    step_counts = [0] * workers
+    last_averaged = 0
+    batches = iter(range(STEPS * workers))
+    events = []
 
-    def begin(k, now):
-        nonlocal taken
-        if taken < STEPS * workers:
-            trainer[k]["g"] = gradient(x[trainer[k]["device"]], taken)
-            heapq.heappush(events, (now + 3 * slow[trainer[k]["device"]], k))
-            taken += 1
+    def start_batch(trainer, now):
+        device = trainer // trainers
+        if (batch := next(batches, None)) is not None:
+            heapq.heappush(events, (now + 3 * slow[device], trainer, gradient(x[device], batch)))
 
-    for k in range(len(trainer)):
-        begin(k, 0)
+    for trainer in range(workers * trainers):
+        start_batch(trainer, now=0)
     while events:
-        now, k = heapq.heappop(events)
-        one = trainer[k]
-        one["v"] = mu * one["v"] + one["g"]
-        x[one["device"]] -= LR * one["v"]
-        made[one["device"]] += 1
-        begin(k, now)  # before the mean is taken
-        if max(made) >= averaged + steps and not any(at == now for at, _ in events):
-            x, averaged = x.mean(0).repeat(workers, 1), max(made)
-    rule, slowed = lu.rules.SGD(LR, momentum=mu), {1: slow[1]}
-    assert_exact(trained(lu.LAPSGD(workers, trainers, steps), rule=rule, slow=slowed)[0], x)
+        now, trainer, g = heapq.heappop(events)
+        device = trainer // trainers
+        velocity[trainer] = momentum * velocity[trainer] + g
+        x[device] -= LR * velocity[trainer]
+        step_counts[device] += 1
+        start_batch(trainer, now)  # The trainer reads the weights before they are averaged.
+        if max(step_counts) >= last_averaged + steps and not any(time == now for time, _, _ in events):
+            x = x.mean(0).repeat(workers, 1)
+            last_averaged = max(step_counts)
+
+    outcome = train(lu.LAPSGD(workers, trainers, steps), rule=lu.rules.SGD(LR, momentum=momentum), slow=slow)
+    assert_exact(outcome.weights, x)
 
 
-def test_no_step_is_lost_while_the_mean_is_on_its_way(monkeypatch):
-    steps, write = torch.zeros(7, dtype=torch.float64), lu.Run.write
+def test_lapsgd_keeps_updates_made_during_all_reduce(monkeypatch):
+    steps = torch.zeros(7, dtype=torch.float64)
+    write = lu.Run.write
 
-    def observed(run, view, layer, grads, *options):
+    def recording_write(run, view, layer, grads, *options):
         before = torch.cat([t.clone() for t in layer.tensors])
         write(run, view, layer, grads, *options)
-        own = slice(*[(0, 2), (2, 6), (6, 7)][layer.index])
-        steps[own] += torch.cat(layer.tensors) - before
+        steps[LAYERS[layer.index]] += torch.cat(layer.tensors) - before
 
-    monkeypatch.setattr(lu.Run, "write", observed)
-    found, run = trained(lu.LAPSGD(3, trainers=2, steps=2), link=lu.Link(latency=1.7))
+    monkeypatch.setattr(lu.Run, "write", recording_write)
+    weights, run = train(lu.LAPSGD(3, trainers=2, steps=2), link=lu.Link(latency=1.7))
     assert sum(run.meeting.bytes) > 0
-    assert_exact(found.sum(0), 3 * start() + steps)
+    assert_exact(weights.sum(0), 3 * initial_weights() + steps)
 
 
 def test_lapsgd_on_one_device_is_hogwild():
     samples = 60 * BATCH
-    assert torch.equal(trained(lu.LAPSGD(1, 3), samples=samples)[0], trained(lu.Hogwild(3), samples=samples)[0])
+    assert torch.equal(train(lu.LAPSGD(1, 3), samples=samples).weights, train(lu.Hogwild(3), samples=samples).weights)
 
 
-def test_lppsgd():
-    """One device, three trainers with a layer each.  All passes of a layer take 1/3 s forward and 0.7 s back; through a
-    layer above one's block it takes half, below there is nothing to do."""
-    parts = {0: slice(0, 2), 1: slice(2, 6), 2: slice(6, 7), None: slice(0, 7)}
+def test_lppsgd_matches_reference():
+    """Three trainers on one device own one layer each.
+
+    A layer takes 1/3 s forward and 0.7 s backward. In a partial pass, layers after the trainer's block take half the
+    backward time, and layers before it take none.
+    """
     seconds = {None: 1 + 3 * 0.7, 0: 1 + 2 * 0.7, 1: 1 + 1.5 * 0.7, 2: 1 + 0.7}
-    x, v, batches = start(), torch.zeros(3, 7, dtype=torch.float64), 40
-    events = [(seconds[None], k, gradient(x, k), None) for k in range(3)]  # when who ends, its gradient, its block
+    x = initial_weights()
+    v = torch.zeros(3, 7, dtype=torch.float64)
+    batches = 40
+    events = [(seconds[None], k, gradient(x, k), None) for k in range(3)]  # (end time, trainer, gradient, block)
     for batch in range(3, batches + 3):
         now, k, g, block = heapq.heappop(events)
-        own = parts[block]
-        v[k, own] = 0.5 * v[k, own] + g[own]
-        x[own] -= LR * v[k, own]
+        active = slice(None) if block is None else LAYERS[block]
+        v[k, active] = 0.5 * v[k, active] + g[active]
+        x[active] -= LR * v[k, active]
         if batch < batches:
             block = k if block is None and now > 3 * seconds[None] - 0.1 else None
             heapq.heappush(events, (now + seconds[block], k, gradient(x, batch), block))
-    method = lu.LPPSGD(1, trainers=3, full_until=6 * BATCH)  # the first three batches of each
-    engine, rule = lu.Virtual(forward=1.0, backward=2.1, jitter=0), lu.rules.SGD(LR, momentum=0.5)
-    found, run = trained(method, samples=batches * BATCH, rule=rule, engine=engine)
-    assert_exact(found[0], x)
+
+    method = lu.LPPSGD(1, trainers=3, full_until=6 * BATCH)  # Each trainer starts with three full passes.
+    engine = lu.Virtual(forward=1.0, backward=2.1, jitter=0)
+    rule = lu.rules.SGD(LR, momentum=0.5)
+    weights, run = train(method, samples=batches * BATCH, rule=rule, engine=engine)
+    assert_exact(weights[0], x)
     assert run.clock.ended == pytest.approx(now)
 
 
-def test_lppsgd_with_one_trainer_has_one_block():
-    assert torch.equal(trained(lu.LPPSGD(2, 1, 4))[0], trained(lu.LAPSGD(2, 1, 4))[0])
+def test_lppsgd_with_one_trainer_matches_lapsgd():
+    assert torch.equal(train(lu.LPPSGD(2, 1, 4)).weights, train(lu.LAPSGD(2, 1, 4)).weights)
 
 
-@pytest.mark.parametrize("count, wanted", [(1, [(0, 3)]), (2, [(0, 2), (2, 3)]), (4, [(0, 1), (1, 2), (2, 2), (2, 3)])])
-def test_blocks_are_of_about_equal_size(count, wanted):
+@pytest.mark.parametrize(
+    "count, expected", [(1, [(0, 3)]), (2, [(0, 2), (2, 3)]), (4, [(0, 1), (1, 2), (2, 2), (2, 3)])]
+)
+def test_lppsgd_partition_balances_parameter_counts(count, expected):
     model = nn.Sequential(nn.Linear(7, 4), nn.Linear(4, 8), nn.Linear(8, 4))  # 32, 40 and 36 weights
-    assert [(block.start, block.stop) for block in blocks(Replica(model), count)] == wanted
+    assert [(block.start, block.stop) for block in partition_layers(Replica(model), count)] == expected

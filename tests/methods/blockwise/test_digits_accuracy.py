@@ -1,15 +1,15 @@
-"""Accuracies on 8x8 digits that are known for the same network: a method that is wrong seldom has them all."""
+"""Accuracy on 8x8 digits compared with independent implementations, which a faulty method is unlikely to match."""
 
 import pytest
 import torch
 
 import minilayup as lu
 
-digits = pytest.importorskip("sklearn.datasets").load_digits
+TRAIN_SAMPLES = 1437
 
-# Mean and standard deviation over 5 seeds, in %, of programs written without minilayup for this comparison: one hidden
-# layer a block, Adam at 1e-3, batches of 64, 60 epochs.
-KNOWN = [
+# Test accuracy in percent (mean and standard deviation over 5 seeds) of implementations written without minilayup for
+# this comparison: one hidden layer per block, Adam with learning rate 1e-3, batch size 64 and 60 epochs.
+REFERENCE_ACCURACIES = [
     (lu.SGD(), 97.7, 0.6),
     (lu.FeedbackAlignment(), 97.1, 0.7),
     (lu.Greedy(5), 97.3, 0.9),
@@ -19,13 +19,32 @@ KNOWN = [
 ]
 
 
-@pytest.mark.parametrize("method, mean, deviation", KNOWN, ids=str)
-def test_a_method_is_as_good_as_it_is_known_to_be(method, mean, deviation):
-    x, y = (torch.as_tensor(part) for part in digits(return_X_y=True))
-    x, order = x.float() / 16 - 0.3, torch.randperm(len(x), generator=torch.Generator().manual_seed(0))
-    train, test = ((x[part], y[part]) for part in (order[:1437], order[1437:]))
-    losses = lu.tasks.classification_loss, lu.tasks.classification_accuracy
-    task = lu.Task(lambda: lu.models.mlp(width=128, hidden=4, inputs=64), train, test, *losses)
+@pytest.mark.slow
+@pytest.mark.parametrize("method, mean, deviation", REFERENCE_ACCURACIES, ids=str)
+def test_accuracy_matches_independent_implementation(method, mean, deviation):
+    digits = pytest.importorskip("sklearn.datasets").load_digits()
+    x = torch.as_tensor(digits.data).float() / 16 - 0.3
+    y = torch.as_tensor(digits.target)
+    train, test = torch.randperm(len(x), generator=torch.Generator().manual_seed(0)).split(TRAIN_SAMPLES)
+    task = lu.Task(
+        model=lambda: lu.models.mlp(width=128, hidden=4, inputs=64),
+        train=(x[train], y[train]),
+        test=(x[test], y[test]),
+        loss=lu.tasks.classification_loss,
+        accuracy=lu.tasks.classification_accuracy,
+    )
+
+    samples = 60 * TRAIN_SAMPLES
     rule = lu.rules.AdamW(1e-3, weight_decay=0.0)
-    run = lu.train(task, method, samples=60 * 1437, batch_size=64, rule=rule, engine="virtual", progress=False)
-    assert abs(100 * run.score - mean) < 3 * deviation + 0.3  # of 360 pictures, one is 0.3 %
+    result = lu.train(
+        task,
+        method,
+        samples=samples,
+        evaluate_every=samples,
+        batch_size=64,
+        rule=rule,
+        engine="virtual",
+        trace=False,
+        progress=False,
+    )
+    assert abs(100 * result.score - mean) < 3 * deviation + 0.3  # One of the 360 test images is 0.3%.

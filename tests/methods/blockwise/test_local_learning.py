@@ -1,6 +1,8 @@
-"""Blocks that learn without backpropagation through all of them: each method's special cases and claims."""
+"""Local learning and feedback alignment: special cases, convergence, and supported models and labels."""
 
+from collections.abc import Callable
 from dataclasses import replace
+from typing import NamedTuple
 
 import pytest
 import torch
@@ -10,26 +12,24 @@ from torch.distributions import Bernoulli, Categorical, Normal, kl_divergence
 from torch.nn.utils.parametrizations import weight_norm
 
 import minilayup as lu
-from minilayup.methods.blockwise.auxiliary import Beside
+from minilayup.methods.blockwise.auxiliary import AuxiliaryNetwork
 from minilayup.methods.blockwise.bll import kl_gradient
 from minilayup.methods.blockwise.bll_released import QUIRKS
 
-LR, SAMPLES = 0.05, 1_280
+LR = 0.05
+BATCH_SIZE = 16
+SAMPLES = 20 * BATCH_SIZE
 DFA = lu.DirectFeedbackAlignment(2)
 
 
-@pytest.fixture(scope="module")
-def task():
-    return lu.tasks.fashion_mnist("cnn")
-
-
 def train(task, method, **options):
-    given = dict(samples=SAMPLES, batch_size=64, rule=lu.rules.SGD(LR), engine="virtual", progress=False)
-    return lu.train(task, method, **{**given, **options})
+    defaults = dict(samples=SAMPLES, batch_size=BATCH_SIZE, rule=lu.rules.SGD(LR), engine="virtual", progress=False)
+    return lu.train(task, method, **defaults | options)
 
 
-def same_bits(one, other):
-    return [torch.equal(a, b) for a, b in zip(one.parameters(), other.parameters(), strict=True)]
+def compare_parameters(model, other):
+    """Return, for each parameter, whether it is bitwise equal in the two models."""
+    return [torch.equal(a, b) for a, b in zip(model.parameters(), other.parameters(), strict=True)]
 
 
 @pytest.fixture(scope="module")
@@ -38,77 +38,84 @@ def backpropagation(task):
 
 
 @pytest.mark.parametrize("method", [lu.Greedy, lu.BLL, lu.DNI, lu.DirectFeedbackAlignment])
-def test_one_block_is_backpropagation(task, backpropagation, method):
-    assert all(same_bits(train(task, method(1)).model, backpropagation.model))
+def test_single_block_matches_backpropagation(task, backpropagation, method):
+    assert all(compare_parameters(train(task, method(1)).model, backpropagation.model))
 
 
-def test_transposed_weights_are_backpropagation(task, backpropagation):
-    assert all(same_bits(train(task, lu.FeedbackAlignment("transpose")).model, backpropagation.model))
+def test_transposed_feedback_matches_backpropagation(task, backpropagation):
+    assert all(compare_parameters(train(task, lu.FeedbackAlignment("transpose")).model, backpropagation.model))
 
 
 @pytest.mark.parametrize("feedback", ["random", "sign"])
-def test_other_feedback_changes_all_layers_but_the_last(task, feedback):
-    ours, theirs = (train(task, method, samples=64).model for method in (lu.FeedbackAlignment(feedback), lu.SGD()))
-    assert same_bits(ours, theirs) == [False] * 6 + [True] * 2  # nothing has come down to the last layer
+def test_random_feedback_changes_all_but_the_last_layer(task, feedback):
+    actual = train(task, lu.FeedbackAlignment(feedback), samples=BATCH_SIZE).model
+    baseline = train(task, lu.SGD(), samples=BATCH_SIZE).model
+    assert (
+        compare_parameters(actual, baseline) == [False] * 6 + [True] * 2
+    )  # The last layer's gradient uses no feedback.
 
 
-def test_feedback_goes_around_normalised_weights_too(task):
+def test_feedback_alignment_supports_weight_norm(task):
     def model():
         return nn.Sequential(nn.Flatten(), nn.Linear(784, 8), nn.ReLU(), weight_norm(nn.Linear(8, 10)))
 
-    mine = replace(task, model=model)
-    methods = lu.FeedbackAlignment(), lu.FeedbackAlignment("transpose"), lu.SGD()
-    random, transposed, theirs = (train(mine, method, samples=64).model for method in methods)
-    assert same_bits(random, theirs) == [False] * 2 + [True] * 3 and all(same_bits(transposed, theirs))
+    custom_task = replace(task, model=model)
+    random = train(custom_task, lu.FeedbackAlignment(), samples=BATCH_SIZE).model
+    transposed = train(custom_task, lu.FeedbackAlignment("transpose"), samples=BATCH_SIZE).model
+    baseline = train(custom_task, lu.SGD(), samples=BATCH_SIZE).model
+    assert compare_parameters(random, baseline) == [False] * 2 + [True] * 3
+    assert all(compare_parameters(transposed, baseline))
 
 
 @pytest.mark.parametrize("distribution", ["gaussian", "bernoulli", "categorical"])
-def test_the_local_error_is_the_gradient_of_the_divergence(distribution):
-    source = torch.Generator().manual_seed(0)
-    a, b = torch.randn(2, 5, 7, dtype=torch.float64, generator=source)
+def test_kl_gradient_matches_autograd(distribution):
+    generator = torch.Generator().manual_seed(0)
+    a, b = torch.randn(2, 5, 7, dtype=torch.float64, generator=generator)
     a.requires_grad_()
-    made = {
+    make_distribution = {
         "gaussian": lambda a: Normal(a, 1.0),
         "bernoulli": lambda a: Bernoulli(logits=a),
         "categorical": lambda a: Categorical(logits=a),
     }[distribution]
-    kl_divergence(made((a + b).detach()), made(a)).sum().backward()
+    kl_divergence(make_distribution((a + b).detach()), make_distribution(a)).sum().backward()
     torch.testing.assert_close(a.grad, kl_gradient(distribution, a.detach(), b))
 
 
-def networks(monkeypatch):
-    """Those that the next run puts beside its blocks, with their first weights."""
-    found, make = [], Beside.__init__
+def record_auxiliary_networks(monkeypatch):
+    """Return a list that collects each new auxiliary network together with its initial weight matrix."""
+    networks = []
+    original_init = AuxiliaryNetwork.__init__
 
-    def kept(self, *given, **named):
-        make(self, *given, **named)
-        found.append((self.module, [p.detach().clone() for p in self.module.parameters()]))
+    def recording_init(self, *args, **kwargs):
+        original_init(self, *args, **kwargs)
+        networks.append((self, self.weight.detach().clone()))
 
-    monkeypatch.setattr(Beside, "__init__", kept)
-    return found
+    monkeypatch.setattr(AuxiliaryNetwork, "__init__", recording_init)
+    return networks
 
 
 @pytest.mark.parametrize("repaired", [(), ("heads",)])
-def test_the_released_code_never_trains_its_heads(task, monkeypatch, repaired):
-    beside = networks(monkeypatch)
+def test_released_bll_trains_heads_only_when_repaired(task, monkeypatch, repaired):
+    networks = record_auxiliary_networks(monkeypatch)
     train(task, lu.BLL(feedback="released", repaired=repaired))
-    moved = [not torch.equal(first[0], next(module.parameters())) for module, first in beside]
-    assert moved == [True, bool(repaired)] * 3  # for each boundary the feedback, then the head
+    is_trained = [not torch.equal(initial, network.weight) for network, initial in networks]
+    assert is_trained == [True, bool(repaired)] * 3  # Each block boundary has a feedback network, then a head.
 
 
 @pytest.mark.parametrize("quirk", QUIRKS)
-def test_each_quirk_can_be_mended(task, quirk):
-    as_released, repaired = (train(task, lu.BLL(feedback="released", repaired=own)) for own in ((), (quirk,)))
-    assert not all(same_bits(as_released.model, repaired.model))
+def test_repairing_each_quirk_changes_the_weights(task, quirk):
+    as_released = train(task, lu.BLL(feedback="released"))
+    repaired = train(task, lu.BLL(feedback="released", repaired=(quirk,)))
+    assert not all(compare_parameters(as_released.model, repaired.model))
 
 
-def test_synthetic_gradients_expect_nothing_at_first(task):
-    ours = train(task, lu.DNI(), samples=64).model
-    before = train(task, lu.SGD(), samples=64, rule=lu.rules.SGD(0.0)).model
-    assert same_bits(ours, before) == [True] * 6 + [False] * 2
+def test_synthetic_gradients_start_at_zero(task):
+    actual = train(task, lu.DNI(), samples=BATCH_SIZE).model
+    initial = train(task, lu.SGD(), samples=BATCH_SIZE, rule=lu.rules.SGD(0.0)).model
+    assert compare_parameters(actual, initial) == [True] * 6 + [False] * 2
 
 
-LEARN = [
+METHODS = [
     lu.Greedy(),
     lu.BLL(),
     lu.BLL(feedback="direct"),
@@ -122,85 +129,110 @@ LEARN = [
 ]
 
 
-@pytest.mark.parametrize("method", LEARN, ids=str)
-def test_they_learn(task, method):
-    lr = 0.02 if isinstance(method, lu.DNI) else LR  # expected gradients are wrong now and then
-    assert train(task, method, samples=6_400, rule=lu.rules.SGD(lr)).score > 0.5
+@pytest.mark.slow
+@pytest.mark.parametrize("method", METHODS, ids=str)
+def test_method_learns_fashion_mnist(full_task, method):
+    lr = 0.02 if isinstance(method, lu.DNI) else LR  # Synthetic gradients are sometimes wrong.
+    result = train(full_task, method, samples=6_400, evaluate_every=6_400, batch_size=64, rule=lu.rules.SGD(lr))
+    assert result.score > 0.5
 
 
-def test_a_target_that_was_reached_stays_in_the_result(task):
-    """The first block's write ends the run; those that the others still make may lead away from the target."""
-    run = train(task, lu.Greedy(4), target=0.77, samples=12_800, evaluate_every=640, rule=lu.rules.SGD(0.1))
-    assert run.samples < 12_800 and run.to_target(0.77) <= run.seconds
+@pytest.mark.slow
+def test_result_keeps_the_evaluation_that_reached_the_target(full_task):
+    """The first block's update stops the run, but the other blocks' remaining updates may lower the score again."""
+    result = train(
+        full_task, lu.Greedy(4), batch_size=64, target=0.77, samples=12_800, evaluate_every=640, rule=lu.rules.SGD(0.1)
+    )
+    assert result.samples < 12_800
+    assert result.to_target(0.77) <= result.seconds
 
 
 @pytest.mark.parametrize(
-    "arguments, said",
+    "arguments, pattern",
     [
         (dict(distribution="gauss"), "gaussian"),
         (dict(feedback="chain"), "chained"),
         (dict(feedback="released", repaired=("signs",)), "sign"),
-        (dict(repaired=("sign",)), "feedback='released' alone"),
-        (dict(feedback="released", repaired="sign"), "must be a tuple"),
-        (dict(feedback="released", distribution="bernoulli"), "leave it out"),
+        (dict(repaired=("sign",)), "repaired=.*sign.*feedback='released'"),
+        (dict(feedback="released", repaired="sign"), "repaired='sign'.*tuple"),
+        (dict(feedback="released", distribution="bernoulli"), "distribution='bernoulli'.*feedback='released'"),
     ],
 )
-def test_options_that_do_not_go_together_are_refused(arguments, said):
-    with pytest.raises(lu.ArgumentError, match=said):
+def test_invalid_bll_options_are_rejected(arguments, pattern):
+    with pytest.raises(lu.ArgumentError, match=pattern):
         lu.BLL(**arguments)
 
 
 @pytest.mark.parametrize("method, option", [(lu.SyncPipeline, "split"), (lu.Pipeline, "compensated")])
-def test_yes_and_no_are_no_words(method, option):
+def test_boolean_options_reject_strings(method, option):
     with pytest.raises(lu.ArgumentError, match=f"{option}='no'"):
         method(**{option: "no"})
 
 
-def classes(module, batch):
-    return F.cross_entropy(module(batch[0]), batch[1])
+def cross_entropy(module, batch):
+    x, y = batch
+    return F.cross_entropy(module(x), y)
 
 
-def numbers(module, batch):
-    return F.mse_loss(module(batch[0]), batch[1])
+def mse_loss(module, batch):
+    x, y = batch
+    return F.mse_loss(module(x), y)
 
 
-KINDS = {  # a model, what becomes of pictures and labels, the loss, and options of the run
-    "double": (lambda: lu.models.cnn().double(), lambda x, y: (x.double(), y), classes, {}),
-    "autocast": (lu.models.cnn, lambda x, y: (x, y), classes, {"autocast": "bfloat16"}),
-    "missing labels": (lu.models.cnn, lambda x, y: (x, torch.where(y == 3, -100, y)), classes, {}),
-    "one number": (lambda: nn.Sequential(lu.models.cnn(1), nn.Flatten(0)), lambda x, y: (x, y / 10), numbers, {}),
-    "pictures": (
-        lambda: nn.Sequential(nn.Conv2d(1, 4, 3, 2, 1), nn.ConvTranspose2d(4, 1, 4, 2, 1)),
-        lambda x, y: (x, x),
-        numbers,
-        {},
+class Variant(NamedTuple):
+    """A variation of the CNN classification task. ``transform`` maps images and labels to the training data."""
+
+    model: Callable = lu.models.cnn
+    transform: Callable = lambda x, y: (x, y)
+    loss: Callable = cross_entropy
+    autocast: str | None = None
+
+
+VARIANTS = {
+    "double": Variant(model=lambda: lu.models.cnn().double(), transform=lambda x, y: (x.double(), y)),
+    "autocast": Variant(autocast="bfloat16"),
+    "missing labels": Variant(transform=lambda x, y: (x, torch.where(y == 3, -100, y))),
+    "scalar regression": Variant(
+        model=lambda: nn.Sequential(lu.models.cnn(1), nn.Flatten(0)),
+        transform=lambda x, y: (x, y / 10),
+        loss=mse_loss,
+    ),
+    "autoencoder": Variant(
+        model=lambda: nn.Sequential(nn.Conv2d(1, 4, 3, 2, 1), nn.ConvTranspose2d(4, 1, 4, 2, 1)),
+        transform=lambda x, y: (x, x),
+        loss=mse_loss,
     ),
 }
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("variant", VARIANTS.values(), ids=VARIANTS)
 @pytest.mark.parametrize("method", [lu.Greedy(2), lu.BLL(2), lu.BLL(2, feedback="released"), lu.DNI(2), DFA], ids=str)
-def test_models_and_labels_of_all_kinds(task, kind, method):
-    model, rows, loss, options = KINDS[kind]
-    data = rows(*task.train.batch(torch.arange(64)))
-    mine, options = lu.Task(model, data, data, loss), {"samples": 192, "rule": lu.rules.SGD(1e-3), **options}
-    if loss is numbers and isinstance(method, (lu.BLL, lu.DNI)):
+def test_training_loss_decreases_for_varied_dtypes_and_targets(task, variant, method):
+    data = variant.transform(*task.train.batch(torch.arange(BATCH_SIZE)))
+    custom_task = lu.Task(variant.model, train=data, test=data, loss=variant.loss)
+    options = dict(samples=3 * BATCH_SIZE, rule=lu.rules.SGD(1e-3), autocast=variant.autocast)
+
+    if variant.loss is mse_loss and isinstance(method, (lu.BLL, lu.DNI)):
         with pytest.raises(lu.ArgumentError, match="need no labels"):
-            train(mine, method, **options)
+            train(custom_task, method, **options)
         method = lu.DNI(2, conditioned=False)
-    points = train(mine, method, **options).points
-    assert points[-1].score < points[0].score  # the loss of the training rows
+
+    points = train(custom_task, method, **options).points
+    assert points[-1].score < points[0].score
 
 
 @pytest.mark.parametrize("method", [lu.Greedy(2), lu.BLL(2), lu.DNI(2), DFA], ids=str)
-def test_blocks_are_made_for_rows_as_they_are_trained_on(task, method):
-    x, y = task.train.batch(torch.arange(200))
-    mine = replace(
+def test_auxiliary_shapes_follow_augmented_samples(task, method):
+    def crop(batch, seed=0, index=0):
+        x, y = batch
+        return x[:, :, :12, :12], y
+
+    custom_task = replace(
         task,
         model=lambda: nn.Sequential(
             nn.Conv2d(1, 4, 3), nn.Conv2d(4, 4, 3), nn.AdaptiveAvgPool2d(2), nn.Flatten(), nn.Linear(16, 10)
         ),
-        test=(x[:, :, :12, :12], y),
-        augment=lambda batch, seed, index: (batch[0][:, :, :12, :12], batch[1]),
+        test=crop(task.train.batch(torch.arange(BATCH_SIZE))),
+        augment=crop,
     )
-    assert train(mine, method).updates == 20
+    assert train(custom_task, method).updates == 20

@@ -1,6 +1,8 @@
-"""Models in blocks: where they are cut, what stays inside of a block, and what is refused."""
+"""Partitioning models into blocks: block boundaries, gradient isolation and unsupported models."""
 
 import copy
+import inspect
+from dataclasses import replace
 
 import pytest
 import torch
@@ -8,20 +10,22 @@ from torch import nn
 
 import minilayup as lu
 from minilayup.errors import ArgumentError
-from minilayup.methods.blockwise.base import InBlocks
-from minilayup.methods.blockwise.partition import cut, line_of
+from minilayup.methods.blockwise.base import BlockwiseMethod
+from minilayup.methods.blockwise.partition import partition_model, sequential_modules
+from minilayup.methods.blockwise.stage import Stage
 from minilayup.runtime.engines.preflight import leaves
 
 OPTIONS = dict(samples=96, batch_size=16, engine="virtual", progress=False)
-ALONE = [lu.Greedy, lu.BLL, lu.DNI, lu.DirectFeedbackAlignment, lu.Pipeline, lu.SyncPipeline]
+METHODS = [lu.Greedy, lu.BLL, lu.DNI, lu.DirectFeedbackAlignment, lu.Pipeline, lu.SyncPipeline]
 
 
-class Own(nn.Module):
-    """A model of one's own, which says what it applies."""
+class CustomModel(nn.Module):
+    """A custom model that declares its execution order."""
 
     def __init__(self):
         super().__init__()
-        self.head, self.body = nn.Linear(8, 10), nn.Linear(784, 8)
+        self.head = nn.Linear(8, 10)
+        self.body = nn.Linear(784, 8)
 
     def in_order(self):
         return [nn.Flatten(), self.body, nn.ReLU(), self.head]
@@ -30,12 +34,15 @@ class Own(nn.Module):
         return self.head(self.body(x.flatten(1)).relu())
 
 
-class Mixed(Own):
-    """Its first module is defined between two that follow one another."""
+class OutOfOrder(CustomModel):
+    """A model that defines its first module between two modules that run consecutively."""
 
     def __init__(self):
         nn.Module.__init__(self)
-        self.a, self.body, self.b, self.head = nn.Linear(8, 8), nn.Linear(784, 8), nn.Linear(8, 8), nn.Linear(8, 10)
+        self.a = nn.Linear(8, 8)
+        self.body = nn.Linear(784, 8)
+        self.b = nn.Linear(8, 8)
+        self.head = nn.Linear(8, 10)
 
     def in_order(self):
         return [nn.Flatten(), self.body, self.a, self.b, self.head]
@@ -44,182 +51,195 @@ class Mixed(Own):
         return self.head(self.b(self.a(self.body(x.flatten(1)))))
 
 
-class Incomplete(Own):
-    """It forgets one of its modules."""
+class Incomplete(CustomModel):
+    """A model whose ``in_order()`` omits a module."""
 
     def in_order(self):
         return [nn.Flatten(), self.body]
 
 
-class Functional(Own):
-    """It returns a function among its modules."""
+class Functional(CustomModel):
+    """A model whose ``in_order()`` includes a plain function."""
 
     def in_order(self):
         return [nn.Flatten(), self.body, torch.relu, self.head]
 
 
-class Changing(nn.Linear):
-    """Writes into its input."""
+class InPlaceLinear(nn.Linear):
+    """A layer that modifies its input in place."""
 
     def forward(self, x):
         return super().forward(x.relu_())
 
 
-class Silent(Own):
-    """The same, but it does not say so."""
+class UnknownOrder(CustomModel):
+    """A custom model that does not declare its execution order."""
 
     in_order = None
 
 
 class Residual(nn.Sequential):
-    """A Sequential with a forward pass of its own."""
+    """A Sequential that overrides ``forward()``."""
 
     def forward(self, x):
         return x.flatten(1)[:, :10] + super().forward(x)
 
 
-def task(model):
-    x, y = torch.rand(200, 1, 28, 28, generator=torch.Generator().manual_seed(0)), torch.arange(200) % 10
+def make_task(model):
+    x = torch.rand(200, 1, 28, 28, generator=torch.Generator().manual_seed(0))
+    y = torch.arange(200) % 10
     return lu.Task(model, (x, y), (x[:20], y[:20]), lu.tasks.classification_loss, lu.tasks.classification_accuracy)
 
 
-def test_a_resnet_in_four_is_cut_at_its_stages():
+def test_resnet_splits_at_its_four_stages():
     model = lu.models.resnet18()
-    blocks = [[*block.of(model)] for block in cut(model, 4)]
-    assert blocks[0][0] is model.conv1 and blocks[0][-2:] == [*model.layer1]
-    assert blocks[1] == [*model.layer2] and blocks[2] == [*model.layer3]
-    assert blocks[3][:2] == [*model.layer4] and blocks[3][-1] is model.fc
+    first, second, third, fourth = (list(block.extract(model)) for block in partition_model(model, 4))
+    assert first[0] is model.conv1
+    assert first[-2:] == list(model.layer1)
+    assert second == list(model.layer2)
+    assert third == list(model.layer3)
+    assert fourth[:2] == list(model.layer4)
+    assert fourth[-1] is model.fc
 
 
 @pytest.mark.parametrize("blocks", [1, 2, 3, 4])
 @pytest.mark.parametrize("layers", ["module", "parameter"])
-def test_blocks_divide_the_line_and_the_layers(blocks, layers):
+def test_partition_is_complete_and_balanced(blocks, layers):
     model = lu.models.cnn()
-    found = cut(model, blocks, layers)
+    partition = partition_model(model, blocks, layers)
     count = 4 if layers == "module" else 8
-    assert [place for block in found for place in block.modules] == list(range(len(line_of(model))))
-    assert [layer for block in found for layer in block.layers] == list(range(count))
-    sizes = [len(block.layers) for block in found]
+    assert [index for block in partition for index in block.modules] == list(range(len(sequential_modules(model))))
+    assert [layer for block in partition for layer in block.layers] == list(range(count))
+    sizes = [len(block.layers) for block in partition]
     assert max(sizes) - min(sizes) <= count // 4
-    assert all(not isinstance(block.of(model)[-1], nn.Flatten) for block in found)
+    assert all(not isinstance(block.extract(model)[-1], nn.Flatten) for block in partition)
 
 
-def test_nested_sequentials_are_one_line():
+def test_nested_sequentials_are_flattened():
     inner = nn.Sequential(nn.Linear(4, 4), nn.Sequential(nn.ReLU(), nn.Linear(4, 4)))
-    assert [type(module) for module in line_of(nn.Sequential(inner, nn.ReLU()))] == [nn.Linear, nn.ReLU] * 2
+    assert [type(module) for module in sequential_modules(nn.Sequential(inner, nn.ReLU()))] == [nn.Linear, nn.ReLU] * 2
 
 
 @pytest.mark.parametrize(
     "method", [lu.Pipeline(3), lu.Greedy(3), lu.DNI(3, False), lu.DirectFeedbackAlignment(3)], ids=str
 )
-def test_a_gpt_in_blocks(method):
-    text = lu.tasks.python_source("small-gpt")
-    run = lu.train(text, method, **{**OPTIONS, "samples": 160})
-    assert run.updates == 10 and run.points[-1].loss < 5.6  # ln 256 = 5.5 is a guess
+def test_gpt_trains_in_blocks(method):
+    task = lu.tasks.python_source("small-gpt")
+    task = replace(task, test=task.test.batch(torch.arange(4)))
+    result = lu.train(task, method, **{**OPTIONS, "samples": 160})
+    assert result.updates == 10
+    assert result.points[-1].loss < 5.6  # Uniform guessing gives ln 256 = 5.5.
 
 
-def test_a_model_can_say_what_it_applies():
-    run = lu.train(task(Own), lu.Pipeline(2), trace=True, **OPTIONS)
-    assert run.trace.layers == ["head", "body"] and max(run.staleness()) == 1
+def test_custom_model_is_split_by_in_order():
+    result = lu.train(make_task(CustomModel), lu.Pipeline(2), trace=True, **OPTIONS)
+    assert result.trace.layers == ["head", "body"]
+    assert max(result.staleness()) == 1
 
 
-@pytest.mark.parametrize("method", ALONE)
-def test_no_gradient_leaves_a_block(method, monkeypatch):
-    """By autograd's own word: an output's graph ends at the block's weights and its input."""
-    from minilayup.methods.blockwise.stage import Stage
+@pytest.mark.parametrize("method", METHODS)
+def test_autograd_graph_ends_at_block_weights_and_input(method, monkeypatch):
+    graph_leaves = {}
+    block_parameters = {}
+    original_compute = Stage.compute
 
-    seen = {}
-    forward = Stage.compute
-
-    def looked_at(stage, part, x):
-        output = forward(stage, part, x)
-        seen[stage.block.index] = (
-            {id(p) for p in leaves(output)} - {id(stage.x)},
-            {id(p) for layer in stage.view.leaves for p in layer},
-        )
+    def recording_compute(stage, part, x):
+        output = original_compute(stage, part, x)
+        graph_leaves[stage.block.index] = {id(leaf) for leaf in leaves(output)} - {id(stage.x)}
+        block_parameters[stage.block.index] = {id(leaf) for layer in stage.view.leaves for leaf in layer}
         return output
 
-    monkeypatch.setattr(Stage, "compute", looked_at)
-    lu.train(task(lu.models.cnn), method(4), **OPTIONS)
-    assert len(seen) == 4 and all(used == own for used, own in seen.values())
+    monkeypatch.setattr(Stage, "compute", recording_compute)
+    lu.train(make_task(lu.models.cnn), method(4), **OPTIONS)
+    assert len(graph_leaves) == 4
+    assert graph_leaves == block_parameters
 
 
-@pytest.mark.parametrize("method", ALONE)
-def test_on_real_threads_all_blocks_write_all_batches(method):
-    for engine in ("threads", "processes"):
-        run = lu.train(task(lu.models.cnn), method(3), trace=True, **{**OPTIONS, "engine": engine})
-        assert run.samples == 96 and run.updates == 6
-        assert [sum(run.trace.staleness(layer).values()) for layer in range(4)] == [6] * 4
+@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("engine", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
+def test_every_block_updates_on_every_batch(method, engine):
+    result = lu.train(make_task(lu.models.cnn), method(3), trace=True, **{**OPTIONS, "engine": engine})
+    assert result.samples == 96
+    assert result.updates == 6
+    assert [sum(result.trace.staleness(layer).values()) for layer in range(4)] == [6] * 4
 
 
-def test_a_slow_block_slows_the_line_down():
-    fast, slow = (
-        lu.train(task(lu.models.cnn), lu.Pipeline(4), slow=slow, **{**OPTIONS, "samples": 640}).seconds
-        for slow in ({}, {1: 3.0})
-    )
-    assert 2 < slow / fast < 3.2
+def test_straggler_block_slows_the_whole_pipeline():
+    options = OPTIONS | {"samples": 640, "evaluate_every": 640}
+    fast = lu.train(make_task(lu.models.cnn), lu.Pipeline(4), **options)
+    slow = lu.train(make_task(lu.models.cnn), lu.Pipeline(4), slow={1: 3.0}, **options)
+    assert 2 < slow.seconds / fast.seconds < 3.2
 
 
-def test_the_rows_of_a_task_are_left_alone():
-    mine = task(lu.models.cnn)
-    before = copy.deepcopy(mine.train.source)
-    lu.train(mine, lu.BLL(), **OPTIONS)
-    assert all(torch.equal(a, b) and not a.requires_grad for a, b in zip(before, mine.train.source))
+def test_training_does_not_modify_the_dataset():
+    task = make_task(lu.models.cnn)
+    before = copy.deepcopy(task.train.source)
+    lu.train(task, lu.BLL(), **OPTIONS)
+    for original, current in zip(before, task.train.source):
+        assert torch.equal(original, current)
+        assert not original.requires_grad
+        assert not current.requires_grad
 
 
-REFUSED = [
-    (lu.models.cnn, lu.Pipeline(5), {}, "blocks=5: the model cannot be cut"),
-    (Silent, lu.Greedy(2), {}, "Silent cannot be cut into blocks"),
-    (lambda: Residual(nn.Flatten(), nn.Linear(784, 10), nn.Linear(10, 10)), lu.Greedy(2), {}, "something else than"),
-    (Mixed, lu.Greedy(3), {}, "in another order"),
-    (Incomplete, lu.Greedy(1), {}, "'head' is in none"),
-    (Functional, lu.Greedy(2), {}, "must return modules"),
-    (lambda: nn.Sequential(nn.Flatten(), nn.Linear(784, 8), Changing(8, 10)), lu.Greedy(2), {}, "not change it"),
+UNSUPPORTED = [
+    (lu.models.cnn, lu.Pipeline(5), {}, "blocks=5 exceeds.*4"),
+    (UnknownOrder, lu.Greedy(2), {}, "UnknownOrder.*unknown"),
+    (lambda: Residual(nn.Flatten(), nn.Linear(784, 10), nn.Linear(10, 10)), lu.Greedy(2), {}, "Residual.*differs"),
+    (OutOfOrder, lu.Greedy(3), {}, "blocks=3.*different order"),
+    (Incomplete, lu.Greedy(1), {}, "'head' is missing"),
+    (Functional, lu.Greedy(2), {}, "relu.*not an nn.Module"),
+    (
+        lambda: nn.Sequential(nn.Flatten(), nn.Linear(784, 8), InPlaceLinear(8, 10)),
+        lu.Greedy(2),
+        {},
+        "modify it in place",
+    ),
     (lu.models.cnn, lu.Greedy(2), {"micro_batches": 2}, "micro_batches=2"),
     (lu.models.cnn, lu.Pipeline(2, compensated=True), {"rule": lu.rules.AdamW()}, "compensated=True"),
-    (
-        lambda: nn.Sequential(nn.Flatten(), nn.Linear(784, 8), nn.Linear(8, 1)),
-        lu.BLL(2),
-        {},
-        "tells each block",
-    ),
 ]
 
 
-@pytest.mark.parametrize("model, method, options, said", REFUSED, ids=[case[3][:15] for case in REFUSED])
-def test_what_cannot_work_is_refused_before_anything_starts(model, method, options, said):
-    mine = task(lu.models.cnn)
-    mine.model = model
-    if "tells" in said:
-        mine.loss, mine.accuracy = lambda module, batch: module(batch[0]).mean(), None
-    with pytest.raises(ArgumentError, match=said):
-        lu.train(mine, method, **{**OPTIONS, **options})
+@pytest.mark.parametrize("model, method, options, pattern", UNSUPPORTED, ids=[pattern for *_, pattern in UNSUPPORTED])
+def test_unsupported_configuration_is_rejected(model, method, options, pattern):
+    with pytest.raises(ArgumentError, match=pattern):
+        lu.train(make_task(model), method, **OPTIONS, **options)
 
 
-class Two(nn.Sequential):
-    """Takes two inputs."""
+def test_bll_rejects_model_without_one_logit_per_class():
+    task = make_task(lambda: nn.Sequential(nn.Flatten(), nn.Linear(784, 8), nn.Linear(8, 1)))
+    task.loss = lambda module, batch: module(batch[0]).mean()
+    task.accuracy = None
+    with pytest.raises(ArgumentError, match="needs class labels"):
+        lu.train(task, lu.BLL(2), **OPTIONS)
+
+
+class TwoInputs(nn.Sequential):
+    """A model that takes two inputs."""
 
     def forward(self, x, y):
         return super().forward(x)
 
 
-def test_a_model_with_two_inputs_is_refused():
-    mine = task(lambda: Two(nn.Flatten(), nn.Linear(784, 10), nn.Linear(10, 10)))
-    mine.loss, mine.accuracy = lambda module, batch: nn.functional.cross_entropy(module(*batch), batch[1]), None
+def test_model_with_two_inputs_is_rejected():
+    task = make_task(lambda: TwoInputs(nn.Flatten(), nn.Linear(784, 10), nn.Linear(10, 10)))
+    task.loss = lambda module, batch: nn.functional.cross_entropy(module(*batch), batch[1])
+    task.accuracy = None
     with pytest.raises(ArgumentError, match="with 2 inputs"):
-        lu.train(mine, lu.Greedy(2), **OPTIONS)
+        lu.train(task, lu.Greedy(2), **OPTIONS)
 
 
-def test_shared_weights_are_no_two_blocks():
-    one = nn.Linear(10, 10)
+def test_tied_weights_must_stay_in_one_block():
+    tied = nn.Linear(10, 10)
     with pytest.raises(ArgumentError, match="share the weights of '0'"):
-        cut(nn.Sequential(one, nn.Linear(10, 10), nn.Linear(10, 10), one), 2)
-    assert [[*block.layers] for block in cut(nn.Sequential(nn.Linear(10, 10), one, nn.ReLU(), one), 2)] == [[0], [1]]
+        partition_model(nn.Sequential(tied, nn.Linear(10, 10), nn.Linear(10, 10), tied), 2)
+
+    partition = partition_model(nn.Sequential(nn.Linear(10, 10), tied, nn.ReLU(), tied), 2)
+    assert [list(block.layers) for block in partition] == [[0], [1]]
 
 
-@pytest.mark.parametrize("bad", [0, -1, 1.5, "4"])
-def test_the_number_of_blocks_is_checked(bad):
-    for method in InBlocks.__subclasses__():
-        if method is not lu.methods.local.Local:
+@pytest.mark.parametrize("blocks", [0, -1, 1.5, "4"])
+def test_invalid_block_count_is_rejected(blocks):
+    for method in BlockwiseMethod.__subclasses__():
+        if not inspect.isabstract(method):
             with pytest.raises(ArgumentError, match="blocks"):
-                method(bad)
+                method(blocks)

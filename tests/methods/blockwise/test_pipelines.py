@@ -1,6 +1,5 @@
-"""Pipelines: on the virtual clock they are the recursions of their papers, and wait as long as these say."""
+"""Pipelines on the virtual clock: the updates, staleness and idle time match those given in the papers."""
 
-import copy
 from dataclasses import replace
 
 import pytest
@@ -11,130 +10,142 @@ from torch.func import functional_call
 
 import minilayup as lu
 from minilayup.data import Stream
-from minilayup.methods.blockwise.partition import cut
+from minilayup.methods.blockwise.partition import partition_model
 from minilayup.runtime.engines.process_state import seeded
 
-ROWS, LR, BATCHES = 32, 0.01, 20
-
-
-@pytest.fixture(scope="module")
-def task():
-    return lu.tasks.fashion_mnist("cnn")
+BATCH_SIZE = 8
+LR = 0.01
+BATCHES = 20
 
 
 def train(task, method, **options):
-    given = dict(samples=BATCHES * ROWS, batch_size=ROWS, rule=lu.rules.SGD(LR), engine=lu.Virtual(jitter=0))
-    return lu.train(task, method, progress=False, **{**given, **options})
+    defaults = dict(
+        samples=BATCHES * BATCH_SIZE, batch_size=BATCH_SIZE, rule=lu.rules.SGD(LR), engine=lu.Virtual(jitter=0)
+    )
+    return lu.train(task, method, progress=False, **defaults | options)
 
 
-def same_bits(one, other):
-    return all(torch.equal(a, b) for a, b in zip(one.parameters(), other.parameters(), strict=True))
+def has_equal_weights(model, other):
+    return all(torch.equal(a, b) for a, b in zip(model.parameters(), other.parameters(), strict=True))
 
 
-@pytest.mark.parametrize("parts", [1, 4])
+@pytest.mark.parametrize("micro_batches", [1, 4])
 @pytest.mark.parametrize("split", [False, True])
-def test_a_synchronous_pipeline_is_backpropagation(task, parts, split):
-    ours = train(task, lu.SyncPipeline(4, split=split), micro_batches=parts)
-    assert same_bits(ours.model, train(task, lu.SGD(), micro_batches=parts).model) and max(ours.staleness()) == 0
+def test_sync_pipeline_matches_backpropagation(task, micro_batches, split):
+    actual = train(task, lu.SyncPipeline(4, split=split), micro_batches=micro_batches)
+    assert has_equal_weights(actual.model, train(task, lu.SGD(), micro_batches=micro_batches).model)
+    assert max(actual.staleness()) == 0
 
 
-class Rows(nn.Module):
-    """A picture as a text of its rows."""
+class ImageToSequence(nn.Module):
+    """A module that treats an image as a sequence of pixel rows."""
 
     def forward(self, x):
         return x[:, 0]
 
 
-class Last(nn.Module):
-    """What an LSTM says at the end."""
+class LastTimeStep(nn.Module):
+    """A module that selects an LSTM's output at the last time step."""
 
-    def forward(self, found):
-        return found[0][:, -1]
-
-
-def shared():
-    one = nn.Linear(8, 8)
-    return nn.Sequential(nn.Flatten(), nn.Linear(784, 8), one, nn.ReLU(), one, nn.Linear(8, 10))
+    def forward(self, lstm_result):
+        outputs, _ = lstm_result
+        return outputs[:, -1]
 
 
-def frozen():
+def make_tied_model():
+    tied = nn.Linear(8, 8)
+    return nn.Sequential(nn.Flatten(), nn.Linear(784, 8), tied, nn.ReLU(), tied, nn.Linear(8, 10))
+
+
+def make_partly_frozen_model():
     model = nn.Sequential(
         nn.Flatten(), nn.Linear(784, 8), nn.Linear(8, 8), nn.ReLU(), nn.Linear(8, 8), nn.Linear(8, 10)
     )
-    model[1].requires_grad_(False), model[4].requires_grad_(False)
+    model[1].requires_grad_(False)
+    model[4].requires_grad_(False)
     return model
 
 
-def attention():
+def make_sequence_model():
     layer = nn.TransformerEncoderLayer(28, 2, 8, dropout=0.0, batch_first=True)
-    return nn.Sequential(Rows(), nn.Linear(28, 28), layer, nn.LSTM(28, 8, batch_first=True), Last(), nn.Linear(8, 10))
-
-
-@pytest.mark.parametrize("model", [shared, frozen, attention])
-@pytest.mark.parametrize("split", [False, True])
-def test_so_it_is_for_any_model(task, model, split):
-    mine = replace(task, model=model, test=task.test.batch(torch.arange(50)))
-    ours, theirs = (
-        train(mine, method, micro_batches=2, samples=160) for method in (lu.SyncPipeline(2, split=split), lu.SGD())
+    return nn.Sequential(
+        ImageToSequence(), nn.Linear(28, 28), layer, nn.LSTM(28, 8, batch_first=True), LastTimeStep(), nn.Linear(8, 10)
     )
-    assert same_bits(ours.model, theirs.model)
-    assert [point.loss for point in ours.points] == [point.loss for point in theirs.points]
 
 
-@pytest.mark.parametrize("model, blocks", [("cnn", 4), ("cnn", 2), ("mlp", 4)])
-@pytest.mark.parametrize("parts", [4, 8])
-def test_its_bubble_is_the_formulas(model, blocks, parts):
-    work = 3 / blocks  # virtual seconds that a batch takes each block
-    for split, share in ((False, 1), (True, 1 / 3)):
-        run = train(lu.tasks.fashion_mnist(model), lu.SyncPipeline(blocks, split=split), micro_batches=parts)
-        waits = run.seconds / BATCHES - work
-        assert waits == pytest.approx(share * (blocks - 1) * work / parts)
+@pytest.mark.parametrize("model", [make_tied_model, make_partly_frozen_model, make_sequence_model])
+@pytest.mark.parametrize("split", [False, True])
+def test_sync_pipeline_is_exact_for_tied_frozen_and_sequence_models(task, model, split):
+    custom_task = replace(task, model=model)
+    actual = train(custom_task, lu.SyncPipeline(2, split=split), micro_batches=2, samples=5 * BATCH_SIZE)
+    expected = train(custom_task, lu.SGD(), micro_batches=2, samples=5 * BATCH_SIZE)
+    assert has_equal_weights(actual.model, expected.model)
+    assert [point.loss for point in actual.points] == [point.loss for point in expected.points]
+
+
+@pytest.mark.parametrize("model, blocks", [(lu.models.cnn, 4), (lu.models.cnn, 2), (lu.models.mlp, 4)])
+@pytest.mark.parametrize("micro_batches", [4, 8])
+@pytest.mark.parametrize("split, bubble_factor", [(False, 1), (True, 1 / 3)])
+def test_pipeline_bubble_matches_formula(task, model, blocks, micro_batches, split, bubble_factor):
+    batches = 4
+    method = lu.SyncPipeline(blocks, split=split)
+    result = train(replace(task, model=model), method, micro_batches=micro_batches, samples=batches * BATCH_SIZE)
+
+    busy = 3 / blocks  # Virtual seconds per batch and block.
+    idle = result.seconds / batches - busy
+    assert idle == pytest.approx(bubble_factor * (blocks - 1) * busy / micro_batches)
 
 
 @pytest.mark.parametrize("blocks", [1, 2, 4])
-def test_block_k_writes_gradients_that_are_so_many_writes_old(task, blocks):
-    run = train(task, lu.Pipeline(blocks), trace=True, engine="virtual")
-    for k, block in enumerate(cut(run.model, blocks)):
+def test_staleness_equals_number_of_later_blocks(task, blocks):
+    result = train(task, lu.Pipeline(blocks), trace=True, engine="virtual")
+    for k, block in enumerate(partition_model(result.model, blocks)):
         for layer in block.layers:
-            old = blocks - 1 - k
-            expected = {step: 1 for step in range(old)} | {old: BATCHES - old}  # it grows while the line fills
-            assert dict(run.trace.staleness(layer)) == expected
+            staleness = blocks - 1 - k
+            # Staleness grows by one per batch while the pipeline fills.
+            expected = dict.fromkeys(range(staleness), 1) | {staleness: BATCHES - staleness}
+            assert dict(result.trace.staleness(layer)) == expected
 
 
 @pytest.mark.parametrize("weights", ["stashed", "live"])
-def test_one_block_is_sgd(task, weights):
+def test_single_block_pipeline_matches_sgd(task, weights):
     rule = lu.rules.SGD(LR, momentum=0.9, weight_decay=1e-3)
+    expected = train(task, lu.SGD(), rule=rule)
     for compensated in (False, True):
-        ours = train(task, lu.Pipeline(1, weights, compensated), rule=rule)
-        assert same_bits(ours.model, train(task, lu.SGD(), rule=rule).model)
+        actual = train(task, lu.Pipeline(1, weights, compensated), rule=rule)
+        assert has_equal_weights(actual.model, expected.model)
 
 
-def oracle(task, blocks, momentum, compensated, decay):
-    """PipeDream as a recursion: block k computes batch t with the weights that N - 1 - k fewer batches have written."""
+def run_reference_pipedream(task, blocks, momentum, compensated, decay):
+    """Compute PipeDream sequentially: block k of N processes batch t with weight version t - (N - 1 - k)."""
     with seeded(0):
         model = task.model()
-    stream = Stream(task.train, ROWS, seed=0)
-    old = {}  # parameter: by how many writes
-    for k, block in enumerate(cut(model, blocks)):
-        layers = [module for module in model if list(module.parameters())][block.layers.start : block.layers.stop]
-        old |= {id(p): blocks - 1 - k for layer in layers for p in layer.parameters()}
-    delay = {name: old[id(p)] for name, p in model.named_parameters()}
+    sampler = Stream(task.train, BATCH_SIZE, seed=0)
+
+    staleness = {}
+    layers = [module for module in model if list(module.parameters())]
+    for k, block in enumerate(partition_model(model, blocks)):
+        for index in block.layers:
+            staleness |= dict.fromkeys(layers[index].parameters(), blocks - 1 - k)
+    delay = {name: staleness[parameter] for name, parameter in model.named_parameters()}
+
     versions = [{name: p.detach().clone() for name, p in model.named_parameters()}]
     velocity = {name: torch.zeros_like(p) for name, p in versions[0].items()}
     for t in range(BATCHES):
-        then = {n: versions[max(0, t - d)][n].clone().requires_grad_() for n, d in delay.items()}
-        x, y = task.train.batch(stream.rows(t))
-        loss = F.cross_entropy(functional_call(model, then, (x,)), y)
-        grads = dict(zip(then, torch.autograd.grad(loss, list(then.values())), strict=True))
-        new = {}
+        stale_weights = {n: versions[max(0, t - d)][n].clone().requires_grad_() for n, d in delay.items()}
+        x, y = task.train.batch(sampler.rows(t))
+        loss = F.cross_entropy(functional_call(model, stale_weights, (x,)), y)
+        grads = dict(zip(stale_weights, torch.autograd.grad(loss, list(stale_weights.values())), strict=True))
+
+        updated = {}
         for name, w in versions[-1].items():
             g = grads[name] + decay * w
             velocity[name] = momentum * velocity[name] + g
             d = delay[name] if compensated else 0
             spike = (1 - momentum**d) / (1 - momentum)
-            new[name] = w - LR * (momentum**d * velocity[name] + spike * g)
-        versions.append(new)
-    model = copy.deepcopy(model)
+            updated[name] = w - LR * (momentum**d * velocity[name] + spike * g)
+        versions.append(updated)
+
     model.load_state_dict(versions[-1])
     return model
 
@@ -142,22 +153,22 @@ def oracle(task, blocks, momentum, compensated, decay):
 @pytest.mark.parametrize("blocks", [2, 4])
 @pytest.mark.parametrize("momentum, compensated", [(0.0, False), (0.9, False), (0.9, True)])
 @pytest.mark.parametrize("decay", [0.0, 0.1])
-def test_stashed_weights_are_the_papers_recursion(task, blocks, momentum, compensated, decay):
+def test_weight_stashing_matches_reference_pipedream(task, blocks, momentum, compensated, decay):
     x, y = task.train.batch(torch.arange(1_000))
-    precise = lu.Task(
-        lambda: lu.models.cnn().double(), (x.double(), y), (x[:50].double(), y[:50]), task.loss, task.accuracy
+    double_task = lu.Task(
+        lambda: lu.models.cnn().double(), (x.double(), y), (x[:8].double(), y[:8]), task.loss, task.accuracy
     )
-    run = train(precise, lu.Pipeline(blocks, compensated=compensated), rule=lu.rules.SGD(LR, momentum, decay))
-    expected = oracle(precise, blocks, momentum, compensated, decay)
-    for ours, theirs in zip(run.model.parameters(), expected.parameters()):
-        torch.testing.assert_close(ours, theirs, rtol=1e-9, atol=1e-9)
+    result = train(double_task, lu.Pipeline(blocks, compensated=compensated), rule=lu.rules.SGD(LR, momentum, decay))
+    expected = run_reference_pipedream(double_task, blocks, momentum, compensated, decay)
+    for parameter, reference in zip(result.model.parameters(), expected.parameters()):
+        torch.testing.assert_close(parameter, reference, rtol=1e-9, atol=1e-9)
 
 
-def test_live_weights_differ_from_stashed_ones_only_if_they_move(task):
-    moving = [train(task, lu.Pipeline(4, weights)).model for weights in ("live", "stashed")]
-    assert not same_bits(*moving)
-    still = [train(task, lu.Pipeline(4, weights), rule=lu.rules.SGD(0.0)).model for weights in ("live", "stashed")]
-    assert same_bits(*still)
+def test_live_and_stashed_weights_differ_only_with_nonzero_learning_rate(task):
+    trained = [train(task, lu.Pipeline(4, weights)).model for weights in ("live", "stashed")]
+    assert not has_equal_weights(*trained)
+    unchanged = [train(task, lu.Pipeline(4, weights), rule=lu.rules.SGD(0.0)).model for weights in ("live", "stashed")]
+    assert has_equal_weights(*unchanged)
 
 
 def cross_entropy(module, batch):
@@ -177,9 +188,9 @@ def denoising(module, batch):
         lambda module, batch: F.cross_entropy(module[:](batch[0]), batch[1]),
         denoising,
     ],
-    ids=["weights", "two calls", "parts", "random numbers"],
+    ids=["weights", "two calls", "slicing", "random numbers"],
 )
-def test_a_loss_that_needs_the_whole_model_is_refused(task, loss):
+def test_loss_that_needs_the_whole_model_is_rejected(task, loss):
     with pytest.raises(lu.ArgumentError, match="must call the model once"):
         train(replace(task, loss=loss), lu.SyncPipeline(2))
 
@@ -188,14 +199,14 @@ def test_a_loss_that_needs_the_whole_model_is_refused(task, loss):
     "method", [lu.SyncPipeline(2), lu.Pipeline(2), lu.DirectFeedbackAlignment(2), lu.DNI(2)], ids=str
 )
 @pytest.mark.parametrize("engine", ["virtual", "threads"])
-def test_what_a_loss_raises_later_is_told_as_it_is(task, method, engine):
+def test_loss_error_during_training_is_propagated(task, method, engine):
     calls = []
 
     def loss(module, batch):
         calls.append(batch)
         if len(calls) > 12:
-            raise ValueError("of mine")
+            raise ValueError("injected failure")
         return F.cross_entropy(module.forward(batch[0]), batch[1])
 
-    with pytest.raises(lu.ProgramError, match="ValueError: of mine"):
+    with pytest.raises(lu.ProgramError, match="ValueError: injected failure"):
         train(replace(task, loss=loss), method, engine=engine)
