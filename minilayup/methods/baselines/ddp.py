@@ -68,6 +68,6 @@ class DDP(Method):
             for batch in run.rounds(i):
                 loss = view.forward(batch)
                 view.backward(loss)
-                run.meeting.sent(i, gradient_bytes)
+                run.collectives.sent(i, gradient_bytes)
 
         return [Program(i, partial(worker, i)) for i in range(self.workers)]

@@ -12,7 +12,7 @@ from ...budget import Batch
 from ...replica import Replica
 from ...rules import Rule
 from ...run import Run
-from ...threads import STREAMS
+from ...threads import RNG_LOCK
 
 
 class AuxiliaryNetwork:
@@ -85,6 +85,6 @@ def count_batch_dims(output: Tensor, logits: Tensor) -> int:
 @contextmanager
 def seeded_rng(run: Run, index: int) -> Iterator[None]:
     """Seed PyTorch's RNG from the run's seed and ``index``, and restore the previous RNG state on exit."""
-    with STREAMS, torch.random.fork_rng(devices=[]):
+    with RNG_LOCK, torch.random.fork_rng(devices=[]):
         torch.manual_seed(1_000_003 * run.seed + index)
         yield

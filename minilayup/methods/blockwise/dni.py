@@ -54,7 +54,7 @@ class DNI(BlockwiseMethod):
             AuxiliaryNetwork(run, k, partial(Predictor, output, classes), optimizer)
             for k, output in enumerate(chain.outputs[:-1])
         ]
-        batch_size = run.plan.batch_size
+        batch_size = run.budget.batch_size
         max_rms = measure_gradient_rms(run, chain)
         input_gradients: list[Queue[Tensor]] = [run.clock.queue() for _ in chain.blocks]
 
@@ -91,7 +91,7 @@ class DNI(BlockwiseMethod):
 def measure_gradient_rms(run: Run, chain: Chain) -> list[float]:
     """Return the root mean square of the true gradient at each block's output, for the untrained model."""
     model = copy.deepcopy(run.model)
-    data = run.task.batch(torch.arange(run.plan.batch_size), run.device(0), run.seed, 0)
+    data = run.task.batch(torch.arange(run.budget.batch_size), run.device(0), run.seed, 0)
     outputs = [extract_model_input(run.task, data)]
     with seeded_rng(run, 0):
         for block in chain.blocks:

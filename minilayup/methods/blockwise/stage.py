@@ -71,7 +71,7 @@ class Stage:
         self.view.begin(batch)
         output = self.compute(batch, x)
         if self.block.last:
-            self.view.know(batch)
+            self.view.report_loss(batch)
         return output
 
     def compute(self, part: Batch, x: Tensor) -> Tensor:
@@ -95,9 +95,9 @@ class Stage:
     @contextmanager
     def time_auxiliary(self) -> Iterator[None]:
         """Trace and time the enclosed code as an auxiliary computation, such as a local loss."""
-        self.view.observer.began(self.view, AUXILIARY)
+        self.view.observer.on_pass_start(self.view, AUXILIARY)
         yield
-        self.view.observer.ended(self.view, AUXILIARY)
+        self.view.observer.on_pass_end(self.view, AUXILIARY)
 
 
 class BackwardPass:

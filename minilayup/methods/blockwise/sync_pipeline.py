@@ -105,7 +105,7 @@ class _StageRunner:
                     self._forward(*next(inputs))
 
                 if self.is_last and step == self.micro_batches - 1:
-                    self.view.know(batch)
+                    self.view.report_loss(batch)
             self._run_deferred(until=lambda: False)
 
     def _has_output_gradient(self) -> bool:
@@ -124,9 +124,9 @@ class _StageRunner:
         x, output, split_points = self.in_flight.popleft()
         gradient = None if self.is_last else self.input_gradients[self.k + 1].get()
         if self.recorder:
-            self.view.observer.began(self.view, INPUT_GRADIENTS)
+            self.view.observer.on_pass_start(self.view, INPUT_GRADIENTS)
             self.deferred.append(backward_to_input(output, gradient, x, split_points))
-            self.view.observer.ended(self.view, INPUT_GRADIENTS)
+            self.view.observer.on_pass_end(self.view, INPUT_GRADIENTS)
         else:
             self._accumulate(BackwardPass(output, gradient))
 

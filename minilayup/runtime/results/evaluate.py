@@ -18,7 +18,7 @@ from torch import Tensor
 
 from ...budget import Batch
 from ...methods.base import Method
-from ...replica import Layer, Replica, untrained
+from ...replica import Layer, Replica, non_trainable_tensors
 from ...run import Diverged, Run
 from ...view import View
 from ..gpu.streams import synchronize
@@ -67,7 +67,7 @@ class Evaluator:
             Diverged: If the loss is not finite.
         """
         index = self.run.clock.program.index  # On a GPU, the view may already belong to another thread.
-        self.run.seen[index] = self.run.clock.now()
+        self.run.heartbeats[index] = self.run.clock.now()
         self._losses[index] += loss
         self._batches[index] += 1
         if not math.isfinite(loss):
@@ -79,7 +79,7 @@ class Evaluator:
 
     def snapshot_if_due(self) -> None:
         """Take a snapshot if the sample count has passed a multiple of ``every``. Called after each batch."""
-        with self.run.counting:
+        with self.run.counter_lock:
             if self.run.samples < (self._due[0] or self.every):
                 return
             self._due[0] = (self.run.samples // self.every + 1) * self.every
@@ -113,13 +113,13 @@ class Evaluator:
         """
         return [
             None if torch.equal(buffer, initial.to(buffer.device)) else buffer.detach().clone()
-            for buffer, initial in zip(replica.buffers(), untrained(self.run.model), strict=True)
+            for buffer, initial in zip(replica.buffers(), non_trainable_tensors(self.run.model), strict=True)
         ]
 
     def create_scratch_replica(self) -> Replica:
         """Return a new local replica with the initial weights, into which a snapshot can be loaded."""
         template = self._local_replicas()[0]
-        return Replica(copy.deepcopy(self.run.model), layers=template.cut, device=template.device)
+        return Replica(copy.deepcopy(self.run.model), layers=template.layer_spec, device=template.device)
 
     def result(self, method: Method, settings: dict[str, Any]) -> Result:
         """Score the queued snapshots and the final weights, and build the run's `Result`.
@@ -148,7 +148,7 @@ class Evaluator:
             seconds=run.clock.ended,
             points=self.points,
             metric="accuracy" if run.task.accuracy else "loss",
-            bytes_put=sum(transport.bytes) + sum(run.meeting.bytes),
+            bytes_put=sum(transport.bytes) + sum(run.collectives.bytes),
             merges=sum(transport.merges),
             skipped=sum(transport.skipped),
             lost=sum(transport.lost),
@@ -158,7 +158,7 @@ class Evaluator:
             settings=settings,
             model=averaged.module,
             trace=run.trace,
-            lost_workers=dict(run.lost),
+            lost_workers=dict(run.failures),
             unscored=self.unscored,
         )
 
@@ -223,7 +223,7 @@ class Evaluator:
         return snapshot
 
     def _local_replicas(self) -> list[Replica]:
-        return [replica for replica in self.run.replicas if replica.here]
+        return [replica for replica in self.run.replicas if replica.is_local]
 
     def _averaging_weights(self) -> list[list[float]]:
         """Return each local replica's unnormalized weight in the averaged model, indexed [replica][layer]."""
@@ -231,14 +231,14 @@ class Evaluator:
         replicas = self._local_replicas()
         weights = []
         for replica in replicas:
-            is_included = len(replicas) == 1 or not self.run.gone[replica.worker]
+            is_included = len(replicas) == 1 or not self.run.is_lost[replica.worker]
             weights.append([is_included * exchange.weight(layer.index, replica.worker) for layer in replica.layers])
         return weights
 
     def _masses(self) -> list[list[float]]:
         """Return each replica's fraction of the averaged model, indexed [worker][layer]. Lost workers get 0."""
         fractions = iter(normalize_weights(self._averaging_weights()))
-        return [next(fractions) if replica.here else [0.0] * len(replica.layers) for replica in self.run.replicas]
+        return [next(fractions) if replica.is_local else [0.0] * len(replica.layers) for replica in self.run.replicas]
 
     def _evaluate(self, snapshot: Snapshot) -> Point:
         snapshot = snapshot.materialize(self._local_replicas()[0].device, self.run.model)
@@ -266,13 +266,14 @@ class Evaluator:
 
     def _score(self, replica: Replica) -> float:
         """Return a replica's test score, or NaN on failure so that an evaluation error never loses a trained model."""
-        plan = self.run.plan
+        run = self.run
+        batch_size = eval_batch_size(run.task, run.budget.batch_size // run.plan.micro_batches)
         try:
-            return score(replica.module, plan.task, eval_batch_size(plan.task, plan.batch_size // plan.micro_batches))
+            return score(replica.module, run.task, batch_size)
         except Exception as error:
             self.unscored = self.unscored or f"{type(error).__name__}: {error}"
-            if self.run.budget.target is not None:
-                self.run.budget.close()  # Without scores, the run cannot detect that it has reached the target.
+            if run.budget.target is not None:
+                run.budget.close()  # Without scores, the run cannot detect that it has reached the target.
             return math.nan
 
     def _averaged_model(self, snapshot: Snapshot) -> Replica:

@@ -40,7 +40,7 @@ class TracedRun(Run):
         assert view.batch is not None
         program = view.program
         batch = view.batch.index
-        read = view.notes.read[view.layers.index(layer)]
+        read = view.observer_state.read[view.layers.index(layer)]
         version = layer.version
         end = self.clock.now()
         self.trace.record((program.worker, program.index, "write", layer.index, batch, read, version, start, end))
@@ -99,29 +99,29 @@ class Recorder(Observer):
         self.check = check
         self.by_layer = trace.on
 
-    def joined(self, view: View) -> Callable[[int], None] | None:
-        view.notes = PassState(read=[0] * len(view.layers))
+    def on_view_created(self, view: View) -> Callable[[int], None] | None:
+        view.observer_state = PassState(read=[0] * len(view.layers))
         if not self.by_layer:
             return None
 
         first = view.layers[0].index
-        modules = [module for _, module, _ in trainable(view.module, view.replica.cut)]
+        modules = [module for _, module, _ in trainable(view.module, view.replica.layer_spec)]
         for index, module in enumerate(modules[first : first + len(view.layers)]):
             module.register_forward_pre_hook(partial(self._on_enter_layer, view, index))
         return partial(self.on_layer_computed, view, "backward")
 
-    def takes(self, view: View) -> None:
-        state: PassState = view.notes
+    def on_batch_start(self, view: View) -> None:
+        state: PassState = view.observer_state
         state.first = True
         state.beside = 0
         if self.trace.on:
             state.read = [layer.version for layer in view.layers]
 
-    def began(self, view: View, kind: str) -> None:
+    def on_pass_start(self, view: View, kind: str) -> None:
         view.program = self.clock.program
         view.program.step = view.batch.index if view.batch else -1
 
-        state: PassState = view.notes
+        state: PassState = view.observer_state
         state.since = self.clock.now()
         if kind == "forward":
             state.entered = set()
@@ -129,17 +129,17 @@ class Recorder(Observer):
         elif kind == AUXILIARY:
             state.beside += 1
 
-    def ended(self, view: View, kind: str) -> None:
+    def on_pass_end(self, view: View, kind: str) -> None:
         if kind == "forward":
             self.finish_forward(view)
         elif kind == INPUT_GRADIENTS:
-            view.notes.halved = True
+            view.observer_state.halved = True
             for index in reversed(range(len(view.layers))):
                 self.on_layer_computed(view, kind, index)
         elif kind == AUXILIARY:
-            self._record_interval(view, kind, view.notes.since, self.clock.now())
+            self._record_interval(view, kind, view.observer_state.since, self.clock.now())
 
-    def known(self, view: View, batch: Batch, loss: float) -> None:
+    def on_loss(self, view: View, batch: Batch, loss: float) -> None:
         self.check(view, batch, loss)
 
     def on_layer_computed(self, view: View, kind: str, index: int) -> None:
@@ -150,7 +150,7 @@ class Recorder(Observer):
             kind: Event kind: "forward", "backward" or "inputs".
             index: Position of the layer in ``view.layers``.
         """
-        state: PassState = view.notes
+        state: PassState = view.observer_state
         layer = view.layers[index]
         read = state.read[index]
         # Read the version first, because other threads may update the layer while the clock advances.
@@ -174,7 +174,7 @@ class Recorder(Observer):
         if not self.by_layer:
             return
 
-        state: PassState = view.notes
+        state: PassState = view.observer_state
         self._leave_layer(view)
         for index in range(len(view.layers)):
             if index not in state.entered:  # A model may use parameters without calling their module.
@@ -184,7 +184,7 @@ class Recorder(Observer):
 
     def _on_enter_layer(self, view: View, index: int, module: nn.Module, inputs: Any) -> None:
         """Finish the previous layer and note the version of the layer that the forward pass is about to read."""
-        state: PassState = view.notes
+        state: PassState = view.observer_state
         if index in state.entered:
             return  # The layer is reused, or recomputed in the backward pass. Only the first read counts.
 
@@ -195,9 +195,9 @@ class Recorder(Observer):
             state.read[index] = view.layers[index].version
 
     def _leave_layer(self, view: View) -> None:
-        index = view.notes.inside
+        index = view.observer_state.inside
         if index is not None:
-            view.notes.inside = None
+            view.observer_state.inside = None
             self.on_layer_computed(view, "forward", index)
 
     def _record_interval(self, view: View, kind: str, start: float, end: float) -> None:
@@ -220,13 +220,13 @@ class RealObserver(Recorder):
         self._pass_start = [0.0] * len(slow)
         self._overslept = [0.0] * len(slow)  # Subtracted from the thread's next sleep.
 
-    def began(self, view: View, kind: str) -> None:
-        super().began(view, kind)
+    def on_pass_start(self, view: View, kind: str) -> None:
+        super().on_pass_start(view, kind)
         if self.slow[view.program.index] != 1:
             self._pass_start[view.program.index] = read_compute_timer(view)
 
-    def ended(self, view: View, kind: str) -> None:
-        super().ended(view, kind)
+    def on_pass_end(self, view: View, kind: str) -> None:
+        super().on_pass_end(view, kind)
         thread = view.program.index
         if self.slow[thread] == 1:
             return
@@ -285,8 +285,8 @@ class VirtualObserver(Recorder):
         self._time_scale = [1.0] * len(slow)  # Multiplies the costs of each thread's current pass.
         self._auxiliary_cost = AuxiliaryCostMeter(operations)
 
-    def began(self, view: View, kind: str) -> None:
-        super().began(view, kind)
+    def on_pass_start(self, view: View, kind: str) -> None:
+        super().on_pass_start(view, kind)
         thread = view.program.index
         jitter = 1.0 if self._jitter_per_layer else draw_jitter(self._rngs[thread], self._jitter)
         self._time_scale[thread] = jitter * self.slow[thread] / view.micro_batches
@@ -296,25 +296,25 @@ class VirtualObserver(Recorder):
             cost = sum(self._costs[kind][view.block.stop :]) / 2
             self.clock.sleep(cost * self._time_scale[thread])
         if kind == AUXILIARY:
-            self._auxiliary_cost.start(key=(thread, view.notes.beside))
+            self._auxiliary_cost.start(key=(thread, view.observer_state.beside))
 
     def advance_clock(self, view: View, kind: str, layer: int) -> None:
         thread = view.program.index
         costs = self._costs["backward" if kind == INPUT_GRADIENTS else kind]
         seconds = costs[layer] * self._time_scale[thread]
-        if view.notes.halved and kind != "forward":
+        if view.observer_state.halved and kind != "forward":
             seconds /= 2
         if self._jitter_per_layer:
             seconds *= draw_jitter(self._rngs[thread], self._jitter)
         self.clock.sleep(seconds)
 
-    def ended(self, view: View, kind: str) -> None:
+    def on_pass_end(self, view: View, kind: str) -> None:
         if kind == AUXILIARY:
             thread = view.program.index
-            fraction = self._auxiliary_cost.stop(key=(thread, view.notes.beside))
+            fraction = self._auxiliary_cost.stop(key=(thread, view.observer_state.beside))
             step_cost = sum(sum(costs) for costs in self._costs.values())
             self.clock.sleep(fraction * step_cost * self._time_scale[thread] * view.micro_batches)
-        super().ended(view, kind)
+        super().on_pass_end(view, kind)
 
 
 def make_jitter_rng(program: int, seed: int) -> random.Random:

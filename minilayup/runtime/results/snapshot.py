@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...replica import Replica, untrained
+from ...replica import Replica, non_trainable_tensors
 
 
 @dataclass
@@ -46,7 +46,7 @@ class Snapshot:
             device: Target device. The replicas may come from several GPUs or from other nodes.
             model: The initial model, which supplies the buffers that the snapshot stores as None.
         """
-        initial_buffers = [buffer.detach().to(device) for buffer in untrained(model)]
+        initial_buffers = [buffer.detach().to(device) for buffer in non_trainable_tensors(model)]
         layers = [[flat.to(device) for flat in replica_layers] for replica_layers in self.layers]
         buffers = []
         for replica_buffers in self.buffers:
