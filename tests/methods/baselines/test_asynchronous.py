@@ -174,7 +174,7 @@ def test_lapsgd_keeps_updates_made_during_all_reduce(monkeypatch):
 
     monkeypatch.setattr(lu.Run, "write", recording_write)
     weights, run = train(lu.LAPSGD(3, trainers=2, steps=2), link=lu.Link(latency=1.7))
-    assert sum(run.meeting.bytes) > 0
+    assert sum(run.collectives.bytes) > 0
     assert_exact(weights.sum(0), 3 * initial_weights() + steps)
 
 

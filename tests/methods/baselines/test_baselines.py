@@ -89,5 +89,5 @@ def test_invalid_arguments_are_rejected(method, options, pattern):
 def test_lapsgd_rejects_torchrun(monkeypatch):
     for name, value in environment(0, 2, free_port()).items():
         monkeypatch.setenv(name, value)
-    with pytest.raises(lu.ArgumentError, match="LAPSGD.*memory"):
+    with pytest.raises(lu.ArgumentError, match=r"LAPSGD.*memory"):
         lu.train(make_task(), lu.LAPSGD(2), samples=800, batch_size=8, engine="torchrun")

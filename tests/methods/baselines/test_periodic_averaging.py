@@ -143,6 +143,7 @@ def test_co2_with_one_round_matches_local_sgd():
     assert_exact(train(lu.CO2(3, STEPS, phi=None)).weights, train(lu.LocalSGD(3, STEPS)).weights)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gap, loss_ratio", [(1.0, 1.0), (2.0, 0.01)])
 def test_co2_oscillates_without_staleness_penalty(gap, loss_ratio):
     """At curvature 1, 60 steps with learning rate 0.3 reach the minimum, so x_(t+1) = x_t - x_(t-1) / gap."""

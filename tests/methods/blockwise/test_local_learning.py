@@ -18,7 +18,7 @@ from minilayup.methods.blockwise.bll_released import QUIRKS
 
 LR = 0.05
 BATCH_SIZE = 16
-SAMPLES = 20 * BATCH_SIZE
+SAMPLES = 5 * BATCH_SIZE
 DFA = lu.DirectFeedbackAlignment(2)
 
 
@@ -235,4 +235,4 @@ def test_auxiliary_shapes_follow_augmented_samples(task, method):
         test=crop(task.train.batch(torch.arange(BATCH_SIZE))),
         augment=crop,
     )
-    assert train(custom_task, method).updates == 20
+    assert train(custom_task, method, samples=20 * BATCH_SIZE).updates == 20

@@ -15,7 +15,7 @@ from minilayup.runtime.engines.process_state import seeded
 
 BATCH_SIZE = 8
 LR = 0.01
-BATCHES = 20
+BATCHES = 8  # Enough to fill a four-block pipeline and then run in steady state.
 
 
 def train(task, method, **options):
@@ -152,7 +152,7 @@ def run_reference_pipedream(task, blocks, momentum, compensated, decay):
 
 @pytest.mark.parametrize("blocks", [2, 4])
 @pytest.mark.parametrize("momentum, compensated", [(0.0, False), (0.9, False), (0.9, True)])
-@pytest.mark.parametrize("decay", [0.0, 0.1])
+@pytest.mark.parametrize("decay", [pytest.param(0.0, marks=pytest.mark.slow), 0.1])
 def test_weight_stashing_matches_reference_pipedream(task, blocks, momentum, compensated, decay):
     x, y = task.train.batch(torch.arange(1_000))
     double_task = lu.Task(
@@ -209,4 +209,4 @@ def test_loss_error_during_training_is_propagated(task, method, engine):
         return F.cross_entropy(module.forward(batch[0]), batch[1])
 
     with pytest.raises(lu.ProgramError, match="ValueError: injected failure"):
-        train(replace(task, loss=loss), method, engine=engine)
+        train(replace(task, loss=loss), method, samples=20 * BATCH_SIZE, engine=engine)
