@@ -11,7 +11,7 @@ from ..errors import ArgumentError, choose
 from ..experiments import baselines
 from ..experiments.compare import compare as compare_methods
 from ..experiments.comparison import Comparison
-from ..experiments.exchange_rules import compare_exchanges, format_json
+from ..experiments.exchange_rules import compare_exchanges, serialize_sweep
 from ..methods import BY_NAME
 from ..tasks import fashion_mnist
 from .common import (
@@ -132,4 +132,4 @@ def exchanges(
         )
         typer.echo(f"\n{sweep.table()}")
         if folder:
-            (folder / "exchanges.json").write_text(format_json(sweep), encoding="utf-8")
+            (folder / "exchanges.json").write_text(serialize_sweep(sweep), encoding="utf-8")

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from ..experiments.findings import describe_race, format_headline, tabulate_race
+from ..experiments.findings import SLOWDOWN, describe_race, format_headline, tabulate_race
 from ..experiments.race import preview, runner
 from ..experiments.race.cpu_headroom import check_cpu_headroom
 from ..experiments.race.replay import encode_race
@@ -111,7 +111,7 @@ def format_title(full_race: Sweep) -> str:
     """Return the heading of the full race, with its model, worker count and clock."""
     arguments = full_race.arguments
     engine = arguments["engine"]
-    clock = "virtual clock" if engine == "virtual" else f"wall-clock time on this machine ({engine})"
+    clock = "virtual clock" if engine == "virtual" else f"wall-clock time ({engine})"
     return f"Full race: {arguments['model']} model, {arguments['workers']} workers, {clock}"
 
 
@@ -124,7 +124,8 @@ def render_preview(preview_race: Sweep) -> str:
         return ""
     parts = [
         f"<h1>{format_headline(preview.TARGET, preview.WORKERS)}</h1>",
-        "<p>This preview uses a virtual clock: compute time is simulated. The replay shows the first seed, and the "
+        f"<p>A straggler is a slow worker, here {SLOWDOWN:g} times slower than the others. "
+        "This preview uses a virtual clock: compute time is simulated. The replay shows the first seed, and the "
         "findings below it use all seeds.</p>",
         Replay(data=encode_race(preview_race)).page(),
         render_paragraphs(describe_race(preview_race)),

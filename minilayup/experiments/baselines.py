@@ -17,9 +17,9 @@ import torch
 
 from ..methods import BY_NAME, PDASGD, SGD, Hogwild, LayUp, Method, SyncSGD
 from ..rules import SGD as SGDRule
-from ..runtime.results.result import json_text, machine, rounded
+from ..runtime.results.serialization import format_json, machine_info, round_floats
 from ..tasks import fashion_mnist
-from ..threads import as_before
+from ..threads import preserve_torch_state
 from .compare import best_rate
 from .comparison import COLUMN_LEGEND, Comparison, write_csv
 from .sweep import Sweep, sweep
@@ -82,7 +82,7 @@ def conditions() -> dict[str, dict[str, Any]]:
     }
 
 
-@as_before()
+@preserve_torch_state()
 def compare_baselines(
     cache: str | Path | None = None,
     finished: Callable[[Comparison], None] = lambda comparison: None,
@@ -101,7 +101,7 @@ def compare_baselines(
     overrides = conditions()
     sweeps = {
         "virtual": Sweep("Baselines on the virtual clock"),
-        "threads": Sweep(f"Baselines on real threads, {machine()['cores']} cores", notes=[SAME_RATES]),
+        "threads": Sweep(f"Baselines on real threads, {machine_info()['cores']} cores", notes=[SAME_RATES]),
     }
 
     for engine, result in sweeps.items():
@@ -168,14 +168,14 @@ def write(found: dict[str, Sweep], folder: Path) -> list[Path]:
     """
     paths = _write_report(found, folder)
 
-    summary = {"machine": machine()}
+    summary = {"machine": machine_info()}
     rows = []
     for engine, result in found.items():
-        summary[engine] = {"settings": result.arguments, "methods": rounded(result.summary())}
-        rows += [{"engine": engine, **rounded(row)} for row in result.rows()]
+        summary[engine] = {"settings": result.arguments, "methods": round_floats(result.summary())}
+        rows += [{"engine": engine, **round_floats(row)} for row in result.rows()]
 
     json_path = folder / "baselines.json"
-    json_path.write_text(json_text(summary), encoding="utf-8")
+    json_path.write_text(format_json(summary), encoding="utf-8")
     return [*paths, json_path, write_csv(folder / "baselines.csv", rows)]
 
 
@@ -190,7 +190,7 @@ def _write_report(sweeps: dict[str, Sweep], folder: Path) -> list[Path]:
 
     def add_plot(name: str, figure: Figure, description: str) -> None:
         path = folder / f"baselines_{name}.svg"
-        path.write_text(plotting.alone(plotting.render(figure, description)), encoding="utf-8")
+        path.write_text(plotting.to_standalone(plotting.render(figure, description)), encoding="utf-8")
         paths.append(path)
         blocks.append(f"![{description}]({path.name})")
 

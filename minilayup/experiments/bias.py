@@ -111,7 +111,7 @@ def recompute_gradients(task: Task, view: View) -> dict[int, Grads]:
     """Compute the gradients of a view's batch at the replica's current weights, keyed by layer index."""
     assert view.batch is not None
     model = copy.deepcopy(view.replica.module)
-    layers = [parameters for _, _, parameters in trainable(model, view.replica.cut)]
+    layers = [parameters for _, _, parameters in trainable(model, view.replica.layer_spec)]
     with torch.enable_grad(), torch.random.fork_rng(devices=[]):  # Grad mode is off inside a backward hook.
         loss = task.loss(model, view.batch.data)
 

@@ -111,11 +111,11 @@ def compare(
     comparison.results.update({name: [] for name in by_name})
 
     total_runs = len(by_name) * (len(grid) * len(tuning_seeds) + len(run_seeds))
-    progress_bar = bar(total_runs, "runs", comparison.title, progress)
+    run_bar = bar(total_runs, "runs", comparison.title, progress)
     try:
         if grid:
             comparison.tried = tune(
-                task, by_name, rules, rates=grid, seeds=tuning_seeds, cache=cache, done=progress_bar.update, **options
+                task, by_name, rules, rates=grid, seeds=tuning_seeds, cache=cache, done=run_bar.update, **options
             )
             rules = {name: replace(rules[name], lr=best_rate(comparison.tried[name])) for name in by_name}
             comparison.notes.append(describe_tuning(grid, tuning_seeds))
@@ -130,11 +130,11 @@ def compare(
             if cache is None and not isinstance(outcome, Diverged):
                 outcome.model.cpu()  # The models of all runs together could exhaust GPU memory.
             record_outcome(comparison, name, outcome, seed=seed, seed_order=run_seeds)
-            progress_bar.update()
-            with progress_bar.external_write_mode():
+            run_bar.update()
+            with run_bar.external_write_mode():
                 done(name, outcome)
     finally:
-        progress_bar.close()
+        run_bar.close()
     return comparison
 
 

@@ -11,7 +11,8 @@ from pathlib import Path
 from statistics import fmean, mode, stdev
 from typing import TYPE_CHECKING, Any
 
-from ..runtime.results.result import Result, finite
+from ..runtime.results.result import Result
+from ..runtime.results.serialization import replace_non_finite
 from ..runtime.results.table import Table
 from .significance import SIGNIFICANCE_LEVEL, Verdict, compare_with_best
 
@@ -278,8 +279,8 @@ class Comparison:
             run.metric: run.score,
         }
         if self.target is not None:
-            row["seconds_to_target"] = finite(run.to_target(self.target, "seconds"))
-            row["samples_to_target"] = finite(run.to_target(self.target, "samples"))
+            row["seconds_to_target"] = replace_non_finite(run.to_target(self.target, "seconds"))
+            row["samples_to_target"] = replace_non_finite(run.to_target(self.target, "samples"))
         if run.trace.on:
             row["staleness"] = run.trace.mean_staleness()
             row["waiting"] = fmean(run.waiting)
@@ -295,7 +296,7 @@ class Comparison:
         """Return the comparison and all its runs as a JSON-serializable dictionary."""
         tried = {}
         for name, scores in self.tried.items():
-            tried[name] = {f"{lr:g}": finite(score) for lr, score in scores.items()}
+            tried[name] = {f"{lr:g}": replace_non_finite(score) for lr, score in scores.items()}
         return {
             "title": self.title,
             "target": self.target,

@@ -13,7 +13,7 @@ from pathlib import Path
 from ..errors import positive_int
 from ..methods import LayUp, Method, SyncSGD
 from ..runtime.engines.in_process import Virtual
-from ..runtime.results.result import json_text, machine
+from ..runtime.results.serialization import format_json, machine_info
 from ..tasks import fashion_mnist
 from ..transport import Link
 from .comparison import Comparison
@@ -121,8 +121,8 @@ def compare_exchanges(
     )
 
 
-def format_json(result: Sweep) -> str:
+def serialize_sweep(result: Sweep) -> str:
     """Serialize the result of `compare_exchanges` in the format of ``data/results/exchanges.json``."""
-    settings = {**result.arguments, "machine": machine()}
+    settings = {**result.arguments, "machine": machine_info()}
     conditions = [asdict(condition) for condition in CONDITIONS]
-    return json_text({"settings": settings, "conditions": conditions, "rules": result.summary()})
+    return format_json({"settings": settings, "conditions": conditions, "rules": result.summary()})

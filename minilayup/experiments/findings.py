@@ -30,12 +30,18 @@ def format_headline(target: float, workers: int) -> str:
 
 
 def describe_race(race: Sweep) -> list[str]:
-    """Return a race's significant findings, or one sentence that explains why there are none."""
+    """Return a race's significant findings as sentences, or explain why there are none."""
     if findings := list_findings(race):
         return findings
-    if "slowed" in race.comparisons and race.comparisons["slowed"].rank():
-        return ["With a straggler, no method is significantly behind the best one."]
-    return [TOO_FEW_SEEDS]
+
+    slowed = race.comparisons.get("slowed")
+    if slowed is None or not (verdicts := slowed.rank()):
+        return [TOO_FEW_SEEDS]
+
+    sentences = ["With a straggler, no tested method is significantly behind the best one."]
+    if untested := [name for name in slowed.results if name not in verdicts]:
+        sentences.append(f"Not tested, because runs missed the target or did not finish: {', '.join(untested)}.")
+    return sentences
 
 
 def list_findings(race: Sweep) -> list[str]:
@@ -134,12 +140,14 @@ def tabulate_race(race: Sweep) -> Table:
 
     run = equal.first_run
     final = f"final {run.metric}"
-    columns = ["method", f"no straggler ({run.unit})", f"one straggler ({run.unit})", "slowdown", final]
+    columns = ["method", "without straggler", "with straggler", "slowdown", final]
     notes = [
-        "Mean ± standard deviation over seeds. 'never' means that no run reached the target within its sample budget.",
+        "Mean ± standard deviation over seeds. 'never' or '(1 of 3)': no run or only some runs reached the target.",
         f"Slowdown is the ratio of the two times, shown if significant. The {final} is without a straggler.",
+        "SGD has one worker and never a straggler. F and B count the forward and backward threads of PD-ASGD.",
     ]
-    return Table(f"{run.task}: time to {_describe_target(equal)}", columns=columns, rows=rows, notes=notes)
+    title = f"{run.task}: time to {_describe_target(equal)} ({run.unit})"
+    return Table(title, columns=columns, rows=rows, notes=notes)
 
 
 def describe_comparison(comparison: Comparison, *, caveats: bool = True) -> str:

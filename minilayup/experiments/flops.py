@@ -16,9 +16,10 @@ import torch
 from ..errors import ArgumentError, choose
 from ..runtime.engines.costs import Flops, count_flops
 from ..runtime.gpu.streams import is_gpu, name_of
-from ..runtime.results.result import Result, machine
+from ..runtime.results.result import Result
+from ..runtime.results.serialization import machine_info
 from ..task import Task
-from ..threads import as_before
+from ..threads import preserve_torch_state
 
 __all__ = ["Flops", "Peak", "Utilisation", "count_flops", "measured_peak", "stated_peak", "utilisation"]
 
@@ -64,7 +65,7 @@ def measured_peak(threads: int = 1, size: int = 1024, repeats: int = 10) -> Peak
     """Measure the CPU's peak FLOP/s as the fastest of ``repeats`` products of float32 [size, size] matrices."""
     matrix = torch.randn(size, size)
     best = float("inf")
-    with as_before():
+    with preserve_torch_state():
         torch.set_num_threads(threads)
         for _ in range(repeats):
             start = time.perf_counter()
@@ -150,5 +151,5 @@ def utilisation(result: Result, task: Task, peak: Peak | None = None) -> Utilisa
         peaks = [stated_peak(name_of(device), number_format) for device in sorted(set(devices))]
         peak = Peak(rate=sum(gpu.rate for gpu in peaks), source=" + ".join(gpu.source for gpu in peaks))
     elif peak is None:
-        peak = measured_peak(threads=min(result.threads, machine()["cores"]))
+        peak = measured_peak(threads=min(result.threads, machine_info()["cores"]))
     return Utilisation(achieved, peak)

@@ -78,7 +78,7 @@ class Saved:
         return self.excluding({tensor.untyped_storage().data_ptr() for tensor in known})
 
     def excluding(self, addresses: Container[int]) -> saved_tensors_hooks:
-        """Return a context manager that counts saved activations, excluding storage at ``addresses``, which may grow."""
+        """Return a context manager that counts saved activations, excluding a growing set of storage addresses."""
 
         def pack(tensor: Tensor) -> Tensor | _Held:
             return tensor if tensor.untyped_storage().data_ptr() in addresses else _Held(self, tensor)
@@ -236,7 +236,7 @@ def footprint(task: Task, method: Method, *, engine: Virtual | None = None, **op
     combined_peak = 0
 
     def on_setup(run: Run, view: View | None) -> saved_tensors_hooks | None:
-        buffers = [leaf for leaves in view.leaves for leaf in leaves] if view else run.memory.pieces
+        buffers = [leaf for leaves in view.leaves for leaf in leaves] if view else run.memory.buffers
         storages = [tensor.untyped_storage() for tensor in buffers if isinstance(tensor, Tensor)]
         persistent.update((storage.data_ptr(), storage.nbytes()) for storage in storages)
         return None if view else saved.excluding(persistent)

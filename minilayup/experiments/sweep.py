@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..errors import ArgumentError, choose
 from ..methods.base import Method
-from ..runtime.results.result import finite, machine
+from ..runtime.results.serialization import machine_info, replace_non_finite
 from ..runtime.results.table import Table
 from ..task import Task
 from .compare import compare
@@ -84,14 +84,14 @@ class Sweep:
         from matplotlib.figure import Figure
         from matplotlib.ticker import LogLocator, NullFormatter, StrMethodFormatter
 
-        from ..runtime.results.plotting import COLOURS
+        from ..runtime.results.plotting import COLORS
 
         names = self._list_methods()
         figure = Figure(figsize=(2.0 + 1.5 * len(self.comparisons), 1.5 + 0.22 * len(names)), layout="constrained")
         (panels,) = figure.subplots(1, len(self.comparisons), sharex=True, sharey=True, squeeze=False)
-        competitive = {"color": COLOURS[0], "marker": "o"}
+        competitive = {"color": COLORS[0], "marker": "o"}
         behind = {**competitive, "fillstyle": "none"}
-        missed = {"color": COLOURS[1], "marker": "x"}
+        missed = {"color": COLORS[1], "marker": "x"}
 
         for axes, (condition, comparison) in zip(panels, self.comparisons.items()):
             verdicts = comparison.rank()
@@ -100,7 +100,7 @@ class Sweep:
                 reached = [seconds for seconds in times if math.isfinite(seconds)]
                 if reached:
                     style = competitive if is_competitive(verdicts.get(name)) else behind
-                    axes.plot([min(reached), max(reached)], [row, row], color=COLOURS[0], linewidth=1)
+                    axes.plot([min(reached), max(reached)], [row, row], color=COLORS[0], linewidth=1)
                     axes.plot(fmean(reached), row, **style)
                 if len(reached) < len(times):
                     axes.plot(comparison.longest(), row, **missed)
@@ -136,7 +136,7 @@ class Sweep:
             for name, runs in comparison.results.items():
                 by_method.setdefault(name, {})[condition] = {
                     "lr": runs[0].settings["lr"] if runs else None,
-                    "seconds_to_target": finite(comparison.to_target(name)),
+                    "seconds_to_target": replace_non_finite(comparison.to_target(name)),
                     "final_score": [run.score for run in runs],
                 }
         return by_method
@@ -149,7 +149,7 @@ class Sweep:
         """Write the arguments, a description of the machine and all results to a JSON file and return its path."""
         content = {
             "arguments": self.arguments,
-            "machine": machine(),
+            "machine": machine_info(),
             "notes": self.notes,
             "comparisons": [comparison.to_dict() for comparison in self.comparisons.values()],
         }

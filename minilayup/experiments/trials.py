@@ -19,11 +19,12 @@ from typing import Any
 
 from ..errors import ArgumentError, DataError
 from ..methods.base import Method
-from ..resume import engine_of
+from ..resume import parse_engine
 from ..run import Diverged
-from ..runtime.checkpoint.config import describe, make, make_task
+from ..runtime.checkpoint.config import deserialize, make_task, serialize
 from ..runtime.engines.in_process import Virtual
-from ..runtime.results.result import Result, finite, machine
+from ..runtime.results.result import Result
+from ..runtime.results.serialization import machine_info, replace_non_finite
 from ..task import Task
 from ..train import ENGINES, train
 from .parallel import map_in_processes
@@ -65,11 +66,11 @@ class Trial:
         Raises:
             ArgumentError: If the trial contains a user-defined object. The cache could not detect changes to it.
         """
-        config = {name: describe(value) for name, value in self.options.items() if name not in ("engine", "slow")}
+        config = {name: serialize(value) for name, value in self.options.items() if name not in ("engine", "slow")}
         engine = self.options.get("engine", "threads")
         config["engine"] = repr(ENGINES[engine]() if isinstance(engine, str) else engine)
         config["slow"] = [[key, float(factor)] for key, factor in (self.options.get("slow") or {}).items()]
-        config["method"] = describe(self.method)
+        config["method"] = serialize(self.method)
 
         for name, value in config.items():
             if _has_custom_object(value):
@@ -85,7 +86,7 @@ class Trial:
         """Return the cache key: a hash of the trial's arguments, the machine and the library code it depends on."""
         inputs = {
             "run": self.describe(),
-            "machine": machine(),
+            "machine": machine_info(),
             "sources": hash_sources(inspect.getfile(type(self.method))),
         }
         return hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()[:24]
@@ -100,8 +101,10 @@ def _has_custom_object(config: Any) -> bool:
 
 def rebuild_trial(plain: dict[str, Any]) -> Trial:
     """Recreate a trial from the output of `Trial.describe`."""
-    options = {name: make(value, name) for name, value in plain.items() if name not in ("task", "engine", "slow")}
-    options["engine"] = engine_of(plain["engine"])
+    options = {
+        name: deserialize(value, name) for name, value in plain.items() if name not in ("task", "engine", "slow")
+    }
+    options["engine"] = parse_engine(plain["engine"])
     options["slow"] = dict(plain["slow"])
     method = options.pop("method")
     return Trial(load_task(json.dumps(plain["task"])), method, options)
@@ -144,7 +147,7 @@ def run_all(trials: Sequence[Trial], cache: str | Path | None = None) -> Iterato
 
     for job, entry in map_in_processes(run_described, [trials[index].describe() for index in virtual]):
         if "result" in entry:  # A pool process is pinned to one core, so it reports the wrong core count.
-            entry["result"]["settings"]["machine"] = machine()
+            entry["result"]["settings"]["machine"] = machine_info()
         index = virtual[job]
         write(paths[index], entry)
         yield index, read(paths[index])
@@ -157,7 +160,7 @@ def run_all(trials: Sequence[Trial], cache: str | Path | None = None) -> Iterato
 def compute_entry(trial: Trial) -> dict[str, Any]:
     """Run a trial and return its cache entry: the trial's description, and its result or divergence message."""
     outcome = trial.run()
-    config = finite(trial.describe())
+    config = replace_non_finite(trial.describe())
     if isinstance(outcome, Diverged):
         return {"run": config, "diverged": str(outcome)}
     return {"run": config, "result": outcome.to_dict()}
@@ -192,5 +195,5 @@ def read(path: Path) -> Outcome:
         return Diverged(entry["diverged"]) if "diverged" in entry else Result.from_dict(entry["result"])
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise DataError(
-            f"The cached run {path} cannot be read ({type(error).__name__}: {error}). Delete the file to repeat the run."
+            f"The cached run {path} cannot be read ({type(error).__name__}: {error}). Delete it to repeat the run."
         ) from None

@@ -6,7 +6,7 @@ import hashlib
 import threading
 import time
 
-from ...runtime.results.result import machine
+from ...runtime.results.serialization import machine_info
 from ..comparison import format_count
 
 MIN_CORE_SHARE = 0.8  # On an idle machine, a busy thread gets at least this fraction of a core.
@@ -14,7 +14,7 @@ MIN_CORE_SHARE = 0.8  # On an idle machine, a busy thread gets at least this fra
 
 def check_cpu_headroom(workers: int) -> str:
     """Return a warning if the machine is too small or too busy to time ``workers`` workers, and "" otherwise."""
-    cores = machine()["cores"]
+    cores = machine_info()["cores"]
     if cores < workers:
         return (
             f"This machine has {format_count(cores, 'core')} for {workers} workers, so wall-clock times cannot show "

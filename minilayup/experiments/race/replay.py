@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from ...runtime.results.result import Result, finite
+from ...runtime.results.result import Result
+from ...runtime.results.serialization import replace_non_finite
 from ..comparison import Comparison
 from ..findings import label_method
 from ..measure import batch_intervals
@@ -28,7 +29,7 @@ def encode_methods(comparison: Comparison) -> list[dict[str, Any]]:
             "name": label_method(name),
             "waits": name == "SyncSGD",  # Whether the workers wait at a barrier.
             "slow": next(map(int, run.settings["slow"]), None),  # The straggler's index.
-            "there": finite(run.to_target(comparison.target or 0)),  # Seconds to target.
+            "there": replace_non_finite(run.to_target(comparison.target or 0)),  # Seconds to target.
             "curve": [[to_tenths(point.seconds), round(point.score, 3)] for point in run.points],
             "workers": encode_batches(run),
         }

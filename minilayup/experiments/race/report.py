@@ -149,7 +149,7 @@ def _seconds_per_batch(run: Result) -> float:
 
 def _draw_events(axes: Axes, events: list[Event], first_lane: float, start: float) -> None:
     """Draw a run's trace events with one lane per thread and times relative to ``start``."""
-    for (kind, label), color in zip(EVENT_LABELS.items(), plotting.COLOURS):
+    for (kind, label), color in zip(EVENT_LABELS.items(), plotting.COLORS):
         selected = [event for event in events if event.kind == kind]
         if not selected:
             continue

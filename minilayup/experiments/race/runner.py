@@ -23,7 +23,7 @@ from ...rules import Rule, WarmUp
 from ...run import Diverged
 from ...runtime.engines.devices import check_devices
 from ...runtime.engines.in_process import Threads, Virtual
-from ...runtime.results.result import machine
+from ...runtime.results.serialization import machine_info
 from ...tasks import fashion_mnist
 from ...train import ENGINES
 from ..comparison import Comparison, format_count, format_times
@@ -38,7 +38,7 @@ RATES = "results/race_rates.json"
 
 def default_workers() -> int:
     """Return 4 on a machine with at least four cores, otherwise 2. The race is tuned for these worker counts."""
-    return 4 if machine()["cores"] >= 4 else 2
+    return 4 if machine_info()["cores"] >= 4 else 2
 
 
 def default_engine(model: str, device: str = "cpu") -> str:
