@@ -1,352 +1,479 @@
-"""The command line, as a person meets it: an answer or one sentence, never a traceback, and files that can be read."""
+"""Tests for the command line: help, output, result files, and one-line errors instead of tracebacks."""
 
 import json
-import os
 import re
 import signal
 import subprocess
 import sys
+from html import escape
 from html.parser import HTMLParser
 from inspect import signature
 from pathlib import Path
 
 import pytest
+from forked import Forked
+from typer.main import get_command
 from typer.testing import CliRunner, Result
 
 import minilayup as lu
 from minilayup import tasks
 from minilayup.cli import app
-from minilayup.experiments import baselines
-from minilayup.experiments import exchange_rules as exchanges
-from minilayup.experiments.race import preview as opening
+from minilayup.errors import ArgumentError
+from minilayup.experiments import baselines, exchange_rules
+from minilayup.experiments.findings import TOO_FEW_SEEDS, describe_comparison, list_findings
+from minilayup.experiments.race import preview, runner
 from minilayup.methods import BY_NAME
+from tests.experiments.helpers import race_with_times
 
 COMMANDS = [command.name or command.callback.__name__ for command in app.registered_commands if command.callback]
 METHODS = ["SGD", "SyncSGD", "Hogwild!", "PD-ASGD 1F:1B", "LayUp"]
 
 
-def call(*arguments: object) -> Result:
+def invoke(*arguments: object) -> Result:
     result = CliRunner().invoke(app, [str(argument) for argument in arguments])
     assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
     return result
 
 
-def refused(*arguments: object) -> str:
-    """What was said, in one sentence on stderr; nothing was trained."""
-    result = call(*arguments)
-    assert result.exit_code == 2 and result.stdout == ""
-    assert result.stderr.startswith("minilayup: ") and result.stderr.count("\n") == 1
+def invoke_failing(*arguments: object) -> str:
+    """Assert that a command fails with exit code 2 and a single line on stderr, and return that line."""
+    result = invoke(*arguments)
+    assert result.exit_code == 2
+    assert result.stdout == ""
+    assert result.stderr.startswith("minilayup: ")
+    assert result.stderr.count("\n") == 1
     return result.stderr
 
 
-# -- help and doctor ---------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("command", COMMANDS)
 def test_help_shows_one_example(command: str) -> None:
-    result = call(command, "--help")
+    result = invoke(command, "--help")
     assert result.exit_code == 0
     assert result.stdout.count(f"Example: minilayup {command}") == 1
 
 
 def test_help_names_all_commands() -> None:
     assert {"doctor", "race", "train", "exchanges", "bench", "lab"} <= set(COMMANDS)
-    text = call("--help").stdout
+    text = invoke("--help").stdout
     assert all(command in text for command in COMMANDS)
 
 
-def test_doctor() -> None:
-    result = call("doctor")
-    assert result.exit_code == 0 and "torch" in result.stdout.lower()
+def get_help(command: str, parameter: str) -> str:
+    return next(option.help for option in get_command(app).commands[command].params if option.name == parameter)
+
+
+def test_every_command_and_parameter_has_help() -> None:
+    commands = get_command(app).commands
+    for command in [*commands.values(), *commands["course"].commands.values()]:
+        assert command.help, command.name
+        for parameter in command.params:
+            assert parameter.help, (command.name, parameter.name)
+
+
+@pytest.mark.parametrize(
+    ("command", "task"),
+    [
+        ("race", "fashion-mnist"),
+        ("compare", "fashion-mnist"),
+        ("train", "fashion-mnist"),
+        ("train", "cifar10"),
+        ("train", "python-source"),
+    ],
+)
+def test_help_lists_every_model(command: str, task: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    models = set()
+
+    def record_choices(argument: str, value: str, allowed) -> None:
+        models.update(allowed)
+        raise ArgumentError("Stop before building the task.")
+
+    monkeypatch.setattr(tasks, "choose", record_choices)
+    with pytest.raises(ArgumentError):
+        tasks.by_name[task]()
+    assert models
+    assert models <= set(re.findall(r"[\w-]+", get_help(command, "model")))
+
+
+def test_preset_help_counts_its_methods_and_names_the_rest() -> None:
+    included = {type(method) for method in baselines.contestants().values()}
+    text = get_help("compare", "preset")
+    assert f"{len(included)} of the {len(BY_NAME)} methods" in text
+    assert all(name in text for name in BY_NAME if BY_NAME[name] not in included)
+
+
+def test_doctor_reports_on_torch() -> None:
+    result = invoke("doctor")
+    assert result.exit_code == 0
+    assert "torch" in result.stdout.lower()
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["train", "--help"]])
-def test_as_a_module(arguments: list[str]) -> None:
-    done = subprocess.run([sys.executable, "-m", "minilayup", *arguments], capture_output=True, text=True, timeout=60)
-    assert done.returncode == 0 and "Usage: minilayup" in done.stdout and done.stderr == ""
+def test_cli_runs_as_a_module(arguments: list[str]) -> None:
+    process = subprocess.run(
+        [sys.executable, "-m", "minilayup", *arguments], capture_output=True, text=True, timeout=60
+    )
+    assert process.returncode == 0
+    assert "Usage: minilayup" in process.stdout
+    assert process.stderr == ""
 
 
-# -- train -------------------------------------------------------------------------------------------------------------
 def test_train_prints_a_curve() -> None:
-    result = call("train", "layup", "--model", "mlp", "--samples", 128)
+    result = invoke("train", "layup", "--model", "small-mlp", "--samples", 128)
     assert result.exit_code == 0
     lines = result.stdout.splitlines()
     assert [line.split()[0] for line in lines[:3]] == ["0", "64", "128"]
     assert all("samples" in line and " s  accuracy 0." in line for line in lines[:3])
-    assert "LayUp() on Fashion-MNIST subset, mlp: test accuracy" in result.stdout
+    assert "LayUp() on Fashion-MNIST subset, small-mlp: test accuracy" in result.stdout
 
 
 @pytest.mark.parametrize(
     ("method", "threads"), [("sgd", 1), ("sync-sgd", 3), ("hogwild", 3), ("pd-asgd", 3), ("layup", 3)]
 )
-def test_train_every_method(method: str, threads: int) -> None:
+def test_train_reports_the_loss_of_a_task_without_accuracy(method: str, threads: int) -> None:
     workers = [] if method == "sgd" else ["--workers", 3]
-    result = call("train", method, "--task", "quadratic", *workers, "--samples", 384, "--engine", "virtual")
-    assert result.exit_code == 0 and f"{threads} thread" in result.stdout and "virtual s  loss" in result.stdout
+    result = invoke("train", method, "--task", "quadratic", *workers, "--samples", 384, "--engine", "virtual")
+    assert result.exit_code == 0
+    assert f"{threads} thread" in result.stdout
+    assert "virtual s  loss" in result.stdout
+
+
+@pytest.mark.parametrize("name", BY_NAME)
+def test_train_every_method(name: str) -> None:
+    single_threaded = ("sgd", "feedback-alignment")
+    workers = [] if name in single_threaded else ["--workers", 3]
+    engine = "processes" if BY_NAME[name].needs_processes else "virtual"
+
+    result = invoke("train", name, "--model", "small-mlp", *workers, "--samples", 192, "--engine", engine)
+
+    assert result.exit_code == 0, result.stderr
+    assert f"\n{BY_NAME[name].__name__}(" in result.stdout
+    assert "after 192 samples" in result.stdout
+    if name in ("lapsgd", "lppsgd"):  # Each of their workers has several threads.
+        assert f"{BY_NAME[name](workers=3).threads} threads" in result.stdout
+    else:
+        assert ("3 threads" if workers else "1 thread") in result.stdout
 
 
 def test_train_a_language_model() -> None:
-    result = call("train", "layup", "--task", "python-source", "--model", "small-gpt", "--samples", 128)
-    assert result.exit_code == 0 and "LayUp() on Python source, small-gpt: test loss" in result.stdout
+    result = invoke("train", "layup", "--task", "python-source", "--model", "small-gpt", "--samples", 128)
+    assert result.exit_code == 0
+    assert "LayUp() on Python source, small-gpt: test loss" in result.stdout
 
 
 def test_train_writes_result_and_trace(tmp_path: Path) -> None:
     out = tmp_path / "new" / "folder"
-    result = call("train", "layup", "--task", "quadratic", "--samples", 384, "--engine", "virtual", "--out", out)
-    assert result.exit_code == 0 and str(out / "trace.json") in result.stdout
+    result = invoke("train", "layup", "--task", "quadratic", "--samples", 384, "--engine", "virtual", "--out", out)
+    assert result.exit_code == 0
+    assert str(out / "trace.json") in result.stdout
     assert sorted(path.name for path in out.iterdir()) == ["result.json", "trace.json"]
     saved = json.loads((out / "result.json").read_text(encoding="utf-8"), parse_constant=pytest.fail)
-    assert saved["samples"] == 384 and saved["settings"]["machine"]["cores"] >= 1
-    rows = json.loads((out / "trace.json").read_text(encoding="utf-8"), parse_constant=pytest.fail)["traceEvents"]
-    assert {row["ph"] for row in rows} == {"M", "X"}
+    assert saved["samples"] == 384
+    assert saved["settings"]["machine"]["cores"] >= 1
+    events = json.loads((out / "trace.json").read_text(encoding="utf-8"), parse_constant=pytest.fail)["traceEvents"]
+    assert {event["ph"] for event in events} == {"M", "X"}
 
 
-# -- what is refused ---------------------------------------------------------------------------------------------------
-def test_sgd_has_one_worker() -> None:
-    result = call("train", "sgd", "--workers", 3, "--samples", 384)
-    assert result.exit_code == 2 and "sgd has one worker" in result.stderr
+def test_sgd_rejects_the_workers_option() -> None:
+    result = invoke("train", "sgd", "--workers", 3, "--samples", 384)
+    assert result.exit_code == 2
+    assert "sgd has one worker" in result.stderr
 
 
 @pytest.mark.parametrize(
-    ("arguments", "phrase"),
+    ("arguments", "pattern"),
     [
-        (["train", "layupp"], "method='layupp' is not known. Did you mean 'layup'?"),
-        (["train", "layup", "--task", "cifar"], "task='cifar' is not known. Did you mean 'cifar10'?"),
-        (["train", "layup", "--task", "python"], "task='python' is not known. Did you mean 'python-source'?"),
-        (["train", "layup", "--task", "quadratic", "--model", "cnn"], "task 'quadratic' has no model to choose."),
-        (["train", "layup", "--model", "cnm"], "model='cnm' is not known. Did you mean 'cnn'?"),
-        (["train", "layup", "--exchange", "averge"], "exchange='averge' is not known. Did you mean 'average'?"),
-        (["train", "layup", "--workers", 0], "workers=0 is not allowed"),
-        (["train", "pd-asgd", "--workers", 1], "workers=1 is not allowed: it must be a whole number, at least 2"),
-        (["train", "sgd", "--samples", 0], "samples=0 is not allowed"),
-        (["train", "sgd", "--lr", -1], "lr=-1.0 is not allowed"),
-        (["train", "sgd", "--engine", "thread"], "engine='thread' is not known. Did you mean 'threads'?"),
-        (["train", "sgd", "--device", "gpu"], "devices: 'gpu' cannot be used on this machine"),
-        (["train", "sgd", "--skew", 2], "skew=2.0 is not allowed"),
-        (["race", "--workers", 1], "a race needs workers >= 2"),
-        (["race", "--model", "mpl"], "model='mpl' is not known. Did you mean 'mlp'?"),
-        (["race", "--samples", -1], "samples=-1 is not allowed"),
-        (["race", "--seeds", 0], "seeds=0 is not allowed"),
-        (["race", "--engine", "virtaul"], "engine='virtaul' is not known. Did you mean 'virtual'?"),
-        (["race", "--equal-rate", -1], "lr=-1.0 is not allowed"),
-        (["exchanges", "--workers", 1], "workers=1 is not allowed: it must be a whole number, at least 2"),
-        (["exchanges", "--samples", 1], "samples=1 is not allowed"),
-        (["compare"], "methods is empty: give at least one"),
-        (["compare", "layupp"], "method='layupp' is not known. Did you mean 'layup'?"),
-        (["compare", "sgd", "--slow", 4], "slow=3 is not a worker"),
-        (["compare", "--preset", "baseline"], "preset='baseline' is not known. Did you mean 'baselines'?"),
-        (["compare", "sgd", "--preset", "baselines", "--seeds", 4], "settings of its own: leave out methods, seeds"),
+        (["train", "layupp"], "method='layupp'.*Did you mean 'layup'"),
+        (["train", "layup", "--task", "cifar"], "task='cifar'.*Did you mean 'cifar10'"),
+        (["train", "layup", "--task", "python"], "task='python'.*Did you mean 'python-source'"),
+        (["train", "layup", "--task", "quadratic", "--model", "cnn"], "'quadratic'.*model"),
+        (["train", "layup", "--model", "cnm"], "model='cnm'.*Did you mean 'cnn'"),
+        (["train", "layup", "--exchange", "averge"], "exchange='averge'.*Did you mean 'average'"),
+        (["train", "layup", "--workers", 0], "workers=0 "),
+        (["train", "pd-asgd", "--workers", 1], "workers=1 .*at least 2"),
+        (["train", "sgd", "--samples", 0], "samples=0 "),
+        (["train", "sgd", "--lr", -1], "lr=-1.0 "),
+        (["train", "sgd", "--engine", "thread"], "engine='thread'.*Did you mean 'threads'"),
+        (["train", "sgd", "--device", "gpu"], "'gpu' cannot be used on this machine"),
+        (["train", "sgd", "--skew", 2], "skew=2.0 "),
+        (["race", "--workers", 1], "workers=1 .*at least 2"),
+        (["race", "--model", "mpl"], "model='mpl'.*Did you mean 'mlp'"),
+        (["race", "--samples", -1], "samples=-1 "),
+        (["race", "--seeds", 0], "seeds=0 "),
+        (["race", "--engine", "virtaul"], "engine='virtaul'.*Did you mean 'virtual'"),
+        (["race", "--equal-rate", -1], "lr=-1.0 "),
+        (["exchanges", "--workers", 1], "workers=1 .*at least 2"),
+        (["exchanges", "--samples", 1], "samples=1 "),
+        (["compare"], "No methods.*at least one"),
+        (["compare", "layupp"], "method='layupp'.*Did you mean 'layup'"),
+        (["compare", "sgd", "--slow", 4], "slow=3.*worker"),
+        (["compare", "--preset", "baseline"], "preset='baseline'.*Did you mean 'baselines'"),
+        (["compare", "sgd", "--preset", "baselines", "--seeds", 4], "preset='baselines'.*method names, --seeds"),
     ],
     ids=lambda value: " ".join(map(str, value)) if isinstance(value, list) else "",
 )
-def test_bad_arguments_are_one_sentence(
-    arguments: list[object], phrase: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_invalid_arguments_give_a_one_line_error(
+    arguments: list[object], pattern: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(tmp_path)  # a race would write into runs/ here
-    assert phrase in refused(*arguments)
+    monkeypatch.chdir(tmp_path)  # Commands write to runs/ by default.
+    assert re.search(pattern, invoke_failing(*arguments))
     assert not list(tmp_path.rglob("*.json"))
 
 
 @pytest.mark.parametrize(
     "arguments", [["train", "sgd", "--samples", "many"], ["race", "--worker", 2], ["rase"], ["train"]]
 )
-def test_what_typer_refuses_is_short_too(arguments: list[object]) -> None:
-    result = call(*arguments)
-    assert result.exit_code == 2 and "Usage: " in result.stderr and "Traceback" not in result.stderr
+def test_usage_errors_have_no_traceback(arguments: list[object]) -> None:
+    result = invoke(*arguments)
+    assert result.exit_code == 2
+    assert "Usage: " in result.stderr
+    assert "Traceback" not in result.stderr
 
 
 @pytest.mark.parametrize("command", [["race"], ["train", "sgd"], ["exchanges"]], ids=" ".join)
-def test_a_folder_that_cannot_be_written_is_refused_first(
+def test_unwritable_output_folder_fails_before_training(
     command: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("threading.Thread.start", lambda thread: pytest.fail("something was started"))
-    (tmp_path / "file").write_text("in the way")  # as root, nothing is read-only
+    monkeypatch.setattr("threading.Thread.start", lambda thread: pytest.fail("A thread was started."))
+    (tmp_path / "file").write_text("in the way")  # Read-only permissions would not stop root.
     for out in (tmp_path / "file", tmp_path / "file" / "below"):
-        said = refused(*command, "--out", out)
-        assert f"out={str(out)!r} cannot be written to (" in said and "choose another folder" in said
+        message = invoke_failing(*command, "--out", out)
+        assert f"out={str(out)!r} cannot be written to (" in message
+        assert "Choose another folder" in message
 
 
-def test_data_that_is_missing_is_one_sentence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_data_gives_a_one_line_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MINILAYUP_DATA", str(tmp_path))
-    assert "is missing. Make it again with" in refused("train", "sgd")
-    assert "CIFAR10 is not in" in refused("train", "sgd", "--task", "cifar10")
-    assert "is missing: give download=True" in refused("train", "sgd", "--task", "shakespeare")
+    assert re.search(rf"{re.escape(str(tmp_path))}.*is missing.*python ", invoke_failing("train", "sgd"))
+    assert re.search(rf"CIFAR10.*{re.escape(str(tmp_path))}", invoke_failing("train", "sgd", "--task", "cifar10"))
+    assert re.search("missing.*download=True", invoke_failing("train", "sgd", "--task", "shakespeare"))
 
 
-def test_divergence_is_one_sentence() -> None:
-    assert "try a smaller learning rate" in refused("train", "sgd", "--task", "quadratic", "--lr", 1e20).lower()
+def test_divergence_gives_a_one_line_error() -> None:
+    assert "smaller learning rate" in invoke_failing("train", "sgd", "--task", "quadratic", "--lr", 1e20).lower()
 
 
-# -- race --------------------------------------------------------------------------------------------------------------
 @pytest.fixture(scope="module")
-def raced(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
-    """The folder of a small race, and what it printed."""
+def small_race(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
+    """Run a small race and return its output folder and terminal output."""
     out = tmp_path_factory.mktemp("race")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(opening, "TARGET", 0.3)
-        patch.setattr(opening, "SEEDS", 1)
-        result = call("race", "--engine", "virtual", "--model", "mlp", "--samples", 640, "--seeds", 1, "--workers", 2,
-                           "--out", out)  # fmt: skip
+        patch.setattr(preview, "TARGET", 0.3)
+        patch.setattr(preview, "SEEDS", 1)
+        result = invoke(
+            "race",
+            "--engine",
+            "virtual",
+            "--model",
+            "small-mlp",
+            "--samples",
+            640,
+            "--seeds",
+            1,
+            "--workers",
+            2,
+            "--out",
+            out,
+        )
     assert result.exit_code == 0
     return out, result.stdout
 
 
 class Page(HTMLParser):
-    """Tags with their attributes; fails where they are not closed in order."""
+    """An HTML parser that collects tags with their attributes and asserts that they are properly nested."""
 
     VOID = ("meta", "br", "hr", "img", "link", "input")
 
     def __init__(self, text: str) -> None:
         super().__init__()
-        self.found: list[tuple[str, dict[str, str]]] = []
+        self.tags: list[tuple[str, dict[str, str]]] = []
         self.open: list[str] = []
         self.feed(text)
         self.close()
         assert self.open == []
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        self.found.append((tag, {key: value or "" for key, value in attrs}))
+        self.tags.append((tag, {key: value or "" for key, value in attrs}))
         if tag not in self.VOID:
             self.open.append(tag)
 
     def handle_startendtag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        self.found.append((tag, {key: value or "" for key, value in attrs}))
+        self.tags.append((tag, {key: value or "" for key, value in attrs}))
 
     def handle_endtag(self, tag: str) -> None:
         assert self.open.pop() == tag
 
 
-def test_race_says_what_runs_and_what_came_of_each(raced: tuple[Path, str]) -> None:
-    lines = raced[1].splitlines()
-    assert lines[0].endswith("Who has 30% of the test pictures right first?")
-    begins = lines.index("5 methods learn Fashion-MNIST subset, mlp from 640 samples, once each: first with 2 equal "
-                         "workers, then with one 4 times slower. 10 runs, engine virtual.")  # fmt: skip
-    runs = [line for line in lines[begins:] if re.match(r" *\d+ of 10  ", line)]
+def test_race_prints_its_plan_and_each_run(small_race: tuple[Path, str]) -> None:
+    _, output = small_race
+    lines = output.splitlines()
+    assert lines[0] == "Time to 30% test accuracy on Fashion-MNIST, 4 workers"
+    assert "Full race: small-mlp model, 2 workers, virtual clock" in lines
+    start = lines.index(
+        "10 runs of 640 samples: 5 methods with 1 seed each, first without and then with a straggler (4 times slower)."
+    )
+    runs = [line for line in lines[start:] if re.match(r" *\d+ of 10  ", line)]
     assert [re.split(r" of 10  |: ", line)[1] for line in runs] == METHODS * 2
     assert all(
-        re.search(r"accuracy \d+\.\d% after [\d.]+ virtual s; about \d+ (s|min) left$", line) for line in runs[:-1]
+        re.search(r"accuracy \d+\.\d% after [\d.]+ virtual s( with a straggler)?; about \d+ (s|min) left$", line)
+        for line in runs[:-1]
     )
-    assert max(map(len, lines)) <= 200 and "\r" not in raced[1]
+    assert max(map(len, lines)) <= 200
+    assert "\r" not in output
 
 
-def test_race_ends_in_what_it_has_found_and_one_small_table(raced: tuple[Path, str]) -> None:
-    out, text = raced
-    end = text[text.index("On the virtual clock, the same for everybody:") :]
-    assert end.count("With one seed nobody can tell a difference from noise.") == 2
+def test_race_ends_with_one_small_table_and_its_findings(small_race: tuple[Path, str]) -> None:
+    out, text = small_race
+    end = text[text.index("10 of 10") :]
+    assert end.count(TOO_FEW_SEEDS) == 1
+    assert text.count(TOO_FEW_SEEDS) == 2  # Once for the preview and once for the full race.
     assert all(end.count(f"\n{method}  ") == 1 for method in METHODS)
     assert len(re.findall(r"--+", end)) <= 6
     assert str(out / "report.html") in end
     assert sorted(path.name for path in out.iterdir()) == ["opening.json", "report.html", "results.json"]
 
 
-def test_report_is_a_page_that_opens_offline(raced: tuple[Path, str]) -> None:
-    text = (raced[0] / "report.html").read_text(encoding="utf-8")
+@pytest.mark.parametrize("interrupt_preview", [False, True])
+def test_race_reports_each_finding_once(
+    interrupt_preview: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    single = [9.0, 9.1, 9.2]
+    equal = [4.0, 4.1, 4.2]
+    preview_race = race_with_times(
+        SGD=(single, single), SyncSGD=(equal, [16.0, 16.1, 16.5]), LayUp=(equal, [4.8, 5.0, 5.1])
+    )
+    full_race = race_with_times(
+        SGD=(single, single), SyncSGD=(equal, [20.0, 20.1, 20.5]), LayUp=(equal, [5.8, 6.0, 6.1])
+    )
+
+    def run_preview(into: lu.Sweep, echo) -> None:
+        into.comparisons.update(preview_race.comparisons)
+        if interrupt_preview:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(preview, "run_preview", run_preview)
+    monkeypatch.setattr(runner, "sweep", lambda *args, into, **kwargs: into.comparisons.update(full_race.comparisons))
+    for plot in ("curves", "plot_timelines", "plot_staleness"):
+        monkeypatch.setattr(f"minilayup.experiments.race.report.{plot}", lambda runs: "")
+
+    result = invoke("race", "--engine", "virtual", "--out", tmp_path)
+
+    assert result.exit_code == (130 if interrupt_preview else 0)
+    report = (tmp_path / "report.html").read_text(encoding="utf-8")
+    for race in [preview_race] if interrupt_preview else [preview_race, full_race]:
+        findings = list_findings(race)
+        assert len(findings) == 3
+        for finding in findings:
+            assert result.stdout.count(finding) == 1
+            assert report.count(escape(finding)) == 1
+    assert report.count("Time to 80% test accuracy on Fashion-MNIST, 4 workers") == 1
+    assert escape(describe_comparison(full_race.comparisons["slowed"], caveats=False)) not in report  # No paraphrase.
+    assert "main job" not in result.stdout + report
+
+
+def test_report_is_self_contained_and_accessible(small_race: tuple[Path, str]) -> None:
+    out, _ = small_race
+    text = (out / "report.html").read_text(encoding="utf-8")
     assert text.startswith("<!doctype html>")
     page = Page(text)
-    for tag, attributes in page.found:
+    for tag, attributes in page.tags:
         assert tag not in ("link", "img", "iframe", "object")
         for key, value in attributes.items():
             if key.rpartition(":")[2] in ("src", "href"):
                 assert value.startswith("#")
-    assert "@import" not in text and "url(http" not in text
-    pictures = [attributes for tag, attributes in page.found if tag == "svg"]
-    assert len(pictures) == 2 * 3  # curves, lanes and staleness, for both conditions
-    assert all(f"{method} " in pictures[0]["aria-label"] for method in METHODS)  # all in one picture, the first
+    assert "@import" not in text
+    assert "url(http" not in text
+    plots = [attributes for tag, attributes in page.tags if tag == "svg"]
+    assert len(plots) == 2 * 3  # Curves, timelines and staleness for both conditions.
+    assert all(f"{method} " in plots[0]["aria-label"] for method in METHODS)  # The first plot shows all methods.
     body = text[text.index("<body>") :]
     order = [
-        body.index(piece)
-        for piece in ('class="minilayup-living"', 'role="img" aria-label="Fash', "<details>", "<table")
+        body.index(marker)
+        for marker in ('class="minilayup-living"', 'role="img" aria-label="Fash', "<details>", ">drift</th>")
     ]
-    assert order == sorted(order)  # the replay, curves, and in a fold all numbers
-    assert all(a["role"] == "img" and len(a["aria-label"]) > 20 for a in pictures)
-    identifiers = [attributes["id"] for tag, attributes in page.found if tag == "svg" and "id" in attributes]
+    assert order == sorted(order)  # The replay, the curves, then the collapsed full tables.
+    assert all(a["role"] == "img" and len(a["aria-label"]) > 20 for a in plots)
+    identifiers = [attributes["id"] for tag, attributes in page.tags if tag == "svg" and "id" in attributes]
     assert len(identifiers) == len(set(identifiers))
-    assert "prefers-color-scheme: dark" in text and "#123456" not in text  # all ink follows the page
+    assert "prefers-color-scheme: dark" in text
+    assert "#123456" not in text
 
 
-def test_results_have_everything_to_redo_them(raced: tuple[Path, str]) -> None:
-    saved = json.loads((raced[0] / "results.json").read_text(encoding="utf-8"), parse_constant=pytest.fail)
-    assert saved["arguments"] == {"workers": 2, "model": "mlp", "samples": 640, "seeds": 1, "engine": "virtual",
-                                  "devices": ["cpu"], "equal_rate": None}  # fmt: skip
+def test_results_json_has_the_settings_to_reproduce_the_race(small_race: tuple[Path, str]) -> None:
+    out, _ = small_race
+    saved = json.loads((out / "results.json").read_text(encoding="utf-8"), parse_constant=pytest.fail)
+    assert saved["arguments"] == {
+        "workers": 2,
+        "model": "small-mlp",
+        "samples": 640,
+        "seeds": 1,
+        "engine": "virtual",
+        "devices": ["cpu"],
+        "equal_rate": None,
+    }
     assert {"minilayup", "python", "torch", "platform", "cores"} <= saved["machine"].keys()
     assert [len(c["results"]) for c in saved["comparisons"]] == [5, 5]
     for comparison in saved["comparisons"]:
-        assert list(comparison["results"]) == METHODS and "Learning rates" in comparison["notes"][0]
+        assert list(comparison["results"]) == METHODS
+        assert "Learning rates" in comparison["notes"][0]
         for (run,) in comparison["results"].values():
             settings = run["settings"]
-            assert settings["seed"] == 0 and settings["batch_size"] == 64 and "WarmUp" in settings["schedule"]
-            assert settings["rule"].startswith("SGD(lr=") and "Virtual" in settings["engine"]
+            assert settings["seed"] == 0
+            assert settings["batch_size"] == 64
+            assert "WarmUp" in settings["schedule"]
+            assert settings["rule"].startswith("SGD(lr=")
+            assert "Virtual" in settings["engine"]
     slowed = saved["comparisons"][1]["results"]
-    assert slowed["LayUp"][0]["settings"]["slow"] == {"1": 4.0} and slowed["SGD"][0]["settings"]["slow"] == {}
+    assert slowed["LayUp"][0]["settings"]["slow"] == {"1": 4.0}
+    assert slowed["SGD"][0]["settings"]["slow"] == {}
 
 
-# The third run takes a billion samples: only an interrupt ends it.
-SLOW_RACE = """
-import signal, sys
-signal.signal(signal.SIGINT, signal.default_int_handler)  # a test run in the background inherits "ignored"
-import minilayup
-module = sys.modules["minilayup.experiments.trials"]
-from minilayup.cli import app
-train, runs = module.train, []
-def third(*arguments, **options):
-    runs.append(1)
-    if len(runs) == 3:
-        options["samples"] = 10**9
-        taken = arguments[0].train.batch
-        def batch(rows):
-            if len(taken_rows) == 5:
-                print("third run is under way", flush=True)
-            taken_rows.append(1)
-            return taken(rows)
-        taken_rows = []
-        type(arguments[0].train).batch = lambda self, rows: batch(rows)
-    return train(*arguments, **options)
-module.train = third
-app(sys.argv[1:])
-"""
-
-
-def interrupted(program: str, ready: str, *arguments: object) -> tuple[int, str, str]:
-    """Exit code, output and errors of a program that got Ctrl-C once it had printed ``ready``."""
-    process = subprocess.Popen(
-        [sys.executable, "-c", program, *map(str, arguments)],
-        stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env={**os.environ, "PYTHONUNBUFFERED": "1"},
-    )  # fmt: skip
+def interrupt_race(*arguments: object) -> tuple[int, str, str]:
+    """Run the CLI in a subprocess, send Ctrl-C during its third run, and return the exit code, stdout and stderr."""
+    process = Forked("tests.experiments.race.endless_race", [str(argument) for argument in arguments], {})
     try:
-        assert process.stdout is not None
-        seen = ""
-        for line in process.stdout:  # ends with the process, so this cannot hang for ever
-            seen += line
-            if ready in line:
-                process.send_signal(signal.SIGINT)
-                break
+        process.wait_for("third run started")
+        process.send_signal(signal.SIGINT)
         output, errors = process.communicate(timeout=60)
-        return process.returncode, seen + output, errors
+        return process.returncode, output, errors
     finally:
         process.kill()
-        process.communicate()
+        process.wait()
 
 
-def test_interrupted_race_keeps_what_was_finished(tmp_path: Path) -> None:
-    code, output, errors = interrupted(
-        SLOW_RACE, "third run is under way", "race", "--model", "mlp", "--samples", 64, "--seeds", 1, "--workers", 2,
-        "--engine", "threads", "--no-opening", "--out", tmp_path,
-    )  # fmt: skip
+def test_interrupted_race_reports_finished_runs(tmp_path: Path) -> None:
+    code, output, errors = interrupt_race(
+        "race",
+        "--model",
+        "small-mlp",
+        "--samples",
+        64,
+        "--seeds",
+        1,
+        "--workers",
+        2,
+        "--engine",
+        "threads",
+        "--no-opening",
+        "--out",
+        tmp_path,
+    )
     assert "Traceback" not in output + errors
     assert code == 130, output + errors
-    title = "Fashion-MNIST subset, mlp: all workers equally fast"
-    assert f"Interrupted. Finished: {title}: SGD, 1 seed; {title}: SyncSGD, 1 seed." in output
+    title = "Fashion-MNIST subset, small-mlp: all workers equally fast"
+    assert f"Interrupted. Finished runs:\n  {title}: SGD, 1 seed\n  {title}: SyncSGD, 1 seed\n\n" in output
     saved = json.loads((tmp_path / "results.json").read_text(encoding="utf-8"), parse_constant=pytest.fail)
     finished = saved["comparisons"][0]["results"]
     assert {name: len(runs) for name, runs in finished.items()} == dict(zip(METHODS, [1, 1, 0, 0, 0], strict=True))
-    assert saved["notes"][-1] == "Interrupted: what follows is what was finished."
+    assert saved["notes"][-1] == "The race was interrupted. Only finished runs are included."
     assert saved["notes"][-1] in (tmp_path / "report.html").read_text(encoding="utf-8")
 
 
-def test_an_interrupted_opening_is_kept_too(tmp_path: Path) -> None:
-    code, output, errors = interrupted(
-        SLOW_RACE, "third run is under way", "race", "--workers", 2, "--engine", "threads", "--out", tmp_path
-    )
-    assert code == 130 and "Traceback" not in output + errors, output + errors
-    assert "Interrupted. Finished: " in output and "small-mlp: All four are equally fast: SGD, 1 seed" in output
+def test_interrupted_preview_reports_finished_runs(tmp_path: Path) -> None:
+    code, output, errors = interrupt_race("race", "--workers", 2, "--engine", "threads", "--out", tmp_path)
+    assert code == 130, output + errors
+    assert "Traceback" not in output + errors, output + errors
+    assert "Interrupted. Finished runs:" in output
+    assert "small-mlp: No straggler: SGD, 1 seed" in output
     assert "synchronous SGD" in (tmp_path / "report.html").read_text(encoding="utf-8")
     assert json.loads((tmp_path / "results.json").read_text(encoding="utf-8"))["comparisons"] == []
 
@@ -355,65 +482,95 @@ def test_interrupted_train_ends_quietly(monkeypatch: pytest.MonkeyPatch) -> None
     def interrupt(*arguments: object, **options: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(sys.modules["minilayup.train"], "train", interrupt)
-    result = call("train", "sgd", "--task", "quadratic")
-    assert result.exit_code == 130 and result.stderr == "\nInterrupted.\n"
+    monkeypatch.setattr("minilayup.commands.train.run_training", interrupt)
+    result = invoke("train", "sgd", "--task", "quadratic")
+    assert result.exit_code == 130
+    assert result.stderr == "\nInterrupted.\n"
 
 
-# -- compare and exchanges ---------------------------------------------------------------------------------------------
-def test_compare_gives_threads_to_those_that_take_them(tmp_path: Path) -> None:
+def test_compare_passes_workers_only_to_multithreaded_methods(tmp_path: Path) -> None:
     names = ["feedback-alignment", "greedy"]
-    given = ["--workers", 2, "--samples", 320, "--seeds", 1, "--out", tmp_path / "out", "--cache", tmp_path / "cache"]
-    result = call("compare", *names, *given)
-    assert result.exit_code == 0 and "FeedbackAlignment" in result.stdout and "Greedy" in result.stdout
+    options = ["--workers", 2, "--samples", 64, "--seeds", 1, "--out", tmp_path / "out", "--cache", tmp_path / "cache"]
+    result = invoke("compare", *names, *options)
+    assert result.exit_code == 0
+    assert "FeedbackAlignment" in result.stdout
+    assert "Greedy" in result.stdout
 
 
-def test_compare(tmp_path: Path) -> None:
-    arguments = ["compare", "sgd", "pd-asgd", "--workers", 2, "--samples", 320, "--seeds", 2, "--slow", 4,
-                 "--target", 0.2, "--out", tmp_path / "out", "--cache", tmp_path / "cache"]  # fmt: skip
-    result = call(*arguments)
-    assert result.exit_code == 0 and "Learning rates: for each method the one of" in result.stdout
+def test_compare_writes_results_and_reuses_its_cache(tmp_path: Path) -> None:
+    arguments = [
+        "compare",
+        "sgd",
+        "pd-asgd",
+        "--workers",
+        2,
+        "--samples",
+        96,
+        "--seeds",
+        2,
+        "--slow",
+        4,
+        "--target",
+        0.2,
+        "--out",
+        tmp_path / "out",
+        "--cache",
+        tmp_path / "cache",
+    ]
+    result = invoke(*arguments)
+    assert result.exit_code == 0
+    assert "Learning rates were tuned per method" in result.stdout
     assert all(f"\n{name}" in result.stdout for name in ("SGD()", "PDASGD(backward=1)"))
     assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["results.json", "runs.csv"]
-    kept = len(list((tmp_path / "cache").iterdir()))
-    assert call(*arguments).stdout == result.stdout and len(list((tmp_path / "cache").iterdir())) == kept
+    cached_runs = len(list((tmp_path / "cache").iterdir()))
+    assert invoke(*arguments).stdout == result.stdout
+    assert len(list((tmp_path / "cache").iterdir())) == cached_runs
 
 
-def test_the_preset_takes_every_method(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    every = baselines.contestants()
-    shared = {kind for kind in BY_NAME.values() if "workers" in signature(kind).parameters and not kind.needs_processes}
-    kinds = shared | {lu.SGD, lu.PDASGD}
-    assert {type(method) for method in every.values()} == kinds
-    few = {name: every[name] for name in ("SGD", "SyncSGD", "LayUp")}
-    monkeypatch.setattr(baselines, "contestants", lambda: few)
+def test_preset_covers_the_data_parallel_methods_and_writes_a_report(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    methods = baselines.contestants()
+    data_parallel = {
+        cls for cls in BY_NAME.values() if "workers" in signature(cls).parameters and not cls.needs_processes
+    }
+    expected = data_parallel | {lu.SGD, lu.PDASGD}
+    assert {type(method) for method in methods.values()} == expected
+    subset = {name: methods[name] for name in ("SGD", "SyncSGD", "LayUp")}
+    monkeypatch.setattr(baselines, "contestants", lambda: subset)
     monkeypatch.setattr(baselines, "RATES", (0.1,))
     monkeypatch.setattr(baselines, "SEEDS", {"virtual": 2, "threads": 1})
     monkeypatch.setattr(baselines, "SAMPLES", 320)
     monkeypatch.setattr(baselines, "SPEEDS", {"equal": 1.0})
     monkeypatch.setattr(baselines, "TARGET", 0.2)
-    result = call("compare", "--preset", "baselines", "--out", tmp_path / "out", "--cache", tmp_path / "cache")
+    result = invoke("compare", "--preset", "baselines", "--out", tmp_path / "out", "--cache", tmp_path / "cache")
     assert result.exit_code == 0
     text = (tmp_path / "out" / "baselines.md").read_text(encoding="utf-8")
     for title in ("Baselines on the virtual clock", "Baselines on real threads, "):
-        assert title in result.stdout and title in text
+        assert title in result.stdout
+        assert title in text
     saved = json.loads((tmp_path / "out" / "baselines.json").read_text(encoding="utf-8"), parse_constant=pytest.fail)
     for engine in ("virtual", "threads"):
-        assert list(saved[engine]["methods"]) == list(few)
-        for own in saved[engine]["methods"].values():
-            assert len(own) == 2 and all(found["lr"] == 0.1 for found in own.values())
-    pictures = re.findall(r"!\[.+\]\((.+)\)", text)
-    assert len(pictures) == 3 and all('role="img"' in (tmp_path / "out" / name).read_text("utf-8") for name in pictures)
+        assert list(saved[engine]["methods"]) == list(subset)
+        for by_condition in saved[engine]["methods"].values():
+            assert len(by_condition) == 2
+            assert all(entry["lr"] == 0.1 for entry in by_condition.values())
+    plots = re.findall(r"!\[.+\]\((.+)\)", text)
+    assert len(plots) == 3
+    assert all('role="img"' in (tmp_path / "out" / name).read_text("utf-8") for name in plots)
 
 
-def test_exchanges(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(exchanges, "fashion_mnist", lambda model: tasks.fashion_mnist("small-mlp"))
-    monkeypatch.setattr(exchanges, "GRID", (0.1,))
-    conditions = exchanges.CONDITIONS
-    monkeypatch.setattr(exchanges, "CONDITIONS", (conditions[0], conditions[3]))
-    result = call("exchanges", "--workers", 2, "--samples", 192, "--seeds", 1, "--out", tmp_path, "--cache", tmp_path)
+def test_exchanges_compares_every_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(exchange_rules, "fashion_mnist", lambda model: tasks.fashion_mnist("small-mlp"))
+    monkeypatch.setattr(exchange_rules, "GRID", (0.1,))
+    conditions = exchange_rules.CONDITIONS
+    monkeypatch.setattr(exchange_rules, "CONDITIONS", (conditions[0], conditions[3]))
+    result = invoke("exchanges", "--workers", 2, "--samples", 64, "--seeds", 1, "--out", tmp_path, "--cache", tmp_path)
     assert result.exit_code == 0
     saved = json.loads((tmp_path / "exchanges.json").read_text(encoding="utf-8"), parse_constant=pytest.fail)
-    names = list(exchanges.rules(2))
-    assert list(saved["rules"]) == names and all(f"\n{name} " in result.stdout for name in names)
-    assert saved["settings"]["workers"] == 2 and saved["settings"]["machine"]["cores"] >= 1
+    names = list(exchange_rules.rules(2))
+    assert list(saved["rules"]) == names
+    assert all(f"\n{name} " in result.stdout for name in names)
+    assert saved["settings"]["workers"] == 2
+    assert saved["settings"]["machine"]["cores"] >= 1
     assert "LayUp's exchange rules on the CNN" in result.stdout

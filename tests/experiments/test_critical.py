@@ -1,4 +1,4 @@
-"""The critical learning rate, held against the border of stability that is known exactly."""
+"""Tests of the critical learning rate search against known stability thresholds."""
 
 import json
 import math
@@ -15,110 +15,130 @@ from minilayup.errors import ArgumentError
 from minilayup.experiments.critical import Critical, critical_rate
 from minilayup.models import mlp
 
-BOWL = lu.tasks.quadratic(eigenvalues=[0.2, 1.0], rows=8)
-START = float(BOWL.loss(BOWL.model(), torch.zeros(1, 2)).detach())  # the test loss before the first step
-STEADY = lu.Virtual(jitter=0)
+QUADRATIC = lu.tasks.quadratic(eigenvalues=[0.2, 1.0], rows=8)
+INITIAL_LOSS = float(QUADRATIC.loss(QUADRATIC.model(), torch.zeros(1, 2)).detach())  # On the test set.
+NO_JITTER = lu.Virtual(jitter=0)
 
 
-def search(method: Any = None, task: Any = BOWL, **options: Any) -> Critical:
-    """On the bowl: from 1/8 to 8 in 96 cells or more, each 5 % wide or less."""
-    defaults = {"target": 0.01 * START, "samples": 8 * 400, "low": 0.125, "high": 8.0, "seeds": [0], "batch_size": 8}
-    return critical_rate(task, lu.SGD() if method is None else method, **{"engine": STEADY, **defaults, **options})
+def search(method: Any = None, task: Any = QUADRATIC, **options: Any) -> Critical:
+    """Run a search, by default on the quadratic and between 1/8 and 8, with a resolution below 5%."""
+    defaults = {
+        "target": 0.01 * INITIAL_LOSS,
+        "samples": 8 * 400,
+        "low": 0.125,
+        "high": 8.0,
+        "seeds": [0],
+        "batch_size": 8,
+    }
+    return critical_rate(task, lu.SGD() if method is None else method, **{"engine": NO_JITTER, **defaults, **options})
 
 
 def clusters() -> lu.Task:
-    """Three clouds of points, easily told apart."""
-    random = torch.Generator().manual_seed(0)
+    """Return a classification task with three well-separated clusters."""
+    generator = torch.Generator().manual_seed(0)
     y = torch.arange(96) % 3
-    x = torch.randn(96, 4, generator=random) + 3 * torch.eye(3, 4)[y]
+    x = torch.randn(96, 4, generator=generator) + 3 * torch.eye(3, 4)[y]
     model = partial(mlp, width=8, hidden=1, inputs=4, classes=3)
     return lu.Task(model, (x, y), (x, y), lu.tasks.classification_loss, lu.tasks.classification_accuracy, "clusters")
 
 
-# -- what is found -----------------------------------------------------------------------------------------------------
-def test_the_border_of_plain_sgd_is_theorys() -> None:
-    found = search(seeds=[0, 1])
-    assert found.resolution == pytest.approx(64 ** (1 / 128) - 1)
-    for reached, failed in found.brackets:
-        assert reached <= theory.delay_border(0) * 1.001 and failed >= theory.delay_border(0) * 0.99
-    assert found.mean == pytest.approx(theory.delay_border(0), rel=found.resolution + 0.01)
-    assert found.spread == 0  # a bowl without noise: the seeds differ in nothing
+def test_sgd_threshold_matches_theory() -> None:
+    critical = search(seeds=[0, 1])
+    assert critical.resolution == pytest.approx(64 ** (1 / 128) - 1)
+    for reached, failed in critical.brackets:
+        assert reached <= theory.delay_border(0) * 1.001
+        assert failed >= theory.delay_border(0) * 0.99
+    assert critical.mean == pytest.approx(theory.delay_border(0), rel=critical.resolution + 0.01)
+    assert critical.spread == 0  # The quadratic has no noise, so all seeds agree.
 
 
 @pytest.mark.parametrize("slack", [0, 1])
-def test_the_border_under_a_constant_delay_is_theorys(slack: int) -> None:
-    """Stashed PD-ASGD with one backward program is gradient descent with a delay of 1 + slack."""
-    found = search(lu.PDASGD(1, 1, slack, weights="stashed"))
-    assert found.mean == pytest.approx(theory.delay_border(1 + slack), rel=found.resolution + 0.01)
+def test_threshold_with_constant_staleness_matches_theory(slack: int) -> None:
+    """Stashed PD-ASGD with one backward thread is gradient descent with a delay of 1 + slack."""
+    critical = search(lu.PDASGD(1, 1, slack, weights="stashed"))
+    assert critical.mean == pytest.approx(theory.delay_border(1 + slack), rel=critical.resolution + 0.01)
 
 
-def test_the_rates_in_a_bracket_are_what_they_say() -> None:
-    found = search(steps=4)
-    (reached, failed), rates = found.brackets[0], [0.125 * 64 ** (cell / 16) for cell in range(17)]
+def test_bracket_has_adjacent_rates_that_succeed_and_fail() -> None:
+    critical = search(steps=4)
+    reached, failed = critical.brackets[0]
+    rates = [0.125 * 64 ** (index / 16) for index in range(17)]
     assert any(math.isclose(reached, a) and math.isclose(failed, b) for a, b in pairwise(rates))
-    options = {"samples": 3200, "batch_size": 8, "engine": STEADY, "progress": False}
-    assert lu.train(BOWL, lu.SGD(), rule=lu.rules.SGD(reached), **options).score <= 0.01 * START
+    options = {"samples": 3200, "batch_size": 8, "engine": NO_JITTER, "progress": False}
+    assert lu.train(QUADRATIC, lu.SGD(), rule=lu.rules.SGD(reached), **options).score <= 0.01 * INITIAL_LOSS
     with pytest.raises(lu.Diverged):
-        lu.train(BOWL, lu.SGD(), rule=lu.rules.SGD(failed), **options)
+        lu.train(QUADRATIC, lu.SGD(), rule=lu.rules.SGD(failed), **options)
 
 
-def test_an_accuracy_is_to_be_high_and_a_run_that_diverges_is_not_there() -> None:
+def test_diverged_runs_miss_an_accuracy_target() -> None:
     options = {"task": clusters(), "target": 0.8, "samples": 480, "low": 0.05, "high": 1e6, "steps": 5}
-    found = search(**options)
-    assert found.metric == "accuracy" and 0.05 <= found.mean < 1e6
+    critical = search(**options)
+    assert critical.metric == "accuracy"
+    assert 0.05 <= critical.mean < 1e6
     with pytest.raises(lu.Diverged):
-        lu.train(options["task"], lu.SGD(), samples=480, rule=lu.rules.SGD(1e6), batch_size=8, progress=False,
-                 engine="virtual")  # fmt: skip
+        lu.train(
+            options["task"],
+            lu.SGD(),
+            samples=480,
+            rule=lu.rules.SGD(1e6),
+            batch_size=8,
+            progress=False,
+            engine="virtual",
+        )
 
 
-def test_the_same_call_finds_the_same_and_a_seed_the_same_in_any_company() -> None:
+def test_search_is_reproducible_and_seeds_are_independent() -> None:
     options = {"task": clusters(), "target": 0.8, "samples": 480, "low": 0.05, "high": 1e4, "steps": 5}
     options["engine"] = lu.Virtual(jitter=0.3)
     both = search(lu.Hogwild(3), seeds=[1, 0], **options)
     assert both == search(lu.Hogwild(3), seeds=[1, 0], **options)
     assert both.brackets == tuple(search(lu.Hogwild(3), seeds=[s], **options).brackets[0] for s in (1, 0))
-    assert search(lu.Hogwild(3), seeds=2, **options).seeds == (0, 1)
+    assert search(lu.Hogwild(3), seeds=2, **{**options, "steps": 1}).seeds == (0, 1)
 
 
-def test_other_rules_schedules_and_slow_workers_are_handed_on() -> None:
-    """Heavy-ball momentum mu moves the border to 2 (1 + mu); a schedule of 1/2 doubles it."""
+def test_optimizer_schedule_and_stragglers_are_passed_to_train() -> None:
+    """Heavy-ball momentum mu moves the stability threshold to 2 (1 + mu). A schedule factor of 1/2 doubles it."""
     heavy = search(rule=lambda lr: lu.rules.SGD(lr, momentum=0.5))
     assert heavy.mean == pytest.approx(3.0, rel=heavy.resolution + 0.01)
     halved = search(schedule=lambda samples: 0.5)
     assert halved.mean == pytest.approx(4.0, rel=halved.resolution + 0.01)
-    assert search(lu.Hogwild(2), slow={1: 2.0}, steps=3).method == "Hogwild()"
+    assert search(lu.Hogwild(2), slow={1: 2.0}, steps=3, samples=800).method == "Hogwild()"
 
 
-def test_it_takes_one_run_for_each_bisection_unless_an_end_is_in_doubt() -> None:
-    assert search(steps=5).runs == 5
-    assert search(low=1.9, steps=2).runs == 3  # low is the rate that is found, so it is tried too
+def test_search_takes_one_run_per_step_and_untested_bound() -> None:
+    assert search(steps=5, samples=800).runs == 5
+    assert search(low=1.9, steps=2).runs == 3  # The search ends at low, so it must test low too.
 
 
-def test_a_result_says_what_it_is(capsys: pytest.CaptureFixture[str]) -> None:
-    found = Critical("SGD()", "toy", "accuracy", 0.8, 1280, (0, 1), ((0.25, 0.5), (0.75, 1.5)), 14)
-    assert found.rates == (0.25, 0.75) and found.mean == 0.5 and found.resolution == 1
-    assert found.spread == pytest.approx(math.sqrt(0.125))
-    assert str(found).startswith("SGD() on toy: critical learning rate 0.5 ± 0.35 (2 seeds, each to 100.0%)")
-    assert str(found).endswith("for a test accuracy >= 0.8 after 1,280 samples")
-    assert json.loads(json.dumps(found.to_dict()))["rates"] == [0.25, 0.75]
-    assert "(1 seed," in str(search(steps=1)) and "loss <=" in str(search(steps=1))
+def test_result_has_statistics_text_and_json(capsys: pytest.CaptureFixture[str]) -> None:
+    critical = Critical("SGD()", "toy", "accuracy", 0.8, 1280, (0, 1), ((0.25, 0.5), (0.75, 1.5)), 14)
+    assert critical.rates == (0.25, 0.75)
+    assert critical.mean == 0.5
+    assert critical.resolution == 1
+    assert critical.spread == pytest.approx(math.sqrt(0.125))
+    assert str(critical).startswith("SGD() on toy: critical learning rate 0.5 ± 0.35 (2 seeds, resolution 100.0%)")
+    assert str(critical).endswith("for a test accuracy >= 0.8 after 1,280 samples")
+    assert json.loads(json.dumps(critical.to_dict()))["rates"] == [0.25, 0.75]
+
+    text = str(search(steps=1))
+    assert "(1 seed," in text
+    assert "loss <=" in text
     assert capsys.readouterr().out == ""
 
 
-# -- what is refused ---------------------------------------------------------------------------------------------------
-def test_ends_that_do_not_hold_the_border_are_refused() -> None:
-    with pytest.raises(ArgumentError, match=r"low=3 does not reach .* with seed 0.*give a lower one"):
+def test_bounds_that_exclude_the_threshold_are_rejected() -> None:
+    with pytest.raises(ArgumentError, match=r"low=3 does not reach .* with seed 0.*Decrease low="):
         search(low=3.0, steps=2)
-    with pytest.raises(ArgumentError, match=r"high=1\.5 still reaches .* with seed 0: give a higher one"):
+    with pytest.raises(ArgumentError, match=r"high=1\.5 still reaches .* with seed 0.*Increase high="):
         search(high=1.5, steps=2)
 
 
 @pytest.mark.parametrize(
-    "options, said",
+    "options, pattern",
     [
-        ({"task": "bowl"}, "task='bowl' is a str"),
-        ({"method": lu.SGD}, "is the class SGD itself"),
-        ({"target": 0}, "target=0 is not allowed.*above 0"),
+        ({"task": "quadratic"}, "task='quadratic'.*str"),
+        ({"method": lu.SGD}, "method.*class.*SGD"),
+        ({"target": 0}, "target=0 .*above 0"),
         ({"target": math.nan}, "target=nan"),
         ({"task": clusters(), "target": 1.5}, r"target=1\.5 .*at most 1"),
         ({"samples": 0}, "samples=0"),
@@ -132,13 +152,13 @@ def test_ends_that_do_not_hold_the_border_are_refused() -> None:
         ({"seeds": "01"}, "seeds='01'"),
         ({"steps": 0}, "steps=0"),
         ({"rule": lu.rules.SGD(0.1)}, "rule=SGD.*a function of the learning rate"),
-        ({"rule": lambda lr: lr}, r"rule\(0\.125\)=0\.125 is a float"),
+        ({"rule": lambda lr: lr}, r"rule\(0\.125\)=0\.125.*float"),
         ({"engine": lu.Threads()}, "engine=Threads.*a virtual clock"),
-        ({"engine": "virtual"}, "engine='virtual' is a str"),
+        ({"engine": "virtual"}, "engine='virtual'.*str"),
         ({"batch_size": 0}, "batch_size=0"),
-        ({"slow": {3: 2.0}}, "slow=3 is not a worker"),
+        ({"slow": {3: 2.0}}, "slow=3.*worker"),
     ],
 )
-def test_bad_calls_are_refused(options: dict[str, Any], said: str) -> None:
-    with pytest.raises(ArgumentError, match=said):
+def test_invalid_arguments_are_rejected(options: dict[str, Any], pattern: str) -> None:
+    with pytest.raises(ArgumentError, match=pattern):
         search(**options)

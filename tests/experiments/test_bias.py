@@ -1,0 +1,56 @@
+"""Tests for the measurement of gradient bias."""
+
+import pytest
+import torch
+from torch import nn
+
+import minilayup as lu
+from minilayup.experiments.bias import gradient_bias
+from tests.experiments.small_mlp import BATCH, NO_JITTER, make_task
+
+
+@pytest.mark.parametrize("method", [lu.SGD("layer"), lu.SyncSGD(3), lu.Hogwild(1)], ids=str)
+def test_bias_is_zero_without_staleness(method: lu.Method) -> None:
+    bias = gradient_bias(
+        make_task(), method, every=3, samples=30 * BATCH, batch_size=BATCH, engine=NO_JITTER, progress=False
+    )
+    assert len(bias.samples) == 3 * 10
+    assert all(s.cosine == pytest.approx(1, abs=1e-6) and s.norm == pytest.approx(1, abs=1e-6) for s in bias.samples)
+
+
+def test_bias_on_a_quadratic_matches_delayed_descent() -> None:
+    """On a quadratic with curvature 1, the gradient equals the weight, so the trajectory gives the stale gradient."""
+    task = lu.tasks.quadratic(eigenvalues=(1.0,))
+    rate = 0.1
+    bias = gradient_bias(
+        task,
+        lu.Hogwild(2, weights="stashed"),
+        every=1,
+        samples=40,
+        batch_size=1,
+        engine=NO_JITTER,
+        rule=lu.rules.SGD(lr=rate),
+        progress=False,
+    )
+    path = lu.theory.delayed_descent(rate, 1, 40)
+    norms = [sample.norm for sample in bias.samples[2:]]  # The first two batches read the same weights.
+    assert all(sample.cosine == pytest.approx(1) for sample in bias.samples[:10])
+    assert norms[:8] == pytest.approx([abs(path[k - 1] / path[k]) for k in range(2, 10)], rel=1e-4)
+
+
+@pytest.mark.parametrize("method", [lu.Hogwild(3), lu.LayUp(2), lu.PDASGD(1, 2)], ids=str)
+def test_measuring_does_not_change_a_virtual_run(method: lu.Method) -> None:
+    def loss_with_dropout(module: nn.Module, batch: tuple[torch.Tensor, torch.Tensor]) -> torch.Tensor:
+        x, y = batch
+        return lu.tasks.classification_loss(module, (nn.functional.dropout(x, 0.2), y))
+
+    task = make_task()
+    task.loss = loss_with_dropout
+    options = {"samples": 30 * BATCH, "batch_size": BATCH, "engine": "virtual", "progress": False}
+    reference = lu.train(task, method, **options)
+    bias = gradient_bias(task, method, every=2, **options)
+    assert bias.seconds > 0
+    assert str(method) == bias.result.method
+    assert bias.result.seconds == reference.seconds
+    for actual, expected in zip(bias.result.model.parameters(), reference.model.parameters(), strict=True):
+        assert torch.equal(actual, expected)

@@ -1,0 +1,151 @@
+"""Tests for the verdicts, tables, plots and files of a `Comparison`."""
+
+import csv
+import json
+import math
+from html.parser import HTMLParser
+from pathlib import Path
+
+import pytest
+
+import minilayup as lu
+from minilayup.runtime.results.table import Table
+from tests.experiments.helpers import METHODS, compare, runs_with_scores, toy_task
+
+COLUMNS = ["method", "threads", "s to 80%", "samples/virtual s", "final accuracy"]
+ROWS = [["SGD", "1", "12.3 ± 4.5", "1,234", "82.1% ± 0.3"], ["PD-ASGD 1F:1B", "2", "never", "99", "7.0% ± 0.3"]]
+
+
+def test_verdicts_separate_significant_differences_from_noise() -> None:
+    rising = [[0.1, 0.8], [0.1, 0.81], [0.1, 0.79], [0.1, 0.8]]
+    comparison = lu.Comparison(
+        "four seeds",
+        {
+            "quick": runs_with_scores(*rising, seconds=1.0),
+            "slow": runs_with_scores(*rising, seconds=10.0),
+            "similar": runs_with_scores([0.1, 0.83], [0.1, 0.77], [0.1, 0.79], [0.1, 0.8], seconds=1.0),
+            "late": runs_with_scores([0.1, 0.8], [0.1, 0.2], [0.1, 0.8], [0.1, 0.8]),
+        },
+        target=0.5,
+    )
+    verdicts = comparison.verdicts()
+    assert set(verdicts) == {"quick", "slow", "similar"}  # "late" misses the target with one seed.
+    assert verdicts["slow"].startswith("slower, p ")
+    assert {verdicts["quick"], verdicts["similar"]} & {"fastest"}
+    assert [verdict for verdict in verdicts.values() if verdict.startswith("unclear, p ")]
+    comparison.target = None
+    assert comparison.verdicts()["late"].startswith("unclear")
+    from_the_start = lu.Comparison(
+        "easy", {"a": runs_with_scores([0.5], [0.5]), "b": runs_with_scores([0.5], [0.5])}, target=0.1
+    )
+    assert from_the_start.verdicts() == {"a": "fastest", "b": "unclear, p 1.00"}
+    assert lu.Comparison("one seed", {"a": runs_with_scores([0.5]), "b": runs_with_scores([0.6])}).verdicts() == {}
+
+
+def test_table_has_one_row_per_method_and_explains_caveats() -> None:
+    comparison = compare(METHODS, target=0.99)
+    table = comparison.table()
+    assert table.columns == [
+        "method",
+        "threads",
+        "lr",
+        "virtual s to 99%",
+        "samples to 99%",
+        "against the best",
+        "final accuracy",
+        "samples/virtual s",
+        "waiting",
+        "staleness",
+        "max",
+        "drift",
+        "MB put",
+    ]
+    assert [row[0] for row in table.rows] == [str(method) for method in METHODS]
+    assert all(len(row) == len(table.columns) for row in table.rows)
+    assert all(row[3:5] == ["never"] * 2 for row in table.rows)
+    text = str(table)
+    assert "Mean ± standard deviation over 2 seeds; times in virtual s." in text
+    assert "differ in updates per sample" in text  # Because of SyncSGD.
+    assert "do not use 2 threads, so compare them by samples rather than time: SGD() (1)." in text
+    lines = text.splitlines()
+    assert len({len(line) for line in lines[2:9]}) == 1  # The columns are aligned.
+    assert "One seed; times in virtual s." in str(compare([lu.SGD()], seeds=1).table())
+    assert "not traced" in str(compare([lu.SGD()], seeds=1, trace=False).table())
+
+
+def test_table_counts_the_runs_that_reached_the_target() -> None:
+    both = runs_with_scores([0.1, 0.5], [0.1, 0.9])
+    row = lu.Comparison("two seeds", {"m": both}, target=0.66).table().rows[0]
+    assert row[3:5] == ["1.40 (1 of 2)", "70 (1 of 2)"]
+    row = lu.Comparison("two seeds", {"m": both}, target=0.34).table().rows[0]
+    assert row[4] == "45 ± 21"
+    assert row[6] == "70.0% ± 28.3"
+    with_divergence = lu.Comparison("three seeds", {"m": both}, target=0.34, diverged={"m": ["seed 2: far"]}).table()
+    assert with_divergence.rows[0][4] == "45 ± 21 (2 of 3)"
+
+
+def test_table_reports_that_no_run_finished() -> None:
+    assert "no run finished" in str(lu.Comparison("t", {"SGD()": []}).table())
+
+
+class TextCollector(HTMLParser):
+    def __init__(self, page: str) -> None:
+        super().__init__()
+        self.tags: list[str] = []
+        self.texts: list[str] = []
+        self.feed(page)
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        self.tags.append(tag)
+
+    def handle_data(self, data: str) -> None:
+        self.texts.append(data.strip())
+
+
+def test_html_is_escaped() -> None:
+    markup = "<script>alert('1 & 2')</script>"
+    page = Table(markup, [markup, markup], [[markup, markup]], [markup])._repr_html_()
+    parsed = TextCollector(page)
+    assert "script" not in parsed.tags
+    assert parsed.texts.count(markup) == 6
+    comparison = compare({markup: lu.SGD()}, toy_task(name=markup), seeds=1)
+    assert "script" not in TextCollector(comparison.table()._repr_html_()).tags
+
+
+def test_plot_gives_each_method_a_distinct_style() -> None:
+    from matplotlib import pyplot as plt
+
+    plt.switch_backend("Agg")
+    axes = compare({str(k): lu.SGD() for k in range(12)}, seeds=1).plot("seconds")
+    assert (axes.get_xlabel(), axes.get_ylabel()) == ("time (virtual s)", "test accuracy of the averaged model")
+    assert [text.get_text() for text in axes.get_legend().get_texts()] == [str(k) for k in range(12)]
+    styles = {(line.get_marker(), str(line.get_linestyle()), line.get_color()) for line in axes.lines}
+    assert len(styles) == 12
+    plt.close("all")
+
+
+def test_json_and_csv_contain_every_run(tmp_path: Path) -> None:
+    comparison = compare(METHODS, target=0.2)
+    saved = json.loads(comparison.to_json(tmp_path / "all.json").read_text("utf-8"), parse_constant=pytest.fail)
+    assert set(saved["results"]) == {str(method) for method in METHODS}
+    assert saved["target"] == 0.2
+    with comparison.to_csv(tmp_path / "runs.csv").open(newline="", encoding="utf-8") as file:
+        rows = list(csv.DictReader(file))
+    assert [(row["method"], row["seed"]) for row in rows] == [(str(m), str(s)) for m in METHODS for s in range(2)]
+    run = comparison.results["LayUp()"][1]
+    assert float(rows[-1]["accuracy"]) == run.score
+    assert float(rows[-1]["seconds"]) == run.seconds
+    assert float(rows[-1]["seconds_to_target"] or math.inf) == run.to_target(0.2)
+
+
+@pytest.mark.parametrize("width", [120, 80, 40, 20])
+def test_table_fits_the_terminal(width: int) -> None:
+    brief = ["method", "s to 80%", "final accuracy", "threads"]
+    table = Table("five methods", COLUMNS, ROWS, ["A sentence that is longer than a narrow terminal."], brief)
+    text = table.fitted(width)
+    assert max(map(len, text.splitlines())) <= width
+    assert "PD-ASGD 1F:1B" in text
+    assert ("12.3 ± 4.5" in text) == (width > 20)
+    assert "1,234" not in text
+    assert "1,234" in str(table)
+    assert "1,234" in table._repr_html_()

@@ -1,0 +1,86 @@
+"""Tests for FLOP counts, peak rates and model FLOPs utilization."""
+
+import math
+from collections.abc import Iterator
+
+import pytest
+import torch
+
+import minilayup as lu
+from minilayup.errors import ArgumentError
+from minilayup.experiments.flops import Flops, Peak, count_flops, measured_peak, stated_peak, utilisation
+from tests.experiments.small_mlp import BATCH, CLASSES, INPUTS, WIDTH, make_task, train
+
+
+def test_flop_count_matches_closed_form() -> None:
+    """Multiplying [B, m] by [m, n] takes 2 B m n FLOPs. Backward takes two products, but one in the first layer."""
+    task = make_task()
+    counted = count_flops(task, task.model(), task.train.batch(torch.arange(BATCH)))
+    products = [2 * BATCH * m * n for m, n in ((INPUTS, WIDTH), (WIDTH, WIDTH), (WIDTH, CLASSES))]
+    assert counted == Flops(sum(products), 2 * sum(products) - products[0], tuple(products))
+    assert counted.beta == counted.backward / counted.forward
+
+
+def test_utilization_is_achieved_rate_over_peak() -> None:
+    run = train(lu.SGD(), engine="threads")
+    task = make_task()
+    flops = count_flops(task, task.model(), task.train.batch(torch.arange(BATCH)))
+    measured = utilisation(run, task, Peak(1e9, "a round number"))
+    assert measured.achieved == pytest.approx(40 * (flops.forward + flops.backward) / run.seconds)
+    assert measured.mfu == measured.achieved / 1e9
+    assert "GFLOP/s (a round number)" in str(measured)
+    assert 0 < utilisation(run, task).mfu < 1  # Relative to this CPU's measured peak.
+    with pytest.raises(ArgumentError, match=r"wall-clock.*engine='threads'"):
+        utilisation(train(lu.SGD()), task)
+
+
+def test_peaks_are_measured_or_matched_to_the_exact_gpu() -> None:
+    threads = torch.get_num_threads()
+    peak = measured_peak(threads=1, size=64, repeats=2)
+    assert math.isfinite(peak.rate)
+    assert "64 x 64" in peak.source
+    assert torch.get_num_threads() == threads
+    assert stated_peak("NVIDIA A100-SXM4-80GB", "bfloat16").rate == 312e12
+    assert stated_peak("NVIDIA H100 PCIe").rate < stated_peak("NVIDIA H100 80GB HBM3").rate
+    for card in ("NVIDIA H100 NVL", "NVIDIA H200 NVL"):
+        assert stated_peak(card, "bfloat16").rate < stated_peak(card.removesuffix(" NVL"), "bfloat16").rate
+    for card in ("NVIDIA RTX 5000 Ada Generation", "NVIDIA GeForce RTX 3090 Ti", "NVIDIA GeForce RTX 4090 Laptop GPU"):
+        with pytest.raises(ArgumentError, match=f"'{card}' is not known"):
+            stated_peak(card)
+    with pytest.raises(ArgumentError, match=r"MIG 1g.5gb' is a GPU partition.*peak="):
+        stated_peak("NVIDIA A100-SXM4-40GB MIG 1g.5gb")
+    with pytest.raises(ArgumentError, match="numbers='bfloat16'"):
+        stated_peak("Tesla T4", "bfloat16")
+
+
+@pytest.fixture
+def precisions() -> Iterator[None]:
+    """Apply PyTorch's default of TF32 for convolutions only, and restore the previous settings afterward."""
+    matmul = torch.backends.cuda.matmul
+    conv = torch.backends.cudnn.conv
+    previous_matmul = matmul.fp32_precision
+    previous_conv = conv.fp32_precision
+    matmul.fp32_precision = "ieee"
+    conv.fp32_precision = "tf32"
+    yield
+    matmul.fp32_precision = previous_matmul
+    conv.fp32_precision = previous_conv
+
+
+@pytest.mark.usefixtures("precisions")
+def test_peak_follows_the_tf32_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+    def peak(task: lu.Task) -> float:
+        run = lu.train(task, lu.SGD(), samples=BATCH, batch_size=BATCH, progress=False)
+        run.settings["devices"] = ["cuda:0"]
+        return utilisation(run, task).peak.rate
+
+    samples = torch.randn(64, 1, 28, 28), torch.arange(64) % 10
+    cnn_task = lu.Task(lu.models.cnn, samples, samples, lu.tasks.classification_loss)
+    monkeypatch.setattr(torch.cuda, "get_device_name", lambda device: "NVIDIA A100-SXM4-40GB")
+    assert (peak(make_task()), peak(cnn_task)) == (19.5e12, 156e12)
+    torch.backends.cudnn.conv.fp32_precision = "ieee"
+    assert peak(cnn_task) == 19.5e12
+    torch.backends.cuda.matmul.fp32_precision = "tf32"
+    assert peak(make_task()) == 156e12
+    monkeypatch.setattr(torch.cuda, "get_device_name", lambda device: "Tesla T4")  # The T4 has no TF32.
+    assert peak(make_task()) == 8.1e12

@@ -1,0 +1,42 @@
+"""Tests of memory measurements against calculated sizes."""
+
+import pytest
+import torch
+
+import minilayup as lu
+from minilayup.experiments.footprint import allocated, footprint, gradient_memory
+from tests.experiments.small_mlp import BATCH, CLASSES, INPUTS, LAYER_SIZES, NO_JITTER, WIDTH, make_task
+
+# The batch, two ReLU outputs, the log-probabilities and the loss's total weight, in float32.
+ACTIVATION_BYTES = 4 * BATCH * (INPUTS + 2 * WIDTH + CLASSES) + 4
+
+
+def test_activation_memory_scales_with_batches_in_flight() -> None:
+    options = {"samples": 60 * BATCH, "batch_size": BATCH, "engine": NO_JITTER}
+    per_batch = footprint(make_task(), lu.SGD(), **options).activations
+    assert abs(per_batch - ACTIVATION_BYTES) <= 8 * BATCH  # The labels may be saved too.
+    assert footprint(make_task(), lu.Hogwild(3), **options).activations <= 3 * per_batch
+    for slack in (0, 2):
+        assert footprint(make_task(), lu.PDASGD(1, 1, slack), **options).activations == pytest.approx(
+            (2 + slack) * per_batch, rel=0.35
+        )
+
+
+def test_layer_wise_updates_hold_the_gradients_of_one_layer() -> None:
+    options = {"samples": 12 * BATCH, "batch_size": BATCH, "engine": NO_JITTER}
+    model_bytes = 4 * sum(LAYER_SIZES)
+    assert footprint(make_task(), lu.SGD("block"), **options).gradients == model_bytes
+    assert footprint(make_task(), lu.SGD("layer"), **options).gradients == 4 * max(LAYER_SIZES)
+    assert footprint(make_task(), lu.Hogwild(3), **options).gradients == 3 * model_bytes
+    model = make_task().model()
+    loss = lu.tasks.classification_loss(model, make_task().train.batch(torch.arange(BATCH)))
+    assert gradient_memory(model, loss, "layer")[0] == 4 * max(LAYER_SIZES)
+
+
+def test_allocated_initializes_the_gpu_before_resetting_statistics(monkeypatch: pytest.MonkeyPatch) -> None:
+    called: list[str] = []
+    for name in ("init", "reset_peak_memory_stats", "max_memory_allocated"):
+        monkeypatch.setattr(torch.cuda, name, lambda *device, name=name: called.append(name) or 5)
+    monkeypatch.setattr("minilayup.experiments.footprint.train", lambda *task, **options: called.append("train"))
+    assert allocated(make_task(), lu.SGD(), ["cuda:0"]) == {"cuda:0": 5}
+    assert called == ["init", "reset_peak_memory_stats", "train", "max_memory_allocated"]
