@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from .. import rules, tasks
-from ..exchange_rules import EXCHANGES
+from ..gossip import EXCHANGES
 from ..methods import BY_NAME
 from ..resume import resume as resume_training
 from ..runtime.results.result import Result
