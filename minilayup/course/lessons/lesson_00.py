@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 from ... import rules, tasks
@@ -20,18 +21,15 @@ STRAGGLER_PARAMETERS = {
 }
 
 
-def _check_throughput(answer: Any, workers: float, factor: float) -> Verdict:
-    """Check exercise 00.1: the percentage of its throughput that Hogwild! keeps with one straggler."""
-    expected = f"the samples that are still trained, in per cent of {workers:g} equal workers', to the nearest 2"
-    if not is_number(answer):
-        return Verdict(False, expected, f"{answer!r}, which is no number", "Give one number, such as 50.")
-
+@cache
+def _remaining_throughput(workers: int, factor: float) -> float:
+    """Simulate Hogwild! with and without one straggler, and return the percentage of throughput that remains."""
     task = tasks.quadratic()
 
     def count_samples(slow: dict[int, float]) -> int:
         result = train(
             task,
-            Hogwild(int(workers)),
+            Hogwild(workers),
             seconds=120,
             engine=Virtual(jitter=0),
             slow=slow,
@@ -43,7 +41,16 @@ def _check_throughput(answer: Any, workers: float, factor: float) -> Verdict:
         return result.samples
 
     baseline = count_samples(slow={})
-    correct = 100 * count_samples(slow={0: factor}) / baseline
+    return 100 * count_samples(slow={0: factor}) / baseline
+
+
+def _check_throughput(answer: Any, workers: float, factor: float) -> Verdict:
+    """Check exercise 00.1: the percentage of its throughput that Hogwild! keeps with one straggler."""
+    expected = f"the samples that are still trained, in per cent of {workers:g} equal workers', to the nearest 2"
+    if not is_number(answer):
+        return Verdict(False, expected, f"{answer!r}, which is no number", "Give one number, such as 50.")
+
+    correct = _remaining_throughput(int(workers), factor)
     if abs(answer - correct) <= 2:
         return Verdict(True, expected, f"{answer:g} %")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import torch
@@ -39,7 +39,8 @@ QUANTITIES = {
 }
 
 
-def _simulate(batch_size: int, seconds: float, slow: dict[int, float]) -> dict[str, float]:
+@cache
+def _simulate(batch_size: int, seconds: float, slow_2: float, slow_5: float) -> dict[str, float]:
     """Return the correct answer to exercise 02.1, from virtual-clock runs with and without a barrier."""
 
     def run(method: Method) -> Result:
@@ -49,7 +50,7 @@ def _simulate(batch_size: int, seconds: float, slow: dict[int, float]) -> dict[s
             seconds=seconds,
             batch_size=batch_size,
             engine=Virtual(jitter=0),
-            slow=slow,
+            slow={2: slow_2, 5: slow_5},
             rule=rules.SGD(lr=0.01),
             trace=False,
             progress=False,
@@ -135,7 +136,7 @@ def _check_throughput(answer: Any, rows: float, seconds: float, slow_2: float, s
         if not is_number(value):
             return Verdict(False, expected, f"{key}: {value!r}, which is no number", "Give three numbers.")
 
-    correct = _simulate(int(rows), seconds, {2: slow_2, 5: slow_5})
+    correct = _simulate(int(rows), seconds, slow_2, slow_5)
     for key, quantity in QUANTITIES.items():
         value = answer[key]
         if abs(value - correct[key]) <= 0.01 * correct[key]:

@@ -134,9 +134,8 @@ def _diagnose(learn: Learn, net: BlockNet, x: Tensor, y: Tensor) -> tuple[str, s
         perturbed = copy.deepcopy(net)
         for weight in perturbed.weights(k + 1):
             weight.data.mul_(-0.7)
-        if not torch.allclose(
-            _flat_gradients(perturbed.with_gradients(learn, x, y).blocks)[k], block_grads[k], rtol=1e-3, atol=1e-6
-        ):
+        perturbed_grads = _flat_gradients(perturbed.with_gradients(learn, x, y).blocks)
+        if not torch.allclose(perturbed_grads[k], block_grads[k], rtol=1e-3, atol=1e-6):
             hint = f"Other weights after block {k + 1} change its gradient. Which block's input is not detached?"
             return "a gradient passes from one block into the one before", hint
 

@@ -30,7 +30,8 @@ FINDINGS = [
     (FEW, decoupled_is_not_faster),
     (FEW, decoupling_does_not_raise_the_rate),
     (STASHED, layer_wise_raises_the_rate),
-    (STASHED, lambda data: min(data["rate"]) > 0.054 and max(data["memory"]) > 3000),  # live: at most .051 + .0028
+    # With live weights, the critical rate is at most 0.051 + 0.0028.
+    (STASHED, lambda data: min(data["rate"]) > 0.054 and max(data["memory"]) > 3000),
 ]
 
 RIGHT = {"a": "holds", "b": "holds", "c": "not shown", "d": "not shown", "e": "holds"}
