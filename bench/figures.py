@@ -1,7 +1,6 @@
-"""Draw each lesson's static picture anew, and write its alt text and the stored numbers into the notebooks.
+"""Regenerate each lesson's preview image, and write its alt text and the stored numbers into the notebook.
 
-`make figures`, or python bench/figures.py: writes notebooks/figures/*.svg and notebooks/*.ipynb.  It needs Node.js, in
-which the living figures draw themselves.
+Run ``make figures`` to update notebooks/figures/*.svg and notebooks/*.ipynb. Browser figures require Node.js.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ NOTEBOOKS = Path(__file__).parents[1] / "notebooks"
 
 
 def teaser(number: str) -> tuple[str, str]:
-    """The picture above a lesson, which does not answer its question: (SVG, what it shows, in words)."""
+    """Return the SVG and alt text of a lesson's preview image, which does not reveal the lesson's answer."""
     if number in LIVING:
         svg = node(LIVING[number].module, "still(figure, data)")
         return svg, html.unescape(re.search('aria-label="([^"]*)"', svg)[1])
@@ -31,10 +30,10 @@ def teaser(number: str) -> tuple[str, str]:
 
 def main() -> None:
     for number, name in LESSONS.items():
-        svg, words = teaser(number)
+        svg, alt_text = teaser(number)
         (NOTEBOOKS / "figures" / f"{number}_{name}.svg").write_text(svg, encoding="utf-8")
-        changed = refresh(NOTEBOOKS / f"{number}_{name}.ipynb", alt=words)
-        print(f"{number}: picture drawn{', notebook changed' * changed}")
+        changed = refresh(NOTEBOOKS / f"{number}_{name}.ipynb", alt=alt_text)
+        print(f"{number}: preview saved{', notebook updated' if changed else ''}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Run a living figure's model in Node.js, without a browser: for `make figures` and for the tests."""
+"""Evaluation of browser figures in Node.js, without a browser, for ``make figures`` and the tests."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from minilayup.course.figures.browser import bundle
 
 
 def found() -> bool:
-    """Whether there is a Node.js."""
+    """Return whether Node.js is installed."""
     return shutil.which("node") is not None
 
 
 def node(module: str, expression: str) -> Any:
-    """The value of a JavaScript expression: ``figure`` is the figure of ``figures/<module>.js``, ``data`` its data.
+    """Evaluate a JavaScript expression in which ``figure`` and ``data`` are those of ``<module>.js``.
 
-    Raises: subprocess.CalledProcessError, with what Node.js said, if the expression fails.
+    Raises:
+        subprocess.CalledProcessError: If the expression fails. Its cause holds the error output of Node.js.
     """
     data = next((figure().data for figure in LIVING.values() if figure.module == module), None)
     script = f"{bundle(module)}\nconst data = {json.dumps(data)};\nprocess.stdout.write(JSON.stringify({expression}));"
-    done = subprocess.run(["node", "--input-type=module", "-"], input=script, capture_output=True, text=True)
-    if done.returncode:
-        raise subprocess.CalledProcessError(done.returncode, "node", done.stdout, done.stderr) from RuntimeError(
-            done.stderr
-        )
-    return json.loads(done.stdout)
+    process = subprocess.run(["node", "--input-type=module", "-"], input=script, capture_output=True, text=True)
+    if process.returncode:
+        error = subprocess.CalledProcessError(process.returncode, "node", process.stdout, process.stderr)
+        raise error from RuntimeError(process.stderr)
+    return json.loads(process.stdout)

@@ -1,19 +1,19 @@
-"""Lesson 00: every kind of control that the course uses, on one line of numbers.  If this moves, all figures will."""
+"""A retired figure of lesson 00 that uses every type of control, to check that widgets work."""
 
 from __future__ import annotations
 
 from matplotlib.figure import SubFigure
 
-from ...course.figures.controls import Choice, Moves, Number
-from ...course.figures.figure import Data, Figure, Prediction
-from ...runtime.results import plotting as picture
+from ...course.figures.controls import Choice, Moves, Number, Prediction
+from ...course.figures.figure import Data, Figure
+from ...runtime.results import plotting
 from ...runtime.results.table import Table
 
 SIZES = {"small steps": 0.5, "steps of one": 1.0, "large steps": 2.0}
 
 
 class ControlSampler(Figure):
-    """A walk on a line of numbers: where it starts, how long a step is, and the steps."""
+    """A walk on a number line, with controls for its start, step size and steps."""
 
     title = "Control sampler"
     finding = "Every control can be moved with the keyboard, and its result can be read."
@@ -35,36 +35,40 @@ class ControlSampler(Figure):
         )
 
     def model(self, *, start: float, size: str, steps: str) -> Data:
-        """All places of the walk, in order."""
-        places = [float(start)]
+        """Compute the positions of the walk in order."""
+        positions = [float(start)]
         for step in steps:
-            places.append(places[-1] + (SIZES[size] if step == "r" else -SIZES[size]))
-        return {"places": places, "size": SIZES[size]}
+            positions.append(positions[-1] + (SIZES[size] if step == "r" else -SIZES[size]))
+        return {"places": positions, "size": SIZES[size]}
 
     def draw(self, canvas: SubFigure) -> None:
-        """A line of numbers."""
+        """Create the number line and the markers of the walk."""
         axes = canvas.subplots(gridspec_kw={"left": 0.05, "right": 0.97, "bottom": 0.35, "top": 0.85})
         axes.spines["left"].set_visible(False)
         axes.set(xlim=(-2, 22), ylim=(-0.5, 1), yticks=[], xlabel="place", title="The walk")
         self._axes = axes
-        self._path = picture.line(axes, 0)
-        self._end = picture.line(axes, 1, markersize=11)
+        self._path = plotting.line(axes, 0)
+        self._end = plotting.line(axes, 1, markersize=11)
         self._label = axes.text(0, 0.45, "", ha="center")
 
     def update(self, data: Data) -> None:
-        """Show the walk and its end."""
-        places = data["places"]
-        self._path.set_data(places, [0] * len(places))
-        self._end.set_data(places[-1:], [0])
-        self._label.set(position=(places[-1], 0.45), text=f"at {places[-1]:g}")
-        self._axes.set_xlim(min(-2, *places, 0), max(22, *places, 0))
+        """Plot the walk and mark its final position."""
+        positions = data["places"]
+        self._path.set_data(positions, [0] * len(positions))
+        self._end.set_data(positions[-1:], [0])
+        self._label.set(position=(positions[-1], 0.45), text=f"at {positions[-1]:g}")
+        self._axes.set_xlim(min(-2, *positions, 0), max(22, *positions, 0))
 
     def read(self, data: Data) -> str:
-        """Where the walk starts and ends."""
-        places, size = data["places"], data["size"]
-        return f"The walk starts at {places[0]:g}, makes {len(places) - 1} steps of {size:g} and is at {places[-1]:g}."
+        """Describe where the walk starts and ends."""
+        positions = data["places"]
+        size = data["size"]
+        return (
+            f"The walk starts at {positions[0]:g}, makes {len(positions) - 1} steps of "
+            f"{size:g} and is at {positions[-1]:g}."
+        )
 
     def table(self) -> Table:
-        """Each place."""
-        rows = [[str(k), f"{place:g}"] for k, place in enumerate(self.data()["places"])]
+        """Tabulate the position after each step of the walk."""
+        rows = [[str(k), f"{position:g}"] for k, position in enumerate(self.data()["places"])]
         return Table("The walk", ["steps", "place"], rows)

@@ -1,36 +1,35 @@
-"""Lesson 00: three methods train at once on the virtual clock, and the reader slows one worker down."""
+"""A retired figure of lesson 00: three methods train on the virtual clock with an adjustable straggler."""
 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
 
 import torch
 from matplotlib.figure import SubFigure
 
 from ... import rules, tasks
-from ...course.figures.controls import Number
-from ...course.figures.figure import Data, Figure, Prediction
+from ...course.figures.controls import Number, Prediction
+from ...course.figures.figure import Data, Figure
 from ...course.stored import small_task
 from ...methods import Hogwild, LayUp, Method, SyncSGD
 from ...runtime.engines.in_process import Virtual
-from ...runtime.results import plotting as picture
+from ...runtime.results import plotting
 from ...runtime.results.table import Table
 from ...train import train
 
 METHODS: list[Method] = [SyncSGD(4), Hogwild(4), LayUp(4)]
-SECONDS = 60.0  # virtual; a worker's forward pass takes 1, its backward pass 2, so 20 batches at full speed
+SECONDS = 60.0  # Virtual seconds: 20 batches per worker at 1 s forward and 2 s backward.
 BATCH = 50
 
 
 def race_task() -> tasks.Task:
-    """The lessons' small network, and 1,000 test pictures, so that 30 races take a few seconds."""
+    """Return the lessons' small task with only 1,000 test images, so that 30 runs take a few seconds."""
     task = small_task()
     return replace(task, test=task.test.batch(torch.arange(1000)), name="Fashion-MNIST subset, small mlp")
 
 
 class RaceInSmall(Figure):
-    """Samples trained, and accuracy, in 60 virtual seconds on 4 workers, of which one is slower."""
+    """A chart of the samples trained and accuracy reached in 60 virtual seconds by four workers with one straggler."""
 
     title = "A race in which you slow one worker down"
     finding = "One slow worker stops everyone, unless nobody waits."
@@ -50,35 +49,44 @@ class RaceInSmall(Figure):
             ),
         )
         self._task = race_task()
-        self._equal: list[int] = []
-        self._equal = self.model(factor=1)["samples"]
+        self._baseline_samples: list[int] = []
+        self._baseline_samples = self.model(factor=1)["samples"]
         self.prepare("factor")
 
     def model(self, *, factor: float) -> Data:
-        """Train each method for 60 virtual seconds: samples, accuracy, and the share of the work that is left."""
+        """Train each method and return its samples, accuracy and throughput relative to having no straggler."""
         runs = [
             train(
-                self._task, method, seconds=SECONDS - 0.5, batch_size=BATCH, rule=rules.SGD(lr=0.1),
-                engine=Virtual(jitter=0), slow={0: factor}, trace=False, progress=False, evaluate_every=1_000_000,
+                self._task,
+                method,
+                seconds=SECONDS - 0.5,
+                batch_size=BATCH,
+                rule=rules.SGD(lr=0.1),
+                engine=Virtual(jitter=0),
+                slow={0: factor},
+                trace=False,
+                progress=False,
+                evaluate_every=1_000_000,
             )
             for method in METHODS
-        ]  # fmt: skip
+        ]
         samples = [run.samples for run in runs]
-        equal = self._equal or samples
+        baseline = self._baseline_samples or samples
         return {
             "methods": [method.name for method in METHODS],
             "samples": samples,
             "accuracy": [run.score for run in runs],
-            "kept": [now / then for now, then in zip(samples, equal)],
+            "kept": [count / full_count for count, full_count in zip(samples, baseline)],
         }
 
     def draw(self, canvas: SubFigure) -> None:
-        """Two rows of bars: work done, accuracy reached."""
+        """Create bar panels for the samples trained and the accuracy reached."""
         left, right = canvas.subplots(1, 2, sharey=True, gridspec_kw={"left": 0.13, "right": 0.98, "bottom": 0.2})
-        self._work = picture.Bars(left, 0)
-        self._full = picture.Bars(left, 4, hollow=True)
-        self._score = picture.Bars(right, 2)
-        self._words: list[Any] = [[axes.text(0, 0, "", va="center") for _ in METHODS] for axes in (left, right)]
+        self._work = plotting.Bars(left, 0)
+        self._full = plotting.Bars(left, 4, hollow=True)
+        self._score = plotting.Bars(right, 2)
+        self._work_labels = [left.text(0, 0, "", va="center") for _ in METHODS]
+        self._score_labels = [right.text(0, 0, "", va="center") for _ in METHODS]
         self._left = left
         left.set(xlabel="samples; frame: with four equal workers", xlim=(0, 5000))
         right.set(title="Accuracy it leads to", xlabel="% of the test pictures", xlim=(0, 100), ylim=(2.6, -0.6))
@@ -86,25 +94,25 @@ class RaceInSmall(Figure):
         right.tick_params(left=False)
 
     def update(self, data: Data) -> None:
-        """Move the bars."""
+        """Update the sample and accuracy bars and their labels."""
         rows = range(3)
         percent = [100 * value for value in data["accuracy"]]
         self._left.set_title(f"Work done, one worker {self.controls['factor'].value:g} times slower")
         self._work.set(rows, [0] * 3, data["samples"])
-        self._full.set(rows, data["samples"], self._equal)
+        self._full.set(rows, data["samples"], self._baseline_samples)
         self._score.set(rows, [0] * 3, percent)
         for k in rows:
-            self._words[0][k].set(position=(4080, k), text=f"{data['kept'][k]:.0%}")
-            self._words[1][k].set(position=(percent[k] + 2, k), text=f"{percent[k]:.0f} %")
+            self._work_labels[k].set(position=(4080, k), text=f"{data['kept'][k]:.0%}")
+            self._score_labels[k].set(position=(percent[k] + 2, k), text=f"{percent[k]:.0f} %")
 
     def read(self, data: Data) -> str:
-        """The shares of work that are left."""
+        """Describe the fraction of its throughput that each method retains with the straggler."""
         parts = ", ".join(f"{name} {kept:.0%}" for name, kept in zip(data["methods"], data["kept"]))
         factor = self.controls["factor"].value
         return f"With one worker {factor:g} times slower, this much of the work is still done: {parts}."
 
     def table(self) -> Table:
-        """Samples, share and accuracy, a row for each method."""
+        """Tabulate each method's samples, relative throughput and accuracy."""
         data = self.data()
         rows = [
             [name, f"{samples:,}", f"{kept:.0%}", f"{score:.1%}"]

@@ -1,4 +1,8 @@
-"""The interactive figures of the lessons, one a file.  ``figures.RaceInSmall()`` in a notebook cell shows one."""
+"""Interactive figures for the lessons. ``figures.DelayMap()`` in a notebook cell displays one.
+
+A `Figure` is a chart that matplotlib draws in the kernel. A `Living` figure is drawn by JavaScript in the browser and
+needs no kernel. `RaceInSmall`, `ControlSampler` and `StragglerBench` are exported for notebooks of earlier releases.
+"""
 
 from ..._compat.figures.control_sampler import ControlSampler
 from ..._compat.figures.race_in_small import RaceInSmall
@@ -7,7 +11,8 @@ from .ablation import Ablation
 from .browser import DelayMap, Ink, Lanes, Living, Locks, Machine, Pool, Race, Vote, WriteAtOnce
 from .bytes_and_perplexity import BytesAndPerplexity
 from .claim_card import ClaimCard
-from .figure import Figure, Prediction
+from .controls import Prediction
+from .figure import Figure
 from .gossip_graph import GossipGraph
 from .lane_view import LaneView
 from .live import LiveRun
@@ -35,7 +40,7 @@ FIGURES: dict[str, type[Figure]] = {
     "11": BytesAndPerplexity,
     "99": ClaimCard,
 }
-"""A chart of each lesson, and the control sampler."""
+"""The matplotlib figures by lesson number."""
 
 LIVING: dict[str, type[Living]] = {
     "00": Race,
@@ -48,7 +53,7 @@ LIVING: dict[str, type[Living]] = {
     "09": Vote,
     "12": Locks,
 }
-"""The lessons whose figure lives in the browser."""
+"""The browser figures by lesson number."""
 
 __all__ = [
     "FIGURES",

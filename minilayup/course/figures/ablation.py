@@ -1,6 +1,6 @@
-"""Lesson 07: what decoupling does, what writing layer by layer does, and what both do together, at equal threads.
+"""Lesson 07: an ablation of decoupled passes and layer-wise updates at equal thread counts.
 
-All numbers are stored measurements on the virtual clock, ``data/results/lesson07.json``; the figure chooses among them.
+The figure displays virtual-clock measurements stored in ``data/results/lesson07.json``.
 """
 
 from __future__ import annotations
@@ -11,13 +11,14 @@ import numpy as np
 from matplotlib.figure import SubFigure
 from matplotlib.ticker import MaxNLocator, StrMethodFormatter
 
-from ...runtime.results import plotting as picture
+from ...runtime.results import plotting
 from ...runtime.results.table import Table
 from ..stored import stored
-from .controls import Choice, Number
-from .figure import Data, Figure, Prediction
+from .controls import Choice, Number, Prediction
+from .figure import Data, Figure
 
-CORNERS = {  # in the stored results, and in words: (coupled or decoupled) x (block or layer)
+# Result key and label of each combination of (coupled, decoupled) and (block, layer).
+VARIANTS = {
     "hogwild_block": "Hogwild!, block",
     "hogwild_layer": "Hogwild!, layer",
     "dasgd": "D-ASGD, block",
@@ -27,7 +28,7 @@ AXES = {"samples": "samples", "updates": "updates", "seconds": "virtual seconds"
 
 
 class Ablation(Figure):
-    """Curves, speed-up, staleness, memory and critical learning rate of the four corners."""
+    """A chart of accuracy, speedup, staleness, memory and critical learning rate for Hogwild! and PD-ASGD variants."""
 
     title = "Decoupled or not, block or layer"
     finding = (
@@ -55,13 +56,14 @@ class Ablation(Figure):
         )
 
     def model(self, *, threads: str, weights: str, x: str) -> Data:
-        """The four corners' stored numbers; curves as mean, lowest and highest of three seeds on a common axis."""
-        found, curves = self._stored["threads"][f"t{threads}"], self._stored["curves"]
-        names = [name + ("_stashed" if weights == "stashed" else "") for name in CORNERS]
-        rows = [found[name] for name in names]
+        """Look up the stored results of the four variants and summarize their curves over three seeds."""
+        results = self._stored["threads"][f"t{threads}"]
+        curves = self._stored["curves"]
+        names = [name + ("_stashed" if weights == "stashed" else "") for name in VARIANTS]
+        rows = [results[name] for name in names]
         copies = rows[0]["in_flight_max"] if weights == "stashed" else 0
         return {
-            "names": list(CORNERS.values()),
+            "names": list(VARIANTS.values()),
             "threads": int(threads),
             "weights": weights,
             "x": x,
@@ -71,32 +73,38 @@ class Ablation(Figure):
             "rate": [row["rate"] for row in rows],
             "rate_std": [row["std"] for row in rows],
             "rates": [row["rates"] for row in rows],
-            "curves": [_band(curves[f"t{threads}"][name], x) for name in names],
-            "one": _band(curves["one"], x),
+            "curves": [_summarize_curves(curves[f"t{threads}"][name], x) for name in names],
+            "one": _summarize_curves(curves["one"], x),
             "lr": curves["lr"],
         }
 
     def draw(self, canvas: SubFigure) -> None:
-        """Above: the curves and the critical rates.  Below: speed-up, staleness, memory."""
+        """Create accuracy and learning rate panels above, and speedup, staleness and memory panels below."""
         self._axes = canvas.add_axes((0.08, 0.58, 0.42, 0.35))
         rate = canvas.add_axes((0.72, 0.58, 0.26, 0.35))
         below = [canvas.add_axes((left, 0.1, 0.2, 0.3)) for left in (0.19, 0.47, 0.75)]
+
         self._axes.set(ylabel="accuracy, %", ylim=(0, 85))
         self._axes.xaxis.set_major_locator(MaxNLocator(4))
         self._axes.xaxis.set_major_formatter(StrMethodFormatter("{x:,.0f}"))
-        self._means = [picture.line(self._axes, k, marker="") for k in range(5)]
+        self._means = [plotting.line(self._axes, k, marker="") for k in range(5)]
         self._edges = [
-            [picture.line(self._axes, k, marker="", linewidth=0.6) for _ in ("lowest", "highest")] for k in range(5)
+            [plotting.line(self._axes, k, marker="", linewidth=0.6) for _ in ("lowest", "highest")] for k in range(5)
         ]
-        self._ends = [self._axes.plot([], [], color=picture.COLOURS[k], marker=picture.MARKERS[k])[0] for k in range(5)]
-        self._alone = self._axes.text(0, 0, "one thread", va="top", ha="right")
+        self._ends = [
+            self._axes.plot([], [], color=plotting.COLOURS[k], marker=plotting.MARKERS[k])[0] for k in range(5)
+        ]
+        self._baseline_label = self._axes.text(0, 0, "one thread", va="top", ha="right")
+
         self._panels = [rate, *below]
-        self._bars = [[picture.Bars(axes, k) for k in range(4)] for axes in self._panels]
-        self._words: list[list[Any]] = [[axes.text(0, 0, "", va="center") for _ in range(4)] for axes in self._panels]
-        self._error = [rate.plot([], [], color=picture.INK, linewidth=1.5)[0] for _ in range(4)]
-        labels = list(CORNERS.values())
+        self._bars = [[plotting.Bars(axes, k) for k in range(4)] for axes in self._panels]
+        self._value_labels: list[list[Any]] = [
+            [axes.text(0, 0, "", va="center") for _ in range(4)] for axes in self._panels
+        ]
+        self._error = [rate.plot([], [], color=plotting.INK, linewidth=1.5)[0] for _ in range(4)]
+        labels = list(VARIANTS.values())
         for axes in self._panels:
-            axes.set(ylim=(3.6, -0.6), yticks=[], xticks=[])  # the values are written beside the bars
+            axes.set(ylim=(3.6, -0.6), yticks=[], xticks=[])  # Each bar is labeled with its value.
         for axes in (rate, below[0]):
             axes.set_yticks(range(4), labels)
             axes.tick_params(left=False)
@@ -106,7 +114,11 @@ class Ablation(Figure):
         below[2].set(title="Memory", xlabel="kB of batches in flight")
 
     def update(self, data: Data) -> None:
-        """Move curves and bars."""
+        """Update the accuracy curves and the bar panels."""
+        self._update_curves(data)
+        self._update_bars(data)
+
+    def _update_curves(self, data: Data) -> None:
         self._axes.set_title(f"{data['threads']} threads, learning rate {data['lr']:g}")
         self._axes.set_xlabel(AXES[data["x"]])
         for k, curve in enumerate([*data["curves"], data["one"]]):
@@ -115,41 +127,51 @@ class Ablation(Figure):
             self._ends[k].set_data(curve["x"][-1:], percent["mean"][-1:])
             for edge, key in zip(self._edges[k], ("low", "high")):
                 edge.set_data(curve["x"], percent[key])
-        # one thread takes many times longer: the picture ends where it is at the others' end
+
+        # The single-thread baseline takes many times longer, so crop it where the other curves end.
         right = 1.05 * max(curve["x"][-1] for curve in data["curves"])
         self._axes.set_xlim(0, right)
         self._ends[4].set_data([], [])
-        alone = np.interp(0.98 * right, data["one"]["x"], data["one"]["low"])
-        self._alone.set(position=(0.98 * right, 100 * alone - 9), visible=data["x"] == "seconds")
-        timed = data["x"] == "seconds"  # speed has no place beside curves that leave the time out
-        shown = [data["rate"], data["speed_up"] if timed else [0.0] * 4, data["staleness"], data["memory"]]
-        self._panels[1].set_xlabel("times one thread" if timed else "choose seconds above")
-        for axes, bars, words, values, form in zip(
-            self._panels, self._bars, self._words, shown, (".3f", ".1f", ".1f", ".0f")
-        ):
-            extra = [std if values is data["rate"] else 0.0 for std in data["rate_std"]]
-            top = max(value + more for value, more in zip(values, extra))
+        baseline = np.interp(0.98 * right, data["one"]["x"], data["one"]["low"])
+        self._baseline_label.set(position=(0.98 * right, 100 * baseline - 9), visible=data["x"] == "seconds")
+
+    def _update_bars(self, data: Data) -> None:
+        # Speedup is only relevant next to curves that are plotted against time.
+        shows_time = data["x"] == "seconds"
+        self._panels[1].set_xlabel("times one thread" if shows_time else "choose seconds above")
+        speedups = data["speed_up"] if shows_time else [0.0] * 4
+        series = [data["rate"], speedups, data["staleness"], data["memory"]]
+        formats = [".3f", ".1f", ".1f", ".0f"]
+
+        for axes, bars, labels, values, spec in zip(self._panels, self._bars, self._value_labels, series, formats):
+            errors = data["rate_std"] if values is data["rate"] else [0.0] * 4
+            top = max(value + error for value, error in zip(values, errors))
             axes.set_xlim(0, 1.5 * top or 1)
             for k, value in enumerate(values):
                 bars[k].set([k], [0], [value])
-                words[k].set(position=(value + extra[k] + 0.05 * top, k), text=f"{value:{form}}" if top else "")
+                labels[k].set(position=(value + errors[k] + 0.05 * top, k), text=f"{value:{spec}}" if top else "")
+
         for k, (value, std) in enumerate(zip(data["rate"], data["rate_std"])):
             self._error[k].set_data([value - std, value + std], [k, k])
 
     def read(self, data: Data) -> str:
-        """Speed-up, where time is shown, and the critical rates."""
-        speed, rates = data["speed_up"], data["rate"]
-        faster = ""
+        """Describe the critical learning rates, and the speedup if the horizontal axis shows time."""
+        speed = data["speed_up"]
+        rates = data["rate"]
+        speedup_text = ""
         if data["x"] == "seconds":
-            faster = f" Coupled threads are {speed[0]:.1f} times as fast as one, decoupled ones {speed[3]:.1f} times."
+            speedup_text = (
+                f" Coupled threads are {speed[0]:.1f} times as fast as one, decoupled ones {speed[3]:.1f} times."
+            )
         return (
-            f"{data['threads']} threads, {data['weights']} weights, accuracy against {AXES[data['x']]}.{faster} The "
+            f"{data['threads']} threads, {data['weights']} weights, accuracy against "
+            f"{AXES[data['x']]}.{speedup_text} The "
             f"largest rate that still trains is {rates[0]:.3f} (coupled) and {rates[2]:.3f} (decoupled) with block "
             f"writing, {rates[1]:.3f} and {rates[3]:.3f} layer by layer."
         )
 
     def table(self) -> Table:
-        """One row a corner."""
+        """Return a table with one row per method variant."""
         data = self.data()
         rows = [
             [name, f"{speed:.2f}", f"{tau:.2f}", f"{memory:.0f}", f"{rate:.4f} ± {std:.4f}", f"{curve['mean'][-1]:.1%}"]
@@ -162,9 +184,13 @@ class Ablation(Figure):
         return Table(f"{data['threads']} threads, {data['weights']} weights", columns, rows, notes)
 
 
-def _band(runs: list[dict[str, list[float]]], x: str) -> dict[str, list[float]]:
-    """Mean, lowest and highest score of several runs on one axis, which ends where the first of them ends."""
+def _summarize_curves(runs: list[dict[str, list[float]]], x: str) -> dict[str, list[float]]:
+    """Interpolate the runs' scores up to the end of the shortest run, and return their mean, minimum and maximum."""
     grid = np.linspace(0, min(run[x][-1] for run in runs), 21)
     scores = np.array([np.interp(grid, run[x], run["score"]) for run in runs])
-    return {"x": grid.tolist(), **{k: getattr(scores, f)(0).tolist() for k, f in
-            (("mean", "mean"), ("low", "min"), ("high", "max"))}}  # fmt: skip
+    return {
+        "x": grid.tolist(),
+        "mean": scores.mean(0).tolist(),
+        "low": scores.min(0).tolist(),
+        "high": scores.max(0).tolist(),
+    }

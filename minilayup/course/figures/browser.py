@@ -1,8 +1,8 @@
-"""Figures that live in the browser: each is an ES module beside this file, which draws and moves it without a kernel.
+"""Browser figures: ES modules in this directory that draw and animate themselves without a kernel.
 
-In a notebook a figure is a piece of HTML with its module in it, so that it is alive again when the notebook is opened
-the next day: Jupyter does not store the state of widgets unless it is told to.  `Living.widget` is the same figure as a
-widget, whose State line Python can read.
+A notebook displays such a figure as HTML with its script embedded. It therefore still works when the notebook is
+reopened, unlike a widget, whose state Jupyter does not save by default. ``living.js`` documents the interface that a
+figure's module implements, and `bundle` documents the import and export syntax it may use.
 """
 
 from __future__ import annotations
@@ -26,38 +26,54 @@ IMPORT = re.compile(r'^import (\{[^}]*\}|\w+) from "\./(\w+)\.js";$', re.MULTILI
 
 @cache
 def bundle(name: str) -> str:
-    """``figures/<name>.js`` and what it imports as one text, which defines ``figure`` and ``show``.
+    """Combine ``<name>.js``, ``page.js`` and their imports into one script.
 
-    A notebook's output and a widget take one text each, not files that import each other.
+    Notebook outputs and widgets accept a single script, not files that import each other. The bundler uses regular
+    expressions and supports only these forms, each at the start of a line::
+
+        import { a, b } from "./module.js";
+        export const name = ...
+        export function name(...
+        export default ...
+
+    An import needs the double quotes and must end its line with the semicolon. Module names must be identifiers, and
+    imports must not form a cycle. ``export const`` exports only the first name it declares. The default export is
+    bound to ``figure``, so a module must not declare a constant of that name.
+
+    ``as``, ``*``, ``export { ... }`` and exports with ``let``, ``class``, ``async`` or ``function*`` are not supported.
+    ``import name from "./module.js";`` binds an object with all exports, not the default export.
+
+    Returns:
+        A script that defines ``figure``, ``show``, ``still`` and, for each module, ``<module>Module`` with its exports.
     """
     order: list[str] = []
 
     def visit(module: str) -> None:
         if module not in order:
-            for _, needed in IMPORT.findall(_text(module)):
-                visit(needed)
+            for _, dependency in IMPORT.findall(_read_source(module)):
+                visit(dependency)
             order.append(module)
 
     visit("page")
     visit(name)
-    parts = [f"const {module}Module = (() => {{\n{_closed(module)}}})();" for module in order]
+    parts = [f"const {module}Module = (() => {{\n{_to_function_body(module)}}})();" for module in order]
     return "\n".join(
         [*parts, f"const figure = {name}Module.figure, {{ show }} = pageModule, {{ still }} = livingModule;"]
     )
 
 
-def _text(module: str) -> str:
+def _read_source(module: str) -> str:
     return (FOLDER / f"{module}.js").read_text(encoding="utf-8")
 
 
-def plain(module: str) -> str:
-    """A module that imports nothing, as lines of a script that is no module."""
-    return re.sub(r"^export ", "", _text(module), flags=re.MULTILINE)
+def to_classic_script(module: str) -> str:
+    """Return the source of an ES module that has no imports as a classic script, with ``export`` removed."""
+    return re.sub(r"^export ", "", _read_source(module), flags=re.MULTILINE)
 
 
-def _closed(module: str) -> str:
-    """A module's text as the body of a function that returns what the module exports."""
-    text = IMPORT.sub(r"const \1 = \2Module;", _text(module))
+def _to_function_body(module: str) -> str:
+    """Convert an ES module into the body of a function that returns the module's exports."""
+    text = IMPORT.sub(r"const \1 = \2Module;", _read_source(module))
     names = re.findall(r"^export (?:const|function) (\w+)", text, re.MULTILINE)
     text = re.sub(r"^export default ", "const figure = ", text, flags=re.MULTILINE)
     if "const figure = " in text:
@@ -66,26 +82,35 @@ def _closed(module: str) -> str:
 
 
 class Living:
-    """A figure that is drawn in the browser.
+    """Base class for figures that JavaScript draws in the browser.
 
     Args:
-        state: a State line, copied from such a figure, to begin with.
-        data: what the figure is made from, if it needs anything; numbers, texts, lists and dicts.
+        state: A State line copied from the same figure, which sets the initial control values.
+        data: JSON-serializable input for the figure's model, if it needs any.
+
+    Attributes:
+        module: Name of the figure's JavaScript file, without ``.js``.
+        placeholder: Text displayed until the script runs. Defaults to the class docstring.
     """
 
     module: ClassVar[str]
+    placeholder: ClassVar[str]
 
     def __init__(self, state: str = "", data: Any = None) -> None:
-        self.state, self.data = state, data
+        self.state = state
+        self.data = data
 
     def page(self) -> str:
-        """The figure as a piece of an HTML page, which needs nothing else."""
-        place = f"minilayup-{uuid4().hex}"
-        given = json.dumps({"state": self.state, "data": self.data}).replace("<", "\\u003c")
-        # the last of them: JupyterLab may show one output twice
-        script = f"{bundle(self.module)}\nshow(figure, [...document.querySelectorAll('#{place}')].at(-1), {given});"
+        """Return the figure as a self-contained HTML fragment."""
+        element_id = f"minilayup-{uuid4().hex}"
+        options = json.dumps({"state": self.state, "data": self.data}).replace("<", "\\u003c")
+        placeholder = vars(type(self)).get("placeholder", type(self).__doc__ or "")
+
+        # JupyterLab may display one output twice, so use the last element with this ID.
+        element = f"[...document.querySelectorAll('#{element_id}')].at(-1)"
+        script = f"{bundle(self.module)}\nshow(figure, {element}, {options});"
         return (
-            f'<div id="{place}" class="minilayup-living">{html.escape(type(self).__doc__ or "")}</div>\n'
+            f'<div id="{element_id}" class="minilayup-living">{html.escape(placeholder)}</div>\n'
             f'<script type="module">\n{script}\n</script>'
         )
 
@@ -93,7 +118,7 @@ class Living:
         return self.page()
 
     def widget(self) -> Any:
-        """The figure as an ipywidget: its ``state`` is the State line, as the reader moves it."""
+        """Return the figure as an ipywidget whose ``state`` attribute tracks the current State line."""
         import anywidget
         import traitlets
 
@@ -110,73 +135,89 @@ export default {{ render({{ model, el }}) {{
 
 
 class Race(Living):
-    """Lesson 00: four workers run laps, one is slow; one team waits at the gate, the other does not."""
+    """The browser figure of lesson 00: synchronous and asynchronous workers with one straggler."""
 
+    placeholder = "Lesson 00: four workers run laps, one is slow; one team waits at the gate, the other does not."
     module = "race"
 
 
 class Lanes(Living):
-    """Lesson 02: workers that wait for each other after each batch, a lane each."""
+    """The browser figure of lesson 02: a timeline of workers that wait at a barrier after each batch."""
 
+    placeholder = "Lesson 02: workers that wait for each other after each batch, a lane each."
     module = "lanes"
 
 
 class DelayMap(Living):
-    """Lesson 04: a ball rolls on slopes that are some updates old; a map keeps with which learning rates it settles.
+    """The browser figure of lesson 04: the learning rates at which descent with stale gradients converges.
 
     Args:
-        own: points of your own, (workers, critical learning rate over one worker's) each.
+        state: A State line that sets the initial control values.
+        own: Additional points to plot, as (workers, critical learning rate relative to one worker) pairs.
     """
 
+    placeholder = (
+        "Lesson 04: a ball rolls on slopes that are some updates old; a map keeps with which learning rates it settles."
+    )
     module = "delay_map"
 
     def __init__(self, state: str = "", own: Sequence[tuple[int, float]] = ()) -> None:
         rows = stored("lesson04")["critical"].values()
         network = [[row["workers"], row["relative"]] for row in rows]
-        super().__init__(state, {"network": network, "own": [list(dot) for dot in own]})
+        super().__init__(state, {"network": network, "own": [list(point) for point in own]})
 
     def table(self) -> Table:
-        """The border on the map, and each network's critical learning rate, scaled as there."""
+        """Tabulate the stability threshold and the measured critical learning rates, scaled as in the figure."""
         measured = {workers - 1: f"{2 * share:.3f}" for workers, share in [*self.data["network"], *self.data["own"]]}
         rows = [[str(tau), f"{delay_border(tau):.3f}", measured.get(tau, "")] for tau in range(16)]
         return Table("The border, by how late a slope is", ["updates late", "learning rate × λ", "a network's"], rows)
 
 
 class Ink(Living):
-    """Lesson 08: eight drops, one of them blue; workers send, neighbours mix, and the ink stays or gets lost."""
+    """The browser figure of lesson 08: gossip among eight workers, and whether the exchange rule conserves the mean."""
 
+    placeholder = (
+        "Lesson 08: eight drops, one of them blue; workers send, neighbours mix, and the ink stays or gets lost."
+    )
     module = "ink"
 
 
 class Vote(Living):
-    """Lesson 09: four workers take steps at their own pace and gossip; whose steps are in the mean model?"""
+    """The browser figure of lesson 09: each worker's contribution to the averaged model when one is a straggler."""
 
+    placeholder = "Lesson 09: four workers take steps at their own pace and gossip; whose steps are in the mean model?"
     module = "vote"
 
 
 class WriteAtOnce(Living):
-    """Lesson 05: two Hogwild! threads write each layer at once, or all layers after the pass."""
+    """The browser figure of lesson 05: the staleness of layer-wise and block updates in Hogwild!."""
 
+    placeholder = "Lesson 05: two Hogwild! threads write each layer at once, or all layers after the pass."
     module = "write_at_once"
 
 
 class Pool(Living):
-    """Lesson 06: batches wait between forward and backward threads; a marble feels it."""
+    """The browser figure of lesson 06: how the queue between forward and backward threads affects staleness."""
 
+    placeholder = "Lesson 06: batches wait between forward and backward threads; a marble feels it."
     module = "pool"
 
 
 class Machine(Living):
-    """Lesson 07: the same threads, divided into forward and backward ones or each doing both passes."""
+    """The browser figure of lesson 07: PD-ASGD and Hogwild! with the same number of threads."""
 
+    placeholder = "Lesson 07: the same threads, divided into forward and backward ones or each doing both passes."
     module = "machine"
 
 
 class Locks(Living):
-    """Lesson 12: a network in four blocks, each on a core of its own; locks make them wait, and can be opened."""
+    """The browser figure of lesson 12: the schedule of a four-block network as backpropagation's locks are removed."""
 
+    placeholder = (
+        "Lesson 12: a network in four blocks, each on a core of its own; locks make them wait, and can be opened."
+    )
     module = "locks"
 
     def __init__(self, state: str = "") -> None:
-        known = stored("lesson12")  # `schedules` says what the schedules are
-        super().__init__(state, {"schedules": known["schedules"], "measured": known["methods"]})
+        results = stored("lesson12")  # See `schedules.schedule` for the format.
+        super().__init__(state, {"schedules": results["schedules"], "measured": results["methods"]})

@@ -1,46 +1,56 @@
-"""Lesson 11: what the bytes that replicas send buy, one dot a run.
+"""Lesson 11: model quality against communication volume, with one point per run.
 
-All numbers are stored measurements on the virtual clock, ``data/results/lesson11.json``; the figure chooses among them.
+The figure displays virtual-clock measurements stored in ``data/results/lesson11.json``.
 """
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from matplotlib.figure import SubFigure
 
-from ...runtime.results import plotting as picture
+from ...runtime.results import plotting
 from ...runtime.results.table import Table
 from ..stored import stored
-from .controls import Choice, Number
-from .figure import Data, Figure, Prediction
+from .controls import Choice, Number, Prediction
+from .figure import Data, Figure
 
-NAMES = {  # as the picture labels them, the colour and marker of their kind, how it is filled, where the label stands
-    "sync": ("synchronous SGD", 0, "full", "right"),
-    "local5": ("local SGD, 5 steps", 1, "full", "below"),
-    "local20": ("local SGD, 20 steps", 1, "none", "above"),  # hollow: an exchange after one batch in 20
-    "diloco20": ("DiLoCo, 20 steps", 3, "none", "right"),
-    "layup": ("LayUp", 2, "full", "right"),
-    "layup_push": ("LayUp, push-sum", 2, "bottom", "above"),  # half: a put that has no answer
-    "layup_rare": ("LayUp, 1 batch in 20", 2, "none", "below"),
-    "alone": ("no exchange", 4, "full", "above"),
+
+class Series(NamedTuple):
+    """The appearance of one method's points and label."""
+
+    label: str
+    style: int  # Index of the color and marker, shared by a family of methods.
+    fill: str  # "none" marks an exchange every 20 batches, and "bottom" a send without a reply.
+    label_side: str
+
+
+SERIES = {
+    "sync": Series("synchronous SGD", 0, "full", "right"),
+    "local5": Series("local SGD, 5 steps", 1, "full", "below"),
+    "local20": Series("local SGD, 20 steps", 1, "none", "above"),
+    "diloco20": Series("DiLoCo, 20 steps", 3, "none", "right"),
+    "layup": Series("LayUp", 2, "full", "right"),
+    "layup_push": Series("LayUp, push-sum", 2, "bottom", "above"),
+    "layup_rare": Series("LayUp, 1 batch in 20", 2, "none", "below"),
+    "alone": Series("no exchange", 4, "full", "above"),
 }
-FOR_CNN = {"local20": "right", "layup": "above"}  # where labels stand there, if elsewhere
-ALIGNED = {"right": ("left", "center"), "above": ("center", "bottom"), "below": ("center", "top")}
+CNN_LABEL_SIDES = {"local20": "right", "layup": "above"}  # Overrides of `Series.label_side`.
+ALIGNMENTS = {"right": ("left", "center"), "above": ("center", "bottom"), "below": ("center", "top")}
 CASES = {"GPT, 200 batches each": "gpt", "CNN, 200 batches each": "cnn", "CNN, 40 batches each": "cnn_early"}
 TESTED = {"mean model": "all", "worker 0 alone": "worker0_all"}
-LINEAR = 8.0  # megabytes up to which the axis is linear, so that nothing put has a place on it
+LINEAR_MB = 8.0  # The axis is linear up to this many megabytes so that it can show zero.
 
 
 class BytesAndPerplexity(Figure):
-    """Bytes put against perplexity (of a CNN: against test error), and the mean of each method."""
+    """A chart of a GPT's perplexity or a CNN's test error against the megabytes that each method sends."""
 
     title = "What bytes buy"
     finding = (
         "Bytes buy perplexity, and the first ones buy most; a twentieth of synchronous SGD's is enough for a CNN after "
         "200 batches, and not for a GPT."
     )
-    teaser: ClassVar[Data] = {"trained": "CNN, 200 batches each"}  # the question is about the GPT
+    teaser: ClassVar[Data] = {"trained": "CNN, 200 batches each"}  # The prediction is about the GPT.
     size = (7.2, 3.5)
 
     def __init__(self) -> None:
@@ -62,102 +72,142 @@ class BytesAndPerplexity(Figure):
         )
 
     def model(self, *, trained: str, tested: str) -> Data:
-        """Megabytes and scores of the stored runs: perplexities, or wrong answers in per cent."""
-        rows, cnn = self._stored[CASES[trained]], trained.startswith("CNN")
-        scores = [[value * (100 if cnn else 1) for value in row[TESTED[tested]]] for row in rows.values()]
+        """Look up each stored run's megabytes sent and its perplexity or test error in percent."""
+        rows = self._stored[CASES[trained]]
+        is_cnn = CASES[trained] != "gpt"
+        scale = 100 if is_cnn else 1
+        scores = [[value * scale for value in row[TESTED[tested]]] for row in rows.values()]
         return {
             "keys": list(rows),
-            "names": [NAMES[key][0] for key in rows],
+            "names": [SERIES[key].label for key in rows],
             "trained": trained,
-            "cnn": cnn,
+            "cnn": is_cnn,
             "tested": tested,
             "MB": [row["MB"] for row in rows.values()],
             "scores": scores,
-            "means": [sum(own) / len(own) for own in scores],
+            "means": [sum(seed_scores) / len(seed_scores) for seed_scores in scores],
             "lr": [row["lr"] for row in rows.values()],
             "drift": [row["drift"] for row in rows.values()],
-            "table": None if cnn else self._stored["pairs_of_characters"],
+            "table": None if is_cnn else self._stored["pairs_of_characters"],
         }
 
     def draw(self, canvas: SubFigure) -> None:
-        """One axes: dots for the runs, a label for each method, a line for the table of pairs."""
+        """Create the points and label of each method, and a line for the character bigram baseline."""
         self._axes = canvas.add_axes((0.09, 0.155, 0.88, 0.76))
-        self._axes.set_xscale("symlog", linthresh=LINEAR, linscale=0.6)
+        self._axes.set_xscale("symlog", linthresh=LINEAR_MB, linscale=0.6)
         self._axes.set(xlim=(-3.5, 1200), xlabel="megabytes that all workers have put (0, then logarithmic)")
         self._axes.set_xticks([0, 10, 30, 100, 200], ["0", "10", "30", "100", "200"])
         self._axes.minorticks_off()
-        self._dots = [
-            self._axes.plot([], [], picture.MARKERS[k], color=picture.COLOURS[k], markersize=6, fillstyle=filled)[0]
-            for _, k, filled, _ in NAMES.values()
-        ]
-        self._labels = [self._axes.text(0, 0, name) for name, *_ in NAMES.values()]
-        self._line = self._axes.plot([], [], color=picture.INK, linewidth=0.8, linestyle=(0, (4, 3)))[0]
-        self._said = self._axes.text(0, 0, "a table of pairs of characters", va="bottom", ha="right")
+
+        self._dots = []
+        for series in SERIES.values():
+            (dots,) = self._axes.plot(
+                [],
+                [],
+                plotting.MARKERS[series.style],
+                color=plotting.COLOURS[series.style],
+                markersize=6,
+                fillstyle=series.fill,
+            )
+            self._dots.append(dots)
+        self._labels = [self._axes.text(0, 0, series.label) for series in SERIES.values()]
+        self._baseline = self._axes.plot([], [], color=plotting.INK, linewidth=0.8, linestyle=(0, (4, 3)))[0]
+        self._baseline_label = self._axes.text(0, 0, "a table of pairs of characters", va="bottom", ha="right")
 
     def update(self, data: Data) -> None:
-        """Move dots and labels."""
-        everything = [value for own in data["scores"] for value in own]
-        low, high = min(everything), max(everything)
-        room = 0.12 * (high - low)
-        self._axes.set_ylim(low - room, high + room)
-        what = "wrong in the test, %" if data["cnn"] else "perplexity"
-        self._axes.set_ylabel(f"{what} (lower is better)")
+        """Position the points, the method labels and the bigram baseline."""
+        all_scores = [value for seed_scores in data["scores"] for value in seed_scores]
+        low = min(all_scores)
+        high = max(all_scores)
+        margin = 0.12 * (high - low)
+        self._axes.set_ylim(low - margin, high + margin)
+        metric = "wrong in the test, %" if data["cnn"] else "perplexity"
+        self._axes.set_ylabel(f"{metric} (lower is better)")
         self._axes.set_title(f"{data['trained']}: {data['tested']}, three runs a method")
-        shown = {key: (put, own) for key, put, own in zip(data["keys"], data["MB"], data["scores"])}
-        for key, dots, label in zip(NAMES, self._dots, self._labels):
-            put, own = shown.get(key, ([], []))
-            dots.set_data(_side_by_side(put, own, room / 6), own)
-            label.set_visible(key in shown)
-            if key in shown:
-                x, top = sum(put) / len(put), max(own)
-                near = (others for more, others in shown.values() if 0.55 < (more[0] + 3) / (x + 3) < 1.8)
-                beside = sorted(value for others in near for value in others)  # labels keep clear of these, too
-                for value in beside:
-                    top = value if top < value < top + room else top
-                places = {"right": (_moved(x, 1.25), sum(own) / len(own)), "above": (x, top + room / 4),
-                          "below": (x, beside[0] - room / 4)}  # fmt: skip
-                side = FOR_CNN.get(key, NAMES[key][3]) if data["cnn"] else NAMES[key][3]
-                label.set(position=places[side], ha=ALIGNED[side][0], va=ALIGNED[side][1])
-        table = data["table"]
-        seen = table is not None and low - room < table < high + room
-        self._line.set_data(([-3.5, 1200], [table, table]) if seen else ([], []))
-        self._said.set(visible=seen, position=(1150, table or 0))
+
+        points = {
+            key: (sent_mb, seed_scores) for key, sent_mb, seed_scores in zip(data["keys"], data["MB"], data["scores"])
+        }
+        for key, dots, label in zip(SERIES, self._dots, self._labels):
+            sent_mb, seed_scores = points.get(key, ([], []))
+            dots.set_data(_separate_points(sent_mb, seed_scores, margin / 6), seed_scores)
+            label.set_visible(key in points)
+            if key in points:
+                side = SERIES[key].label_side
+                if data["cnn"]:
+                    side = CNN_LABEL_SIDES.get(key, side)
+                horizontal, vertical = ALIGNMENTS[side]
+                label.set(position=_place_label(data, sent_mb, seed_scores, side, margin), ha=horizontal, va=vertical)
+
+        baseline = data["table"]
+        is_visible = baseline is not None and low - margin < baseline < high + margin
+        self._baseline.set_data(([-3.5, 1200], [baseline, baseline]) if is_visible else ([], []))
+        self._baseline_label.set(visible=is_visible, position=(1150, baseline or 0))
 
     def read(self, data: Data) -> str:
-        """What the best known methods put and reach, and what is reached without a byte."""
-        cnn = data["cnn"]
+        """Describe the score and traffic of synchronous SGD, local SGD, LayUp and training without communication."""
+        is_cnn = data["cnn"]
         parts = [
-            f"{mean:.1f}{' %' * cnn} with {name} ({sum(put) / len(put):.0f} MB)"
-            for key, name, mean, put in zip(*(data[key] for key in ("keys", "names", "means", "MB")))
+            f"{mean:.1f}{' %' * is_cnn} with {name} ({sum(sent_mb) / len(sent_mb):.0f} MB)"
+            for key, name, mean, sent_mb in zip(*(data[key] for key in ("keys", "names", "means", "MB")))
             if key in ("sync", "local20", "layup", "alone")
         ]
-        return f"{data['trained']}, {data['tested']}: {'test error' if cnn else 'perplexity'} {', '.join(parts)}."
+        return f"{data['trained']}, {data['tested']}: {'test error' if is_cnn else 'perplexity'} {', '.join(parts)}."
 
     def table(self) -> Table:
-        """One row a method."""
+        """Return a table with one row per method."""
         data = self.data()
-        form = ".1f" if data["cnn"] else ".2f"
+        spec = ".1f" if data["cnn"] else ".2f"
         rows = [
-            [name, f"{lr:g}", f"{sum(put) / len(put):.1f}", f"{mean:{form}}", ", ".join(f"{v:{form}}" for v in own),
-             f"{drift:.1e}"]
-            for name, lr, put, mean, own, drift in zip(
+            [
+                name,
+                f"{lr:g}",
+                f"{sum(sent_mb) / len(sent_mb):.1f}",
+                f"{mean:{spec}}",
+                ", ".join(f"{v:{spec}}" for v in seed_scores),
+                f"{drift:.1e}",
+            ]
+            for name, lr, sent_mb, mean, seed_scores, drift in zip(
                 *(data[key] for key in ("names", "lr", "MB", "means", "scores", "drift"))
             )
-        ]  # fmt: skip
+        ]
         score = "wrong, %" if data["cnn"] else "perplexity"
         notes = ["Virtual clock, 4 workers, AdamW; each method at the best of four learning rates."]
-        return Table(f"{data['trained']}, {data['tested']}", ["method", "lr", "MB put", score, "seeds", "drift"],
-                     rows, notes)  # fmt: skip
+        return Table(
+            f"{data['trained']}, {data['tested']}", ["method", "lr", "MB put", score, "seeds", "drift"], rows, notes
+        )
 
 
-def _moved(megabytes: float, factor: float) -> float:
-    """A place to the right (factor > 1) or left of so many megabytes, about as far from them at 0 as at 200."""
+def _place_label(
+    data: Data, sent_mb: list[float], scores: list[float], side: str, margin: float
+) -> tuple[float, float]:
+    """Return a label position on ``side`` of a method's points, avoiding the points of methods with similar traffic."""
+    x = sum(sent_mb) / len(sent_mb)
+    if side == "right":
+        return _shift(x, 1.25), sum(scores) / len(scores)
+
+    nearby = []
+    for other_mb, other_scores in zip(data["MB"], data["scores"]):
+        if 0.55 < (other_mb[0] + 3) / (x + 3) < 1.8:
+            nearby += other_scores
+    if side == "below":
+        return x, min(nearby) - margin / 4
+
+    top = max(scores)
+    for score in sorted(nearby):
+        if top < score < top + margin:
+            top = score
+    return x, top + margin / 4
+
+
+def _shift(megabytes: float, factor: float) -> float:
+    """Shift an x coordinate right (``factor`` > 1) or left, by about the same screen distance at 0 as at 200 MB."""
     return factor * (megabytes + 3) - 3
 
 
-def _side_by_side(put: list[float], own: list[float], near: float) -> list[float]:
-    """Where a method's dots stand: one that would hide another is moved to its right."""
+def _separate_points(sent_mb: list[float], seed_scores: list[float], min_distance: float) -> list[float]:
+    """Return the x coordinates of a method's points, shifting overlapping points to the right."""
     return [
-        _moved(megabytes, 1.1 ** sum(abs(other - own[k]) < near for other in own[:k]))
-        for k, megabytes in enumerate(put)
+        _shift(megabytes, 1.1 ** sum(abs(other - seed_scores[k]) < min_distance for other in seed_scores[:k]))
+        for k, megabytes in enumerate(sent_mb)
     ]

@@ -1,10 +1,10 @@
-"""A claim is written down first; then runs that nobody has seen judge it.
+"""Preregistered claims: state a speedup first, then test it with seeds whose results you have not seen.
 
 >>> register = Register()
 >>> claim = register.write(Claim("LayUp", "SyncSGD", times=1.32, condition="IID, one 4x slower", seeds=range(8, 13)))
 >>> print(register.judge(claim))
 
-The methods, conditions and learning rates are those of `minilayup.experiments.baselines`, on the virtual clock.
+Runs use the virtual clock and the methods, conditions and learning rates of `minilayup.experiments.baselines`.
 """
 
 from __future__ import annotations
@@ -24,25 +24,26 @@ from ...rules import SGD
 from ...runtime.engines.preflight import check_seeds
 from ...runtime.results.result import Result
 from ..stored import stored
-from .claim_card import drawn
-from .verdict import half_width, in_words, interval, verdict
+from .claim_card import make_labels, render_card, summarize_ratios
+from .verdict import describe_verdict, half_width, interval, verdict
 
 __all__ = ["SEEN", "Card", "Claim", "Register", "half_width", "interval", "measure"]
 
 METRICS = ("seconds", "samples")
-SEEN = (*range(8), 100, 101)  # the figure and the tables show the first eight; the others chose the learning rates
+SEEN = (*range(8), 100, 101)  # The lessons show seeds 0 to 7. Seeds 100 and 101 tuned the learning rates.
 
 
 @dataclass(frozen=True)
 class Claim:
-    """To the target ``than`` needs at least ``times`` times as many seconds, or samples, as ``better``.
+    """A claim that ``than`` needs at least ``times`` times the seconds or samples of ``better`` to reach the target.
 
     Args:
-        better, than: two methods, as the tables of ``data/results/baselines.md`` name them.
-        times: the threshold, above 0.
-        condition: the data and the workers' speeds, as named there; or the title of a comparison of your own.
-        seeds: how many (0, 1, …), or which.
-        metric: "seconds" or "samples".
+        better: The method claimed to be faster, named as in ``data/results/baselines.md``.
+        than: The method it is compared with.
+        times: The claimed minimum ratio. Must be positive.
+        condition: The data split and worker speeds, named as in ``baselines.md``, or the title of your own comparison.
+        seeds: A number of seeds, counted from 0, or a sequence of seeds.
+        metric: ``"seconds"`` or ``"samples"``.
     """
 
     better: str
@@ -56,137 +57,178 @@ class Claim:
         number("times", self.times, 0, open_low=True)
         choose("metric", self.metric, METRICS)
         object.__setattr__(self, "seeds", check_seeds(self.seeds))
+
         if self.better == self.than:
-            raise ArgumentError(f"better and than are both {self.better!r}: a claim compares two methods")
+            raise ArgumentError(f"better= and than= are both {self.better!r}. Pass two different methods.")
         if len(set(self.seeds)) < len(self.seeds):
             raise ArgumentError(
-                f"seeds={self.seeds}: one of them is there twice, and the same run again is no evidence"
+                f"seeds={self.seeds} contains duplicates, and a repeated run adds no evidence. Pass distinct seeds."
             )
 
     def __str__(self) -> str:
-        first, last = self.seeds[0], self.seeds[-1]
-        in_a_row = len(self.seeds) > 2 and self.seeds == tuple(range(first, last + 1))
-        seeds = f"{first} to {last}" if in_a_row else ", ".join(map(str, self.seeds))
+        first = self.seeds[0]
+        last = self.seeds[-1]
+        is_consecutive = len(self.seeds) > 2 and self.seeds == tuple(range(first, last + 1))
+        seeds = f"{first} to {last}" if is_consecutive else ", ".join(map(str, self.seeds))
         return (
             f"{self.than} needs at least {self.times:g} times as many {self.metric} to the target as {self.better} "
             f"({self.condition}; seeds {seeds})"
         )
 
 
-# -- the judge ---------------------------------------------------------------------------------------------------------
 @dataclass(frozen=True)
 class Card:
-    """A claim and what its runs say.  ratios: for each seed, what ``than`` needed over what ``better`` needed."""
+    """The result of testing a `Claim`.
+
+    Attributes:
+        claim: The tested claim.
+        ratios: Per seed, the cost of ``claim.than`` over that of ``claim.better``, or None if a run missed the target.
+    """
 
     claim: Claim
     ratios: tuple[float | None, ...]
 
     @property
     def verdict(self) -> str:
-        """One of `VERDICTS`."""
+        """The verdict on the claim: ``"holds"``, ``"does not hold"`` or ``"cannot be told"``."""
         return verdict(self.ratios, self.claim.times)
 
     def __str__(self) -> str:
-        return f"{self.claim}.\n{in_words(self.ratios, self.claim.times)}"
+        return f"{self.claim}.\n{describe_verdict(self.ratios, self.claim.times)}"
 
     def _repr_html_(self) -> str:
-        return drawn(self)
+        return render_result(self)
 
 
-# -- the register ------------------------------------------------------------------------------------------------------
+def render_result(card: Card) -> str:
+    """Render a tested claim as an HTML ``<figure>`` with its ratios, interval and verdict."""
+    claim = card.claim
+    labels = make_labels(claim.better, claim.than, claim.condition, claim.metric)
+    data = {**labels, **summarize_ratios(card.ratios, claim.times), "seeds": claim.seeds}
+    return render_card(data, caption=str(card))
+
+
 class Register:
-    """Claims in the order in which they were written down.  It judges these alone, and only by runs nobody has seen."""
+    """An ordered record of claims, which ensures that each claim is registered before its runs are seen."""
 
     def __init__(self) -> None:
         self.claims: list[Claim] = []
         self._seen: set[tuple[str, str, int]] = set()  # method, condition, seed
 
     def write(self, claim: Claim) -> Claim:
-        """Write a claim down; it cannot be changed after that.
+        """Register a claim, which cannot be changed afterward, and return it.
 
-        Raises: `ArgumentError` when some of its runs have been seen.
+        Raises:
+            ArgumentError: If the results of any of the claim's seeds have already been seen.
         """
-        seen = [seed for seed in claim.seeds if self._was_seen(claim, seed)]
+        seen = [seed for seed in claim.seeds if self._is_seen(claim, seed)]
         if seen:
             raise ArgumentError(
-                f"runs with the seeds {', '.join(map(str, seen))} have been seen before this claim was written down, "
-                "so they cannot judge it: take others"
+                f"The results of seeds {', '.join(map(str, seen))} have already been seen, so they cannot test a new "
+                "claim. Choose other seeds."
             )
         self.claims.append(claim)
         return claim
 
     def judge(self, claim: Claim, race: Comparison | None = None) -> Card:
-        """Make the runs that the claim names, and judge it by them.
+        """Test a registered claim by running both of its methods with each seed.
 
         Args:
-            race: a comparison of your own that has made them, with a target; its title is the claim's condition.
+            claim: A claim previously passed to `write`.
+            race: Your own comparison, to use instead of new runs. It needs a target, and its title must equal the
+                claim's condition.
 
-        Raises: `ArgumentError` for a claim that was not written down before, or not like this.
+        Raises:
+            ArgumentError: If this exact claim is not registered.
         """
         if claim not in self.claims:
-            raise ArgumentError(f"this claim was not written down before its runs, so they cannot judge it: {claim}")
-        ratios = measure(claim) if race is None else measure_own(claim, race)
+            raise ArgumentError(f"This claim is not registered: {claim}. Pass it to write() before running it.")
+
+        ratios = measure(claim) if race is None else measure_comparison(claim, race)
         self._seen |= {(name, claim.condition, seed) for name in (claim.better, claim.than) for seed in claim.seeds}
         return Card(claim, ratios)
 
-    def _was_seen(self, claim: Claim, seed: int) -> bool:
-        shown = seed in SEEN and claim.condition in stored("baselines")["virtual"]["methods"]["SGD"]
-        return shown or any((name, claim.condition, seed) in self._seen for name in (claim.better, claim.than))
+    def _is_seen(self, claim: Claim, seed: int) -> bool:
+        is_published = seed in SEEN and claim.condition in stored("baselines")["virtual"]["methods"]["SGD"]
+        return is_published or any((name, claim.condition, seed) in self._seen for name in (claim.better, claim.than))
 
 
 def measure(claim: Claim) -> tuple[float | None, ...]:
-    """Make a claim's runs on the virtual clock: the ratio for each seed, None where a run never arrives."""
+    """Run a claim's methods on the virtual clock. Return each seed's cost ratio, or None if the target was missed."""
     for name, method in (("better", claim.better), ("than", claim.than)):
         choose(name, method, methods())
+
     slow = conditions()[choose("condition", claim.condition, conditions())]["slow"]
     for method in (claim.better, claim.than):
         if slow and not slow.keys() & methods()[method].slowable():
-            raise ArgumentError(f"nothing of {method} is slow under {claim.condition!r}, so it is no fair test")
-    return _ratios(claim, lambda method, seed: needed(method, claim.condition, seed)[claim.metric])
+            raise ArgumentError(
+                f"condition={claim.condition!r} slows down no worker of {method}, so the comparison is unfair. "
+                "Choose another method or condition."
+            )
+    return _compute_ratios(claim, lambda method, seed: needed(method, claim.condition, seed)[claim.metric])
 
 
-def measure_own(claim: Claim, race: Comparison) -> tuple[float | None, ...]:
-    """The same from a comparison of the reader's own."""
+def measure_comparison(claim: Claim, race: Comparison) -> tuple[float | None, ...]:
+    """Return a claim's cost ratio for each seed from the runs of an existing comparison."""
     if race.title != claim.condition:
-        raise ArgumentError(f"the claim is about {claim.condition!r}, the comparison about {race.title!r}")
+        raise ArgumentError(
+            f"The claim has condition={claim.condition!r}, but the comparison has title={race.title!r}. "
+            "Pass the comparison that the claim is about."
+        )
     if race.target is None:
-        raise ArgumentError("the comparison has no target whose time could be compared: give target= to compare")
+        raise ArgumentError("The comparison has no target, so there is no time to target. Pass target= to compare().")
+
     runs: dict[str, dict[int, Result]] = {}
     for name, method in (("better", claim.better), ("than", claim.than)):
         runs[method] = {run.settings["seed"]: run for run in race.results[choose(name, method, race.results)]}
-    missing = sorted({seed for own in runs.values() for seed in claim.seeds if seed not in own})
+    missing = sorted({seed for by_seed in runs.values() for seed in claim.seeds if seed not in by_seed})
     if missing:
-        raise ArgumentError(f"the claim names the seeds {claim.seeds}; not finished in the comparison: {missing}")
+        raise ArgumentError(f"The comparison lacks finished runs for seeds {missing}. Run it with seeds={claim.seeds}.")
+
     target = race.target
-    return _ratios(claim, lambda method, seed: runs[method][seed].to_target(target, claim.metric))
+    return _compute_ratios(claim, lambda method, seed: runs[method][seed].to_target(target, claim.metric))
 
 
-def _ratios(claim: Claim, needs: Callable[[str, int], float]) -> tuple[float | None, ...]:
-    pairs = [(needs(claim.than, seed), needs(claim.better, seed)) for seed in claim.seeds]
+def _compute_ratios(claim: Claim, get_cost: Callable[[str, int], float]) -> tuple[float | None, ...]:
+    pairs = [(get_cost(claim.than, seed), get_cost(claim.better, seed)) for seed in claim.seeds]
     if any(0 in pair for pair in pairs):
-        raise ArgumentError("a run was at the target before it had begun, so there is nothing to compare: aim higher")
+        raise ArgumentError("A run met the target before training, so the ratio is undefined. Choose a harder target.")
     return tuple(than / better if math.isfinite(than + better) else None for than, better in pairs)
 
 
 @lru_cache(maxsize=1)
 def methods() -> dict[str, Method]:
-    """The methods that a claim can name."""
+    """Return the methods that a claim can compare, by name."""
     return baselines.contestants()
 
 
 @lru_cache(maxsize=1)
 def conditions() -> dict[str, dict[str, Any]]:
-    """The conditions that it can name: {name: arguments of `train`}."""
+    """Return the `train` arguments of each condition that a claim can use, by name."""
     return baselines.conditions()
 
 
 @lru_cache(maxsize=1024)
 def needed(method: str, condition: str, seed: int) -> dict[str, float]:
-    """What a run needs to the target, by `METRICS`; infinity if it never gets there.  Takes half a second."""
-    where, lr = conditions()[condition], stored("baselines")["virtual"]["methods"][method][condition]["lr"]
+    """Run one method and return the seconds and samples it needs to reach the target, or infinity if it never does.
+
+    An uncached call takes about half a second.
+    """
+    options = conditions()[condition]
+    lr = stored("baselines")["virtual"]["methods"][method][condition]["lr"]
     run = trial(
-        where["task"], methods()[method], slow=where["slow"], samples=baselines.SAMPLES, batch_size=baselines.BATCH,
-        evaluate_every=baselines.SAMPLES // 20, target=baselines.TARGET, rule=SGD(lr), seed=seed, engine="virtual",
+        options["task"],
+        methods()[method],
+        slow=options["slow"],
+        samples=baselines.SAMPLES,
+        batch_size=baselines.BATCH,
+        evaluate_every=baselines.SAMPLES // 20,
+        target=baselines.TARGET,
+        rule=SGD(lr),
+        seed=seed,
+        engine="virtual",
         trace=False,
-    ).run()  # fmt: skip
-    return {x: run.to_target(baselines.TARGET, x) if isinstance(run, Result) else math.inf for x in METRICS}
+    ).run()
+    return {
+        metric: run.to_target(baselines.TARGET, metric) if isinstance(run, Result) else math.inf for metric in METRICS
+    }

@@ -1,7 +1,6 @@
-"""What a reader can move: a number, a choice, or a sequence of moves.  Described here, shown by `widgets`.
+"""Inputs of a matplotlib figure: numbers, choices, move sequences and the reader's prediction.
 
-A control is a description and a value; it knows nothing of Jupyter until `widgets` is called, so that a figure can be
-tested and drawn without one.
+Only the ``widgets`` methods import ipywidgets, so figures can be drawn and tested without Jupyter.
 """
 
 from __future__ import annotations
@@ -18,9 +17,16 @@ SIDE_BY_SIDE = {"display": "flex", "flex_flow": "row wrap", "align_items": "cent
 
 @dataclass
 class Number:
-    """A number between ``low`` and ``high``: a slider and, beside it, a box that names it and takes typed values.
+    """A numeric control, displayed as a labeled text box and a slider.
 
-    Whole numbers if ``low``, ``step`` and ``value`` are ints.  ``unit`` is shown after the label.
+    Attributes:
+        label: Text displayed next to the control.
+        low: Minimum value.
+        high: Maximum value.
+        step: Increment of the slider.
+        value: Current value. Restricted to integers if ``low``, ``step`` and the initial value are all ints.
+        unit: Unit displayed after the label.
+        start: Initial value, which the Reset button restores.
     """
 
     label: str
@@ -36,55 +42,62 @@ class Number:
 
     @property
     def whole(self) -> bool:
-        """Whether only whole numbers are allowed."""
+        """True if the control accepts only integers."""
         return isinstance(self.low, int) and isinstance(self.step, int) and isinstance(self.start, int)
 
     @property
     def samples(self) -> list[float]:
-        """Its lowest and highest value and three between."""
+        """Five representative values: the minimum, the maximum and three in between."""
         steps = round((self.high - self.low) / self.step)
-        places = [0, steps, steps // 4, steps // 2, (3 * steps) // 4]
-        return [self.allow("value", min(self.high, self.low + self.step * place)) for place in places]
+        indices = [0, steps, steps // 4, steps // 2, (3 * steps) // 4]
+        return [self.allow("value", min(self.high, self.low + self.step * index)) for index in indices]
 
     def allow(self, name: str, value: Any) -> float:
-        """The value, if it may be set; raises `ArgumentError` otherwise."""
+        """Return a valid ``value`` without rounding noise, or raise an `ArgumentError` that mentions ``name``."""
         checked = number(name, value, self.low, self.high)
         if not self.whole:
             return round(checked, 9)
         if checked != round(checked):
-            raise ArgumentError(f"{name}={value!r} is not allowed: it must be a whole number.")
+            raise ArgumentError(f"{name}={value!r} is not an integer. Pass an integer from {self.low} to {self.high}.")
         return int(checked)
 
     def widgets(self, changed: Callable[[float], None]) -> list[Any]:
-        """The widgets; ``changed`` is called with each new value.  The last of them takes values from outside."""
+        """Create the text box and the slider.
+
+        Args:
+            changed: Callback that receives each new value.
+
+        Returns:
+            The widget to display, and the widget whose ``value`` sets the control.
+        """
         import ipywidgets as w
 
         label = f"{self.label} ({self.unit})" if self.unit else self.label
         options = {"min": self.low, "max": self.high, "step": self.step, "value": self.value}
-        wide = {"description_width": "initial"}
+        style = {"description_width": "initial"}
         if self.whole:
-            box = w.BoundedIntText(**options, description=label, style=wide, layout={"width": "auto"})
+            box = w.BoundedIntText(**options, description=label, style=style, layout={"width": "auto"})
             slider = w.IntSlider(**options, readout=False, layout={"width": "12rem"})
         else:
-            box = w.BoundedFloatText(**options, description=label, style=wide, layout={"width": "auto"})
+            box = w.BoundedFloatText(**options, description=label, style=style, layout={"width": "auto"})
             slider = w.FloatSlider(**options, readout=False, layout={"width": "12rem"})
-        slider.add_class("minilayup-slider")  # named after its box by `NAMES` in jupyter.py
+        slider.add_class("minilayup-slider")  # `jupyter.PAGE_SCRIPT` copies the box's label to this class.
         w.jslink((slider, "value"), (box, "value"))
 
-        def moved(change: Any) -> None:
-            value = self.allow("value", change.new)  # a slider may count 0.19999999999999998
+        def on_change(change: Any) -> None:
+            value = self.allow("value", change.new)  # A slider may report 0.19999999999999998.
             if value == change.new:
                 changed(value)
             else:
-                box.value = value  # and here it comes again
+                box.value = value  # Triggers this callback again with the rounded value.
 
-        box.observe(moved, "value")
+        box.observe(on_change, "value")
         return [w.Box([box, slider], layout=SIDE_BY_SIDE), box]
 
 
 @dataclass
 class Choice:
-    """One of a few named options: a list that the arrow keys move through."""
+    """A control that selects one of several named options, displayed as a dropdown."""
 
     label: str
     options: Sequence[str]
@@ -96,30 +109,38 @@ class Choice:
 
     @property
     def samples(self) -> list[str]:
-        """All options."""
+        """The values to test the control with, which are all of its options."""
         return list(self.options)
 
     def allow(self, name: str, value: Any) -> str:
-        """The value, if it may be set; raises `ArgumentError` otherwise."""
+        """Return ``value`` if it is one of the options, or raise an `ArgumentError` that mentions ``name``."""
         return choose(name, value, self.options)
 
     def widgets(self, changed: Callable[[str], None]) -> list[Any]:
-        """The widgets, as for `Number`."""
+        """Create the dropdown. See `Number.widgets` for the argument and return value."""
         import ipywidgets as w
 
         box = w.Dropdown(
-            options=list(self.options), value=self.value, description=self.label,
-            style={"description_width": "initial"}, layout={"width": "auto"},
-        )  # fmt: skip
+            options=list(self.options),
+            value=self.value,
+            description=self.label,
+            style={"description_width": "initial"},
+            layout={"width": "auto"},
+        )
         box.observe(lambda change: changed(change.new), "value")
         return [box, box]
 
 
 @dataclass
 class Moves:
-    """A sequence of moves, one button for each kind, and one that takes the last move back.
+    """A control that builds a sequence of moves, with one button per move and an undo button.
 
-    buttons: {letter: what its button says}.  value: the letters, in order.  most: no more moves than this.
+    Attributes:
+        label: Name of the control.
+        buttons: Button text for each move, keyed by a letter.
+        value: The moves so far, as a string of letters.
+        most: Maximum number of moves.
+        start: Initial value, which the Reset button restores.
     """
 
     label: str
@@ -134,42 +155,61 @@ class Moves:
 
     @property
     def samples(self) -> list[str]:
-        """No move, as many as there may be, and three sequences between."""
+        """Five representative move sequences: the empty one, the longest one and three in between."""
         a, *others = self.buttons
         b = others[-1] if others else a
         return ["", (a + b) * (self.most // 2), a, a + b, a * 2 + b * 2]
 
     def allow(self, name: str, value: Any) -> str:
-        """The value, if it may be set; raises `ArgumentError` otherwise."""
+        """Return ``value`` if it is a valid move sequence, or raise an `ArgumentError` that mentions ``name``."""
         if not isinstance(value, str) or len(value) > self.most or set(value) - set(self.buttons):
             raise ArgumentError(
-                f"{name}={value!r} is not allowed: give at most {self.most} of the letters {', '.join(self.buttons)}."
+                f"{name}={value!r} is not a valid move sequence. "
+                f"Pass a string of at most {self.most} letters from {', '.join(self.buttons)}."
             )
         return value
 
     def widgets(self, changed: Callable[[str], None]) -> list[Any]:
-        """The widgets, as for `Number`; the last, hidden, holds the sequence."""
+        """Create the buttons and a hidden text box that holds the sequence. See `Number.widgets`."""
         import ipywidgets as w
 
         moves = w.Text(value=self.value, description=self.label, disabled=True, layout={"display": "none"})
 
-        def press(letter: str) -> None:
-            row = "" if len(moves.value) == self.most else moves.value  # a full row is followed by an empty one
-            moves.value = row + letter
+        def on_move(letter: str) -> None:
+            # A move after a full sequence starts a new one.
+            previous = "" if len(moves.value) == self.most else moves.value
+            moves.value = previous + letter
 
         row = []
-        for letter, words in self.buttons.items():
-            button = w.Button(description=words, layout={"width": "auto"})
-            button.on_click(lambda _, letter=letter: press(letter))
+        for letter, text in self.buttons.items():
+            button = w.Button(description=text, layout={"width": "auto"})
+            button.on_click(lambda _, letter=letter: on_move(letter))
             row.append(button)
-        back = w.Button(description="Take the last move back", layout={"width": "auto"})
+        undo = w.Button(description="Take the last move back", layout={"width": "auto"})
 
-        def take_back(_: Any) -> None:
+        def on_undo(_: Any) -> None:
             moves.value = moves.value[:-1]
 
-        back.on_click(take_back)
+        undo.on_click(on_undo)
         moves.observe(lambda change: changed(change.new), "value")
-        return [w.Box([*row, back, moves], layout=WRAP), moves]
+        return [w.Box([*row, undo, moves], layout=WRAP), moves]
 
 
 Control = Number | Choice | Moves
+
+
+@dataclass(frozen=True)
+class Prediction:
+    """A question that the reader answers before a figure is revealed.
+
+    Args:
+        question: The question, which should state its settings and the unit of the answer.
+        answer: The control in which the reader enters the prediction.
+        settings: The control values that the question is about. Other controls keep their initial values.
+        outcome: Function that extracts the correct answer from the model's data for those settings.
+    """
+
+    question: str
+    answer: Number | Choice
+    settings: Mapping[str, Any]
+    outcome: Callable[[dict[str, Any]], float | str]

@@ -1,18 +1,18 @@
-// Lesson 04: a ball rolls in a bowl, on slopes that were read some updates ago.  A map keeps what became of each try.
+// Lesson 04: gradient descent with stale gradients, drawn as a ball in a bowl. A map records the outcome of each trial.
 
 import { BLUE, GREEN, GREY, ORANGE, clamp, range, tag, text } from "./living.js";
 
-// -- the model: no drawing here ---------------------------------------------------------------------------------------
+// -- Model ------------------------------------------------------------------------------------------------------------
 
-const MOST = 20, LOW = 0.02, HIGH = 2.4; // workers, and learning rates, on the map
-const ENDS = 8, BATCH = 1, HURRY = 0.17; // s: a try, and a batch at its beginning; later batches pass a little faster
-const OUT = 2.2, FALL = 0.9; // where the bowl ends, and how long a ball falls beside it, in s
-const TRIES = 80; // the map keeps the last ones
+const MOST = 20, LOW = 0.02, HIGH = 2.4; // Maximum workers and learning rate range of the map.
+const ENDS = 8, BATCH = 1, HURRY = 0.17; // Seconds per trial and per initial batch; playback accelerates.
+const OUT = 2.2, FALL = 0.9; // Position of the bowl's rim, and seconds that the ball takes to fall off it.
+const TRIES = 80; // Number of recent trials that the map keeps.
 
-/** Where the ball goes next: down the slope that was read workers - 1 updates ago. */
+/** Return the next weight, using the gradient that was computed workers - 1 updates ago. */
 export const next = (path, workers, rate) => path.at(-1) - rate * path.at(-workers);
 
-/** What becomes of the ball in the end: "settles", "flies out", or "swings" for ever, on the border itself. */
+/** Return the long-run outcome: "settles", "flies out", or "swings" exactly at the stability threshold. */
 export function fate(workers, rate) {
   let path = Array(workers).fill(1);
   for (let swing = 0; swing < 20000; swing++) {
@@ -25,13 +25,13 @@ export function fate(workers, rate) {
   return "swings";
 }
 
-/** The largest learning rate, in hundredths, with which the ball settles. */
+/** Return the largest learning rate, to two decimals, at which the descent converges. */
 const largest = (workers) => range(200).findLast((k) => fate(workers, k / 100) === "settles") / 100;
 
 function startBall({ workers, rate, show }, data, before = null) {
   const same = before?.workers === workers && before.rate === rate;
-  if (same && before.show !== show) return { ...before, show }; // another look at the same try
-  const seen = before && before.time >= 1 && !over(before); // a try that was cut short: a second shows enough
+  if (same && before.show !== show) return { ...before, show }; // Only the overlay changed: keep the trial.
+  const seen = before && before.time >= 1 && !over(before); // Record an interrupted trial after one second.
   const tries = seen ? noted(before) : before?.tries ?? [];
   return { workers, rate, show, tries, time: 0, path: Array(workers).fill(1), updates: 0, out: null, done: ENDS };
 }
@@ -43,7 +43,7 @@ function noted({ tries, workers, rate }) {
   return [...others, { workers, rate, fate: fate(workers, rate) }].slice(-TRIES);
 }
 
-/** When so many updates are done: each worker writes one a batch. */
+/** Return the playback time at which `updates` updates are done. Each worker applies one per batch. */
 const when = (m, updates) => Math.log(1 + (HURRY * BATCH * updates) / m.workers) / HURRY;
 
 function advance(m, seconds) {
@@ -54,13 +54,13 @@ function advance(m, seconds) {
     m.updates += 1;
     const time = when(m, m.updates);
     if (Math.abs(m.path.at(-1)) > OUT) Object.assign(m, { out: time, done: time + FALL });
-    else if (m.path.slice(-4 * m.workers).every((place) => Math.abs(place) < 0.02)) m.done = time; // it lies still
+    else if (m.path.slice(-4 * m.workers).every((place) => Math.abs(place) < 0.02)) m.done = time; // Converged.
   }
   m.time = until >= m.done ? ENDS : until;
   if (over(m)) m.tries = noted(m);
 }
 
-// -- the picture ------------------------------------------------------------------------------------------------------
+// -- Drawing ----------------------------------------------------------------------------------------------------------
 
 const MAP = { x: 478, y: 28, width: 330, height: 320 }, STEP = MAP.width / MOST, KEY = 412;
 const across = (workers) => MAP.x + STEP * (workers - 0.5);
@@ -83,7 +83,7 @@ function mark({ workers, rate, fate, x = across(workers), y = down(rate) }) {
   return fate === "flies out" ? tag("path", cross) : tag("circle", dot);
 }
 
-/** A network's critical learning rate; one worker's lies where the ball's does. */
+/** Draw a network's critical learning rate, scaled to match the quadratic's for one worker. */
 const critical = ([workers, share], fill) => triangle(across(workers), down(2 * share), fill);
 const triangle = (x, y, fill) => tag("path", { fill, stroke: "currentColor", d: `M${x} ${y - 9}l8 15h-16z` });
 
@@ -113,25 +113,25 @@ function map(m, { settings, guess, told, bet, data }) {
       + tag("circle", { cx: x, cy: y, r: 11, fill: "none", ...INK }) + mine);
 }
 
-/** The place on the bowl, or of a ball in it. */
+/** Return the coordinates of weight `theta` on the bowl, raised by `lift` along the normal. */
 function place(theta, lift = 0) {
   const slope = (2 * BOWL.deep * theta) / BOWL.wide, long = Math.hypot(1, slope);
   return [BOWL.x + BOWL.wide * theta - (lift * slope) / long, BOWL.y - BOWL.deep * theta ** 2 - lift / long];
 }
 
-/** Where the ball is, between two updates. */
+/** Interpolate the weight between two updates. */
 function where(m) {
   const from = when(m, m.updates), part = clamp((m.time - from) / (when(m, m.updates + 1) - from), 0, 1);
   return m.path.at(-1) + part * (next(m.path, m.workers, m.rate) - m.path.at(-1));
 }
 
-/** Where a ball is that has left the bowl: over the rim, and down beside it. */
+/** Return the coordinates of a diverged ball as it falls over the rim. */
 function flying(m) {
   const side = Math.sign(m.path.at(-1)), part = clamp((m.time - m.out) / FALL, 0, 1), [x, y] = place(side * OUT, BALL);
   return [x + side * 40 * part, y + (BOWL.y - BALL - y) * part ** 2 - 70 * part * (1 - part)];
 }
 
-/** The slope that the ball rolls on: it was read where the ball was. */
+/** Draw the stale gradient as a tangent at the weight where it was computed. */
 function slope(theta) {
   const [x, y] = place(theta), tilt = (-2 * BOWL.deep * theta) / BOWL.wide, half = 26 / Math.hypot(1, tilt);
   return line([[x - half, y - half * tilt], [x + half, y + half * tilt]], { stroke: ORANGE, "stroke-width": 6 })
@@ -148,10 +148,10 @@ function bowl(m) {
     + tag("circle", { cx, cy, r: BALL, fill: out ? ORANGE : BLUE });
 }
 
-/** The ball's way, the newest on top, and where on it the slope was read. */
+/** Draw the trajectory, newest point on top, and mark where the current gradient was computed. */
 function trail(m, theta) {
   const late = m.out === null ? (Math.expm1(HURRY * m.time) / (HURRY * BATCH)) * m.workers - m.updates : 0;
-  const age = (back) => (late + back) / m.workers; // in batches
+  const age = (back) => (late + back) / m.workers; // In batches.
   const spot = ([at, age]) => [BOWL.x + BOWL.wide * clamp(at, -OUT, OUT), PATH.y + PATH.batch * Math.max(age, 0)];
   const seen = range(m.updates + 1).filter((back) => age(back) <= PATH.batches);
   const places = [[theta, 0], ...seen.map((back) => [m.path.at(-1 - back), age(back)])];
@@ -162,7 +162,7 @@ function trail(m, theta) {
     + way + tag("circle", { cx: x, cy: y, r: 4.5, fill: ORANGE });
 }
 
-// -- the words --------------------------------------------------------------------------------------------------------
+// -- Description ------------------------------------------------------------------------------------------------------
 
 const ENDINGS = {
   settles: ["settles", "swings less and less: it settles"],

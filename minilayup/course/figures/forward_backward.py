@@ -1,5 +1,6 @@
-"""F forward and B backward threads with a pool of views between them, twice: `ideal`, a closed form, and `virtual_run`,
-PD-ASGD's own programs on the virtual clock, with passes that only take time.
+"""Throughput and staleness of F forward threads and B backward threads that share a pool of views.
+
+`ideal` is a closed form. `virtual_run` simulates PD-ASGD's threads on the virtual clock, without a model.
 """
 
 from __future__ import annotations
@@ -15,19 +16,22 @@ from ...errors import number, positive_int
 from ...experiments.measure import shares
 from ...methods import PDASGD
 from ...run import Run
-from ...runtime.results import observers as observe
+from ...runtime.results import observers
 
-LAYERS = 4  # of the CNN: a forward pass reads one after the other
-JITTER = 0.1  # sigma of a log-normal factor on each pass
-BATCHES = 150  # of a virtual run; the first 60 only fill the pool
+LAYERS = 4  # Layers of the CNN, which a forward pass reads in order.
+JITTER = 0.1  # Sigma of the log-normal factor on the duration of each pass.
+BATCHES = 150  # Default length of a simulation.
+WARMUP_BATCHES = 60  # These only fill the pool and are not measured.
 
 
-# -- closed form -------------------------------------------------------------------------------------------------------
 class Ideal(NamedTuple):
-    """What passes of constant length give.
+    """The steady state of PD-ASGD when passes have constant durations.
 
-    rate: batches a second.  limit: what sets it, "the forward threads", "the backward threads" or "the cores".
-    in_flight: batches that have begun and are not yet written, on average.  staleness: mean.
+    Attributes:
+        rate: Throughput in batches per second.
+        limit: The bottleneck: ``"the forward threads"``, ``"the backward threads"`` or ``"the cores"``.
+        in_flight: Mean number of batches that have started but whose update has not been applied.
+        staleness: Mean staleness in updates.
     """
 
     rate: float
@@ -37,10 +41,10 @@ class Ideal(NamedTuple):
 
 
 def limits(forward: int, backward: int, t_f: float, t_b: float, slack: int, cores: int) -> dict[str, float]:
-    """The batches a second that each part of the machine allows; the least of them is the throughput.
+    """Return the batches per second that each resource allows. The minimum is the throughput.
 
-    A batch takes t_f + t_b seconds of a core, and as long of a view.  The pool's limit is never the least: with a view
-    for each thread, (F + B) / (t_f + t_b) lies between F / t_f and B / t_b.
+    The arguments are those of `ideal`. A batch occupies a core and a view for t_f + t_b seconds. The pool is never the
+    bottleneck: with one view per thread, (F + B) / (t_f + t_b) is between F / t_f and B / t_b.
     """
     return {
         "the forward threads": forward / t_f,
@@ -51,82 +55,97 @@ def limits(forward: int, backward: int, t_f: float, t_b: float, slack: int, core
 
 
 def ideal(forward: int, backward: int, t_f: float, t_b: float, slack: int, cores: int) -> Ideal:
-    """Throughput, batches in flight and mean staleness of F forward : B backward with whole-model writes.
+    """Compute the throughput, batches in flight and mean staleness of PD-ASGD with block updates in closed form.
 
-    Where the backward threads are slower, every view of the pool is taken; where the forward threads are, the queue is
-    empty and each batch is in flight for t_f + t_b.  Whatever is in flight when a batch is read is written before it.
-    Too few cores make all threads slower alike: the order of events stays, and with it these two numbers.
+    If the backward threads are slower, every view is in use. If the forward threads are slower, the queue is empty and
+    each batch is in flight for t_f + t_b. All batches in flight when a batch reads the weights are applied before it.
+    A shortage of cores slows all threads equally, so it changes only the throughput.
+
+    Args:
+        forward: Number of forward threads.
+        backward: Number of backward threads.
+        t_f: Seconds per forward pass.
+        t_b: Seconds per backward pass.
+        slack: Number of views in the pool beyond one per thread.
+        cores: Number of CPU cores.
     """
     allowed = limits(forward, backward, t_f, t_b, slack, cores)
     limit = min(allowed, key=lambda part: allowed[part])
-    full = forward / t_f >= backward / t_b
-    in_flight = float(forward + backward + slack) if full else forward * (t_f + t_b) / t_f
+    is_pool_full = forward / t_f >= backward / t_b
+    in_flight = float(forward + backward + slack) if is_pool_full else forward * (t_f + t_b) / t_f
     return Ideal(allowed[limit], limit, in_flight, in_flight - 1)
 
 
-# -- virtual run -------------------------------------------------------------------------------------------------------
-class Flight(NamedTuple):
-    """When a batch's forward pass began and ended, when its backward pass began, and when it was written."""
+class BatchTimes(NamedTuple):
+    """The start and end times of one batch's passes. Its update is applied when the backward pass ends."""
 
-    begun: float
-    handed_on: float
-    taken: float
-    written: float
+    forward_start: float
+    forward_end: float
+    backward_start: float
+    backward_end: float
 
 
-class Timer:
-    """Stands for a view: its passes only let time pass."""
+class SimulatedView:
+    """A stand-in for `View` whose passes only advance the virtual clock."""
 
-    def __init__(self, passes: Passes) -> None:
-        self.passes, self.begun, self.handed_on = passes, 0.0, 0.0
+    def __init__(self, run: SimulatedRun) -> None:
+        self.run = run
+        self.forward_start = 0.0
+        self.forward_end = 0.0
 
     def forward(self, batch: int) -> None:
-        """Takes the time of a forward pass."""
-        self.begun = self.passes.clock.now()
-        self.passes.work("forward")
-        self.handed_on = self.passes.clock.now()
+        """Advance the clock by the duration of a forward pass."""
+        self.forward_start = self.run.clock.now()
+        self.run.work("forward")
+        self.forward_end = self.run.clock.now()
 
     def backward(self, loss: None) -> None:
-        """Takes the time of a backward pass; then the whole model is written."""
-        taken = self.passes.clock.now()
-        self.passes.work("backward")
-        self.passes.flights.append(Flight(self.begun, self.handed_on, taken, self.passes.clock.now()))
+        """Advance the clock by the duration of a backward pass and record the batch's times."""
+        backward_start = self.run.clock.now()
+        self.run.work("backward")
+        self.run.timings.append(BatchTimes(self.forward_start, self.forward_end, backward_start, self.run.clock.now()))
 
 
-class Passes:
-    """Stands for a `Run`: has what PD-ASGD's programs ask for, without a model and without data."""
+class SimulatedRun:
+    """A stand-in for `Run` with the members that PD-ASGD's threads use, but no model or data."""
 
     write = None
 
     def __init__(self, seconds: dict[str, float], batches: int, programs: int, seed: int) -> None:
-        self.clock, self.flights = VirtualClock(), list[Flight]()
-        self._seconds, self._left = seconds, iter(range(batches))
-        self._randoms = [observe.source(index, seed) for index in range(programs)]
+        self.clock = VirtualClock()
+        self.timings: list[BatchTimes] = []
+        self._seconds = seconds
+        self._remaining = iter(range(batches))
+        self._rngs = [observers.source(index, seed) for index in range(programs)]
 
     def replica(self) -> None:
-        """There is none."""
+        """Return None, because the simulation has no weights."""
 
-    def view(self, *_: Any) -> Timer:
-        """A view of the pool."""
-        return Timer(self)
+    def view(self, *_: Any) -> SimulatedView:
+        """Create a simulated view for the pool."""
+        return SimulatedView(self)
 
     def batches(self, worker: int) -> Iterator[int]:
-        """Numbers, until there are enough."""
-        yield from self._left
+        """Yield batch indices from a counter that all workers share."""
+        yield from self._remaining
 
-    def work(self, kind: str) -> None:
-        """Let the time of a pass go by."""
-        own = self._randoms[self.clock.program.index]
-        self.clock.sleep(self._seconds[kind] * observe.jitter(own, JITTER))
+    def work(self, phase: str) -> None:
+        """Advance the clock by the jittered duration of a ``"forward"`` or ``"backward"`` pass."""
+        rng = self._rngs[self.clock.program.index]
+        self.clock.sleep(self._seconds[phase] * observers.jitter(rng, JITTER))
 
 
 @dataclass(frozen=True)
 class VirtualRun:
-    """What a virtual run leaves; seconds are virtual.
+    """Steady-state statistics of a PD-ASGD simulation.
 
-    rate: batches a second.  in_flight, peak: batches begun and not yet written, mean and most.  staleness: mean over
-    layers.  busy: {"forward", "backward"}: share of the time that such a thread computes.  crowd: {threads: share of
-    the time that so many compute at once}.
+    Attributes:
+        rate: Batches per virtual second.
+        in_flight: Mean number of batches that have started but whose update has not been applied.
+        peak: Maximum number of batches in flight.
+        staleness: Mean staleness over batches and layers.
+        busy: Fraction of time that a ``"forward"`` and a ``"backward"`` thread spend computing.
+        crowd: For each number of threads, the fraction of time that exactly that many compute at once.
     """
 
     rate: float
@@ -137,15 +156,15 @@ class VirtualRun:
     crowd: dict[int, float]
 
     def speed(self, cores: int) -> float:
-        """How fast all this goes on so many cores, from 0 to 1.
+        """Return the speed on ``cores`` cores relative to having one core per thread, from 0 to 1.
 
-        While n threads compute on C < n cores, each has C / n of one.  That is the same for all of them, so the run
-        takes longer, and nothing else about it changes.
+        While n threads compute on C < n cores, each gets C / n of a core. All slow down equally, so only the duration
+        of the run changes.
         """
         return 1 / sum(share * max(1.0, threads / cores) for threads, share in self.crowd.items())
 
     def speed_up(self, cores: int) -> float:
-        """Work done on so many cores over what one thread would do: the threads that compute, times their speed."""
+        """Return the speedup over a single thread on ``cores`` cores: mean concurrency times `speed`."""
         return self.speed(cores) * sum(share * threads for threads, share in self.crowd.items())
 
 
@@ -153,45 +172,52 @@ class VirtualRun:
 def virtual_run(
     forward: int, backward: int, slack: int, t_f: float, t_b: float, seed: int = 0, batches: int = BATCHES
 ) -> VirtualRun:
-    """Run PD-ASGD's own programs on the virtual clock, with a core for each thread and passes that only take time."""
+    """Simulate PD-ASGD on the virtual clock with one core per thread. See `ideal` for the shared arguments."""
     method = PDASGD(forward, backward, slack, update="block")
-    number("t_f", t_f, 0, open_low=True), number("t_b", t_b, 0, open_low=True)
-    passes = Passes({"forward": t_f, "backward": t_b}, positive_int("batches", batches, 100), method.threads, seed)
-    programs = method.programs(cast(Run, passes))
+    number("t_f", t_f, 0, open_low=True)
+    number("t_b", t_b, 0, open_low=True)
+    batches = positive_int("batches", batches, at_least=100)
+
+    run = SimulatedRun({"forward": t_f, "backward": t_b}, batches, method.threads, seed)
+    programs = method.programs(cast(Run, run))
     for index, program in enumerate(programs):
         program.index = index
-    passes.clock.run(programs)
-    return _measure(passes.flights, forward, backward)
+    run.clock.run(programs)
+    return _measure(run.timings, forward, backward)
 
 
-def _measure(flights: list[Flight], forward: int, backward: int) -> VirtualRun:
-    """The middle of the run: without its first 60 batches, and without its end, when no forward pass begins."""
-    ends = [flight.written for flight in flights]  # in order: a flight is noted when it is written
-    first, last = ends[59], max(flight.begun for flight in flights)
-    span = last - first
-    kept = [flight for flight in flights if first < flight.written <= last]
-    stale = [
-        bisect_left(ends, f.written) - bisect_right(ends, f.begun + layer / LAYERS * (f.handed_on - f.begun))
-        for f in kept
-        for layer in range(LAYERS)
-    ]
+def _measure(timings: list[BatchTimes], forward: int, backward: int) -> VirtualRun:
+    """Compute steady-state statistics from the end of the warmup to the start of the last forward pass."""
+    ends = [batch.backward_end for batch in timings]  # Sorted, because batches are recorded as they finish.
+    first = ends[WARMUP_BATCHES - 1]
+    last = max(batch.forward_start for batch in timings)
+    duration = last - first
+    measured = [batch for batch in timings if first < batch.backward_end <= last]
+
+    staleness = []
+    for batch in measured:
+        for layer in range(LAYERS):
+            read_time = batch.forward_start + layer / LAYERS * (batch.forward_end - batch.forward_start)
+            staleness.append(bisect_left(ends, batch.backward_end) - bisect_right(ends, read_time))
 
     def clip(start: float, end: float) -> float:
         return max(0.0, min(end, last) - max(start, first))
 
-    works = {
-        "forward": [(f.begun, f.handed_on) for f in flights],
-        "backward": [(f.taken, f.written) for f in flights],
+    intervals = {
+        "forward": [(batch.forward_start, batch.forward_end) for batch in timings],
+        "backward": [(batch.backward_start, batch.backward_end) for batch in timings],
     }
     threads = {"forward": forward, "backward": backward}
-    busy = {kind: sum(clip(*work) for work in works[kind]) / span / threads[kind] for kind in works}
-    crowd = shares(works["forward"] + works["backward"], first, last)
-    flying = shares([(f.begun, f.written) for f in flights], first, last)
+    busy = {
+        phase: sum(clip(*interval) for interval in intervals[phase]) / duration / threads[phase] for phase in intervals
+    }
+    concurrency = shares(intervals["forward"] + intervals["backward"], first, last)
+    in_flight = shares([(batch.forward_start, batch.backward_end) for batch in timings], first, last)
     return VirtualRun(
-        rate=len(kept) / span,
-        in_flight=sum(count * share for count, share in flying.items()),
-        peak=max(flying),
-        staleness=sum(stale) / len(stale),
+        rate=len(measured) / duration,
+        in_flight=sum(count * share for count, share in in_flight.items()),
+        peak=max(in_flight),
+        staleness=sum(staleness) / len(staleness),
         busy=busy,
-        crowd=crowd,
+        crowd=concurrency,
     )

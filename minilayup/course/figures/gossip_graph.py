@@ -1,7 +1,6 @@
-"""Lesson 08: replicas on a graph that exchange one number, message by message, and where they come to agree.
+"""Lesson 08: scalar replicas that gossip on a graph, and the consensus value they reach.
 
-Worker 0's start is followed like a dye: a replica's number is the share of it that is in its weights.  The exchange
-rules are LayUp's; `minilayup.course.figures.gossip_steps` makes the steps.
+Each replica's value is the fraction of worker 0's initial weights that it contains. `gossip_steps` runs the simulation.
 """
 
 from __future__ import annotations
@@ -14,37 +13,38 @@ from typing import Any
 from matplotlib.axes import Axes
 from matplotlib.figure import SubFigure
 
-from ...runtime.results import plotting as picture
+from ...runtime.results import plotting
 from ...runtime.results.plotting import Place
 from ...runtime.results.table import Table
 from ...topology import TOPOLOGIES, peers_of
-from .controls import Choice, Number
-from .figure import Data, Figure, Prediction
-from .gossip_steps import ON_ITS_WAY, RULES, Gossip, State, history, one_sided_say
+from .controls import Choice, Number, Prediction
+from .figure import Data, Figure
+from .gossip_steps import LATENCY, RULES, Gossip, State, history, one_sided_influence
 
-WORKERS, STEPS, DRAWS = 8, 100, 10
-FAIR = 100 / WORKERS  # %, of each start, if everyone counts the same
-NEAR = 2.0  # so many points from it are nearly fair
-LEAST = 0.01  # points, the smallest difference that is drawn
+WORKERS = 8
+STEPS = 100
+DRAWS = 10
+FAIR_SHARE = 100 / WORKERS  # Each worker's share in percent if all contribute equally.
+FAIR_TOLERANCE = 2.0  # Shares within this many percentage points of the fair share are drawn as fair.
+MIN_SPREAD = 0.01  # Lower limit of the logarithmic axis, in percentage points.
 
-
-run = lru_cache(200)(history)  # the step slider moves through one run
+_cached_history = lru_cache(200)(history)  # The step slider reuses one simulation.
 
 
 @lru_cache(50)
-def ends(rule: str, graph: str) -> list[float]:
-    """Where each of the draws ends, in %, with no message lost."""
-    found = []
+def final_shares(rule: str, graph: str) -> list[float]:
+    """Return worker 0's final share of the averaged model in percent for each seed, without message loss."""
+    shares = []
     for draw in range(1, DRAWS + 1):
         gossip = Gossip(rule, graph, WORKERS, draw)
         for _ in range(STEPS):
             gossip.step()
-        found.append(100 * gossip.state().mean)
-    return found
+        shares.append(100 * gossip.state().mean)
+    return shares
 
 
 class GossipGraph(Figure):
-    """The graph with each replica's number, the messages on their way, the mean model, and the differences left."""
+    """A chart of gossip on a graph: replica values, messages in flight, their weighted mean and their spread."""
 
     title = "Where gossip ends"
     finding = (
@@ -74,145 +74,173 @@ class GossipGraph(Figure):
         self.prepare("rule")
 
     def model(self, *, rule: str, graph: str, step: int, lost: int, draw: int) -> Data:
-        """One run up to this step, where it is heading, and where the other draws end; shares in %."""
-        states = run(rule, graph, WORKERS, STEPS, draw, lost)
-        now = states[step]
+        """Simulate gossip up to ``step`` and collect the final values of all seeds. Shares are in percent."""
+        states = _cached_history(rule, graph, WORKERS, STEPS, draw, lost)
+        current = states[step]
         return {
             "rule": rule,
             "graph": graph,
-            "values": [100 * value for value in now.values],
-            "weights": now.weights,
-            "letters": [  # on their way: answers go back
+            "values": [100 * value for value in current.values],
+            "weights": current.weights,
+            "letters": [  # A reply travels from j back to i.
                 {
-                    "from": x.j if x.answer else x.i,
-                    "to": x.i if x.answer else x.j,
-                    "lost": x.lost,
-                    "age": step - x.arrives + ON_ITS_WAY,
+                    "from": packet.j if packet.answer else packet.i,
+                    "to": packet.i if packet.answer else packet.j,
+                    "lost": packet.lost,
+                    "age": step - packet.arrives + LATENCY,
                 }
-                for x in now.letters
+                for packet in current.letters
             ],
             "means": [100 * state.mean for state in states[: step + 1]],
             "gaps": [100 * pstdev(state.values) for state in states[: step + 1]],
-            "ends": ends(rule, graph),
-            "say": 100 * one_sided_say(graph, WORKERS)[0] if rule == "one-sided push" else FAIR,
-            "did": _did(states, step),
+            "ends": final_shares(rule, graph),
+            "say": 100 * one_sided_influence(graph, WORKERS)[0] if rule == "one-sided push" else FAIR_SHARE,
+            "did": _describe_step(states, step),
         }
 
     def draw(self, canvas: SubFigure) -> None:
-        """The graph on the left; on the right the mean model and the differences, step by step."""
+        """Create the graph on the left, and plots of the replicas' mean and spread on the right."""
         self._draw_graph(canvas.add_axes((0.0, 0.06, 0.52, 0.86)))
         mean = canvas.add_axes((0.62, 0.6, 0.36, 0.32))
         gap = canvas.add_axes((0.62, 0.13, 0.36, 0.3))
+
         mean.set(title="Worker 0 in the mean model", ylabel="%", xlim=(0, STEPS + 8), ylim=(0, 75))
         mean.set_yticks([0, 20, 40, 60])
-        fair = mean.axhline(FAIR, color=picture.COLOURS[4], linestyle="--", linewidth=1.2, label="fair: 12.5 %")
-        self._mean = picture.line(mean, 0, marker="", linewidth=2.2)
-        self._ends = picture.line(
+        fair = mean.axhline(FAIR_SHARE, color=plotting.COLOURS[4], linestyle="--", linewidth=1.2, label="fair: 12.5 %")
+        self._mean = plotting.line(mean, 0, marker="", linewidth=2.2)
+        self._ends = plotting.line(
             mean, 0, f"ends of {DRAWS} draws", marker="_", linestyle="", markersize=8, markeredgewidth=2
         )
-        mean.legend(handles=[fair, self._ends], loc="upper right", ncols=2, fontsize=9, handlelength=1.6,
-                    columnspacing=1.2, borderpad=0, borderaxespad=0)  # fmt: skip
+        mean.legend(
+            handles=[fair, self._ends],
+            loc="upper right",
+            ncols=2,
+            fontsize=9,
+            handlelength=1.6,
+            columnspacing=1.2,
+            borderpad=0,
+            borderaxespad=0,
+        )
+
         gap.set(
             title="Spread of the eight percentages", xlabel="step", ylabel="% points", yscale="log", xlim=(0, STEPS + 8)
         )
-        gap.set_ylim(LEAST, 60)
+        gap.set_ylim(MIN_SPREAD, 60)
         gap.set_yticks([0.01, 0.1, 1, 10], ["0.01", "0.1", "1", "10"])
         gap.minorticks_off()
-        self._gap = picture.line(gap, 0, marker="", linewidth=2.2)
+        self._gap = plotting.line(gap, 0, marker="", linewidth=2.2)
 
     def _draw_graph(self, axes: Axes) -> None:
         axes.set(xlim=(-1.82, 1.82), ylim=(-1.9, 1.55))
         axes.axis("off")
         self._axes = axes
-        self._edges = axes.plot([], [], color=picture.COLOURS[4], linewidth=0.8)[0]
-        self._ways = axes.plot([], [], color=picture.COLOURS[3], linewidth=2.5)[0]
-        looks: dict[str, Any] = {"linestyle": "none", "markersize": 13}
+        self._edges = axes.plot([], [], color=plotting.COLOURS[4], linewidth=0.8)[0]
+        self._paths = axes.plot([], [], color=plotting.COLOURS[3], linewidth=2.5)[0]
+
+        style: dict[str, Any] = {"linestyle": "none", "markersize": 13}
         self._nodes = {
-            name: axes.plot([], [], picture.MARKERS[k], color=picture.COLOURS[k], **looks)[0]
+            name: axes.plot([], [], plotting.MARKERS[k], color=plotting.COLOURS[k], **style)[0]
             for name, k in (("less", 0), ("more", 1), ("fair", 2))
         }
-        self._flying = axes.plot([], [], "D", color=picture.COLOURS[3], markersize=7)[0]
-        self._lost = axes.plot([], [], "x", color=picture.INK, markersize=10, markeredgewidth=2.5)[0]
-        self._words = [axes.text(0, 0, "", ha="center", va="center", fontsize=9) for _ in range(WORKERS)]
-        kinds = "● less than fair, ▲ nearly fair, ■ more, ◆ message, ✕ lost"
-        axes.text(0, -1.85, kinds, ha="center", fontsize=9)
+        self._in_flight = axes.plot([], [], "D", color=plotting.COLOURS[3], markersize=7)[0]
+        self._lost = axes.plot([], [], "x", color=plotting.INK, markersize=10, markeredgewidth=2.5)[0]
+        self._labels = [axes.text(0, 0, "", ha="center", va="center", fontsize=9) for _ in range(WORKERS)]
+        legend = "● less than fair, ▲ nearly fair, ■ more, ◆ message, ✕ lost"
+        axes.text(0, -1.85, legend, ha="center", fontsize=9)
 
     def update(self, data: Data) -> None:
-        """Move everything."""
-        places = _places(data["graph"])
+        """Update the nodes, the messages in flight and the two curves."""
+        positions = _layout_nodes(data["graph"])
         edges = [(i, j) for i, peers in enumerate(peers_of(data["graph"], WORKERS)) for j in peers]
-        self._edges.set_data(*picture.segments([(places[i], places[j]) for i, j in edges]))
+        self._edges.set_data(*plotting.segments([(positions[i], positions[j]) for i, j in edges]))
         values = data["values"]
-        kinds = ["fair" if abs(v - FAIR) <= NEAR else "less" if v < FAIR else "more" for v in values]
-        for kind, nodes in self._nodes.items():
-            nodes.set_data(*_columns([place for place, own in zip(places, kinds) if own == kind]))
-        for i, (words, (x, y)) in enumerate(zip(self._words, places)):
+        for category, nodes in self._nodes.items():
+            members = [position for position, value in zip(positions, values) if _classify_share(value) == category]
+            nodes.set_data(*_unzip(members))
+
+        for i, (label, (x, y)) in enumerate(zip(self._labels, positions)):
             mass = f"\nmass {data['weights'][i]:.2f}" if data["rule"] == "push-sum" else ""
-            side = 0 if abs(x) < 0.1 else 1 if x > 0 else -1  # the words are beside it, or above or below
-            at = (x + 0.16 * side, y) if side else (x, 1.3 * y if y else -0.5)
-            words.set(position=at, text=f"{i}: {values[i]:.1f} %{mass}", ha=("center", "left", "right")[side])
-        ways = [_way(letter, places) for letter in data["letters"]]
-        self._ways.set_data(*picture.segments(ways))
-        for artist, lost in ((self._flying, False), (self._lost, True)):
-            heads = [end for (_, end), letter in zip(ways, data["letters"]) if letter["lost"] == lost]
-            artist.set_data(*_columns(heads))
+            label.set_text(f"{i}: {values[i]:.1f} %{mass}")
+            if abs(x) < 0.1:
+                label.set(position=(x, 1.3 * y if y else -0.5), ha="center")
+            elif x > 0:
+                label.set(position=(x + 0.16, y), ha="left")
+            else:
+                label.set(position=(x - 0.16, y), ha="right")
+
+        paths = [_trace_packet(packet, positions) for packet in data["letters"]]
+        self._paths.set_data(*plotting.segments(paths))
+        for artist, lost in ((self._in_flight, False), (self._lost, True)):
+            heads = [end for (_, end), packet in zip(paths, data["letters"]) if packet["lost"] == lost]
+            artist.set_data(*_unzip(heads))
         self._axes.set_title(data["did"])
+
         steps = range(len(data["means"]))
         self._mean.set_data(steps, data["means"])
-        self._gap.set_data(steps, [max(LEAST, gap) for gap in data["gaps"]])
+        self._gap.set_data(steps, [max(MIN_SPREAD, gap) for gap in data["gaps"]])
         self._ends.set_data([STEPS + 4] * DRAWS, data["ends"])
 
     def read(self, data: Data) -> str:
-        """Where it is heading, and how far apart the replicas still are."""
-        steps, lost = len(data["means"]) - 1, self.controls["lost"].value
-        lowest, highest = min(data["ends"]), max(data["ends"])
-        where = f"at {lowest:.1f} %" if highest - lowest < 0.1 else f"between {lowest:.1f} and {highest:.1f} %"
+        """Describe the current mean, the remaining spread between replicas and the final values of all seeds."""
+        steps = len(data["means"]) - 1
+        lost = self.controls["lost"].value
+        lowest = min(data["ends"])
+        highest = max(data["ends"])
+        final_range = f"at {lowest:.1f} %" if highest - lowest < 0.1 else f"between {lowest:.1f} and {highest:.1f} %"
         mean = f"; the average of all possible ones is {data['say']:.1f} %" if data["rule"] == "one-sided push" else ""
         return (
             f"Eight workers, {data['graph']} graph, {data['rule']}, draw {self.controls['draw'].value}: after {steps} "
-            f"steps {data['means'][-1]:.1f} % of worker 0's start is in the mean model (a fair share is {FAIR:g} %), "
+            f"steps {data['means'][-1]:.1f} % of worker 0's start is in the mean model (a "
+            f"fair share is {FAIR_SHARE:g} %), "
             f"and the replicas differ by {data['gaps'][-1]:.2g} percentage points."
             + (f" The message of step {lost} is lost." if lost else "")
-            + f" With no message lost the {DRAWS} draws end {where}{mean}."
+            + f" With no message lost the {DRAWS} draws end {final_range}{mean}."
         )
 
     def table(self) -> Table:
-        """Where each rule ends on each graph."""
+        """Tabulate worker 0's final share for each exchange rule and topology."""
         rows = []
         for rule in RULES:
             for graph in TOPOLOGIES:
-                found = ends(rule, graph)
-                say = one_sided_say(graph, WORKERS)[0] if rule == "one-sided push" else 1 / WORKERS
-                rows.append([rule, graph, f"{min(found):.1f} %", f"{max(found):.1f} %", f"{say:.1%}"])
+                shares = final_shares(rule, graph)
+                expected = one_sided_influence(graph, WORKERS)[0] if rule == "one-sided push" else 1 / WORKERS
+                rows.append([rule, graph, f"{min(shares):.1f} %", f"{max(shares):.1f} %", f"{expected:.1%}"])
         notes = [f"{WORKERS} workers, {DRAWS} draws of {STEPS} steps, no message lost; on average: computed exactly."]
         columns = ["rule", "graph", "lowest", "highest", "on average"]
         return Table("Worker 0's start in the mean model", columns, rows, notes)
 
 
-def _did(states: list[State], step: int) -> str:
-    """What happened in a step, in a few words."""
+def _classify_share(percent: float) -> str:
+    if abs(percent - FAIR_SHARE) <= FAIR_TOLERANCE:
+        return "fair"
+    return "less" if percent < FAIR_SHARE else "more"
+
+
+def _describe_step(states: list[State], step: int) -> str:
+    """Describe which worker sent to which in a gossip step."""
     i, j = states[step].turn
     if step == 0:
         return "Before the first step"
-    if any(letter.step == step for letter in states[step].letters):
+    if any(packet.step == step for packet in states[step].letters):
         return f"Step {step}: worker {i} sends to {j}"
-    return f"Step {step}: worker {i} still waits for an answer"  # only a pair average's sender ever does
+    return f"Step {step}: worker {i} still waits for an answer"  # Only pairwise averaging waits for replies.
 
 
-def _places(graph: str) -> list[Place]:
-    """Where the workers stand: in a circle; on a star worker 0 leaves its place, the lowest one, for the middle."""
+def _layout_nodes(graph: str) -> list[Place]:
+    """Arrange the workers in a circle. In a star, worker 0 moves from the bottom position to the center."""
     angles = [math.pi / 2 - 2 * math.pi * k / WORKERS for k in range(WORKERS)]
     circle = [(math.cos(angle), math.sin(angle)) for angle in angles]
     half = WORKERS // 2
     return [(0.0, 0.0), *circle[half + 1 :], *circle[:half]] if graph == "star" else circle
 
 
-def _way(letter: Data, places: list[Place]) -> tuple[Place, Place]:
-    """From where a message was sent to where it is: a third of the way, then two."""
-    (x, y), (to_x, to_y) = places[letter["from"]], places[letter["to"]]
-    share = (1 + letter["age"]) / (1 + ON_ITS_WAY)
+def _trace_packet(packet: Data, positions: list[Place]) -> tuple[Place, Place]:
+    """Return the segment that a message has traveled: one third of its edge, then two thirds."""
+    (x, y) = positions[packet["from"]]
+    (to_x, to_y) = positions[packet["to"]]
+    share = (1 + packet["age"]) / (1 + LATENCY)
     return (x, y), (x + share * (to_x - x), y + share * (to_y - y))
 
 
-def _columns(places: list[Place]) -> tuple[list[float], list[float]]:
-    return [x for x, _ in places], [y for _, y in places]
+def _unzip(positions: list[Place]) -> tuple[list[float], list[float]]:
+    return [x for x, _ in positions], [y for _, y in positions]

@@ -1,6 +1,6 @@
-"""Replicas of one number that gossip step by step, without training: LayUp's own exchange rules on its own graphs.
+"""A step-by-step gossip simulation on scalar replicas, with LayUp's exchange rules and topologies but no training.
 
-Worker 0 begins with 1 and all others with 0, so a replica's number is the share of worker 0's start that is in it.
+Worker 0 starts at 1 and all others at 0, so a replica's value is the fraction of worker 0's initial value it contains.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from ...topology import choose_peer, peers_of
 if TYPE_CHECKING:
     import networkx
 
-ON_ITS_WAY = 2  # steps that a message takes
+LATENCY = 2  # Steps until a message arrives.
 
 
 class OneSided(Exchange):
-    """The receiver goes to the midpoint and the sender keeps what it has.  Not one of LayUp's rules."""
+    """An exchange rule for demonstrations: the receiver moves to the midpoint and the sender does not change."""
 
     conserves = "nothing"
 
@@ -42,7 +42,7 @@ class OneSided(Exchange):
 
 @dataclass(frozen=True)
 class OneSidedLayUp(LayUp):
-    """LayUp with `OneSided`, to see what it does to training."""
+    """LayUp with the `OneSided` exchange rule, which shows how a rule that conserves nothing affects training."""
 
     def exchange_rule(self) -> Exchange:
         return OneSided()
@@ -51,10 +51,20 @@ class OneSidedLayUp(LayUp):
 RULES: dict[str, type[Exchange]] = {"pair average": Average, "one-sided push": OneSided, "push-sum": PushSum}
 
 
-class Letter(NamedTuple):
-    """A message on its way from worker i to j, or j's answer to it."""
+class Packet(NamedTuple):
+    """A gossip message in flight from worker ``i`` to worker ``j``, or the reply to one.
 
-    step: int  # in which it was sent
+    Attributes:
+        step: Step in which the original message was sent.
+        i: Sender of the original message.
+        j: Receiver of the original message.
+        message: The payload.
+        arrives: Step in which it is delivered.
+        answer: Whether this is the reply from ``j`` to ``i``.
+        lost: Whether it will be dropped.
+    """
+
+    step: int
     i: int
     j: int
     message: Message
@@ -64,87 +74,110 @@ class Letter(NamedTuple):
 
 
 class State(NamedTuple):
-    """What is to be seen after one step."""
+    """A snapshot of the gossip simulation after one step."""
 
-    values: list[float]  # each replica's number
-    weights: list[float]  # each replica's weight in the mean model
-    letters: list[Letter]  # on their way
-    mean: float  # of the replicas with these weights, what is on its way counted
-    turn: tuple[int, int]  # who was to send to whom in this step
+    values: list[float]  # Each replica's value.
+    weights: list[float]  # Each replica's weight in the averaged model.
+    letters: list[Packet]  # Messages in flight.
+    mean: float  # Weighted mean of the replicas, including messages in flight.
+    turn: tuple[int, int]  # The sender and receiver selected in this step.
 
 
 class Gossip:
-    """Workers of which one after the other, drawn at random, sends its number to a random neighbour.
+    """A gossip simulation in which, at each step, a random worker sends its value to a random neighbor.
 
     Args:
-        rule: one of `RULES`.  graph: as for `LayUp`.
-        delay: steps that a message takes; 0: it is there at once, and so is the answer.
-        lost: the step whose message never arrives; 0: none.
-        start: the numbers at the beginning; default 1 for worker 0 and 0 for the others.
+        rule: Name of an exchange rule in `RULES`.
+        graph: Name of a topology, as for `LayUp`.
+        workers: Number of workers.
+        seed: Seed for selecting senders and receivers.
+        delay: Steps until a message arrives. With 0, messages and replies arrive immediately.
+        lost: The step whose message is dropped, or 0 to drop none.
+        start: Initial values. Defaults to 1 for worker 0 and 0 for the others.
     """
 
     def __init__(
-        self, rule: str, graph: str, workers: int, seed: int = 0, delay: int = ON_ITS_WAY, lost: int = 0,
+        self,
+        rule: str,
+        graph: str,
+        workers: int,
+        seed: int = 0,
+        delay: int = LATENCY,
+        lost: int = 0,
         start: list[float] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         memory = Memory()
         self.rule = RULES[choose("rule", rule, RULES)]()
-        self.peers, self._random = peers_of(graph, workers), random.Random(seed)
+        self.peers = peers_of(graph, workers)
+        self._rng = random.Random(seed)
         self.rule.begin(1, workers, memory)
+
         numbers = torch.tensor(start or [1.0] + [0.0] * (workers - 1), dtype=torch.float64)
         cpu = torch.device("cpu")
         self.layers = [Layer(0, "weight", [nn.Parameter(number)], 1, cpu, memory) for number in numbers.split(1)]
-        self.letters: list[Letter] = []
-        self.now, self._delay, self._lost = 0, delay, lost
+        self.letters: list[Packet] = []
+        self.now = 0
+        self._delay = delay
+        self._lost = lost
         self._turn = 0, 0
 
     def step(self, pair: tuple[int, int] | None = None) -> None:
-        """Deliver what is due; then a worker sends to another: (from, to), or drawn."""
+        """Deliver due messages, then send one for ``pair`` (sender, receiver), which is random by default."""
         self.now += 1
         self._deliver()
+
         if pair is None:
-            i = self._random.randrange(len(self.layers))
-            pair = i, choose_peer(self.peers[i], self._random)
-        i, j = self._turn = pair
+            i = self._rng.randrange(len(self.layers))
+            pair = i, choose_peer(self.peers[i], self._rng)
+        self._turn = pair
+        i, j = pair
+
         message = self.rule.send(i, j, self.layers[i])
-        if message is not None:  # None: the rule has nothing to send now
+        if message is not None:  # The rule may have nothing to send.
             copy = message._replace(flat=message.flat.clone())
             lost = self.now == self._lost
-            self.letters.append(Letter(self.now, i, j, copy, self.now + self._delay, lost=lost))
+            self.letters.append(
+                Packet(step=self.now, i=i, j=j, message=copy, arrives=self.now + self._delay, lost=lost)
+            )
         if self._delay == 0:
             self._deliver()
 
     def _deliver(self) -> None:
-        while due := [letter for letter in self.letters if letter.arrives <= self.now]:
-            for letter in due:
-                self.letters.remove(letter)
-                self._arrive(letter)
+        while due := [packet for packet in self.letters if packet.arrives <= self.now]:
+            for packet in due:
+                self.letters.remove(packet)
+                self._receive(packet)
 
-    def _arrive(self, letter: Letter) -> None:
-        _, i, j, message, *_ = letter
-        if letter.answer:
+    def _receive(self, packet: Packet) -> None:
+        i = packet.i
+        j = packet.j
+        message = packet.message
+        if packet.answer:
             self.rule.settle(i, j, self.layers[i], message)
-        elif letter.lost:
+        elif packet.lost:
             self.rule.lost(i, j, self.layers[i], message)
         elif (reply := self.rule.receive(i, j, self.layers[j], message)) is not None:
-            self.letters.append(letter._replace(message=reply, arrives=self.now + self._delay, answer=True))
+            self.letters.append(packet._replace(message=reply, arrives=self.now + self._delay, answer=True))
 
     def state(self) -> State:
-        """What is to be seen now."""
+        """Return a snapshot of the replicas and the messages in flight."""
         values = [float(layer.flat[0]) for layer in self.layers]
         weights = [self.rule.weight(0, i) for i in range(len(values))]
-        total, mass = sum(w * x for w, x in zip(weights, values)), sum(weights)
-        for letter in self.letters:
-            number = float(letter.message.flat[0])
-            if letter.answer:  # a pair average's: half of the difference, which the sender has yet to take off
+
+        total = sum(w * x for w, x in zip(weights, values))
+        mass = sum(weights)
+        for packet in self.letters:
+            number = float(packet.message.flat[0])
+            if packet.answer:  # In pairwise averaging, the sender has yet to subtract half of this difference.
                 total -= number / 2
-            elif not letter.lost:
-                total, mass = total + letter.message.mass * number, mass + letter.message.mass
+            elif not packet.lost:
+                total += packet.message.mass * number
+                mass += packet.message.mass
         return State(values, weights, list(self.letters), total / mass, self._turn)
 
 
 def history(rule: str, graph: str, workers: int, steps: int, seed: int = 0, lost: int = 0) -> list[State]:
-    """The states after 0, 1, …, ``steps`` steps."""
+    """Run a `Gossip` simulation and return its initial state and the state after each step."""
     gossip = Gossip(rule, graph, workers, seed, lost=lost)
     states = [gossip.state()]
     for _ in range(steps):
@@ -154,28 +187,30 @@ def history(rule: str, graph: str, workers: int, steps: int, seed: int = 0, lost
 
 
 def contraction(graph: str | networkx.Graph, workers: int) -> float:
-    """Factor by which one pair average with a random neighbour lowers the variance of the replicas, on average, at
-    least: the second largest eigenvalue of the mean exchange (Boyd et al. 2006)."""
+    """Return a bound on the expected factor by which one random pairwise average shrinks the replicas' variance.
+
+    The bound is the second largest eigenvalue of the expected mixing matrix (Boyd et al. 2006).
+    """
     mean = np.eye(workers)
     for i, peers in enumerate(peers_of(graph, workers)):
         for j in peers:
-            apart = np.eye(workers)[i] - np.eye(workers)[j]
-            mean -= np.outer(apart, apart) / (2 * workers * len(peers))
+            difference = np.eye(workers)[i] - np.eye(workers)[j]
+            mean -= np.outer(difference, difference) / (2 * workers * len(peers))
     return float(np.linalg.eigvalsh(mean)[-2])
 
 
 def exchanges_to_agree(graph: str | networkx.Graph, workers: int, left: float = 0.01) -> float:
-    """Pair averages that each worker begins until ``left`` of the differences remain, as `contraction` has it."""
+    """Estimate the pairwise averages that each worker initiates until the fraction ``left`` of the spread remains."""
     return 2 * math.log(left) / math.log(contraction(graph, workers)) / workers
 
 
-def one_sided_say(graph: str, workers: int) -> list[float]:
-    """How much of each worker's start is in what all agree on after one-sided pushes, on average over the draws.
+def one_sided_influence(graph: str, workers: int) -> list[float]:
+    """Return the expected share of each worker's initial value in the consensus reached by one-sided pushes.
 
-    These shares p are what a push keeps on average: worker i loses ``p_i`` as often as somebody pushes to it, and gains
-    ``p_j`` of those it pushes to itself.
+    The shares p are invariant in expectation: worker i loses ``p_i`` at the rate at which it receives pushes, and gains
+    ``p_j`` at the rate at which it pushes to worker j.
     """
-    gains = np.zeros((workers, workers))  # [i, j]: how often i pushes to j, in its steps
+    gains = np.zeros((workers, workers))  # [i, j] is the probability that a push from i goes to j.
     for i, peers in enumerate(peers_of(graph, workers)):
         gains[i, peers] = 1 / len(peers)
     balance = np.vstack([gains - np.diag(gains.sum(0)), np.ones(workers)])

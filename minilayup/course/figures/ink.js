@@ -1,15 +1,15 @@
-// Lesson 08: eight drops, and one of them is blue.  A worker sends, a neighbour mixes: how blue do all become?
+// Lesson 08: gossip among eight replicas, drawn as drops. Blue ink traces worker 0's initial value.
 
 import { BLUE, GREY, ORANGE, clamp, flag, flagAt, range, tag, text } from "./living.js";
 import { draws } from "./random.js";
 
-// -- the model: no drawing here ---------------------------------------------------------------------------------------
+// -- Model ------------------------------------------------------------------------------------------------------------
 
 const WORKERS = 8, FAIR = 100 / WORKERS;
-const SEED = 165; // so that the first draw on a star ends where all draws do on average: at 2 %
-const GRAIN = 2 ** -30, LEAST = 1e-6; // masses are multiples of the one; nobody sends less than the other
+const SEED = 165; // Chosen so that the first run on a star ends at the expected value, 2%.
+const GRAIN = 2 ** -30, LEAST = 1e-6; // Resolution of push-sum weights, and the smallest weight that is sent.
 
-/** Whom each worker may send to. */
+/** Return the peers that each worker may send to. */
 export const peersOf = (graph, n) =>
   range(n).map((i) => ({
     star: () => (i ? [0] : range(n).slice(1)),
@@ -19,11 +19,13 @@ export const peersOf = (graph, n) =>
   })[graph]());
 
 /**
- * Worker i sends to worker j by a rule.  rows: the numbers that they exchange, each a list with one for each worker.
- * masses: how much each worker's numbers count; only push-sum moves them.
+ * Apply one send from worker i to worker j in place, using the named exchange rule.
+ *
+ * @param rows The exchanged quantities, each an array with one value per worker.
+ * @param masses Each worker's push-sum weight. The other rules leave it unchanged.
  */
 export function exchange(rule, rows, masses, i, j) {
-  let share = 0.5; // of the way that the receiver goes towards the sender
+  let share = 0.5; // Fraction of the distance that the receiver moves toward the sender.
   if (rule === "push-sum") {
     const half = Math.floor(masses[i] / 2 / GRAIN) * GRAIN;
     if (half < LEAST) return;
@@ -38,10 +40,10 @@ export function exchange(rule, rows, masses, i, j) {
   }
 }
 
-/** How blue all drops are together. */
+/** Return the weighted mean of all replicas. */
 export const mean = (m) => m.values.reduce((sum, value, i) => sum + value * m.masses[i], 0) / m.values.length;
 
-// The first sends take their time, so that one sees what happens; then they hurry, until all look alike.
+// The first sends are slow enough to follow. Later ones speed up until the replicas agree.
 const MANY = 250, SEEN = 0.1, lasts = (sends) => (sends < MANY ? Math.max(0.025, 1.3 * 0.82 ** sends) : 1.3);
 const RUNS = range(MANY).reduce((sum, sends) => sum + lasts(sends), 0);
 
@@ -74,7 +76,7 @@ function outcome(settings) {
   return Math.round(100 * mean(m));
 }
 
-// -- the picture ------------------------------------------------------------------------------------------------------
+// -- Drawing ----------------------------------------------------------------------------------------------------------
 
 const MIDDLE = { x: 410, y: 170 }, SIZE = 25, BAR = { left: 110, width: 600, y: 366 };
 const RULES = {
@@ -90,7 +92,7 @@ export function place(m, i) {
   return { x: MIDDLE.x + 310 * Math.sin(turn), y: MIDDLE.y - 106 * Math.cos(turn) };
 }
 
-const CLEAR = [228, 241, 250], INK = [0, 114, 178]; // red, green, blue
+const CLEAR = [228, 241, 250], INK = [0, 114, 178]; // RGB.
 const colour = (value) => `rgb(${CLEAR.map((clear, k) => Math.round(clear + value ** 0.7 * (INK[k] - clear))).join()})`;
 
 function drop(x, y, mass, value) {
@@ -99,7 +101,7 @@ function drop(x, y, mass, value) {
     + tag("ellipse", { ...gloss, transform: `rotate(-35 ${gloss.cx} ${gloss.cy})`, fill: "#fff", "fill-opacity": 0.7 });
 }
 
-/** What is on its way: where the flight is, and how much of each drop is at home meanwhile. */
+/** Draw the messages in flight, and return the fraction of each drop that stays with its worker. */
 function flight(m) {
   const [i, j] = m.turn, part = clamp((m.time - m.begins) / (m.ends - m.begins), 0, 1), home = Array(WORKERS).fill(1);
   const left = clamp(part / 0.15, 0, 1), way = clamp((part - 0.1) / 0.9, 0, 1), eased = way * way * (3 - 2 * way);
@@ -111,14 +113,14 @@ function flight(m) {
   if (m.rule !== "one-sided push") home[i] -= left / 2;
   if (m.rule === "pair average") fly(j, to, from);
   if (m.rule !== "push-sum") home[j] -= left / 2;
-  const poured = m.rule !== "one-sided push" ? "" // what the copy takes the place of
+  const poured = m.rule !== "one-sided push" ? "" // The half of the receiver that the copy replaces.
     : tag("g", { opacity: 1 - way }, drop(to.x, to.y + 70 * way * way, left / 2, m.values[j]));
   return { home, moving: moving.join(""), poured };
 }
 
 function worker(m, i, home) {
   const { x, y } = place(m, i), r = SIZE * Math.sqrt(m.masses[i]);
-  const near = m.held && m.peers[m.held.from].includes(i); // somebody holds a drop that may be sent here
+  const near = m.held && m.peers[m.held.from].includes(i); // The selected drop may be sent to this worker.
   return tag("g", { "data-on": i },
     (near ? tag("circle", { cx: x, cy: y, r: r + 7, fill: "none", stroke: ORANGE, "stroke-width": 3 }) : "")
     + drop(x, y, m.masses[i] * home, m.values[i]))
@@ -143,7 +145,7 @@ function draw(m, view) {
     + flag(view, BAR);
 }
 
-// -- by hand ----------------------------------------------------------------------------------------------------------
+// -- Manual sends -----------------------------------------------------------------------------------------------------
 
 function sendByHand(m, i, j) {
   m.held = null;
@@ -160,9 +162,9 @@ function touch(m, { x, y, on, phase }) {
   return true;
 }
 
-/** Two digits: who sends, and to whom. */
+/** Handle a manual send, typed as two digits: the sender, then the receiver. */
 function key(m, pressed) {
-  if (pressed === " ") return true; // between the digits; the page would scroll
+  if (pressed === " ") return true; // Accept a space between the digits, which would otherwise scroll the page.
   if (!/^[0-7]$/.test(pressed)) return false;
   if (m.held) sendByHand(m, m.held.from, Number(pressed));
   else m.held = { from: Number(pressed) };

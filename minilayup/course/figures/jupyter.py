@@ -1,24 +1,22 @@
-"""A figure in Jupyter: the question first, then the controls, the picture, and the words that read it."""
+"""Jupyter widgets for a matplotlib figure: the prediction form, the controls, the plot and its description."""
 
 from __future__ import annotations
 
 import html
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, ClassVar, Protocol
 
 from ...errors import ArgumentError
-from .browser import plain
-from .controls import WRAP
+from .browser import to_classic_script
+from .controls import WRAP, Control, Prediction
 
-if TYPE_CHECKING:
-    from .figure import Figure
-
-# What ipywidgets and JupyterLab leave undone, done whenever something new is on the page: a slider gets the name of the
-# box beside it; a list keeps its arrow keys, with which JupyterLab would go to another cell; and the words are a live
-# region: one that stays while its text is replaced, or it would not be read out.  And when a figure shows its picture,
-# the bet is made: the fold of the lesson that says what it means opens.
-NAMES = (
-    f"{plain('meaning')}\n"
+# This script runs whenever the page changes and adds what ipywidgets and JupyterLab lack:
+# - A slider gets the label of its text box as its accessible name.
+# - A dropdown keeps the arrow keys, which JupyterLab would use to change cells.
+# - The description becomes an ARIA live region. The element must outlive its text, or screen readers stay silent.
+# - Once a plot is visible, the prediction has been submitted, so the lesson's collapsed explanation opens.
+PAGE_SCRIPT = (
+    f"{to_classic_script('meaning')}\n"
     + """
 if (!window.minilayupNames) {
   const name = () => {
@@ -46,8 +44,8 @@ if (!window.minilayupNames) {
 """
 )
 
-# In a narrow window (400 % zoom) a label and its control go on two lines, and nothing is cut off.
-NARROW = """<style>
+# Wrap labels and controls so that nothing is clipped in a narrow window or at 400% zoom.
+NARROW_STYLE = """<style>
 .minilayup-figure .widget-inline-hbox {
   flex-wrap: wrap; flex-shrink: 1; height: auto; max-width: calc(100% - 2 * var(--jp-widgets-margin));
 }
@@ -58,14 +56,14 @@ NARROW = """<style>
 
 
 def show(widget: Any) -> None:
-    """Display a widget of ours."""
+    """Display a widget together with the script that makes it accessible."""
     from IPython.display import Javascript, display
 
-    display(widget, Javascript(NAMES))
+    display(widget, Javascript(PAGE_SCRIPT))
 
 
-def words() -> Any:
-    """An empty line of words that is read out when its text changes."""
+def create_status() -> Any:
+    """Create an empty text widget whose changes screen readers announce."""
     import ipywidgets as w
 
     box = w.HTML()
@@ -73,92 +71,114 @@ def words() -> Any:
     return box
 
 
+class PanelContent(Protocol):
+    """The controls, plot and state that a `Panel` displays. `Figure` implements this interface."""
+
+    title: ClassVar[str]
+    controls: dict[str, Control]
+    prediction: Prediction
+    predicted: float | str | None
+
+    def set(self, **settings: Any) -> None: ...
+    def predict(self, answer: float | str) -> None: ...
+    def state(self) -> str: ...
+    def restore(self, line: str) -> None: ...
+    def svg(self) -> str: ...
+    def text(self) -> str: ...
+
+
 class Panel:
-    """The widgets of one figure.
+    """The Jupyter widgets of one figure.
 
     Attributes:
-        whole: all of them: a title, the question, and the body, which appears when a prediction is committed.
+        root: The container of the title, the prediction form and the body, which is hidden until there is a prediction.
     """
 
-    def __init__(self, figure: Figure) -> None:
+    def __init__(self, figure: PanelContent) -> None:
         import ipywidgets as w
 
         self.figure = figure
-        self._moving = False  # while it is we who move the controls
-        self._picture, self._words = w.HTML(), words()
+        self._is_syncing = False  # Suppresses callbacks while the panel itself sets widget values.
+        self._plot = w.HTML()
+        self._status = create_status()
+
         self._boxes: dict[str, Any] = {}
         rows = []
         for name, control in figure.controls.items():
-            row, self._boxes[name] = control.widgets(partial(self._moved, name))
+            row, self._boxes[name] = control.widgets(partial(self._on_change, name))
             rows.append(row)
-        self._line = w.Text(
-            description="State", tooltip="Copy it, or paste one here", continuous_update=False,
+
+        self._state_box = w.Text(
+            description="State",
+            tooltip="Copy it, or paste one here",
+            continuous_update=False,
             layout={"flex": "1 1 12rem"},
-        )  # fmt: skip
-        self._line.observe(self._pasted, "value")
+        )
+        self._state_box.observe(self._on_paste, "value")
         reset = w.Button(description="Reset", tooltip="All controls as at the beginning")
-        reset.on_click(self._reset)
-        end = w.Box([reset, self._line], layout=WRAP)
-        self._body = w.VBox([w.Box(rows, layout=WRAP), self._picture, self._words, end])
-        title = w.HTML(f"<b>{html.escape(figure.title)}</b>{NARROW}")
-        self.whole = w.VBox([title, self._question(), self._body])
-        self.whole.add_class("minilayup-figure")
+        reset.on_click(self._on_reset)
+        footer = w.Box([reset, self._state_box], layout=WRAP)
+
+        self._body = w.VBox([w.Box(rows, layout=WRAP), self._plot, self._status, footer])
+        title = w.HTML(f"<b>{html.escape(figure.title)}</b>{NARROW_STYLE}")
+        self.root = w.VBox([title, self._create_prediction_form(), self._body])
+        self.root.add_class("minilayup-figure")
         if figure.predicted is None:
             self._body.layout.display = "none"
         else:
-            self._show()
+            self._redraw()
 
-    def _question(self) -> Any:
+    def _create_prediction_form(self) -> Any:
         import ipywidgets as w
 
-        asked = w.HTML(f"<b>Your bet first.</b> {html.escape(self.figure.prediction.question)}")
+        question = w.HTML(f"<b>Your bet first.</b> {html.escape(self.figure.prediction.question)}")
         row, box = self.figure.prediction.answer.widgets(lambda value: None)
-        commit = w.Button(description="Bet, and see", button_style="primary", tooltip="Bet on this answer")
+        submit = w.Button(description="Bet, and see", button_style="primary", tooltip="Bet on this answer")
 
-        def committed(_: Any) -> None:
-            """Open the picture on the very case that was asked."""
+        def on_submit(_: Any) -> None:
+            """Record the prediction and reveal the plot with the settings that the question is about."""
             self.figure.predict(box.value)
             self._body.layout.display = ""
             for name, control in self.figure.controls.items():
                 control.value = self.figure.prediction.settings.get(name, control.start)
-            self._follow()
+            self._sync_controls()
 
-        commit.on_click(committed)
-        return w.VBox([asked, w.Box([row, commit], layout=WRAP)])
+        submit.on_click(on_submit)
+        return w.VBox([question, w.Box([row, submit], layout=WRAP)])
 
-    def _moved(self, name: str, value: Any) -> None:
-        """The reader has moved a control."""
-        if not self._moving:
+    def _on_change(self, name: str, value: Any) -> None:
+        """Redraw the figure after the reader changes a control."""
+        if not self._is_syncing:
             self.figure.set(**{name: value})
-            self._show()
+            self._redraw()
 
-    def _pasted(self, change: Any) -> None:
-        """The reader has pasted a line of `Figure.state`."""
-        if self._moving:
+    def _on_paste(self, change: Any) -> None:
+        """Restore a pasted State line, or display why it is invalid."""
+        if self._is_syncing:
             return
         try:
             self.figure.restore(change.new)
         except ArgumentError as error:
-            self._words.value = html.escape(str(error))
+            self._status.value = html.escape(str(error))
         else:
-            self._follow()
+            self._sync_controls()
 
-    def _reset(self, _: Any) -> None:
+    def _on_reset(self, _: Any) -> None:
         for control in self.figure.controls.values():
             control.value = control.start
-        self._follow()
+        self._sync_controls()
 
-    def _follow(self) -> None:
-        """Show what the figure is set to, in the controls as well."""
-        self._moving = True
+    def _sync_controls(self) -> None:
+        """Copy the figure's control values to the widgets and redraw."""
+        self._is_syncing = True
         for name, box in self._boxes.items():
             box.value = self.figure.controls[name].value
-        self._moving = False
-        self._show()
+        self._is_syncing = False
+        self._redraw()
 
-    def _show(self) -> None:
-        self._picture.value = self.figure.svg()
-        self._words.value = html.escape(self.figure.text())
-        self._moving = True
-        self._line.value = self.figure.state()
-        self._moving = False
+    def _redraw(self) -> None:
+        self._plot.value = self.figure.svg()
+        self._status.value = html.escape(self.figure.text())
+        self._is_syncing = True
+        self._state_box.value = self.figure.state()
+        self._is_syncing = False

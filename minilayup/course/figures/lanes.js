@@ -1,15 +1,15 @@
-// Lesson 02: workers that meet at a barrier after each batch, a lane each; who is late keeps all others waiting.
+// Lesson 02: a timeline of workers with a barrier after each batch. The slowest worker delays all others.
 
 import { PASSES, runUntil, team } from "./race.js";
 import { BLUE, GREEN, GREY, ORANGE, range, tag, text } from "./living.js";
 import { normal } from "./random.js";
 
-// -- the model: no drawing here ---------------------------------------------------------------------------------------
+// -- Model ------------------------------------------------------------------------------------------------------------
 
 const SECONDS = 36;
-const STUMBLE = { at: 12, takes: 6 }; // s
+const STUMBLE = { at: 12, takes: 6 }; // A one-time stall, in seconds.
 
-/** What a worker's batch takes, in s: a forward pass of 1 and a backward pass of 2, each times a log-normal factor. */
+/** Return a batch's duration: 1 s forward and 2 s backward, each scaled by a log-normal factor. */
 function takes({ factor, jitter }, worker, batch) {
   const pass = (k) => Math.exp(jitter * normal(2 * (worker + 64 * batch) + k));
   return (worker ? 1 : factor) * (pass(0) + (PASSES - 1) * pass(1));
@@ -25,7 +25,7 @@ function start(settings) {
 
 const advance = (m, seconds) => runUntil(m, m.time + seconds);
 
-/** The share of the workers' time that went into waiting. */
+/** Return the fraction of the workers' time spent waiting. */
 export function waiting(m) {
   const busy = m.runs.map((run, k) => {
     const done = m.spans[k].reduce((sum, [begins, ends]) => sum + ends - begins, 0);
@@ -36,7 +36,7 @@ export function waiting(m) {
 
 const percent = (m) => Math.round(100 * waiting(m));
 
-// -- the picture ------------------------------------------------------------------------------------------------------
+// -- Drawing ----------------------------------------------------------------------------------------------------------
 
 const LEFT = 92, WIDE = 700, TOP = 14, HIGH = 250;
 const x = (time) => LEFT + (WIDE * Math.min(time, SECONDS)) / SECONDS;

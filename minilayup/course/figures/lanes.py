@@ -1,7 +1,7 @@
-"""What lesson 10 shows: who was at work on which pass when, CPU threads and the streams of a GPU on one clock.
+"""Timelines for lesson 10: the passes of each CPU thread and CUDA stream, on a common clock.
 
-`record` writes it down for a run.  On a GPU a thread only launches a pass, so two CUDA events go into its stream, one
-before it and one after it.  When the run is over, each says how long ago the stream came to it.
+On a GPU, a thread only launches a pass. `record` therefore enqueues a CUDA event before and after each pass, and
+converts the events to the run's clock when the run has ended.
 """
 
 from __future__ import annotations
@@ -37,30 +37,32 @@ from ...view import View
 
 Data = dict[str, Any]
 
-LOADS = ("is never away", "is away half of the time")  # away: with data, with messages, with Python
+# A worker is "away" while it does not use the device: it loads data, handles messages or runs Python code.
+LOADS = ("is never away", "is away half of the time")
 WORKERS = (1, 2, 4)
-KINDS = {"forward": "forward", "backward": "backward", "write": "backward", "slowed": "away"}  # of events -> of passes
-SHOWN = {"s": 0.05, "virtual s": 30.0}  # how much of a run a recording keeps, by its clock
-PINS = hasattr(os, "sched_setaffinity")  # whether a program can choose its cores; on macOS and Windows it cannot
+# The `Pass.kind` that each kind of trace event belongs to.
+KINDS = {"forward": "forward", "backward": "backward", "write": "backward", "slowed": "away"}
+WINDOW_SECONDS = {"s": 0.05, "virtual s": 30.0}  # Duration that a recording keeps, by the unit of the run's clock.
+HAS_AFFINITY = hasattr(os, "sched_setaffinity")  # False on macOS and Windows.
 
 
-# -- the device --------------------------------------------------------------------------------------------------------
 def banner(device: str) -> str:
-    """What the reader is going to see, in words."""
+    """Return a notice that tells the reader whether the timeline shows a GPU or CPU threads."""
     if device != "cpu":
         return f"ON A GPU, {name_of(device)}: threads launch, streams compute."
-    if PINS:
+    if HAS_AFFINITY:
         return "NO GPU HERE: you see CPU threads, and one core of the CPU stands for the GPU."
     return "NO GPU HERE: you see CPU threads, on ALL cores. This system cannot give them one."
 
 
 @contextmanager
 def sharing(device: str) -> Iterator[None]:
-    """Inside, the threads that a run starts share one device: the GPU anyway, on the CPU one core, where `PINS`."""
-    if device != "cpu" or not PINS:
+    """Make threads started in this context share one CPU core. Do nothing for a GPU or without affinity support."""
+    if device != "cpu" or not HAS_AFFINITY:
         yield
         return
-    before = os.sched_getaffinity(0)  # the calling thread's, which those that it starts inherit
+
+    before = os.sched_getaffinity(0)  # New threads inherit the calling thread's affinity.
     os.sched_setaffinity(0, {max(before)})
     try:
         yield
@@ -70,26 +72,27 @@ def sharing(device: str) -> Iterator[None]:
 
 @dataclass(frozen=True)
 class Sharing(Hogwild):
-    """Hogwild! whose workers share devices; each takes one batch at a time, and worker w is on device w % devices.
+    """A Hogwild! variant that simulates workers competing for devices, each of which runs one batch at a time.
 
-    It is for the virtual clock, where a thread that computes keeps nobody from computing.
+    It is meant for the virtual clock, on which threads otherwise never compete for hardware.
 
     Args:
-        devices: how many.
-        away: the clock's seconds that a worker spends elsewhere before each batch.
+        devices: Number of devices. Worker w uses device ``w % devices``.
+        away: Seconds that a worker spends off the device before each batch.
     """
 
     devices: int = 1
     away: float = 0.0
 
     def programs(self, run: Run) -> list[Program]:
-        x = run.replica()
+        replica = run.replica()
         free: list[Queue[None]] = [run.clock.queue() for _ in range(self.devices)]
         for device in free:
             device.put(None)
 
         def worker(i: int) -> None:
-            view, device = run.view(x, run.write), free[i % self.devices]
+            view = run.view(replica, run.write)
+            device = free[i % self.devices]
             for batch in run.batches(i):
                 start = run.clock.now()
                 run.clock.sleep(self.away)
@@ -101,9 +104,8 @@ class Sharing(Hogwild):
         return [Program(i, partial(worker, i)) for i in range(self.workers)]
 
 
-# -- one recording -----------------------------------------------------------------------------------------------------
 class Pass(NamedTuple):
-    """One pass of one batch, "forward" or "backward", or "away": a worker that does something else.  In seconds."""
+    """An interval, in seconds, that a thread or stream spends on one batch: "forward", "backward" or "away"."""
 
     lane: str
     kind: str
@@ -112,157 +114,205 @@ class Pass(NamedTuple):
     end: float
 
 
-class Marks:
-    """What is noted around all passes of a run: on a GPU CUDA events, on the CPU what time the processor has worked.
+class _Marker(NamedTuple):
+    """A CUDA event recorded at the start or end of a pass."""
+
+    thread: int
+    kind: str
+    batch: int
+    event: Any
+
+
+class PassTimer:
+    """A timer for a run's passes, which records CUDA events on a GPU and process time on the CPU.
 
     Attributes:
-        worked: the processor's seconds, of all its cores, from the first pass to the last.
+        cpu_seconds: Process time, summed over all cores, from the first pass to the last.
     """
 
     def __init__(self) -> None:
-        self._marks: dict[Any, list[tuple[int, str, int, Any]]] = {}  # stream: program, kind, batch, event
-        self._first, self.worked = math.inf, 0.0
+        self._markers: dict[Any, list[_Marker]] = {}  # Keyed by CUDA stream.
+        self._cpu_start = math.inf
+        self.cpu_seconds = 0.0
 
-    def around(self, method: Method) -> Method:
-        """The same method, whose passes are marked."""
+    def instrument(self, method: Method) -> Method:
+        """Return a copy of ``method`` whose passes this timer measures."""
 
         def programs(run: Run) -> list[Program]:
             observer = run.observer
             assert isinstance(observer, Recorder)
-            self._clock, began, ended = run.clock, observer.began, observer.ended
+            self._clock = run.clock
+            began = observer.began
+            ended = observer.ended
 
-            def begins(view: View, kind: str) -> None:
-                self._first = min(self._first, time.process_time())
+            def on_start(view: View, kind: str) -> None:
+                self._cpu_start = min(self._cpu_start, time.process_time())
                 began(view, kind)
                 self._mark(view, kind)
 
-            def ends(view: View, kind: str) -> None:
+            def on_end(view: View, kind: str) -> None:
                 if kind == "forward":
-                    observer.through(view)  # what is computed is noted first, and only then a slow worker's rest
+                    observer.through(view)  # Record the computation before a straggler's added delay.
                 self._mark(view, kind)
-                self.worked = time.process_time() - self._first
+                self.cpu_seconds = time.process_time() - self._cpu_start
                 ended(view, kind)
 
-            observer.began, observer.ended = begins, ends  # type: ignore[method-assign]
+            observer.began = on_start  # type: ignore[method-assign]
+            observer.ended = on_end  # type: ignore[method-assign]
             return method.programs(run)
 
-        same = copy.copy(method)
-        object.__setattr__(same, "programs", programs)  # methods are frozen: this one is a copy
-        return same
+        instrumented = copy.copy(method)
+        object.__setattr__(instrumented, "programs", programs)  # Methods are frozen, but this is a private copy.
+        return instrumented
 
     def _mark(self, view: View, kind: str) -> None:
         if isinstance(view, GPUView) and view.batch is not None:
             stream = view.stream
             event = torch_of(stream.device).Event(enable_timing=True)
             event.record(stream)
-            self._marks.setdefault(stream, []).append((view.program.index, kind, view.batch.index, event))
+            self._markers.setdefault(stream, []).append(_Marker(view.program.index, kind, view.batch.index, event))
 
     def passes(self) -> list[Pass]:
-        """When each stream was at work on which pass, in the run's seconds; streams in the order of threads."""
-        found = []
-        for k, (stream, marks) in enumerate(sorted(self._marks.items(), key=lambda own: own[1][0][0])):
+        """Return the passes of all CUDA streams on the run's clock. Streams are numbered in thread order."""
+        passes = []
+        streams = sorted(self._markers, key=lambda stream: self._markers[stream][0].thread)
+        for k, stream in enumerate(streams):
             last = torch_of(stream.device).Event(enable_timing=True)
             last.record(stream)
             last.synchronize()
             now = self._clock.now()
-            times = [now - event.elapsed_time(last) / 1e3 for *_, event in marks]
-            for (_, kind, batch, _), start, end in zip(marks[::2], times[::2], times[1::2]):
-                found.append(Pass(f"stream {k}", kind, batch, start, end))
-        return found
+
+            markers = self._markers[stream]
+            times = [now - marker.event.elapsed_time(last) / 1e3 for marker in markers]
+            for marker, start, end in zip(markers[::2], times[::2], times[1::2]):
+                passes.append(Pass(f"stream {k}", marker.kind, marker.batch, start, end))
+        return passes
 
 
-def of_threads(trace: Trace) -> list[Pass]:
-    """When each thread was at work on which pass; on a GPU: when it launched it."""
+def extract_thread_passes(trace: Trace) -> list[Pass]:
+    """Return the passes of all threads in a trace. On a GPU, these are the intervals spent launching kernels."""
     events = sorted(trace.events(), key=lambda event: (event.program, event.start, event.end))
-    found = []
-    for (program, kind, batch), own in groupby(events, lambda event: (event.program, KINDS[event.kind], event.batch)):
-        spans = [(event.start, event.end) for event in own]
-        if spans[-1][1] > spans[0][0]:
-            found.append(Pass(f"thread {program}", kind, batch, spans[0][0], max(end for _, end in spans)))
-    return found
+    passes = []
+    for (program, kind, batch), group in groupby(events, lambda event: (event.program, KINDS[event.kind], event.batch)):
+        layers = list(group)
+        start = layers[0].start
+        if layers[-1].end > start:
+            passes.append(Pass(f"thread {program}", kind, batch, start, max(event.end for event in layers)))
+    return passes
 
 
 def record(task: Task, method: Method, engine: Engine | None = None, **options: Any) -> Data:
-    """Train, with a learning rate that harms nobody, and keep the part of the time in which most batches were finished.
+    """Train with a small learning rate and return the timeline of the window in which the most batches finished.
 
     Args:
-        options: others of `minilayup.train`.
+        task: The task to train on.
+        method: The training method.
+        engine: The engine. Defaults to `Threads`.
+        **options: Further arguments of `minilayup.train`.
 
-    Returns: "unit" of its clock; "lanes", their names; "passes", [lane, kind, batch, start, end] in seconds of the part
-        that is kept; "finished", batches in it; "busy" and "both", the shares of it in which at least one batch, and at
-        least two, were being computed; "speeds", a list with the batches a second of the whole run.
+    Returns:
+        A dictionary with these keys:
+
+        - ``unit``: Unit of the run's clock.
+        - ``lanes``: Names of the threads and CUDA streams.
+        - ``passes``: [lane, kind, batch, start, end] for each pass, in seconds from the start of the window.
+        - ``finished``: Number of batches finished in the window.
+        - ``busy``: Fraction of the window in which at least one batch was being computed.
+        - ``both``: Fraction of the window in which at least two were.
+        - ``speeds``: A one-element list with the whole run's batches per second.
     """
-    marks = Marks()
-    task = replace(task, test=task.test.batch(torch.arange(1)))  # nobody asks how well it is trained
+    timer = PassTimer()
+    task = replace(task, test=task.test.batch(torch.arange(1)))  # Accuracy is irrelevant here.
+
     run = train(
-        task, marks.around(method), engine=engine or Threads(), rule=rules.SGD(lr=1e-3), evaluate_every=10**9,
-        progress=False, **options,
-    )  # fmt: skip
-    threads, streams = of_threads(run.trace), marks.passes()
+        task,
+        timer.instrument(method),
+        engine=engine or Threads(),
+        rule=rules.SGD(lr=1e-3),
+        evaluate_every=10**9,
+        progress=False,
+        **options,
+    )
+    threads = extract_thread_passes(run.trace)
+    streams = timer.passes()
     computed = streams or threads
-    done = sorted({own.batch: own.end for own in computed if own.kind == "backward"}.values())
-    counts = {end: sum(end - SHOWN[run.unit] < other <= end for other in done) for end in done}
-    end = max(counts, key=lambda at: (counts[at], -at))  # the first such part: at a run's end workers have no work
-    start = end - SHOWN[run.unit]
-    work = [(own.start, own.end) for own in computed if own.kind != "away"]
-    under_way = shares(work, start, end)
-    others = 0.0
-    if run.unit == "s" and not streams:  # who is not away wants the core, and waits while other programs have it
-        away = shares([(own.start, own.end) for own in threads if own.kind == "away"], 0, run.seconds)
-        others = max(0.0, run.seconds * (1 - away.get(run.threads, 0.0)) - marks.worked)
+
+    finish_times = sorted({span.batch: span.end for span in computed if span.kind == "backward"}.values())
+    counts = {end: sum(end - WINDOW_SECONDS[run.unit] < other <= end for other in finish_times) for end in finish_times}
+    end = max(counts, key=lambda at: (counts[at], -at))  # Prefer the earliest: workers go idle at the end of a run.
+    start = end - WINDOW_SECONDS[run.unit]
+    work = [(span.start, span.end) for span in computed if span.kind != "away"]
+    concurrency = shares(work, start, end)
+
+    # A worker that is not away needs the core. Any such time that this process did not get went to other processes.
+    preempted = 0.0
+    if run.unit == "s" and not streams:
+        away = shares([(span.start, span.end) for span in threads if span.kind == "away"], 0, run.seconds)
+        preempted = max(0.0, run.seconds * (1 - away.get(run.threads, 0.0)) - timer.cpu_seconds)
+
     return {
         "unit": run.unit,
-        "lanes": [*sorted({own.lane for own in threads}), *sorted({own.lane for own in streams})],
-        "passes": [[*own[:3], round(own.start - start, 5), round(own.end - start, 5)] for own in threads + streams
-                   if own.end > start and own.start < end],
+        "lanes": [*sorted({span.lane for span in threads}), *sorted({span.lane for span in streams})],
+        "passes": [
+            [span.lane, span.kind, span.batch, round(span.start - start, 5), round(span.end - start, 5)]
+            for span in threads + streams
+            if span.end > start and span.start < end
+        ],
         "finished": counts[end],
-        "busy": round(1 - under_way.get(0, 0.0), 4),
-        "both": round(sum(share for count, share in under_way.items() if count > 1), 4),
-        "speeds": [round(run.updates / (run.seconds - others), 4)],
-    }  # fmt: skip
+        "busy": round(1 - concurrency.get(0, 0.0), 4),
+        "both": round(sum(share for count, share in concurrency.items() if count > 1), 4),
+        "speeds": [round(run.updates / (run.seconds - preempted), 4)],
+    }
 
 
-# -- 1, 2 and 4 workers on a device, with both loads -------------------------------------------------------------------
 def virtual(devices: int, load: str, workers: int) -> Data:
-    """A recording of `Sharing` on the virtual clock: a batch takes its device 3 virtual seconds."""
+    """Record `Sharing` on the virtual clock, where a batch occupies its device for 3 virtual seconds."""
     method = Sharing(workers, devices=min(devices, workers), away=3.0 if load == LOADS[1] else 0.0)
     return record(tasks.quadratic(), method, Virtual(jitter=0), seconds=300, batch_size=1)
 
 
 def measure(task: Task, device: str, tries: int = 3, batches: int = 80, batch_size: int = 32) -> Data:
-    """Record real threads that share one device, with each load and number of workers, in turn, so many times.
+    """Record real threads that share one device, cycling ``tries`` times through all loads and worker counts.
 
-    On the CPU the device is one core, and the time that other programs took of it does not count.
+    On the CPU, the device is one core, and time taken by other processes is excluded.
 
-    Returns: "name" of the device; "banner"; "loads": {load: {workers, as text: the recording that was disturbed least,
-        with the speeds of all}}.
+    Returns:
+        The device's ``name``, its ``banner``, and ``loads``. ``loads[load][str(workers)]`` is the result of `record`
+        with the most finished batches, with the ``speeds`` of all tries.
     """
-    found: dict[tuple[str, int], list[Data]] = {}
+    recordings: dict[tuple[str, int], list[Data]] = {}
     for _ in range(tries):
         for load, workers in product(LOADS, WORKERS):
-            slow = {"worker": 2.0 if load == LOADS[1] else 1.0}  # away for as long as it computes
+            slow = {"worker": 2.0 if load == LOADS[1] else 1.0}  # A factor of 2 idles as long as it computes.
             with sharing(device):
-                new = record(task, Hogwild(workers), samples=batches * batch_size, batch_size=batch_size,
-                             devices=[device], slow=slow)  # fmt: skip
-            found.setdefault((load, workers), []).append(new)
-    cores = "one core, real threads" if PINS else "all cores, real threads"
+                recording = record(
+                    task,
+                    Hogwild(workers),
+                    samples=batches * batch_size,
+                    batch_size=batch_size,
+                    devices=[device],
+                    slow=slow,
+                )
+            recordings.setdefault((load, workers), []).append(recording)
+
+    cores = "one core, real threads" if HAS_AFFINITY else "all cores, real threads"
     return {
         "name": cores if device == "cpu" else f"{device}, {name_of(device)}",
         "banner": banner(device),
-        "loads": {load: {str(n): _least_disturbed(found[load, n]) for n in WORKERS} for load in LOADS},
+        "loads": {load: {str(n): _merge_recordings(recordings[load, n]) for n in WORKERS} for load in LOADS},
     }
 
 
-def _least_disturbed(recordings: list[Data]) -> Data:
+def _merge_recordings(recordings: list[Data]) -> Data:
     best = max(recordings, key=lambda recording: int(recording["finished"]))
     return {**best, "speeds": [speed for recording in recordings for speed in recording["speeds"]]}
 
 
 def ratios(loads: Mapping[str, Data], workers: int) -> list[float]:
-    """How many times as fast as one worker so many are, try by try."""
+    """Return the speedup of ``workers`` workers over one worker for each try of `measure`."""
     return [many / one for many, one in zip(loads[str(workers)]["speeds"], loads["1"]["speeds"], strict=True)]
 
 
 def speed_ups(loads: Mapping[str, Data]) -> list[float]:
-    """The median of `ratios` for each number of workers."""
+    """Return the median speedup over one worker for each count in `WORKERS`."""
     return [median(ratios(loads, workers)) for workers in WORKERS]

@@ -1,6 +1,6 @@
-"""`LiveRun`: training in the background while the cell has returned, with a Start and a Stop button.
+"""Background training in a notebook, with Start and Stop buttons.
 
-One thread trains and watches; ten times a second at most it writes to the widgets, and nothing else does.
+One background thread runs and monitors the training, and updates the widgets at most ten times per second.
 """
 
 from __future__ import annotations
@@ -18,28 +18,33 @@ from ...errors import number
 from ...methods import Method
 from ...rules import SGD
 from ...runtime.engines.watch import Watch
-from ...runtime.results import plotting as picture
+from ...runtime.results import plotting
 from ...runtime.results.result import Result
 from ...task import Task
 from ...train import train
 from ..stored import alone
 from . import jupyter
 
-DRAW_EVERY = 0.5  # seconds: a picture takes the machine about 30 ms
+DRAW_EVERY = 0.5  # Seconds between redraws, each of which takes about 30 ms.
 
 
 class LiveRun:
-    """A training run on real threads that the reader starts and stops.
+    """A background training run on real threads that the reader starts and stops from a notebook.
 
-    It never starts by itself.  It ends when its seconds are over, when Stop is pressed, when its cell is run again,
-    when a cell that waits for it is interrupted, and when the kernel ends; it leaves no thread.
+    The run never starts automatically. It ends when its time is up, Stop is pressed, its cell is rerun, `wait` is
+    interrupted or the kernel exits. No thread is left behind.
 
     Args:
-        seconds: the longest it may take.
-        lr, batch_size, slow, seed: as in `minilayup.train`.
+        task: The task to train on.
+        method: The training method.
+        seconds: Maximum wall-clock time.
+        lr: Learning rate of the SGD optimizer.
+        batch_size: Samples per batch.
+        slow: Slowdown factors of stragglers, as in `minilayup.train`.
+        seed: Random seed, as in `minilayup.train`.
 
     Attributes:
-        result: what the run left, once it is over.
+        result: The run's `Result`, or None until it has finished.
     """
 
     def __init__(
@@ -53,168 +58,187 @@ class LiveRun:
         slow: Mapping[Any, float] | None = None,
         seed: int = 0,
     ) -> None:
-        self.task, self.method, self.lr, self.batch_size, self.slow, self.seed = (
-            task,
-            method,
-            lr,
-            batch_size,
-            slow,
-            seed,
-        )
+        self.task = task
+        self.method = method
+        self.lr = lr
+        self.batch_size = batch_size
+        self.slow = slow
+        self.seed = seed
         self.seconds = number("seconds", seconds, 0, open_low=True)
         self.result: Result | None = None
+
         self._error: BaseException | None = None
         self._thread: threading.Thread | None = None
-        self._stop, self._over = threading.Event(), threading.Event()
+        self._stop = threading.Event()
+        self._finished = threading.Event()
         self._losses: list[tuple[float, float]] = []
-        self._drawn = -DRAW_EVERY
-        self._cell = _this_cell()
-        self._make()
-
-    # -- what the reader does ----------------------------------------------------------------------------------------
+        self._last_draw = -DRAW_EVERY
+        self._cell_id, self._cell_source = _get_current_cell()
+        self._create_widgets()
 
     @property
     def running(self) -> bool:
-        """Whether it is training now."""
-        return self._thread is not None and not self._over.is_set()
+        """True while training is in progress."""
+        return self._thread is not None and not self._finished.is_set()
 
     def start(self) -> None:
-        """Begin to train; raises `RuntimeError` if this or another run is going on."""
+        """Start training in the background. Raise `RuntimeError` if this or another run is in progress."""
         alone()
-        self.result, self._error, self._losses, self._drawn = None, None, [], -DRAW_EVERY
+        self.result = None
+        self._error = None
+        self._losses = []
+        self._last_draw = -DRAW_EVERY
         self._stop.clear()
-        self._over.clear()
+        self._finished.clear()
+
         self._thread = threading.Thread(target=self._train, name="minilayup-live")
         self._thread.start()
-        shell = _shell()
+        shell = _get_shell()
         if shell is not None:
-            shell.events.register("pre_run_cell", self._cell_runs)
+            shell.events.register("pre_run_cell", self._on_pre_run_cell)
 
     def stop(self) -> None:
-        """End the run, if it is going on, and wait until its threads are gone."""
+        """Stop the run if it is in progress, and wait for its threads to exit."""
         self._stop.set()
         if self._thread is not None:
-            self._over.wait()
+            self._finished.wait()
             self._thread.join()
 
     def wait(self) -> Result:
-        """Wait for the end and return the result; an interrupt stops the run.
+        """Wait for the run to finish, then return its result or reraise its exception. An interrupt stops the run.
 
-        Raises: whatever the run raised; `RuntimeError` if it was never started.
+        Raises:
+            RuntimeError: If the run was never started.
         """
         if self._thread is None:
-            raise RuntimeError("this run was not started: press Start, or call start()")
+            raise RuntimeError("This LiveRun has not been started. Press Start or call start() before wait().")
+
         try:
-            while not self._over.wait(0.1):  # not join: up to Python 3.12 an interrupt in it marks the thread as ended
+            # Avoid join(): up to Python 3.12, interrupting it marks the thread as finished.
+            while not self._finished.wait(0.1):
                 pass
         except KeyboardInterrupt:
             self.stop()
             raise
+
         if self._error is not None:
             raise self._error
         assert self.result is not None
         return self.result
 
-    # -- the thread --------------------------------------------------------------------------------------------------
-
     def _train(self) -> None:
-        self._show(running=True)
+        self._update_buttons(running=True)
         try:
             self.result = train(
-                self.task, self.method, seconds=self.seconds, rule=SGD(lr=self.lr), batch_size=self.batch_size,
-                slow=self.slow, seed=self.seed, progress=False, watch=self._watch,
-            )  # fmt: skip
-            self._say(self.result.summary())
-        except BaseException as error:  # kept for `wait`, and shown: a thread has nobody to raise to
+                self.task,
+                self.method,
+                seconds=self.seconds,
+                rule=SGD(lr=self.lr),
+                batch_size=self.batch_size,
+                slow=self.slow,
+                seed=self.seed,
+                progress=False,
+                watch=self._on_progress,
+            )
+            self._set_status(self.result.summary())
+        except BaseException as error:  # A thread has no caller, so display the error and keep it for `wait`.
             self._error = error
-            self._say(f"The run has ended early. {type(error).__name__}: {error}")
+            self._set_status(f"The run has ended early. {type(error).__name__}: {error}")
         finally:
-            shell = _shell()
-            if shell is not None and self._cell_runs in shell.events.callbacks["pre_run_cell"]:
-                shell.events.unregister("pre_run_cell", self._cell_runs)
-            self._show(running=False)
-            self._over.set()
+            shell = _get_shell()
+            if shell is not None and self._on_pre_run_cell in shell.events.callbacks["pre_run_cell"]:
+                shell.events.unregister("pre_run_cell", self._on_pre_run_cell)
+            self._update_buttons(running=False)
+            self._finished.set()
 
-    def _watch(self, run: Watch) -> None:
+    def _on_progress(self, run: Watch) -> None:
         if self._stop.is_set() or not threading.main_thread().is_alive():
             run.stop()
+
         loss = run.loss()
-        if loss is not None and math.isfinite(loss):  # another one is about to end the run, and has no place on an axis
+        if loss is not None and math.isfinite(loss):  # A non-finite loss cannot be plotted and will end the run.
             self._losses.append((run.seconds, loss))
         self._progress.value = min(run.seconds, self.seconds)
-        if run.seconds - self._drawn >= DRAW_EVERY and self._losses:
-            self._drawn = run.seconds
-            staleness = run.staleness()
-            writes = max(1, sum(staleness.values()))
-            mean = sum(tau * count for tau, count in staleness.items()) / writes
-            words = f"{run.samples:,} samples, training loss {self._losses[-1][1]:.2f}, mean staleness {mean:.2f}"
-            self._picture.value = self._draw(staleness, words)
-            self._say(words)
 
-    def _cell_runs(self, info: Any) -> None:
-        """A cell is about to run: if it is the one that made this object, the run ends."""
-        if info.raw_cell == self._cell[1] or (self._cell[0] and getattr(info, "cell_id", None) == self._cell[0]):
+        if run.seconds - self._last_draw >= DRAW_EVERY and self._losses:
+            self._last_draw = run.seconds
+            staleness = run.staleness()
+            updates = max(1, sum(staleness.values()))
+            mean = sum(tau * count for tau, count in staleness.items()) / updates
+            _, last_loss = self._losses[-1]
+            text = f"{run.samples:,} samples, training loss {last_loss:.2f}, mean staleness {mean:.2f}"
+            self._plot.value = self._draw(staleness, text)
+            self._set_status(text)
+
+    def _on_pre_run_cell(self, info: Any) -> None:
+        """Stop the run if the cell that created it is about to be rerun."""
+        has_same_id = self._cell_id and getattr(info, "cell_id", None) == self._cell_id
+        if has_same_id or info.raw_cell == self._cell_source:
             self.stop()
 
-    # -- the widgets -------------------------------------------------------------------------------------------------
-
-    def _make(self) -> None:
+    def _create_widgets(self) -> None:
         import ipywidgets as w
 
         self._start_button = w.Button(description="Start", button_style="primary")
         self._stop_button = w.Button(description="Stop", disabled=True)
-        self._start_button.on_click(self._pressed)
+        self._start_button.on_click(self._on_start)
         self._stop_button.on_click(lambda _: self._stop.set())
+
         self._progress = w.FloatProgress(min=0, max=self.seconds, description="Progress")
-        self._picture, self._words = w.HTML(), jupyter.words()
+        self._plot = w.HTML()
+        self._status = jupyter.create_status()
         title = w.HTML(f"<b>Live run: {html.escape(str(self.method))}, {self.seconds:g} s at most</b>")
         buttons = w.HBox([self._start_button, self._stop_button, self._progress])
-        self._box = w.VBox([title, buttons, self._picture, self._words])
+        self._box = w.VBox([title, buttons, self._plot, self._status])
         self._box.add_class("minilayup-live")
-        with picture.DRAWING, matplotlib.rc_context(picture.STYLE):
-            self._canvas = picture.canvas(7.2, 2.6)
+
+        with plotting.DRAWING, matplotlib.rc_context(plotting.STYLE):
+            self._canvas = plotting.canvas(7.2, 2.6)
             left, right = self._canvas.subplots(1, 2, gridspec_kw={"bottom": 0.2, "left": 0.1, "right": 0.98})
             left.set(title="Training loss", xlabel="seconds", xlim=(0, self.seconds))
             right.set(title="Staleness τ of the writes", xlabel="writes between read and write", ylim=(0, 1))
             right.xaxis.set_major_locator(MaxNLocator(integer=True, min_n_ticks=1))
             self._axes = left, right
-            self._curve = picture.line(left, 0, marker="")
-            self._bars = picture.line(right, 1)
+            self._curve = plotting.line(left, 0, marker="")
+            self._bars = plotting.line(right, 1)
 
-    def _pressed(self, _: Any) -> None:
+    def _on_start(self, _: Any) -> None:
         try:
             self.start()
         except RuntimeError as error:
-            self._say(str(error))
+            self._set_status(str(error))
 
-    def _show(self, running: bool) -> None:
-        self._start_button.disabled, self._stop_button.disabled = running, not running
+    def _update_buttons(self, running: bool) -> None:
+        self._start_button.disabled = running
+        self._stop_button.disabled = not running
 
-    def _say(self, words: str) -> None:
-        self._words.value = html.escape(words).replace("\n", "<br>")
+    def _set_status(self, text: str) -> None:
+        self._status.value = html.escape(text).replace("\n", "<br>")
 
     def _draw(self, staleness: Mapping[int, int], label: str) -> str:
         left, right = self._axes
         self._curve.set_data(*zip(*self._losses))
         left.set_ylim(0, 1.05 * max(loss for _, loss in self._losses))
-        highest, writes = max(staleness, default=0), max(1, sum(staleness.values()))
-        self._bars.set_data(range(highest + 1), [staleness.get(tau, 0) / writes for tau in range(highest + 1)])
+
+        highest = max(staleness, default=0)
+        updates = max(1, sum(staleness.values()))
+        self._bars.set_data(range(highest + 1), [staleness.get(tau, 0) / updates for tau in range(highest + 1)])
         right.set_xlim(-0.5, highest + 0.5)
-        return picture.render(self._canvas, f"Live run of {self.method}: {label}", prefix="live")
+        return plotting.render(self._canvas, f"Live run of {self.method}: {label}", prefix="live")
 
     def _ipython_display_(self) -> None:
         jupyter.show(self._box)
 
 
-def _shell() -> Any:
+def _get_shell() -> Any:
     from IPython.core.getipython import get_ipython
 
     return get_ipython()
 
 
-def _this_cell() -> tuple[str | None, str | None]:
-    """(id, text) of the cell that is being run; (None, None) outside a notebook."""
-    shell = _shell()
+def _get_current_cell() -> tuple[str | None, str | None]:
+    """Return the ID and source of the executing notebook cell, or (None, None) outside a notebook."""
+    shell = _get_shell()
     if shell is None:
         return None, None
     parent = shell.get_parent() if hasattr(shell, "get_parent") else {}

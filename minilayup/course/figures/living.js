@@ -1,25 +1,34 @@
-// What every living figure shares: the bet, the controls, Play, the State line, and the words that read the picture.
+// Helpers shared by all browser figures: SVG primitives, control values and State lines.
 //
-// A figure is an object.  Its model knows nothing of the picture, and the picture nothing of the page:
+// Modules may use only the import and export forms documented by `bundle` in browser.py.
 //
-//   name, title       the name is the first word of its State line
-//   formerly          {OldName: {old control: control}}: State lines of older figures that it takes, too; [control, change]
-//                     where an old value has to be changed, or has no place here (undefined)
-//   controls          [{name, label, value, low, high, step, unit}, or {name, label, value, options: {value: words}}]
-//   bet               {question, label, value, low, high, step, unit, or options, at: {control: value}, runs: seconds,
-//                     outcome(settings)}: asked first, about the settings `at`; told after `runs` seconds of the model;
-//                     with `sets: control` the figure runs with what the reader bets
-//   start(settings, data, before)  a model at time 0; before: the one that it follows, unless the reader has reset all
-//   advance(model, s) let s seconds pass, from event to event, so that the size of the steps changes nothing
-//   ends              the model's time at which Play stops; without it the figure goes on until somebody pauses it
-//   lively            true: it runs whenever a setting has moved
-//   pace              seconds of the model in one second of the reader's
-//   size              [width, height] of the picture; text in it is at least 13 high
-//   draw(model, view) the picture's SVG elements, as text; view: {settings, bet, told, outcome}
-//   say(model, view)  the sentence that reads the picture; at time 0 it gives nothing away
-//   touch(model, place, view)  optional: the pointer is at {x, y, on, phase: "down" | "move" | "up"}, `on` being the data-on
-//                     of what it went down on; returns {settings} or {bet} to change them, true if the model has changed
-//   key(model, key, view)  optional: a key was pressed in the picture, as event.key has it; returns whether it means anything
+// A figure is the default export of its module. Its model is independent of drawing, and drawing is independent of the
+// DOM, which page.js handles. A figure has these properties:
+//
+//   name       The first word of its State line.
+//   title      The displayed title.
+//   formerly   {OldName: {oldControl: control}}, to accept State lines of earlier figures. Use [control, convert] to
+//              convert a value. `convert` returns undefined to drop it.
+//   controls   An array of {name, label, value, low, high, step, unit} or {name, label, value, options: {value: text}}.
+//   bet        The prediction: the fields of a control, plus `question`, `at` (the settings it is about), `runs` (model
+//              seconds until the answer is revealed) and `outcome(settings, data)`. The optional `sets` names a control
+//              that receives the predicted value.
+//   ends       The model time at which playback stops. Without it, playback continues until it is paused.
+//   lively     Whether changing a setting starts playback.
+//   pace       Model seconds per wall-clock second.
+//   size       [width, height] of the plot. Font sizes must be at least 13.
+//
+// And these methods, where `view` is {settings, data, guess, bet, told, outcome}. `guess` is the value being entered,
+// `bet` the submitted prediction, and `told` is true once the answer is revealed.
+//
+//   start(settings, data, before)  Return a model at time 0. `before` is the previous model, except after Reset.
+//   advance(model, seconds)        Simulate event by event, so that the result does not depend on the step size.
+//   draw(model, view)              Return the plot's SVG elements as a string.
+//   say(model, view)               Describe the plot in a sentence, without revealing the answer at time 0.
+//   touch(model, pointer, view)    Optional. Handle a pointer event {x, y, on, phase}. `phase` is "down", "move" or
+//                                  "up", and `on` is the data-on attribute of the pressed element. Return {settings} or
+//                                  {bet} to change those, or true if the model changed.
+//   key(model, key, view)          Optional. Handle an `event.key` and return whether it was consumed.
 
 export const BLUE = "#0072B2";
 export const ORANGE = "#D55E00";
@@ -30,18 +39,18 @@ export const GREY = "#7F7F7F";
 export const range = (n) => [...Array(n).keys()];
 export const clamp = (x, low, high) => Math.min(high, Math.max(low, x));
 
-/** An SVG element as text: tag("circle", {cx: 1, r: 2}). */
+/** Return an SVG element as a string, for example tag("circle", {cx: 1, r: 2}). */
 export const tag = (name, attributes, inside = "") =>
   `<${name}${Object.entries(attributes).map(([key, value]) => ` ${key}="${value}"`).join("")}>${inside}</${name}>`;
 
-/** Words in the picture; options: anchor ("start", "middle", "end"), size, weight, fill. */
+/** Return an SVG text element. `anchor` is "start", "middle" or "end". */
 export const text = (x, y, words, { anchor = "start", size = 14, weight = 400, fill = "currentColor" } = {}) =>
   tag("text", { x, y, "text-anchor": anchor, "font-size": size, "font-weight": weight, fill }, escape(words));
 
 export const escape = (words) =>
   String(words).replace(/[&<>"]/g, (letter) => ({ "&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;" })[letter]);
 
-/** The reader's bet, below a bar from 0 to 100 % at {left, width, y}; it can be dragged until it is made. */
+/** Draw the prediction marker below a bar from 0 to 100%. It can be dragged until the prediction is submitted. */
 export function flag(view, { left, width, y }) {
   if (view.guess === null || (view.told && view.bet === null)) return "";
   const x = left + (width * view.guess) / 100;
@@ -51,34 +60,34 @@ export function flag(view, { left, width, y }) {
     + text(x, y + 38, `your bet: ${view.guess} %`, { anchor: "middle", size: 13, weight: 650 }));
 }
 
-/** The bet, in steps of so many per cent, if its flag is dragged to x. */
+/** Convert the x coordinate of a dragged prediction marker to a percentage, rounded to a multiple of `step`. */
 export const flagAt = (x, { left, width }, step = 1) =>
   Math.round((100 / step) * clamp((x - left) / width, 0, 1)) * step;
 
-/** What the picture says to those who do not see it. */
+/** Return the plot's accessible name: the figure's title followed by its description. */
 export const titled = (figure, words) => `${figure.title}${/[?!]$/.test(figure.title) ? "" : "."} ${words}`;
 
-// -- settings, and the line that holds them ---------------------------------------------------------------------------
+// -- Settings and State lines -----------------------------------------------------------------------------------------
 
 export const settingsOf = (figure) => Object.fromEntries(figure.controls.map((control) => [control.name, control.value]));
 
-/** The settings of the question, with which the figure opens. */
+/** Return the initial settings, which are those that the prediction is about. */
 export const openingOf = (figure) => ({ ...settingsOf(figure), ...figure.bet?.at });
 
-/** The value in a control's words, with its unit. */
+/** Format a control's value as its option label, or as a number with its unit. */
 export function worded(control, value) {
   if (control.options) return control.options[value];
   const digits = Math.max(0, -Math.floor(Math.log10(control.step) + 1e-9));
   return `${Number(value).toFixed(digits)}${control.unit ? ` ${control.unit}` : ""}`;
 }
 
-/** The figure's settings and the bet as one line that can be pasted elsewhere. */
+/** Serialize the settings and the prediction as a State line. */
 export function line(figure, settings, bet) {
   const pairs = Object.entries({ ...settings, ...(bet === null ? {} : { predicted: bet }) });
   return [figure.name, ...pairs.map(([key, value]) => `${key}=${/^[\w.+-]+$/.test(value) ? value : `'${value}'`}`)].join(" ");
 }
 
-/** {settings, bet} of such a line, or of an older figure's; throws an Error that says what is wrong with it. */
+/** Parse a State line of this figure or a predecessor into {settings, bet}. Throw an Error if it is invalid. */
 export function read(figure, words) {
   const [name, ...pairs] = words.trim().match(/(?:[^\s'"]|'[^']*'|"[^"]*")+/g) ?? [""];
   const renamed = name === figure.name ? {} : figure.formerly?.[name];
@@ -90,7 +99,7 @@ export function read(figure, words) {
     if (at < 1) throw new Error(`“${pair}” in the line is not of the form name=value.`);
     if (given === "predicted") {
       if (name === figure.name) bet = allowed({ name: given, ...figure.bet }, value);
-      continue; // an older figure asked something else
+      continue; // A predecessor's prediction answered a different question, so it is ignored.
     }
     const [named, change] = [renamed[given] ?? given].flat(), meant = change ? change(value) : value;
     const control = figure.controls.find((control) => control.name === named);
@@ -110,9 +119,9 @@ function allowed({ name, options, low, high }, value) {
   return Number(value);
 }
 
-// -- the picture by itself --------------------------------------------------------------------------------------------
+// -- Static rendering -------------------------------------------------------------------------------------------------
 
-/** The picture at the moment of the question, as an SVG file. */
+/** Render the figure's initial state as a standalone SVG document. */
 export function still(figure, data) {
   const settings = openingOf(figure), [width, height] = figure.size;
   const view = { settings, bet: null, guess: null, told: false, outcome: null, data }, model = figure.start(settings, data);

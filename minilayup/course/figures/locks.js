@@ -1,12 +1,12 @@
-// Lesson 12: a network in four blocks, each on a core of its own; locks make them wait, and can be opened.
+// Lesson 12: the schedule of a network in four blocks, one per core, as the reader removes backpropagation's locks.
 //
-// What is drawn has been computed by the library: see schedules.py.
+// The library computes the schedules: see schedules.py.
 
 import { BLUE, GREY, range, tag, text } from "./living.js";
 
 const SECONDS = 9, BLOCKS = 4;
 
-const METHODS = { // as the reader knows them, and as minilayup does
+const METHODS = { // [display name, minilayup call]
   sgd: ["One core alone", "SGD()"],
   sync_pipeline: ["Backpropagation, a core a block", "SyncPipeline(4)"],
   in_parts: ["Backpropagation, batches in four parts", "SyncPipeline(4), micro_batches=4"],
@@ -23,16 +23,16 @@ const METHODS = { // as the reader knows them, and as minilayup does
   layup: ["LayUp", "LayUp(4)"],
 };
 
-const NOTES = { // what the picture alone would say wrongly
+const NOTES = { // Caveats for schedules that would be misleading without them.
   in_parts: "Here four batches make a large one, in four parts; then the weights change.",
   zero_bubble: "Each batch comes back twice: first for the errors, then for the weights.",
   fa: "Drawn as if each block had a core of its own. In minilayup all share one.",
   cdni: "Each teacher learns from what the next block finds, and the next batch waits for that.",
 };
 
-const PARTS = ["in_parts", "zero_bubble"]; // measured with whole batches only
+const PARTS = ["in_parts", "zero_bubble"]; // Accuracy and memory were not measured with micro-batches.
 
-const WHOLE = ["sgd", "hogwild", "pd_asgd", "layup"]; // each core has the whole network
+const WHOLE = ["sgd", "hogwild", "pd_asgd", "layup"]; // In these methods, each core runs the whole network.
 
 const LOCKS = {
   forward: ["Forward lock", "The next batch begins only", "when this one is done"],
@@ -48,14 +48,14 @@ const NONE = {
   here: "Feedback alignment in a pipeline would work; minilayup has none.",
 };
 
-// -- the model: no drawing here ---------------------------------------------------------------------------------------
+// -- Model ------------------------------------------------------------------------------------------------------------
 
-/** The method that has these locks, or why there is none: {method} or {none}. */
+/** Return {method} for the method with the selected locks, or {none} with the reason why there is none. */
 export function remains(settings) {
   const [forward, update, backward, transport] = Object.keys(LOCKS).map((lock) => settings[lock] === "closed");
   if (backward && !update) return { none: NONE.update };
   if (!backward && update && transport) return { none: NONE.transport };
-  if (!backward && transport) return { method: "cdni" }; // the next batch waits, whether it has to or not
+  if (!backward && transport) return { method: "cdni" }; // The next batch waits even without the forward lock.
   if (!backward && forward) return { none: NONE.forward };
   if (!backward) return { method: update ? "dfa" : "bll" };
   if (transport) return { method: forward ? "sync_pipeline" : "pipedream" };
@@ -64,11 +64,11 @@ export function remains(settings) {
 
 const cellsOf = (data, method) => data?.schedules[method] ?? [];
 
-/** Batches that all four blocks have learnt from. */
+/** Count the batches whose backward pass has finished in all four blocks. */
 export const done = (cells, time) =>
   Math.floor(cells.filter(([, kind, , , , ends]) => kind === "b" && ends <= time + 1e-6).length / BLOCKS);
 
-/** Per cent of the time in which a core has computed. */
+/** Return the mean core utilization in percent. */
 export function busy(cells, time) {
   const cores = new Set(cells.map(([lane]) => lane)).size;
   const worked = cells.reduce((sum, [, , , , begins, ends]) => sum + Math.max(0, Math.min(ends, time) - begins), 0);
@@ -80,11 +80,11 @@ const start = (settings, data) => {
   return { time: 0, ...found, cells: cellsOf(data, found.method), beside: cellsOf(data, settings.beside) };
 };
 
-// -- the picture ------------------------------------------------------------------------------------------------------
+// -- Drawing ----------------------------------------------------------------------------------------------------------
 
 const LEFT = 66, WIDE = 744, HIGH = 26, UPPER = 120, LOWER = 272;
 const VERSIONS = ["#0072B2", "#E69F00", "#CC79A7", "#009E73", "#56B4E9", "#D55E00"];
-const on = (colour) => (colour === "#0072B2" ? "#fff" : "#000"); // what can be read on it
+const on = (colour) => (colour === "#0072B2" ? "#fff" : "#000"); // A legible text color for this background.
 
 const KEY = [
   "A number is a batch: pale on its way forward, full on its way back. A grey line: a block's teacher computes.",
@@ -106,7 +106,7 @@ function padlock(lock, k, closed, told) {
     + meaning.map((words, line) => text(11, 56 + 14 * line, words, { size: 13 })).join(""));
 }
 
-/** A block's share of a pass: pale forward, full backward, a line for what it computes beside them. */
+/** Draw one block's pass: pale for forward, solid for backward, and a line for auxiliary computation. */
 function cell([lane, kind, batch, version, begins, ends], time, y) {
   const left = x(begins) + 0.5, width = Math.max(0, x(Math.min(ends, time)) - left - 0.5);
   const top = y + HIGH * lane, colour = VERSIONS[version % VERSIONS.length];

@@ -1,17 +1,17 @@
-// Lessons 05 to 07: batches pass through a shared network and grow stale on their way, and a marble feels it.
+// Lessons 05 to 07: batches become stale as they pass through a shared network. A marble in a bowl shows convergence.
 //
-// One machine is in the picture; another one runs beside it, as a hollow marble and a row of numbers.
+// Two simulations run at once. The first is drawn in full, and the reference as a hollow marble and a table row.
 
 import { BLUE, GREEN, GREY, ORANGE, clamp, range, tag, text } from "./living.js";
 import { EDGE, LAYERS, age, evenly, machine, runTo, settled, shown, staleness } from "./machine_model.js";
 
-// -- the picture ------------------------------------------------------------------------------------------------------
+// -- Drawing ----------------------------------------------------------------------------------------------------------
 
-const LEFT = 104, TOP = 28, HIGH = 272; // the lanes, with the network's layers in the middle
+const LEFT = 104, TOP = 28, HIGH = 272; // The area of the thread lanes, with the layers in the middle.
 const TUBE = { x: 566, step: 22 }, BOWL = { x: 716, y: 216, wide: 72, high: 122 }, TABLE = 322;
-const FRESH = [0, 104, 170], LATE = [132, 58, 150], STALE = [190, 36, 20]; // white numbers can be read on all of them
+const FRESH = [0, 104, 170], LATE = [132, 58, 150], STALE = [190, 36, 20]; // White text is legible on all three.
 
-/** The colour of a staleness. */
+/** Map a staleness to a color. */
 function heat(late) {
   const part = 2 - 2 * Math.exp(-late / 3), [from, to] = part < 1 ? [FRESH, LATE] : [LATE, STALE];
   return `rgb(${from.map((low, k) => Math.round(low + (to[k] - low) * (part % 1))).join()})`;
@@ -23,7 +23,7 @@ function ball(m, batch, x, y, r) {
     + text(x, y + 0.36 * size, age(m, batch), { anchor: "middle", size, weight: 700, fill: "#fff" });
 }
 
-/** Where everything is: the fewer threads, the more room for each. */
+/** Compute the layout. Fewer threads get taller lanes. */
 function places(m) {
   const count = m.threads.length, row = Math.min(62, (HIGH - 48) / count), high = Math.min(76, HIGH - row * count);
   const above = m.threads.filter((t) => (m.hogwild ? 2 * t.index < count : t.kind === "forward")).length;
@@ -36,13 +36,13 @@ const GRADIENT = { width: 12, height: 12, rx: 2, fill: ORANGE };
 
 function lane(m, thread, at, keeps) {
   const y = at.y(thread), { batch, way, layer } = thread, back = thread.kind === "backward" || way < 0;
-  const middle = (LEFT + at.right) / 2, gap = batch ? "" : `H ${middle - 30} M ${middle + 30} ${y}`; // for a word
+  const middle = (LEFT + at.right) / 2, gap = batch ? "" : `H ${middle - 30} M ${middle + 30} ${y}`; // Label gap.
   const line = tag("path", { d: `M ${LEFT} ${y} ${gap} H ${at.right}`, stroke: GREY, "stroke-opacity": 0.4 })
     + text(LEFT - 24, y + 4.5, back ? "← backward" : "forward →", { anchor: "end", size: 13 });
   if (!batch) return line + text(middle, y + 4.5, "waits", { anchor: "middle", size: 13 });
   const part = clamp((m.time - thread.since) / (thread.until - thread.since), 0, 1);
   const x = LEFT + at.wide * (way > 0 ? layer + part : layer + 1 - part);
-  const kept = keeps && way < 0 && m.update === "block" ? range(LAYERS).slice(layer + 1) : []; // not yet written
+  const kept = keeps && way < 0 && m.update === "block" ? range(LAYERS).slice(layer + 1) : []; // Unapplied.
   return line
     + tag("line", { x1: way > 0 ? LEFT : at.right, x2: x, y1: y, y2: y, stroke: heat(age(m, batch)),
       "stroke-width": 5, "stroke-opacity": 0.4 })
@@ -54,7 +54,7 @@ function network(m, at, pace) {
   const middle = at.band + at.high / 2, size = at.high / 3;
   const layers = range(LAYERS).map((layer) => {
     const last = m.writes.findLast((write) => write.layer === layer), x = LEFT + at.wide * layer;
-    const glow = last ? Math.max(0, 1 - (m.time - last.time) / (0.5 * pace)) : 0; // for a moment after a write
+    const glow = last ? Math.max(0, 1 - (m.time - last.time) / (0.5 * pace)) : 0; // Fades after an update.
     const fill = last ? heat(last.staleness) : GREY, look = { fill, "fill-opacity": 0.12 + 0.36 * glow, stroke: fill };
     const box = { x: x + 3, y: at.band + 3, width: at.wide - 6, height: at.high - 6, rx: 8 };
     return tag("rect", { ...box, ...look, "stroke-width": 1.5 + 4 * glow })
@@ -64,7 +64,7 @@ function network(m, at, pace) {
   return text(LEFT - 24, middle + 4.5, "staleness", { anchor: "end", size: 13 }) + layers.join("");
 }
 
-/** Batches wait in a tube: they fall in from above, and the oldest is taken out below.  Its rim can be moved. */
+/** Draw the queue as a tube that batches enter at the top and leave at the bottom. Dragging its rim resizes it. */
 function tube(m, pace, moves) {
   const { x, step } = TUBE, bottom = TOP + HIGH - 2, top = bottom - step * m.places - 3;
   const balls = m.ready.items.map((batch, k) => {
@@ -79,7 +79,7 @@ function tube(m, pace, moves) {
     + (moves ? rim : "") + balls.join("") + (moves ? grip : "");
 }
 
-/** The middle of a ball that touches the bowl where the weights are w. */
+/** Return the center of a ball of radius r that touches the bowl at weight w. */
 function rolling(w, r) {
   const part = w / EDGE, slope = (-2 * BOWL.high * part) / BOWL.wide, long = Math.hypot(slope, 1);
   return [BOWL.x + BOWL.wide * part + (r * slope) / long, BOWL.y - BOWL.high * part ** 2 - r / long];
@@ -87,11 +87,11 @@ function rolling(w, r) {
 
 function place(m, r, pace) {
   if (m.out === null) return rolling(clamp(shown(m), -EDGE, EDGE), r);
-  const s = Math.min(1, (m.time - m.out) / pace), [x, y] = rolling(m.side * EDGE, r); // over the rim, and down
+  const s = Math.min(1, (m.time - m.out) / pace), [x, y] = rolling(m.side * EDGE, r); // Fall over the rim.
   return [x + m.side * 27 * s, y - 120 * s + (BOWL.y - r - y + 120) * s * s];
 }
 
-const LOOKS = [ // of the machine in the picture, and of the one beside it
+const LOOKS = [ // Styles of the main simulation and the reference.
   { fill: GREEN, stroke: "currentColor" },
   { fill: "none", stroke: "currentColor", "stroke-width": 2, "stroke-dasharray": "4 3" },
 ];
@@ -112,7 +112,7 @@ const COLUMNS = [
   { x: 560, title: "Staleness of the last writes", least: 2 },
 ];
 
-/** A row for each machine.  bet: [batches, staleness] that the first has if the reader is right; null: not asked. */
+/** Draw one row per simulation. `bet` holds the predicted [batches, staleness], each null if it was not asked for. */
 function table(model, names, bet) {
   const y = (k) => TABLE + 10 + 26 * k, results = [model.machines.map((m) => m.done), model.machines.map(staleness)];
   const columns = COLUMNS.map(({ x, title, least }, c) => {
@@ -131,7 +131,7 @@ const flag = (x) =>
   tag("rect", { x: x - 2, y: TABLE + 5, width: 4, height: 50, fill: ORANGE })
     + text(x, TABLE + 69, "your bet", { anchor: "middle", size: 13, weight: 650 });
 
-// -- the figure -------------------------------------------------------------------------------------------------------
+// -- Figure definition ------------------------------------------------------------------------------------------------
 
 const CONTROLS = {
   threads: { label: "Hogwild! threads", low: 1, high: 8, step: 1 },
@@ -145,10 +145,12 @@ const CONTROLS = {
 };
 
 /**
- * The machine, opened on one case.
+ * Create a figure that compares two simulations.
  *
- * start: {control: value}, for those that there are.  pair(settings): what `machine` is given, for the one in the
- * picture and for the one beside it.  names(settings): what they are called.  bet.shown(guess, machines): see `table`.
+ * @param start The controls to offer, as {name: initial value}.
+ * @param pair Maps the settings to the `machine` arguments of the main simulation and the reference.
+ * @param names Maps the settings to the labels of both simulations.
+ * @param bet The prediction. Its `shown(guess, machines)` returns the `bet` argument of `table`.
  */
 export const opened = ({ start, pair, names, pace, bet, ...others }) => ({
   ...others,
@@ -165,7 +167,7 @@ export const opened = ({ start, pair, names, pace, bet, ...others }) => ({
   draw(model, view) {
     const [m] = model.machines, at = places(m);
     const asked = model.time && (view.bet !== null || !view.told)
-      && Object.entries(start).every(([name, value]) => view.settings[name] === value); // the bet is about this case
+      && Object.entries(start).every(([name, value]) => view.settings[name] === value); // The question's settings.
     return text(LEFT, at.top - 34, "A ball is a batch. Its number: writes to the weights that it has missed", { size: 13 })
       + text(LEFT, at.top - 12, "input", { size: 13 })
       + text(at.right, at.top - 12, "loss", { anchor: "end", size: 13 })
@@ -187,7 +189,7 @@ export const opened = ({ start, pair, names, pace, bet, ...others }) => ({
       const slack = clamp(Math.round((TOP + HIGH - 5 - y) / TUBE.step) - settings.forward, 0, CONTROLS.slack.high);
       return slack === settings.slack ? null : { settings: { slack } };
     }
-    const w = clamp(((x - BOWL.x) / BOWL.wide) * EDGE, -EDGE, EDGE); // put back by hand, as Reset does
+    const w = clamp(((x - BOWL.x) / BOWL.wide) * EDGE, -EDGE, EDGE); // Dragging the marble resets the weights.
     Object.assign(m, { weights: m.weights.map(() => w), from: w, moved: m.time, out: null });
     return true;
   },

@@ -1,19 +1,20 @@
-// Threads that share one network: Hogwild!, where each does both passes, and PD-ASGD's forward and backward threads.
+// A simulation of threads that share one network: Hogwild!, or PD-ASGD with separate forward and backward threads.
 //
-// The programs are those of minilayup/methods/hogwild.py and pd_asgd.py, and the clock is VirtualClock of clocks.py:
-// whoever is due first goes on, and of those that are due at the same moment the one that began to wait first.
+// The threads mirror hogwild.py and pd_asgd.py in minilayup/methods. As in `VirtualClock`, the thread with the earliest
+// wake-up time runs next, and ties go to the thread that started waiting first.
 
 import { range } from "./living.js";
 
 export const LAYERS = 4;
-const KEPT = 400; // writes that a machine remembers
+const KEPT = 400; // Number of recent updates that a simulation keeps.
 
 /**
- * A machine at time 0.  A forward pass takes 1 s, a backward pass `beta` s, both in equal shares of the layers.
+ * Create a simulation at time 0. A forward pass takes 1 s and a backward pass `beta` s, split equally among the layers.
  *
- * hogwild: every thread does both passes, forward + backward threads in all; they begin evenly spread over a step.
- * slack: how many more batches may be under way than there are threads.
- * update: "layer", each at once, or "block", all after the backward pass.  rate: the marble's learning rate.
+ * hogwild: Whether all forward + backward threads run both passes. Their starts are spread evenly over one step.
+ * slack: Number of batches that may be in flight beyond one per thread.
+ * update: "layer" updates each layer immediately, and "block" updates all layers after the backward pass.
+ * rate: Learning rate.
  */
 export function machine(given) {
   const { hogwild = false, forward = 1, backward = 1, slack = 0, beta = 2, update = "layer", rate = 0.5 } = given;
@@ -36,14 +37,14 @@ function resume(m, thread, seconds) {
   m.due.push({ thread, time: m.time + seconds, order: m.order++ });
 }
 
-/** Let a machine run until a time, from event to event. */
+/** Advance the simulation to `time`, event by event. */
 export function runTo(m, time) {
   for (;;) {
     const first = m.due.reduce((a, b) => (b.time < a.time || (b.time === a.time && b.order < a.order) ? b : a));
     if (first.time > time) break;
     m.due.splice(m.due.indexOf(first), 1);
     m.time = first.time;
-    const wait = first.thread.program.next().value; // seconds, or a queue to wait at
+    const wait = first.thread.program.next().value; // Seconds to sleep, or a queue to block on.
     if (wait.waiting) wait.waiting.push(first.thread);
     else resume(m, first.thread, wait);
   }
@@ -51,7 +52,7 @@ export function runTo(m, time) {
   return m;
 }
 
-// -- the programs: each `yield` is a wait -----------------------------------------------------------------------------
+// -- Threads, as generators that yield to wait ------------------------------------------------------------------------
 
 function* both(m, thread) {
   const begins = (thread.index * (1 + m.beta)) / m.threads.length;
@@ -117,11 +118,11 @@ function* compute(m, thread, batch, layer, way) {
   yield seconds;
 }
 
-// -- the writes, and the marble ---------------------------------------------------------------------------------------
+// -- Updates and convergence ------------------------------------------------------------------------------------------
 
 /**
- * The model is a marble in a bowl: it lies at the mean w of its layers' weights, its loss is w² / 2, and every layer is
- * pushed by what the batch's forward pass saw of w.  With a constant staleness this is `theory.delayed_descent`.
+ * Update one layer. The loss is w² / 2, where w is the mean of the layers' weights, and each layer steps against the w
+ * that the batch's forward pass read. With constant staleness, this is `theory.delayed_descent`.
  */
 function write(m, thread, batch, layer) {
   if (m.time > m.moved) [m.from, m.moved] = [shown(m), m.time];
@@ -134,28 +135,28 @@ function write(m, thread, batch, layer) {
   if (m.out === null && Math.abs(marble(m)) > EDGE) [m.out, m.side] = [m.time, Math.sign(marble(m))];
 }
 
-export const EDGE = 2; // of the bowl; the marble begins at 1
+export const EDGE = 2; // Position of the bowl's rim. The weight starts at 1.
 export const marble = (m) => m.weights.reduce((sum, weight) => sum + weight, 0) / LAYERS;
 
-/** Where the marble is seen: it rolls to its place within the time of a forward pass. */
+/** Return the marble's animated position, which reaches the true weight within the time of a forward pass. */
 export function shown(m) {
   const part = Math.min(1, m.time - m.moved);
   return m.from + (marble(m) - m.from) * part * (2 - part);
 }
 
-/** How stale a batch is by now: writes to the first layer since its forward pass read it. */
+/** Return a batch's current staleness: the updates to the first layer since its forward pass read that layer. */
 export const age = (m, batch) => m.versions[0] - batch.read[0];
 
-/** The last writes: those of as many batches as there are threads. */
+/** Return the most recent updates, covering as many batches as there are threads. */
 const latest = (m) => m.writes.slice(-LAYERS * m.threads.length);
 
-/** Their mean staleness. */
+/** Return the mean staleness of the most recent updates. */
 export const staleness = (m) => latest(m).reduce((sum, write) => sum + write.staleness, 0) / (latest(m).length || 1);
 
-/** Whether the marble has come to rest in the middle: none of them has seen it elsewhere. */
+/** Return whether training has converged: all recent updates were computed near the minimum. */
 export const settled = (m) => m.done > m.threads.length && latest(m).every((write) => Math.abs(write.saw) < 0.2);
 
-/** Batches in 120 s, once a machine runs evenly. */
+/** Count the batches finished in 120 s of steady state. */
 export function evenly(settings) {
   const m = runTo(machine(settings), 60), before = m.done;
   return runTo(m, 180).done - before;

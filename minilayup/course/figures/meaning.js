@@ -1,6 +1,6 @@
-// A lesson says what its figure means in a fold below it, `<details class="meaning">`.
+// A lesson explains each figure in a collapsed `<details class="meaning">` element below it.
 
-/** Open the fold that follows a figure: its bet is made. */
+/** Expand the explanation that follows a figure. Call this once the prediction has been submitted. */
 export function openMeaning(figure) {
   const follows = (fold) => figure.compareDocumentPosition(fold) & Node.DOCUMENT_POSITION_FOLLOWING;
   const fold = [...document.querySelectorAll("details.meaning")].find(follows);

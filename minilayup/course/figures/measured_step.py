@@ -1,12 +1,13 @@
-"""One step of SGD measured, layer by layer: the time of each pass, and the bytes that wait for the backward pass.
+"""A per-layer profile of one SGD step: the duration of each pass and the memory held by saved activations.
 
-`measure_step` measures a step of any task.  Times are `minilayup.runtime.engines.costs.measure`'s.  Live activations are
-counted in a pass of their own, because counting takes time: see `minilayup.experiments.footprint.live_activations`.
+Times come from `minilayup.runtime.engines.costs`. Counting activations is slow, so `minilayup.experiments.footprint`
+counts them in a separate pass.
 """
 
 from __future__ import annotations
 
 import copy
+import math
 import time
 from typing import Any
 
@@ -34,84 +35,99 @@ def measure_step(
     rounds: int = 10,
     repeats: int = 10,
 ) -> dict[str, Any]:
-    """Measure one step of SGD on this machine, with as many threads as torch is set to: where its time and memory go.
+    """Profile the time and activation memory of one SGD step, with PyTorch's current number of intra-op threads.
+
+    β denotes the ratio of backward time to forward time.
 
     Args:
-        model: what to call it in pictures; default: the task's name.
-        layers: how the model is cut, see `minilayup.replica.trainable`.
-        rounds: each takes a time for every layer, the fastest of ``repeats``.  The faster half of the rounds is kept,
-            since what else the machine does only makes a step longer; returned are the round whose β is in the middle
-            of these, and their lowest and highest β.
+        task: The task whose model is profiled.
+        batch_size: Samples per batch.
+        model: Label for the model in figures. Defaults to the task's name.
+        layers: How to group parameters into layers, as in `minilayup.train`.
+        rounds: Number of timing rounds. Other load on the machine only adds time, so the faster half is kept. Of those,
+            the round with the median β is returned.
+        repeats: Repetitions per round. Each layer's fastest time is used.
 
-    Returns: "model", "batch", "threads", "layers" (names); "forward", "backward", "update": [start, end] of each
-        layer's share in milliseconds; "beta", "beta_low", "beta_high": the time of backward over that of forward;
-        "counted": the same for floating-point operations (see `minilayup.experiments.flops`); "live": "ms" and "bytes",
-        the bytes live from each of these times on.
+    Returns:
+        A dictionary with these keys:
+
+        - ``model``, ``batch``, ``threads``, ``layers``: The label, batch size, thread count and layer names.
+        - ``forward``, ``backward``, ``update``: [start, end] of each layer in milliseconds.
+        - ``beta``, ``beta_low``, ``beta_high``: Median, minimum and maximum β of the kept rounds.
+        - ``counted``: The ratio of backward to forward FLOPs.
+        - ``live``: Lists ``ms`` and ``bytes`` with the activation memory from each time onward.
     """
     positive_int("rounds", rounds)
-    trial = task.model()
+    network = task.model()
     data = task.train.batch(Stream(task.train, batch_size, seed=0).rows(0))
-    measured = sorted((costs.measure(task, trial, data, layers, repeats) for _ in range(rounds)), key=_seconds)
-    kept = sorted(measured[: -(-rounds // 2)], key=_beta)
-    middle, betas = kept[len(kept) // 2], [_beta(times) for times in kept]
-    live = min((live_activations(task, trial, data, layers) for _ in range(3)), key=lambda run: run.marks[-1][1])
-    update = _update_times(trial, layers, repeats)
 
-    # One layer after the other, in the order in which the passes came to them.
-    end = [i for i, _ in live.marks].index(-1)
+    measured = sorted((costs.measure(task, network, data, layers, repeats) for _ in range(rounds)), key=_total_seconds)
+    kept = sorted(measured[: math.ceil(rounds / 2)], key=_beta)
+    median_round = kept[len(kept) // 2]
+    betas = [_beta(times) for times in kept]
+    profiles = [live_activations(task, network, data, layers) for _ in range(3)]
+    live = min(profiles, key=lambda profile: max(timestamp for _, timestamp in profile.marks))
+    update = _time_updates(network, layers, repeats)
+
+    # Lay the layers out end to end in execution order. Layer -1 marks the end of the forward pass.
+    boundary = [layer for layer, _ in live.marks].index(-1)
+    _, forward_end = live.marks[boundary]
+    forward_marks = live.marks[:boundary]
+    backward_ends = dict(live.marks[boundary + 1 :])
     order = {
-        "forward": list(dict(live.marks[:end])),
-        "backward": list(dict(live.marks[end + 1 :])),
+        "forward": list(dict(forward_marks)),
+        "backward": list(backward_ends),
         "update": list(reversed(range(len(update)))),
     }
     spans: dict[str, list[list[float]]] = {}
-    borders, clock = [0.0], 0.0  # on the measured step's clock
+    boundaries = [0.0]
+    clock = 0.0
     for phase in PHASES:
-        seconds = update if phase == "update" else middle[phase]
+        seconds = update if phase == "update" else median_round[phase]
         spans[phase] = [[clock, clock] for _ in seconds]
         for i in order[phase]:
-            spans[phase][i] = [_ms(clock), _ms(clock + seconds[i])]
+            spans[phase][i] = [_to_ms(clock), _to_ms(clock + seconds[i])]
             clock += seconds[i]
-            borders.append(clock)
+            boundaries.append(clock)
 
-    # The counting pass ran slower: its times are carried over, layer by layer.
-    last = dict(live.marks[end + 1 :])
-    counted_at = [*dict(reversed(live.marks[:end])).values()][::-1]
-    counted_at = [*counted_at, live.marks[end][1], *(last[i] for i in order["backward"])]
-    times = np.interp([at for at, _ in live.changes], counted_at, borders[: len(counted_at)])
+    # The pass that counted activations ran slower, so map its timestamps onto the timed step, layer by layer.
+    forward_starts = dict(reversed(forward_marks))  # Reversed to keep the first mark of each layer.
+    counted_at = [*reversed(forward_starts.values()), forward_end, *backward_ends.values()]
+    times = np.interp([timestamp for timestamp, _ in live.changes], counted_at, boundaries[: len(counted_at)])
+
     return {
         "model": model or task.name,
         "batch": batch_size,
         "threads": torch.get_num_threads(),
-        "layers": layer_names(trial, layers),
+        "layers": layer_names(network, layers),
         **spans,
-        "beta": round(_beta(middle), 3),
+        "beta": round(_beta(median_round), 3),
         "beta_low": round(betas[0], 3),
         "beta_high": round(betas[-1], 3),
-        "counted": round(count_flops(task, trial, data).beta, 3),
-        "live": _thinned([_ms(t) for t in times], [size for _, size in live.changes]),
+        "counted": round(count_flops(task, network, data).beta, 3),
+        "live": _downsample([_to_ms(t) for t in times], [size for _, size in live.changes]),
     }
 
 
 def layer_names(model: nn.Module, layers: str | list[str] = "module") -> list[str]:
-    """What a layer's share of a pass holds: itself and the modules without parameters that follow it."""
-    readers = {id(module): i for i, (_, module, _) in enumerate(trainable(model, layers))}
+    """Name each layer after its module and the parameter-free modules that follow it, such as ``Conv+ReLU``."""
+    layer_indices = {id(module): i for i, (_, module, _) in enumerate(trainable(model, layers))}
     blocks = layers if isinstance(layers, list) else []
-    found: list[list[str]] = [[] for _ in readers]
-    at = -1
+    names: list[list[str]] = [[] for _ in layer_indices]
+    current = -1
     for name, module in model.named_modules():
         if any(name.startswith(block + ".") for block in blocks):
             continue
-        kind = type(module).__name__.removesuffix("2d")
-        if id(module) in readers:
-            at = readers[id(module)]
-            found[at] = [name if name in blocks or kind == "Embedding" else kind]
-        elif at >= 0 and not list(module.children()) and not isinstance(module, (nn.Flatten, nn.Identity)):
-            found[at].append(kind)
-    return ["+".join(parts) for parts in found]
+        type_name = type(module).__name__.removesuffix("2d")
+        if id(module) in layer_indices:
+            current = layer_indices[id(module)]
+            names[current] = [name if name in blocks or type_name == "Embedding" else type_name]
+        elif current >= 0 and not list(module.children()) and not isinstance(module, (nn.Flatten, nn.Identity)):
+            names[current].append(type_name)
+    return ["+".join(parts) for parts in names]
 
 
-def _seconds(times: dict[str, list[float]]) -> float:
+def _total_seconds(times: dict[str, list[float]]) -> float:
     return sum(times["forward"]) + sum(times["backward"])
 
 
@@ -119,30 +135,32 @@ def _beta(times: dict[str, list[float]]) -> float:
     return sum(times["backward"]) / sum(times["forward"])
 
 
-def _ms(seconds: float) -> float:
+def _to_ms(seconds: float) -> float:
     return round(1e3 * float(seconds), 4)
 
 
-def _update_times(model: nn.Module, layers: str | list[str], repeats: int) -> list[float]:
-    rule, found = rules.SGD(lr=1e-3), []
-    for _, _, own in trainable(copy.deepcopy(model), layers):
-        weights, grads = [p.detach() for p in own], [torch.zeros_like(p) for p in own]
+def _time_updates(model: nn.Module, layers: str | list[str], repeats: int) -> list[float]:
+    rule = rules.SGD(lr=1e-3)
+    times = []
+    for _, _, parameters in trainable(copy.deepcopy(model), layers):
+        weights = [p.detach() for p in parameters]
+        grads = [torch.zeros_like(p) for p in parameters]
         best = float("inf")
         for _ in range(repeats):
             start = time.perf_counter()
-            rule.apply(weights, grads, [None] * len(own), rule.lr)
+            rule.apply(weights, grads, [None] * len(parameters), rule.lr)
             best = min(best, time.perf_counter() - start)
-        found.append(best)
-    return found
+        times.append(best)
+    return times
 
 
-def _thinned(ms: list[float], sizes: list[int]) -> dict[str, list[float]]:
-    """Changes that happen within a 500th of the time of each other are one, except at the peak."""
+def _downsample(ms: list[float], sizes: list[int]) -> dict[str, list[float]]:
+    """Merge memory changes that are less than 1/500 of the step apart, but preserve the peak."""
     kept: dict[str, list[float]] = {"ms": [0.0], "bytes": [0]}
-    for at, size in zip(ms, sizes):
-        if at - kept["ms"][-1] < ms[-1] / 500 and kept["bytes"][-1] != max(sizes):
+    for timestamp, size in zip(ms, sizes):
+        if timestamp - kept["ms"][-1] < ms[-1] / 500 and kept["bytes"][-1] != max(sizes):
             kept["bytes"][-1] = size
         else:
-            kept["ms"].append(at)
+            kept["ms"].append(timestamp)
             kept["bytes"].append(size)
     return kept

@@ -1,4 +1,4 @@
-// A living figure on a page: its controls, its picture, its words, and what moves them.  See living.js.
+// The DOM side of a browser figure: controls, plot, description, playback and events. living.js defines the interface.
 
 import { BLUE, GREY, ORANGE, escape, line, openingOf, read, titled, worded } from "./living.js";
 import { openMeaning } from "./meaning.js";
@@ -8,7 +8,7 @@ const STYLE = `
   color: var(--jp-content-font-color1, var(--vscode-editor-foreground, CanvasText)); }
 .minilayup-living form { display: flex; flex-wrap: wrap; gap: 4px 22px; align-items: center; margin: 4px 0; }
 .minilayup-living .top { display: grid; grid-template-columns: minmax(0, 1fr); }
-.minilayup-living .top > * { grid-area: 1 / 1; align-content: start; } /* one above the other: nothing jumps */
+.minilayup-living .top > * { grid-area: 1 / 1; align-content: start; } /* Stacked to avoid layout shifts. */
 .minilayup-living .top form[hidden] { display: flex; visibility: hidden; }
 .minilayup-living .top label[hidden] { display: inline-flex; visibility: hidden; }
 .minilayup-living :is(label, select) { max-width: 100%; }
@@ -38,8 +38,11 @@ function field(control) {
 }
 
 /**
- * Show a figure in an element of the page; returns a function that ends it.
- * given: {state: a State line to begin with, data: what the figure's model is made from, changed(line): told each new line}.
+ * Display a figure in the element `root` and return a function that stops it.
+ *
+ * state: A State line with the initial settings.
+ * data: Input for the figure's model.
+ * changed: Callback that receives each new State line.
  */
 export function show(figure, root, { state = "", data = null, changed = () => {} } = {}) {
   const view = { settings: openingOf(figure), data,
@@ -59,7 +62,7 @@ export function show(figure, root, { state = "", data = null, changed = () => {}
       <details class="state"><summary>Share this picture</summary><label>Copy this State line, or paste one here
       <input type="text" spellcheck="false"></label></details></form>`;
   for (const part of root.querySelectorAll("input, select, button, summary"))
-    part.dataset.lmSuppressShortcuts = "true"; // or JupyterLab takes the arrow keys
+    part.dataset.lmSuppressShortcuts = "true"; // Otherwise JupyterLab intercepts the arrow keys.
   const find = (what) => root.querySelector(what);
   const [asked, controls, svg, words, stated, play] = [".bet", ".controls", "svg", ".words", ".state input", ".play"].map(find);
   if (figure.bet) find(".question").textContent = figure.bet.question;
@@ -74,7 +77,7 @@ export function show(figure, root, { state = "", data = null, changed = () => {}
     words.textContent = more || figure.say(model, view) + told;
     svg.setAttribute("aria-label", titled(figure, words.textContent));
   };
-  const follow = () => { // the page shows what the settings are
+  const follow = () => { // Update the controls and the State line from the settings.
     asked.hidden = view.bet !== null || view.told;
     controls.hidden = !asked.hidden;
     for (const control of figure.controls) {
@@ -96,7 +99,7 @@ export function show(figure, root, { state = "", data = null, changed = () => {}
   const begin = () => {
     model = figure.start(view.settings, data, model);
   };
-  const tell = () => { // the bet meets the outcome, and the text beside the figure opens
+  const tell = () => { // Reveal the answer and expand the lesson's explanation.
     view.told = true;
     view.outcome = figure.bet.outcome(view.settings, data);
     openMeaning(root);
@@ -106,7 +109,7 @@ export function show(figure, root, { state = "", data = null, changed = () => {}
     figure.advance(model, Math.min(seconds, end - model.time));
     if (asking && model.time >= end - 1e-9) {
       tell();
-      playing = false; // what is said is about this moment
+      playing = false; // Pause, because the description refers to this moment.
       follow();
       say();
     } else if (over()) {
@@ -125,19 +128,19 @@ export function show(figure, root, { state = "", data = null, changed = () => {}
   };
   const go = () => {
     playing = true;
-    if (calm.matches) { // no motion: the end at once, or what a while later is to be seen
+    if (calm.matches) { // Reduced motion: jump to the end, or ahead if the figure has no end.
       pass(view.told ? figure.ends ?? 10 * figure.pace : figure.bet.runs);
       playing = false;
       say();
     } else {
-      words.textContent = ""; // it reads the picture when that stands still
+      words.textContent = ""; // Describe the plot only while it is paused.
       last = performance.now();
       frame ||= requestAnimationFrame(tick);
     }
     follow();
     draw();
   };
-  const change = (settings, run = false) => { // a setting has moved: from the start, and on if it was running
+  const change = (settings, run = false) => { // Restart with new settings, and keep playing if already playing.
     view.settings = { ...view.settings, ...settings };
     begin();
     if (run) return go();
@@ -198,7 +201,7 @@ export function show(figure, root, { state = "", data = null, changed = () => {}
     }
   };
   stated.addEventListener("change", pasted);
-  stated.addEventListener("keydown", (event) => event.key === "Enter" && pasted(event)); // JupyterLab sends no "change"
+  stated.addEventListener("keydown", (event) => event.key === "Enter" && pasted(event)); // No "change" in JupyterLab.
 
   let on = null;
   const touched = (event, phase) => {
@@ -229,11 +232,11 @@ export function show(figure, root, { state = "", data = null, changed = () => {}
     });
   }
   if (figure.key) {
-    const board = find(".picture"); // the picture itself stays an image with its words
+    const board = find(".picture"); // Focus the wrapper so that the SVG remains an image with an accessible name.
     board.tabIndex = 0;
-    board.setAttribute("role", "application"); // so that a screen reader lets the keys pass
+    board.setAttribute("role", "application"); // Makes screen readers pass key presses through.
     board.setAttribute("aria-label", figure.title);
-    board.dataset.lmSuppressShortcuts = "true"; // in JupyterLab two zeros would restart the kernel
+    board.dataset.lmSuppressShortcuts = "true"; // Otherwise typing 0 twice restarts JupyterLab's kernel.
     board.addEventListener("keydown", (event) => {
       if (event.ctrlKey || event.altKey || event.metaKey || !figure.key(model, event.key, view)) return;
       event.preventDefault();
@@ -241,7 +244,7 @@ export function show(figure, root, { state = "", data = null, changed = () => {}
       if (!playing) say();
     });
   }
-  // A figure that nobody sees rests.
+  // Suspend the animation while the figure is off screen.
   const watch = new IntersectionObserver(([entry]) => {
     seen = entry.isIntersecting;
     if (seen && playing && !frame) {

@@ -1,4 +1,4 @@
-// Lesson 06: the machine of machine.js with more and more batches that wait between its threads.
+// Lesson 06: the figure of machine.js with an adjustable queue between the forward and backward threads.
 
 import { opened } from "./machine.js";
 import { evenly } from "./machine_model.js";

@@ -1,19 +1,19 @@
-// Lesson 00: workers run laps, a lap a batch.  On the left everybody waits at the gate, on the right nobody does.
+// Lesson 00: workers run one lap per batch. The left team waits at a barrier after each lap, and the right one doesn't.
 
 import { BLUE, GREEN, GREY, ORANGE, clamp, flag, flagAt, range, tag, text } from "./living.js";
 
-// -- the model: no drawing here ---------------------------------------------------------------------------------------
+// -- Model ------------------------------------------------------------------------------------------------------------
 
 const WORKERS = 4, SECONDS = 36;
-export const PASSES = 3; // s: a batch takes 1 forward and 2 backward
+export const PASSES = 3; // Seconds per batch: 1 forward and 2 backward.
 
-/** A team at time 0.  times(worker, batch, begins) is what that batch takes, in s. */
+/** Create a team at time 0. `gate` enables the barrier. `times(worker, batch, start)` returns a batch's seconds. */
 export function team(workers, gate, times) {
   const runs = range(workers).map((worker) => ({ worker, batch: 0, begins: 0, ends: times(worker, 0, 0) }));
   return { gate, times, runs, time: 0, batches: 0, updates: 0, spans: runs.map(() => []) };
 }
 
-/** Let a team run until a time, from one finished batch to the next. */
+/** Advance a team to `time`, one finished batch at a time. */
 export function runUntil(m, time) {
   for (;;) {
     const free = m.runs.filter((run) => run.ends !== null);
@@ -21,13 +21,13 @@ export function runUntil(m, time) {
     if (!first || first.ends > time + 1e-9) break;
     m.time = first.ends;
     m.spans[first.worker].push([first.begins, first.ends]);
-    first.ends = null; // at the gate
+    first.ends = null; // Null marks a worker that waits at the barrier.
     if (!m.gate) {
       m.batches += 1;
       m.updates += 1;
       start(m, first);
     } else if (m.runs.every((run) => run.ends === null)) {
-      m.batches += m.runs.length; // the barrier: all write one update, and all go on
+      m.batches += m.runs.length; // All workers have arrived: apply one joint update and continue.
       m.updates += 1;
       m.runs.forEach((run) => start(m, run));
     }
@@ -42,10 +42,10 @@ function start(m, run) {
   run.ends = m.time + m.times(run.worker, run.batch, m.time);
 }
 
-/** How much of its lap a worker has behind it, from 0 to 1. */
+/** Return a worker's progress through its current batch, from 0 to 1. */
 export const lap = (m, run) => (run.ends === null ? 1 : clamp((m.time - run.begins) / (run.ends - run.begins), 0, 1));
 
-const FULL = (WORKERS * SECONDS) / PASSES; // batches of four equal workers
+const FULL = (WORKERS * SECONDS) / PASSES; // Batches finished without a straggler.
 
 const startRace = ({ slow }) => {
   const times = (worker) => (worker ? PASSES : slow * PASSES);
@@ -57,7 +57,7 @@ function advance(m, seconds) {
   m.teams.forEach((one) => runUntil(one, m.time));
 }
 
-/** The work that a team has done, in batches, parts included; who waits at the gate goes at the slowest one's pace. */
+/** Return a team's progress in fractional batches. With a barrier, the slowest worker sets the pace. */
 function work({ gate, batches, runs, time }) {
   const parts = runs.map((run) => lap({ time }, run));
   return batches + (gate ? runs.length * Math.min(...parts) : parts.reduce((a, b) => a + b, 0));
@@ -71,7 +71,7 @@ function outcome(settings) {
   return kept(m, 0);
 }
 
-// -- the picture ------------------------------------------------------------------------------------------------------
+// -- Drawing ----------------------------------------------------------------------------------------------------------
 
 const X = [210, 610], Y = 178, LANES = [140, 118, 96, 74], BAR = { left: 70, width: 280, y: 372 };
 

@@ -1,4 +1,4 @@
-"""Who computes what when, and with which version of the weights: what the figure of lesson 12 is drawn from."""
+"""Execution schedules for the figure of lesson 12: when each block computes, and with which weight version."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from ...runtime.engines.in_process import Virtual
 from ...task import Task
 from ...train import train
 
-SECONDS = 9.0  # three batches of one core
-PARTS = 4  # of a batch, in the synchronous pipelines; each takes as long as the other methods' batches
+SECONDS = 9.0  # One core finishes three batches in this time.
+MICRO_BATCHES = 4  # Each micro-batch takes as long as a full batch of the other methods.
 
 METHODS: dict[str, Method] = {
     "sgd": SGD(),
@@ -46,23 +46,34 @@ KINDS = {"forward": "f", "backward": "b", "inputs": "i", "beside": "s"}
 
 
 def schedule(task: Task, name: str) -> list[list[Any]]:
-    """[lane, kind, batch, version, begins, ends] for each block's share of a pass, in s; see `KINDS`.
+    """Run the method ``METHODS[name]`` on the virtual clock and return its schedule.
 
-    lane: the thread's; of feedback alignment, which has one thread, the block's, as if each had a thread.
-    version: how many writes the block's weights had seen that the pass computes with.
+    Returns:
+        [lane, kind, batch, version, start, end] for each pass of each block, with times in virtual seconds. ``lane`` is
+        the thread, except for single-threaded feedback alignment, which is drawn with one lane per block. ``kind`` is a
+        value of `KINDS`. ``version`` is the number of updates in the weights that the pass uses.
     """
-    method, long = METHODS[name], PARTS if name in ("in_parts", "zero_bubble") else 1
+    method = METHODS[name]
+    micro_batches = MICRO_BATCHES if name in ("in_parts", "zero_bubble") else 1
     run = train(
-        task, method, seconds=SECONDS, batch_size=64 * long, micro_batches=long, lr=0.01, progress=False,
-        evaluate_every=10**9, engine=Virtual(forward=long, backward=2 * long, jitter=0),
-    )  # fmt: skip
-    seen: Counter[tuple[int, int, str]] = Counter()  # parts of a batch are numbered as batches
+        task,
+        method,
+        seconds=SECONDS,
+        batch_size=64 * micro_batches,
+        micro_batches=micro_batches,
+        lr=0.01,
+        progress=False,
+        evaluate_every=10**9,
+        engine=Virtual(forward=micro_batches, backward=2 * micro_batches, jitter=0),
+    )
+
+    counts: Counter[tuple[int, int, str]] = Counter()  # Numbers micro-batches as if they were batches.
     cells = []
     for event in sorted(run.trace.events(), key=lambda event: event.start):
         if event.kind not in KINDS or event.start >= SECONDS:
             continue
         lane = event.layer if name == "fa" else event.program
-        part = seen[lane, event.layer, event.kind] if long > 1 else event.batch
-        seen[lane, event.layer, event.kind] += 1
-        cells.append([lane, KINDS[event.kind], part, event.version, round(event.start, 3), round(event.end, 3)])
+        batch = counts[lane, event.layer, event.kind] if micro_batches > 1 else event.batch
+        counts[lane, event.layer, event.kind] += 1
+        cells.append([lane, KINDS[event.kind], batch, event.version, round(event.start, 3), round(event.end, 3)])
     return cells

@@ -1,33 +1,41 @@
-"""Lesson 01: one measured step of SGD, layer by layer, and the bytes that its backward pass frees as it goes.
+"""Lesson 01: the per-layer timeline of one SGD step, and the activation memory that its backward pass frees.
 
-The steps are stored ones, or the reader's own, from `measured_step.measure_step`.  How the other models do is shown
-once the answer is told.
+Steps are stored measurements or results of `measure_step`. The other models' ratios are hidden until the answer is
+revealed.
 """
 
 from __future__ import annotations
 
 import math
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import SubFigure
 
-from ...runtime.results import plotting as picture
+from ...runtime.results import plotting
 from ...runtime.results.table import Table
 from ..stored import stored
-from .controls import Choice, Number
-from .figure import Data, Figure, Prediction
+from .controls import Choice, Number, Prediction
+from .figure import Data, Figure
+from .measured_step import PHASES
 
-PHASES = ("forward", "backward", "update")
+
+class _Ratios(NamedTuple):
+    """A model's backward-to-forward ratios: the median, minimum and maximum by time, and the ratio of FLOPs."""
+
+    median: float
+    low: float
+    high: float
+    flops: float
 
 
 class StepDissector(Figure):
-    """One measured step: the layers' shares of forward, backward and update, and the live activations below.
+    """A timeline of each layer's forward pass, backward pass and update, above a plot of activation memory.
 
     Args:
-        own: steps that you have measured with `measure_step`, shown beside the stored ones; the last one at first, and
-            it is what the prediction asks for.
+        *own: Results of `measure_step` to add to the stored ones. The last is selected initially, and the prediction is
+            about it.
     """
 
     title = "One step of SGD, dissected"
@@ -37,43 +45,38 @@ class StepDissector(Figure):
 
     def __init__(self, *own: dict[str, Any]) -> None:
         measured: list[dict[str, Any]] = stored("lesson01")["steps"]
-        self._steps = [*own, *measured]  # one's own first: it stands for a stored one of the same name
+        self._steps = [*own, *measured]  # A user's step takes precedence over a stored one with the same name.
         self._names: list[str] = list(dict.fromkeys(step["model"] for step in [*measured, *own]))
         batches = [str(size) for size in sorted({step["batch"] for step in self._steps})]
-        first: dict[str, Any] = own[-1] if own else {"model": "CNN, strided", "batch": 64}
-        about = first["model"] if own else "CNN, max-pool"
-        net = f"“{about}” makes" if own else "A convolutional network with max-pooling makes"
-        asked = f"{net} one step on a batch of {first['batch']}, on {_cores(first.get('threads', 1))}"
+
+        initial: dict[str, Any] = own[-1] if own else {"model": "CNN, strided", "batch": 64}
+        question_model = initial["model"] if own else "CNN, max-pool"
+        subject = f"“{question_model}” makes" if own else "A convolutional network with max-pooling makes"
+        scenario = f"{subject} one step on a batch of {initial['batch']}, on {_format_cores(initial.get('threads', 1))}"
+
         super().__init__(
             {
-                "model": Choice("Model", self._names, first["model"]),
-                "batch": Choice("Batch", batches, str(first["batch"])),
+                "model": Choice("Model", self._names, initial["model"]),
+                "batch": Choice("Batch", batches, str(initial["batch"])),
                 "moment": Number("Moment", 0, 100, 1, 60, "% of the step"),
             },
             Prediction(
-                f"{asked}. How long does its backward pass take, in forward passes?",
+                f"{scenario}. How long does its backward pass take, in forward passes?",
                 Number("Backward takes", 0.0, 4.0, 0.1, 2.0, "times forward"),
-                {"model": about, "batch": str(first["batch"])},
+                {"model": question_model, "batch": str(initial["batch"])},
                 lambda data: round(data["beta"], 1),
             ),
         )
 
     def model(self, *, model: str, batch: str, moment: float) -> Data:
-        """The step of this model whose batch is nearest to the one asked for, and what is going on at the moment."""
-        of = [self._at(name, int(batch)) for name in self._names]
-        step = of[self._names.index(model)]
-        end = step["update"][0][1]
+        """Select the model's step with the nearest batch size, and its state at ``moment`` percent of the step."""
+        steps = [self._find_step(name, int(batch)) for name in self._names]
+        step = steps[self._names.index(model)]
+        _, end = step["update"][0]  # The first layer is updated last.
         now = moment / 100 * end
-        phase, layer = next(
-            (
-                (phase, i)
-                for phase in PHASES
-                for i, (start, stop) in enumerate(step[phase])
-                if start <= now <= stop and stop > start
-            ),
-            ("update", 0),
-        )
-        at = int(np.searchsorted(step["live"]["ms"], now, side="right")) - 1
+        phase, layer = _find_active_layer(step, now)
+
+        index = int(np.searchsorted(step["live"]["ms"], now, side="right")) - 1
         sizes = step["live"]["bytes"]
         peak = int(np.argmax(sizes))
         return {
@@ -85,110 +88,124 @@ class StepDissector(Figure):
             "peak": sizes[peak],
             "peak_ms": step["live"]["ms"][peak],
             "now": now,
-            "now_bytes": sizes[at],
+            "now_bytes": sizes[index],
             "doing": [phase, str(layer)],
             "end": end,
-            "all": [[other["beta"], other["beta_low"], other["beta_high"], other["counted"]] for other in of],
+            "all": [[other["beta"], other["beta_low"], other["beta_high"], other["counted"]] for other in steps],
         }
 
-    def _at(self, model: str, batch: int) -> dict[str, Any]:
+    def _find_step(self, model: str, batch: int) -> dict[str, Any]:
         return min((s for s in self._steps if s["model"] == model), key=lambda s: abs(int(s["batch"]) - batch))
 
     def draw(self, canvas: SubFigure) -> None:
-        """On the left bars above live activations, on one time axis; on the right β."""
-        top, middle, right = self._axes = (
-            canvas.add_axes((0.245, 0.43, 0.455, 0.49)),
-            canvas.add_axes((0.245, 0.13, 0.455, 0.18)),
-            canvas.add_axes((0.765, 0.13, 0.22, 0.79)),
-        )
-        self._bars = {phase: picture.Bars(top, k, height=0.7) for k, phase in enumerate(PHASES)}
-        self._totals = {phase: top.text(0, 0, "", ha="center", va="top", fontsize=9) for phase in PHASES[:2]}
-        top.tick_params(left=False, bottom=False, labelbottom=False)
-        top.tick_params("y", labelsize=9)
-        top.spines["bottom"].set_visible(False)
-        middle.set(xlabel="milliseconds")
-        middle.locator_params(nbins=5)
-        middle.locator_params("y", nbins=2)
-        self._live = picture.line(middle, 3, marker="", linestyle="-", drawstyle="steps-post", linewidth=2)
-        self._peak = middle.plot([], [], "v", color=picture.COLOURS[1], markersize=8)[0]
-        self._cursors = [axes.axvline(0, color=picture.INK, linestyle=":", linewidth=1.4) for axes in (top, middle)]
-        self._now = middle.plot([], [], "o", color=picture.INK, markersize=6)[0]
+        """Create the timeline and memory plot on the left, and the backward-to-forward ratios on the right."""
+        timeline = canvas.add_axes((0.245, 0.43, 0.455, 0.49))
+        memory = canvas.add_axes((0.245, 0.13, 0.455, 0.18))
+        right = canvas.add_axes((0.765, 0.13, 0.22, 0.79))
+        self._axes = (timeline, memory, right)
+
+        self._bars = {phase: plotting.Bars(timeline, k, height=0.7) for k, phase in enumerate(PHASES)}
+        self._totals = {phase: timeline.text(0, 0, "", ha="center", va="top", fontsize=9) for phase in PHASES[:2]}
+        timeline.tick_params(left=False, bottom=False, labelbottom=False)
+        timeline.tick_params("y", labelsize=9)
+        timeline.spines["bottom"].set_visible(False)
+
+        memory.set(xlabel="milliseconds")
+        memory.locator_params(nbins=5)
+        memory.locator_params("y", nbins=2)
+        self._live = plotting.line(memory, 3, marker="", linestyle="-", drawstyle="steps-post", linewidth=2)
+        self._peak = memory.plot([], [], "v", color=plotting.COLOURS[1], markersize=8)[0]
+        self._cursors = [
+            axes.axvline(0, color=plotting.INK, linestyle=":", linewidth=1.4) for axes in (timeline, memory)
+        ]
+        self._now = memory.plot([], [], "o", color=plotting.INK, markersize=6)[0]
         self._draw_ratios(right)
 
     def _draw_ratios(self, axes: Axes) -> None:
-        """β of every model, each below its name."""
+        """Create the panel with one labeled backward-to-forward ratio per model."""
         rows = len(self._names)
-        rule = picture.segments(((2, k - 0.22), (2, k + 0.22)) for k in range(rows))
-        axes.plot(*rule, color=picture.COLOURS[4], linestyle="--")
+        reference = plotting.segments(((2, k - 0.22), (2, k + 0.22)) for k in range(rows))
+        axes.plot(*reference, color=plotting.COLOURS[4], linestyle="--")
         axes.set(ylim=(rows - 0.3, -0.75), title="Backward ÷ forward", yticks=[])
         axes.set_xlabel("● time  ◇ operations")
         axes.spines["left"].set_visible(False)
-        self._spread = axes.plot([], [], "-", color=picture.COLOURS[0], linewidth=3)[0]
-        self._counted, self._others, self._chosen = (
-            axes.plot([], [], marker, color=picture.COLOURS[k], markersize=size, markerfacecolor=fill)[0]
-            for marker, k, size, fill in (("D", 3, 6, "none"), ("o", 0, 6, None), ("o", 0, 10, None))
-        )
+
+        self._spread = axes.plot([], [], "-", color=plotting.COLOURS[0], linewidth=3)[0]
+        (self._flops,) = axes.plot([], [], "D", color=plotting.COLOURS[3], markersize=6, markerfacecolor="none")
+        (self._others,) = axes.plot([], [], "o", color=plotting.COLOURS[0], markersize=6)
+        (self._chosen,) = axes.plot([], [], "o", color=plotting.COLOURS[0], markersize=10)
         self._values = [axes.text(0, k - 0.44, "", va="center", fontsize=9) for k in range(rows)]
 
     def update(self, data: Data) -> None:
-        """Move the artists."""
-        top, middle, _ = self._axes
-        rows, end = len(data["layers"]), data["end"]
+        """Update the timeline, the memory plot and the ratios."""
+        timeline, memory, _ = self._axes
+        rows = len(data["layers"])
+        end = data["end"]
         for phase in PHASES:
             spans = data["spans"][phase]
-            begins, ends = [s for s, _ in spans], [e for _, e in spans]
-            self._bars[phase].set(range(rows + 1), [*begins, min(begins)], [*ends, max(ends)])  # the last: all together
+            starts = [s for s, _ in spans]
+            ends = [e for _, e in spans]
+            # The extra row spans all layers.
+            self._bars[phase].set(range(rows + 1), [*starts, min(starts)], [*ends, max(ends)])
             if phase in self._totals:
-                at = (min(begins) + max(ends)) / 2
-                self._totals[phase].set(position=(at, rows + 0.5), text=f"{phase} {data['ms'][phase]:.3g} ms")
-        names = [_short(f"{i} · {name}") for i, name in enumerate(data["layers"])]
-        top.set(xlim=(0, end), ylim=(rows + 0.5, -0.5))
-        top.set_yticks(range(rows + 1), [*names, "all layers"])
-        top.set_title(f"Backward takes {data['beta']:.2g} × as long as forward")
+                center = (min(starts) + max(ends)) / 2
+                self._totals[phase].set(position=(center, rows + 0.5), text=f"{phase} {data['ms'][phase]:.3g} ms")
+        names = [_truncate(f"{i} · {name}") for i, name in enumerate(data["layers"])]
+        timeline.set(xlim=(0, end), ylim=(rows + 0.5, -0.5))
+        timeline.set_yticks(range(rows + 1), [*names, "all layers"])
+        timeline.set_title(f"Backward takes {data['beta']:.2g} × as long as forward")
 
         unit, factor = ("MB", 1e6) if data["peak"] >= 1e6 else ("kB", 1e3)
         sizes = [size / factor for size in data["live_bytes"]]
-        peak, now = data["peak"] / factor, data["now_bytes"] / factor
+        peak = data["peak"] / factor
+        now = data["now_bytes"] / factor
         self._live.set_data([*data["live_ms"], end], [*sizes, sizes[-1]])
         self._peak.set_data([data["peak_ms"]], [peak * 1.15])
         self._now.set_data([data["now"]], [now])
-        middle.set(xlim=(0, end), ylim=(0, 1.3 * peak), ylabel=unit)
-        middle.set_title(f"Live activations: {now:.3g} {unit} at ●, peak {peak:.3g}")
+        memory.set(xlim=(0, end), ylim=(0, 1.3 * peak), ylabel=unit)
+        memory.set_title(f"Live activations: {now:.3g} {unit} at ●, peak {peak:.3g}")
         for cursor in self._cursors:
             cursor.set_xdata([data["now"], data["now"]])
         self._update_ratios(data)
 
     def _update_ratios(self, data: Data) -> None:
-        """The chosen model's β; the others' only when the answer is told: the question is about one of them."""
-        axes, chosen = self._axes[2], self._names.index(data["model"])
-        shown = {k: row for k, row in enumerate(data["all"]) if k == chosen or self.told}
+        """Plot the selected model's ratio. Hide the others until the answer, which is among them, is revealed."""
+        _, _, axes = self._axes
+        chosen = self._names.index(data["model"])
+        ratios = [_Ratios(*row) for row in data["all"]]
+        shown = {k: ratio for k, ratio in enumerate(ratios) if k == chosen or self.told}
         for k, (label, name) in enumerate(zip(self._values, self._names)):
-            value = f"{data['all'][k][0]:.2g}" if k in shown else "?"
-            label.set(text=f"{_short(name)}: {value}", weight="bold" if k == chosen else "normal")
-        ranges = [(x, k) for k, row in shown.items() for x in (row[1], row[2], math.nan)]
+            value = f"{ratios[k].median:.2g}" if k in shown else "?"
+            label.set(text=f"{_truncate(name)}: {value}", weight="bold" if k == chosen else "normal")
+
+        ranges = [(x, k) for k, ratio in shown.items() for x in (ratio.low, ratio.high, math.nan)]
         self._spread.set_data(*zip(*ranges))
-        self._counted.set_data([row[3] for row in shown.values()], list(shown))
-        self._others.set_data([row[0] for row in shown.values()], list(shown))
-        self._chosen.set_data([data["all"][chosen][0]], [chosen])
-        most = max(3.2, 1.1 * max(row[2] for row in data["all"]))
-        axes.set_xlim(0, most)
-        axes.set_xticks(range(0, int(most) + 1, 1 if most < 5 else 2))
+        self._flops.set_data([ratio.flops for ratio in shown.values()], list(shown))
+        self._others.set_data([ratio.median for ratio in shown.values()], list(shown))
+        self._chosen.set_data([ratios[chosen].median], [chosen])
+
+        x_max = max(3.2, 1.1 * max(ratio.high for ratio in ratios))
+        axes.set_xlim(0, x_max)
+        axes.set_xticks(range(0, int(x_max) + 1, 1 if x_max < 5 else 2))
 
     def read(self, data: Data) -> str:
-        """β, the peak, and the moment; the others' β once the answer is told."""
-        (phase, layer), ms = data["doing"], data["ms"]
-        others = "; ".join(f"{n} {row[0]:.2g}" for n, row in zip(self._names, data["all"]) if n != data["model"])
-        doing = phase if phase == "update" else f"{phase} pass"
+        """Describe the pass times and activation memory, and the other models' ratios once the answer is revealed."""
+        (phase, layer) = data["doing"]
+        ms = data["ms"]
+        others = "; ".join(
+            f"{name} {beta:.2g}" for name, (beta, *_) in zip(self._names, data["all"]) if name != data["model"]
+        )
+        activity = phase if phase == "update" else f"{phase} pass"
         return (
             f"{data['model']}, batch {data['batch']}: forward {ms['forward']:.3g} ms, backward "
             f"{ms['backward']:.3g} ms, {data['beta']:.2f} times as long (operations: {data['counted']:.2f} times). "
-            f"{self.settings['moment']:g}\N{NO-BREAK SPACE}% of the step, {doing} of layer {layer}: "
-            f"{_bytes(data['now_bytes'])} of activations, at most {_bytes(data['peak'])}."
+            f"{self.settings['moment']:g}\N{NO-BREAK SPACE}% of the step, {activity} of layer {layer}: "
+            f"{_format_bytes(data['now_bytes'])} of activations, at most {_format_bytes(data['peak'])}."
             f"{f' The others: {others} times.' if self.told else ''}"
         )
 
     def table(self) -> Table:
-        """Milliseconds of each layer."""
+        """Tabulate each layer's forward, backward and update time in milliseconds."""
         data = self.data()
         rows = [
             [name, *(f"{stop - start:.3f}" for start, stop in shares)]
@@ -199,13 +216,22 @@ class StepDissector(Figure):
         return Table(title, ["layer", *PHASES], rows)
 
 
-def _short(name: str) -> str:
+def _find_active_layer(step: Data, time_ms: float) -> tuple[str, int]:
+    """Return the phase and layer that are executing at ``time_ms`` of a measured step."""
+    for phase in PHASES:
+        for layer, (start, stop) in enumerate(step[phase]):
+            if start <= time_ms <= stop and stop > start:
+                return phase, layer
+    return "update", 0
+
+
+def _truncate(name: str) -> str:
     return name if len(name) <= 22 else f"{name[:21]}…"
 
 
-def _cores(threads: int) -> str:
+def _format_cores(threads: int) -> str:
     return "one core" if threads == 1 else f"{threads} cores"
 
 
-def _bytes(size: float) -> str:
+def _format_bytes(size: float) -> str:
     return f"{size / 1e6:.3g} MB" if size >= 1e6 else f"{size / 1e3:.3g} kB"

@@ -1,6 +1,6 @@
-"""Lesson 09: what a slow worker and bad links cost, method by method, and whose steps LayUp's exchange rules count.
+"""Lesson 09: the cost of a straggler and unreliable links, and each worker's contribution under LayUp's exchange rules.
 
-All numbers are stored measurements on the virtual clock, ``data/results/lesson09.json``; the figure chooses among them.
+The figure displays virtual-clock measurements stored in ``data/results/lesson09.json``.
 """
 
 from __future__ import annotations
@@ -9,26 +9,26 @@ from typing import Any
 
 from matplotlib.figure import SubFigure
 
-from ...runtime.results import plotting as picture
+from ...runtime.results import plotting
 from ...runtime.results.table import Table
 from ..stored import stored
-from .controls import Choice
-from .figure import Data, Figure, Prediction
+from .controls import Choice, Prediction
+from .figure import Data, Figure
 
-# What a control says, and its name in the stored results.
+# These map each displayed option to its key in the stored results.
 FACTORS = {"as fast as the others": "x1", "10 times slower": "x10"}
 MESSAGES = {"at once": "now", "1 s late": "late", "half are lost": "lost"}
-SHARES = {"skewed": "skewed", "sorted by label": "sorted", "alike": "alike"}
+SHARDS = {"skewed": "skewed", "sorted by label": "sorted", "alike": "alike"}
 RULES = {"pair average": "average", "push-sum": "push_sum", "relaxed push-sum": "relaxed"}
-OTHERS = {"sync SGD (DDP)": "sync", "local SGD": "local", "GoSGD": "gosgd", "never talk": "alone"}
-NAMES = ["sync SGD (DDP)", "local SGD", "LayUp", "GoSGD", "never talk"]  # in the colours' order
-NOTHING = 5e-5  # where the drift of replicas that are the same is drawn
+BASELINES = {"sync SGD (DDP)": "sync", "local SGD": "local", "GoSGD": "gosgd", "never talk": "alone"}
+NAMES = ["sync SGD (DDP)", "local SGD", "LayUp", "GoSGD", "never talk"]  # The order determines the colors.
+ZERO_DRIFT = 5e-5  # Position of zero drift on the logarithmic axis.
 EQUAL = "none: about equal"
-AGAIN = "Sync and local SGD send a lost message again, which takes no time here."
+RESEND_NOTE = "Sync and local SGD send a lost message again, which takes no time here."
 
 
 class StragglerBoard(Figure):
-    """Accuracy, samples a second, time to a target and drift of five methods; and the steps that LayUp counts."""
+    """A chart of five methods' accuracy, throughput, time to target and drift, and of worker contributions in LayUp."""
 
     title = "Straggler and drift board"
     finding = (
@@ -45,7 +45,7 @@ class StragglerBoard(Figure):
                 "factor": Choice("Worker 3 is", list(FACTORS), "10 times slower"),
                 "exchange": Choice("LayUp exchanges by", list(RULES), "pair average"),
                 "messages": Choice("Messages", list(MESSAGES), "at once"),
-                "shares": Choice("Shares of the data", list(SHARES), "skewed"),
+                "shares": Choice("Shares of the data", list(SHARDS), "skewed"),
             },
             Prediction(
                 "Four workers have skewed shares of the data, and worker 3 is 10 times slower than the others. LayUp "
@@ -58,19 +58,26 @@ class StragglerBoard(Figure):
         )
 
     def model(self, *, factor: str, exchange: str, messages: str, shares: str) -> Data:
-        """The stored numbers of the five methods, in the order of `NAMES`, and LayUp's steps."""
+        """Look up the stored results of the methods in `NAMES`, and the steps that each LayUp worker contributes."""
         settings = self._stored["settings"]
-        cells = self._stored["cells"][SHARES[shares]][FACTORS[factor]]
-        cell = {**cells["now"], **cells[MESSAGES[messages]]}  # there are only those whom the messages concern
-        rows = [cell[{**OTHERS, "LayUp": RULES[exchange]}[name]] for name in NAMES]
+        cells = self._stored["cells"][SHARDS[shares]][FACTORS[factor]]
+
+        # A link condition stores only the methods that it affects.
+        cell = {**cells["now"], **cells[MESSAGES[messages]]}
+        keys = {**BASELINES, "LayUp": RULES[exchange]}
+        rows = [cell[keys[name]] for name in NAMES]
         steps = self._stored["steps"][FACTORS[factor]][MESSAGES[messages]]
         scores = {rule: cell[name]["score"] for rule, name in RULES.items()}
         lowest = min(scores, key=lambda rule: scores[rule])
         return {
-            "names": NAMES, "factor": factor, "exchange": exchange, "messages": messages, "shares": shares,
+            "names": NAMES,
+            "factor": factor,
+            "exchange": exchange,
+            "messages": messages,
+            "shares": shares,
             "seconds": settings["seconds"],
             "judged": settings["judged"],
-            "target": settings["targets"][SHARES[shares]],
+            "target": settings["targets"][SHARDS[shares]],
             "curve": [row["curve"] for row in rows],
             "score": [row["score"] for row in rows],
             "scores": [row["scores"] for row in rows],
@@ -80,79 +87,96 @@ class StragglerBoard(Figure):
             "steps": steps[RULES[exchange]],
             "rules": {rule: {**cell[name], **steps[name]} for rule, name in RULES.items()},
             "lowest": lowest if scores[lowest] < max(scores.values()) - 0.02 else EQUAL,
-        }  # fmt: skip
-
-    # -- the picture -------------------------------------------------------------------------------------------------
+        }
 
     def draw(self, canvas: SubFigure) -> None:
-        """Above: the curves, and whose steps count.  Below: samples a second, time to the target, drift by layer."""
-        curves, steps = canvas.add_axes((0.075, 0.545, 0.5, 0.335)), canvas.add_axes((0.74, 0.545, 0.235, 0.335))
-        speed, time = canvas.add_axes((0.175, 0.085, 0.155, 0.3)), canvas.add_axes((0.375, 0.085, 0.2, 0.3))
+        """Create accuracy and contribution panels above, and throughput, time to target and drift panels below."""
+        curves = canvas.add_axes((0.075, 0.545, 0.5, 0.335))
+        steps = canvas.add_axes((0.74, 0.545, 0.235, 0.335))
+        speed = canvas.add_axes((0.175, 0.085, 0.155, 0.3))
+        time = canvas.add_axes((0.375, 0.085, 0.2, 0.3))
         drift = canvas.add_axes((0.74, 0.085, 0.235, 0.3))
+
         seconds = self._stored["settings"]["seconds"]
         self._accuracy = curves
         curves.set(
             xlabel="virtual s; each curve: mean of the seeds", ylabel="accuracy, %", xlim=(0, seconds[-1]), ylim=(0, 85)
         )
-        self._target = curves.axhline(0, color=picture.INK, linewidth=0.8)
-        self._curves = [picture.line(curves, k, name, markevery=(k, 5)) for k, name in enumerate(NAMES)]
-        canvas.legend(handles=self._curves, loc="upper left", bbox_to_anchor=(0.02, 1.0), ncols=5, fontsize=9,
-                      handlelength=2.6, columnspacing=1.4, borderpad=0.2)  # fmt: skip
-        drift.set(title="Drift", xlabel="layer", xlim=(-0.2, 2.2), yscale="log", ylim=(NOTHING / 2, 0.6))
+        self._target = curves.axhline(0, color=plotting.INK, linewidth=0.8)
+        self._curves = [plotting.line(curves, k, name, markevery=(k, 5)) for k, name in enumerate(NAMES)]
+        canvas.legend(
+            handles=self._curves,
+            loc="upper left",
+            bbox_to_anchor=(0.02, 1.0),
+            ncols=5,
+            fontsize=9,
+            handlelength=2.6,
+            columnspacing=1.4,
+            borderpad=0.2,
+        )
+
+        drift.set(title="Drift", xlabel="layer", xlim=(-0.2, 2.2), yscale="log", ylim=(ZERO_DRIFT / 2, 0.6))
         drift.set_xticks(range(3), ["first", "second", "last"])
-        drift.set_yticks([NOTHING, 1e-3, 1e-2, 1e-1], ["0", "0.001", "0.01", "0.1"])
+        drift.set_yticks([ZERO_DRIFT, 1e-3, 1e-2, 1e-1], ["0", "0.001", "0.01", "0.1"])
         drift.minorticks_off()
-        self._drift = [picture.line(drift, k) for k in range(5)]
-        self._bars = [[picture.Bars(axes, k) for k in range(5)] for axes in (speed, time)]
-        self._never = picture.Bars(time, 4, hollow=True)
+        self._drift = [plotting.line(drift, k) for k in range(5)]
+
+        self._bars = [[plotting.Bars(axes, k) for k in range(5)] for axes in (speed, time)]
+        self._unreached = plotting.Bars(time, 4, hollow=True)
         self._values: list[Any] = [[axes.text(0, k, "", va="center") for k in range(5)] for axes in (speed, time)]
-        self._panels = speed, time
+        self._panels = (speed, time)
+        self._time_axes = time
         speed.set(title="Speed", xlabel="samples/virtual s")
         time.set(xlabel="virtual s, median seed")
-        self._again = canvas.text(0.01, 0.005, "", fontsize=9)
+        self._resend_note = canvas.text(0.01, 0.005, "", fontsize=9)
         for axes in (speed, time, steps):
             axes.tick_params(axis="y", length=0)
             axes.set_xticks([])
         for axes in (speed, time):
             axes.set(ylim=(4.6, -0.6), yticks=[])
         speed.set_yticks(range(5), NAMES)
+
         steps.set(ylim=(3.6, -0.6))
         steps.set_yticks(range(4), [f"worker {k}" for k in range(4)])
-        self._made, self._counted = picture.Bars(steps, 4, hollow=True), picture.Bars(steps, 2, height=0.36)
+        self._executed = plotting.Bars(steps, 4, hollow=True)
+        self._effective = plotting.Bars(steps, 2, height=0.36)
         self._shares = [steps.text(0, k, "", va="center", ha="right") for k in range(4)]
         self._steps = steps
 
     def update(self, data: Data) -> None:
-        """Move everything."""
+        """Update the curves and bars of all five panels."""
         self._target.set_ydata([100 * data["target"]] * 2)
         self._accuracy.set_title(f"Accuracy of the mean model; line: {data['target']:.0%}")
         for k in range(5):
             self._curves[k].set_data(data["seconds"], [100 * score for score in data["curve"][k]])
-            self._drift[k].set_data(range(3), [max(NOTHING, drift) for drift in data["drift"][k]])
-        self._panels[1].set_title(f"Time to {data['target']:.0%}")
-        self._again.set_text(AGAIN if data["messages"] == "half are lost" else "")
-        for axes, bars, words, values in zip(self._panels, self._bars, self._values, (data["speed"], data["time"])):
+            self._drift[k].set_data(range(3), [max(ZERO_DRIFT, drift) for drift in data["drift"][k]])
+
+        self._time_axes.set_title(f"Time to {data['target']:.0%}")
+        self._resend_note.set_text(RESEND_NOTE if data["messages"] == "half are lost" else "")
+        for axes, bars, labels, values in zip(self._panels, self._bars, self._values, (data["speed"], data["time"])):
             top = max(value or 0 for value in values) or 1
             axes.set_xlim(0, 1.6 * top)
             for k, value in enumerate(values):
                 bars[k].set([k], [0], [value or 0])
-                words[k].set(x=(value or 0) + 0.05 * top, text="never" if value is None else f"{value:,.0f}")
-        never = [k for k, value in enumerate(data["time"]) if value is None]
-        self._never.set(never, [0] * len(never), [self._panels[1].get_xlim()[1]] * len(never))
-        made, counted = data["steps"]["made"], data["steps"]["counted"]
-        self._made.set(range(4), [0] * 4, made)
-        self._counted.set(range(4), [0] * 4, counted)
-        widest = max(*made, *counted)
+                labels[k].set(x=(value or 0) + 0.05 * top, text="never" if value is None else f"{value:,.0f}")
+
+        unreached = [k for k, value in enumerate(data["time"]) if value is None]
+        _, right = self._time_axes.get_xlim()
+        self._unreached.set(unreached, [0] * len(unreached), [right] * len(unreached))
+
+        executed = data["steps"]["made"]
+        effective = data["steps"]["counted"]
+        self._executed.set(range(4), [0] * 4, executed)
+        self._effective.set(range(4), [0] * 4, effective)
+        widest = max(*executed, *effective)
         self._steps.set_xlim(0, 1.4 * widest)
         self._steps.set_title("Steps LayUp counts")
         self._steps.set_xlabel(f"frame: made; {data['steps']['share']:.0%} count")
         for k, text in enumerate(self._shares):
-            text.set(x=1.4 * widest, text=f"{counted[k] / sum(counted):.0%}")
-
-    # -- the words ---------------------------------------------------------------------------------------------------
+            text.set(x=1.4 * widest, text=f"{effective[k] / sum(effective):.0%}")
 
     def read(self, data: Data) -> str:
-        """Speed and time to the target of each method, and what LayUp counts."""
+        """Describe each method's throughput and time to target, and the fraction of steps in LayUp's averaged model."""
         parts = [
             f"{name} {speed:.0f} samples/s and {'never' if time is None else f'{time:,.0f} s'}"
             for name, speed, time in zip(data["names"], data["speed"], data["time"])
@@ -161,21 +185,36 @@ class StragglerBoard(Figure):
             f"Worker 3 is {data['factor']}; shares: {data['shares']}; messages: {data['messages']}. Speed and "
             f"time to {data['target']:.0%}: {'; '.join(parts)}. LayUp, by {data['exchange']}, counts "
             f"{data['steps']['share']:.0%} as many steps as are made."
-            + (f" {AGAIN}" if data["messages"] == "half are lost" else "")
+            + (f" {RESEND_NOTE}" if data["messages"] == "half are lost" else "")
         )
 
     def table(self) -> Table:
-        """A row for each method."""
+        """Return a table with one row per method."""
         data = self.data()
         rows = [
-            [name, f"{speed:.1f}", "never" if time is None else f"{time:,.0f}", f"{score:.1%}",
-             f"{min(scores):.1%} to {max(scores):.1%}", *(f"{layer:.1e}" for layer in drift)]
+            [
+                name,
+                f"{speed:.1f}",
+                "never" if time is None else f"{time:,.0f}",
+                f"{score:.1%}",
+                f"{min(scores):.1%} to {max(scores):.1%}",
+                *(f"{layer:.1e}" for layer in drift),
+            ]
             for name, speed, time, score, scores, drift in zip(
                 *(data[key] for key in ("names", "speed", "time", "score", "scores", "drift"))
             )
-        ]  # fmt: skip
-        columns = ["method", "samples/s", f"s to {data['target']:.0%}", f"accuracy at {data['judged']} s",
-                   "lowest and highest seed", "drift: first layer", "second", "last"]  # fmt: skip
+        ]
+
+        columns = [
+            "method",
+            "samples/s",
+            f"s to {data['target']:.0%}",
+            f"accuracy at {data['judged']} s",
+            "lowest and highest seed",
+            "drift: first layer",
+            "second",
+            "last",
+        ]
         notes = [f"Virtual seconds, {len(data['scores'][0])} seeds; times: median. LayUp: {data['exchange']}."]
         title = f"Worker 3 {data['factor']}; shares: {data['shares']}; messages: {data['messages']}"
         return Table(title, columns, rows, notes)

@@ -1,4 +1,4 @@
-"""What a few seeds say of a claimed ratio: it holds, it does not, or it cannot be told."""
+"""Confidence intervals and verdicts for a claimed ratio that was measured with a few seeds."""
 
 from __future__ import annotations
 
@@ -7,44 +7,53 @@ import statistics
 from collections.abc import Sequence
 
 VERDICTS = ("holds", "does not hold", "cannot be told")
-SAID = dict(
-    zip(VERDICTS, ("The claim holds", "The claim does not hold", "Whether it holds cannot be told from these seeds"))
-)
+VERDICT_TEXT = {
+    "holds": "The claim holds",
+    "does not hold": "The claim does not hold",
+    "cannot be told": "Whether it holds cannot be told from these seeds",
+}
 
 
 def half_width(deviation: float, seeds: int) -> float:
-    """Half of the 95 % interval of a mean: t · s / √n, where t allows for s being known from so few seeds only."""
+    """Return the half-width t · s / √n of a mean's 95% Student's t interval, for s = ``deviation``, n = ``seeds``."""
     from scipy.special import stdtrit
 
     return float(stdtrit(seeds - 1, 0.975)) * deviation / math.sqrt(seeds)
 
 
 def interval(ratios: Sequence[float]) -> tuple[float, float, float]:
-    """The geometric mean of two ratios or more, and where the true one lies with 95 % confidence: (mean, low, high).
+    """Return the geometric mean of two or more ratios and its 95% confidence interval, as (mean, low, high).
 
-    In logarithms, so that twice as fast and twice as slow are equally far from "the same".
+    The interval is computed on logarithms so that twice as fast and twice as slow are equally far from 1.
     """
     logs = [math.log(ratio) for ratio in ratios]
-    mean, half = statistics.fmean(logs), half_width(statistics.stdev(logs), len(logs))
+    mean = statistics.fmean(logs)
+    half = half_width(statistics.stdev(logs), len(logs))
     return math.exp(mean), math.exp(mean - half), math.exp(mean + half)
 
 
 def verdict(ratios: Sequence[float | None], times: float) -> str:
-    """One of `VERDICTS` on "the true ratio is at least ``times``".  A None is a run that never arrived."""
-    there = [ratio for ratio in ratios if ratio is not None]
-    if len(there) < len(ratios) or len(there) < 2:
+    """Test whether the true ratio is at least ``times`` and return one of `VERDICTS`. None marks a missed target."""
+    reached = [ratio for ratio in ratios if ratio is not None]
+    if len(reached) < len(ratios) or len(reached) < 2:
         return "cannot be told"
-    _, low, high = interval(there)
-    return "holds" if low >= times else "does not hold" if high < times else "cannot be told"
+
+    _, low, high = interval(reached)
+    if low >= times:
+        return "holds"
+    if high < times:
+        return "does not hold"
+    return "cannot be told"
 
 
-def in_words(ratios: Sequence[float | None], times: float) -> str:
-    """The claimed value, the measured one with its interval, and the verdict."""
-    there = [ratio for ratio in ratios if ratio is not None]
-    if len(there) < len(ratios):
-        found = f"with {len(ratios) - len(there)} of {len(ratios)} seeds a run never reached the target"
-    elif len(there) == 1:
-        found = f"{there[0]:.2f} with one seed, which has no interval"
+def describe_verdict(ratios: Sequence[float | None], times: float) -> str:
+    """Describe the claimed ratio, the measured ratio with its confidence interval, and the verdict."""
+    reached = [ratio for ratio in ratios if ratio is not None]
+    if len(reached) < len(ratios):
+        measured = f"with {len(ratios) - len(reached)} of {len(ratios)} seeds a run never reached the target"
+    elif len(reached) == 1:
+        measured = f"{reached[0]:.2f} with one seed, which has no interval"
     else:
-        found = "{:.2f}, and with 95 % confidence from {:.2f} to {:.2f}".format(*interval(there))
-    return f"Claimed: {times:g}. Measured: {found}. {SAID[verdict(ratios, times)]}."
+        mean, low, high = interval(reached)
+        measured = f"{mean:.2f}, and with 95 % confidence from {low:.2f} to {high:.2f}"
+    return f"Claimed: {times:g}. Measured: {measured}. {VERDICT_TEXT[verdict(ratios, times)]}."

@@ -1,25 +1,25 @@
-// Lesson 09: whose steps are in the mean model?  Four workers take steps at their own pace, and gossip.
+// Lesson 09: how much each of four gossiping workers contributes to the averaged model when one is a straggler.
 
 import { exchange } from "./ink.js";
 import { BLUE, GREEN, GREY, ORANGE, PINK, clamp, range, tag, text } from "./living.js";
 import { draws } from "./random.js";
 
-// -- the model: no drawing here ---------------------------------------------------------------------------------------
+// -- Model ------------------------------------------------------------------------------------------------------------
 
-const WORKERS = 4, SLOW = 3, BATCH = 3; // s: 1 forward, 2 backward
+const WORKERS = 4, SLOW = 3, BATCH = 3; // SLOW is the straggler's index. A batch takes 1 s forward, 2 s backward.
 const DIVIDED = "push-sum, divided step";
 
-/** A worker takes a step, which adds a vote for it to its replica, and exchanges with a peer. */
+/** Add one step ("vote") of worker i to its replica, then exchange with peer j. */
 export function step(m, i, j) {
   m.votes[i][i] += m.rule === DIVIDED ? 1 / m.masses[i] : 1;
   m.made[i] += 1;
   exchange(m.rule === DIVIDED ? "push-sum" : m.rule, m.votes, m.masses, i, j);
 }
 
-/** How many votes of each worker are in the mean model, as many as were made if each step counts once. */
+/** Return each worker's effective steps in the averaged model. They equal its actual steps if each counts once. */
 export const counted = (m) => m.votes.map((row) => row.reduce((sum, votes, i) => sum + votes * m.masses[i], 0));
 
-/** Each number's share in their sum. */
+/** Normalize numbers so that they sum to 1. */
 const shares = (numbers) => {
   const sum = numbers.reduce((a, b) => a + b);
   return numbers.map((number) => (sum ? number / sum : 0));
@@ -27,14 +27,14 @@ const shares = (numbers) => {
 
 function start({ slow, rule }) {
   const lasts = range(WORKERS).map((i) => (i === SLOW ? slow * BATCH : BATCH)), none = () => Array(WORKERS).fill(0);
-  // votes: [whose step, in whose replica]
+  // votes[i][j] is the amount of worker i's steps in replica j.
   return { rule, lasts, ends: [...lasts], votes: range(WORKERS).map(none), masses: Array(WORKERS).fill(1), made: none(),
     random: draws(1), time: 0, flights: [] };
 }
 
-/** The workers' clock, in s.  It begins slowly, so that one sees single steps, and hurries later, for the long run. */
+/** Convert playback time to simulated seconds. It starts slowly to show single steps, then accelerates. */
 export const clock = (time) => 1.5 * time + 0.25 * time ** 2;
-const RUNS = 12.8; // then the fast have made 20 steps
+const RUNS = 12.8; // Playback seconds until the fast workers have made 20 steps.
 
 function advance(m, seconds) {
   m.time += seconds;
@@ -54,17 +54,17 @@ const column = (m, i) => shares(m.votes.map((row) => row[i]));
 
 const outcome = (settings) => Math.round(100 * shares(counted(advance(start(settings), RUNS)))[SLOW]);
 
-// -- the picture ------------------------------------------------------------------------------------------------------
+// -- Drawing ----------------------------------------------------------------------------------------------------------
 
 const COLOURS = [BLUE, GREEN, PINK, ORANGE], NAMES = ["blue", "green", "pink", "orange"];
 const MIDDLE = { x: 410, y: 200, r: 92 }, PLACES = [[130, 88], [690, 88], [130, 284], [690, 284]], SIZE = 40;
-const FLIGHT = 1.2; // s of the workers that an exchange is to be seen
-const HURRIED = 16; // s of the reader, after which it would be too quick to be seen
-const ROUND = [SLOW, 0, 1, 2]; // the slow worker's piece begins at the top
+const FLIGHT = 1.2; // Simulated seconds for which an exchange is animated.
+const HURRIED = 16; // Playback seconds after which exchanges are too fast to animate.
+const ROUND = [SLOW, 0, 1, 2]; // Order of the slices. The straggler's starts at the top.
 
 const at = (x, y, r, part) => [x + r * Math.sin(2 * Math.PI * part), y - r * Math.cos(2 * Math.PI * part)];
 
-/** An arc from one part of a turn to another, or, if it is filled, a piece of a cake. */
+/** Draw an arc between two fractions of a turn, or a pie slice if it is filled. */
 function arc(x, y, r, from, to, looks) {
   if (to - from > 0.9999) return tag("circle", { cx: x, cy: y, r, ...looks });
   const begin = at(x, y, r, from).join(" "), end = at(x, y, r, to).join(" ");
@@ -72,7 +72,7 @@ function arc(x, y, r, from, to, looks) {
   return tag("path", { d: looks.fill === "none" ? `M ${way}` : `M ${x} ${y} L ${way} Z`, ...looks });
 }
 
-/** A cake whose pieces are the workers' shares. */
+/** Draw a pie chart of the workers' shares. */
 function cake(x, y, r, parts) {
   let from = 0;
   const pieces = ROUND.map((i) => {
@@ -91,7 +91,7 @@ function replica(m, i) {
     + text(x, y + r + 30, `${NAMES[i]}: ${m.made[i]} step${m.made[i] === 1 ? "" : "s"}`, { anchor: "middle" });
 }
 
-/** Steps that have just fallen into a replica, and the halves that it and a peer have exchanged since. */
+/** Animate recent steps entering a replica, and the exchanges with peers that follow them. */
 function moving(m) {
   const now = clock(m.time);
   return m.flights.filter((flight) => now - flight.at < FLIGHT && m.time < HURRIED).map(({ at, i, j, there, back }) => {
@@ -104,7 +104,7 @@ function moving(m) {
   }).join("");
 }
 
-/** The bet, as a piece of the cake that one can pull open. */
+/** Draw the prediction as a draggable arc around the pie chart. */
 function slice(view) {
   const { x, y, r } = MIDDLE, part = view.guess / 100, [a, b] = at(x, y, r + 13, part);
   return tag("g", view.bet === null ? { "data-on": "slice" } : {},

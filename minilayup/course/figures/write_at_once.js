@@ -1,4 +1,4 @@
-// Lesson 05: the machine of machine.js with Hogwild! threads, which write each layer at once or all after the pass.
+// Lesson 05: the figure of machine.js with Hogwild! threads, comparing layer-wise and block updates.
 
 import { machine, runTo, staleness } from "./machine_model.js";
 import { opened } from "./machine.js";
