@@ -1,6 +1,7 @@
-"""One JupyterLab and one Chromium for all browser tests; each notebook is opened and run once.
+"""Fixtures for ``make test-browser``. The tests are skipped without Playwright or Chromium.
 
-They run with ``make test-browser``; elsewhere, and where Playwright or Chromium is missing, they are skipped.
+Each pytest process has its own JupyterLab, Chromium and copy of the notebooks. Tests that share an open notebook form an
+``xdist_group``, so with ``--dist loadgroup`` they run in order on one worker and the notebook runs once.
 """
 
 from __future__ import annotations
@@ -18,25 +19,35 @@ from tests.course.browser.page import Notebook
 
 @pytest.fixture(scope="session")
 def chromium() -> Iterator[Any]:
-    """The system's Chromium, without a window."""
+    """Launch the system's Chromium in headless mode."""
     playwright = pytest.importorskip(
         "playwright.sync_api", reason="Playwright is not installed: pip install playwright"
     )
-    found = next(filter(None, map(shutil.which, ["chromium", "chromium-browser", "google-chrome"])), None)
-    if found is None:
-        pytest.skip("there is no chromium, chromium-browser or google-chrome. On Debian: apt install chromium")
+    executable = next(filter(None, map(shutil.which, ["chromium", "chromium-browser", "google-chrome"])), None)
+    if executable is None:
+        pytest.skip("Chromium is not installed. On Debian: apt install chromium")
+
     flags = ["--disable-background-networking", "--disable-component-update", "--disable-sync"]
+    flags.append("--disable-gpu")  # Avoid emulating a GPU on the CPU.
     if os.geteuid() == 0:
         flags.append("--no-sandbox")
     with playwright.sync_playwright() as engine:
-        browser = engine.chromium.launch(executable_path=found, args=flags)
+        browser = engine.chromium.launch(executable_path=executable, args=flags)
         yield browser
         browser.close()
 
 
 @pytest.fixture(scope="session")
+def context(chromium: Any) -> Iterator[Any]:
+    """Create one browser context for all notebooks, so that JupyterLab's scripts stay cached."""
+    shared = chromium.new_context(viewport={"width": 1280, "height": 900})
+    yield shared
+    shared.close()
+
+
+@pytest.fixture(scope="session")
 def lab(chromium: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    """JupyterLab on a copy of the notebooks."""
+    """Start JupyterLab on a copy of the notebooks."""
     server = Lab(tmp_path_factory.mktemp("lab"))
     try:
         yield server
@@ -45,12 +56,9 @@ def lab(chromium: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab
 
 
 @pytest.fixture(scope="module")
-def notebook(request: pytest.FixtureRequest, chromium: Any, lab: Lab) -> Iterator[Notebook]:
-    """The notebook that the parameter names, opened, all its cells run, all its predictions committed."""
-    opened = Notebook(chromium, lab, request.param)
-    try:
+def notebook(request: pytest.FixtureRequest, context: Any, lab: Lab) -> Iterator[Notebook]:
+    """Open the notebook named by the parameter, run all cells and submit all predictions."""
+    with Notebook(context, lab, request.param) as opened:
         opened.run()
-        opened.commit()
+        opened.submit_predictions()
         yield opened
-    finally:
-        opened.close()

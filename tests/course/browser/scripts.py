@@ -1,13 +1,13 @@
-"""What is asked of a page: selectors, and functions that the browser runs in it."""
+"""CSS selectors, and JavaScript functions that the tests evaluate in the page."""
 
 from __future__ import annotations
 
 OUTPUTS = ":is(.jp-OutputArea-output, .jp-RenderedMarkdown)"
-WORDS = ".minilayup-words .widget-html-content"  # where a figure says what it shows
-STATE = ":scope > :last-child > :last-child input"  # of a figure: the line with its settings
-NO_NAME = "Image"  # what JupyterLab 4.6 calls an <img> without alt text
-OURS = ":is(.minilayup-figure, .minilayup-live, .minilayup-living)"
-LIVING = ".minilayup-living"
+STATUS = ".minilayup-words .widget-html-content"  # A figure's description.
+STATE = ":scope > :last-child > :last-child input"  # The State line, relative to a figure.
+NO_NAME = "Image"  # The name that JupyterLab 4.6 gives an <img> without alt text.
+ANY_FIGURE = ":is(.minilayup-figure, .minilayup-live, .minilayup-living)"
+BROWSER_FIGURE = ".minilayup-living"
 
 
 OPENED = """path => {
@@ -19,12 +19,12 @@ OPENED = """path => {
 
 RUN = """() => {
   const panel = jupyterapp.shell.currentWidget;
-  window.minilayupTest = {panel, complaints: [], ran: null, changed: 0};
+  window.minilayupTest = {panel, errors: [], ran: null, changed: 0};
   new MutationObserver(() => { minilayupTest.changed = performance.now(); }).observe(
     panel.content.node, {childList: true, characterData: true, subtree: true});
   panel.sessionContext.iopubMessage.connect((_, {header, content}) => {
-    if (header.msg_type === 'error') minilayupTest.complaints.push(content.traceback.join('\\n'));
-    if (header.msg_type === 'stream' && content.name === 'stderr') minilayupTest.complaints.push(content.text);
+    if (header.msg_type === 'error') minilayupTest.errors.push(content.traceback.join('\\n'));
+    if (header.msg_type === 'stream' && content.name === 'stderr') minilayupTest.errors.push(content.text);
   });
   jupyterapp.commands.execute('notebook:run-all-cells').then(ran => { minilayupTest.ran = String(ran); });
 }"""
@@ -44,13 +44,13 @@ TRACEBACKS = """() => [
     text => /Traceback .most recent call last|Javascript Error/.test(text)),
 ]"""
 
-WATCH = """figure => {
-  const seen = {changed: 0, released: 0, pictures: 0, late: 0};
+WATCH_REDRAWS = """figure => {
+  const seen = {changed: 0, released: 0, redraws: 0, late: 0};
   seen.observer = new MutationObserver(records => {
     seen.changed = performance.now();
     const drawn = records.flatMap(record => [...record.addedNodes]).filter(
       node => node instanceof Element && (node.matches('svg') || node.querySelector('svg'))).length;
-    seen.pictures += drawn;
+    seen.redraws += drawn;
     if (seen.released) seen.late += drawn;
   });
   seen.observer.observe(figure, {childList: true, characterData: true, subtree: true});
@@ -62,16 +62,16 @@ RELEASED = "() => { minilayupTest.seen.released = performance.now(); }"
 QUIET_FOR_HALF_A_SECOND = """() => minilayupTest.panel.sessionContext.session.kernel.status === 'idle'
   && performance.now() - Math.max(minilayupTest.seen.changed, minilayupTest.seen.released) > 500"""
 
-DRAWN = """() => {
+REDRAW_COUNTS = """() => {
   minilayupTest.seen.observer.disconnect();
-  return [minilayupTest.seen.pictures, minilayupTest.seen.late];
+  return [minilayupTest.seen.redraws, minilayupTest.seen.late];
 }"""
 
-CUT_OFF = """figure => {
+CLIPPED = """figure => {
   const area = figure.closest('.jp-OutputArea-output').getBoundingClientRect(), faults = [];
   for (const part of figure.querySelectorAll('*')) {
     const box = part.getBoundingClientRect();
-    if (!box.width || part.parentElement.closest('svg, .noUi-base, .picture')) continue; // a living picture scrolls
+    if (!box.width || part.parentElement.closest('svg, .noUi-base, .picture')) continue; // Browser figures scroll.
     if (box.right > area.right + 1 || box.left < area.left - 1)
       faults.push(`${part.localName}.${part.classList} from ${box.left} to ${box.right}, `
         + `in an area from ${area.left} to ${area.right}`);
@@ -81,21 +81,21 @@ CUT_OFF = """figure => {
   return faults;
 }"""
 
-INKS = """figure => {
-  const opaque = colour => !/^transparent$|, 0\\)$|^none$/.test(colour), found = new Set();
-  for (const words of figure.querySelectorAll('svg text, .minilayup-words, label, b')) {
-    if (!words.textContent.trim() || getComputedStyle(words).visibility === 'hidden') continue;
-    const look = getComputedStyle(words), drawn = words.closest('svg'), ink = drawn ? look.fill : look.color;
-    words.scrollIntoView({block: 'center', inline: 'center'});
-    const box = words.getBoundingClientRect();
-    // what is drawn below the words: a ball with its number in it, say
+TEXT_COLORS = """figure => {
+  const opaque = color => !/^transparent$|, 0\\)$|^none$/.test(color), found = new Set();
+  for (const label of figure.querySelectorAll('svg text, .minilayup-words, label, b')) {
+    if (!label.textContent.trim() || getComputedStyle(label).visibility === 'hidden') continue;
+    const style = getComputedStyle(label), drawn = label.closest('svg'), foreground = drawn ? style.fill : style.color;
+    label.scrollIntoView({block: 'center', inline: 'center'});
+    const box = label.getBoundingClientRect();
+    // A shape behind the text, such as a numbered ball, is its background.
     const shape = drawn && document.elementsFromPoint(box.x + box.width / 2, box.y + box.height / 2).find(
-      part => part !== words && part.closest('svg') === drawn && part.matches('rect, circle, path, ellipse')
+      part => part !== label && part.closest('svg') === drawn && part.matches('rect, circle, path, ellipse')
         && opaque(getComputedStyle(part).fill) && getComputedStyle(part).fillOpacity > 0.5);
-    let behind = words;
+    let behind = label;
     while (behind.parentElement && !(behind instanceof HTMLElement && opaque(getComputedStyle(behind).backgroundColor)))
       behind = behind.parentElement;
-    found.add(JSON.stringify([ink, shape ? getComputedStyle(shape).fill : getComputedStyle(behind).backgroundColor]));
+    found.add(JSON.stringify([foreground, shape ? getComputedStyle(shape).fill : getComputedStyle(behind).backgroundColor]));
   }
   return [...found].map(JSON.parse);
 }"""

@@ -1,4 +1,4 @@
-"""Claims are judged by runs that came after them, and by nothing else."""
+"""Tests of claim registration, confidence intervals and verdicts."""
 
 from __future__ import annotations
 
@@ -10,22 +10,33 @@ import pytest
 import minilayup as lu
 from minilayup import ArgumentError
 from minilayup.course.figures import claims
+from minilayup.course.figures.claim_card import PUBLISHED
 from minilayup.course.figures.claims import Card, Claim, Register, interval, verdict
 
 CLAIM = Claim("b", "a", times=1.2, condition="mine", seeds=3)
 
 
 @pytest.fixture(scope="module")
-def race() -> lu.Comparison:
-    """One worker and two on a bowl, on the virtual clock."""
+def comparison() -> lu.Comparison:
+    """Compare one worker with two on a quadratic, on the virtual clock."""
     return lu.compare(
-        lu.tasks.quadratic(), {"a": lu.SGD(), "b": lu.Hogwild(2)}, samples=200, seeds=3, target=2.0, title="mine",
-        batch_size=4, rule=lu.rules.SGD(lr=0.1), engine="virtual", trace=False, progress=False, evaluate_every=20,
-    )  # fmt: skip
+        lu.tasks.quadratic(),
+        {"a": lu.SGD(), "b": lu.Hogwild(2)},
+        samples=200,
+        seeds=3,
+        target=2.0,
+        title="mine",
+        batch_size=4,
+        rule=lu.rules.SGD(lr=0.1),
+        engine="virtual",
+        trace=False,
+        progress=False,
+        evaluate_every=20,
+    )
 
 
 @pytest.mark.parametrize(
-    "ratios, said",
+    "ratios, expected",
     [
         ([2.0, 2.2, 1.9], "holds"),
         ([0.9, 1.1, 1.0], "does not hold"),
@@ -35,53 +46,56 @@ def race() -> lu.Comparison:
         ([1.5, 1.5], "holds"),
     ],
 )
-def test_three_verdicts(ratios, said):
-    assert verdict(ratios, 1.5) == said
-    assert said.split()[-1] in str(Card(replace(CLAIM, times=1.5, seeds=len(ratios)), tuple(ratios)))
+def test_verdict_follows_confidence_interval(ratios, expected):
+    assert verdict(ratios, 1.5) == expected
+    assert expected.split()[-1] in str(Card(replace(CLAIM, times=1.5, seeds=len(ratios)), tuple(ratios)))
 
 
-def test_an_interval_catches_the_true_ratio_95_times_of_100():
-    random = np.random.default_rng(0)
-    found = [interval(np.exp(random.normal(np.log(1.3), 0.2, 5)).tolist()) for _ in range(2000)]
-    assert 0.935 < np.mean([low <= 1.3 <= high for _, low, high in found]) < 0.965  # three standard errors
+def test_interval_has_95_percent_coverage():
+    rng = np.random.default_rng(0)
+    intervals = [interval(np.exp(rng.normal(np.log(1.3), 0.2, 5)).tolist()) for _ in range(2000)]
+    assert 0.935 < np.mean([low <= 1.3 <= high for _, low, high in intervals]) < 0.965  # Three standard errors.
 
 
-def test_the_register_judges_what_was_written_down_before(race):
+def test_register_judges_only_preregistered_claims(comparison):
     register = Register()
-    with pytest.raises(ArgumentError, match="not written down before"):
-        register.judge(CLAIM, race)
-    card = register.judge(register.write(CLAIM), race)
-    times = [[run.to_target(2.0) for run in race.results[name]] for name in "ab"]
-    assert card.ratios == tuple(a / b for a, b in zip(*times)) and card.verdict == "holds"
-    assert 'role="img"' in card._repr_html_() and "1.2 or more" in card._repr_html_()
-    assert register.judge(CLAIM, race) == card  # once more is no other claim
+    with pytest.raises(ArgumentError, match="not registered"):
+        register.judge(CLAIM, comparison)
+    card = register.judge(register.write(CLAIM), comparison)
+    times = [[run.to_target(2.0) for run in comparison.results[name]] for name in "ab"]
+    assert card.ratios == tuple(a / b for a, b in zip(*times))
+    assert card.verdict == "holds"
+    assert 'role="img"' in card._repr_html_()
+    assert "1.2 or more" in card._repr_html_()
+    assert register.judge(CLAIM, comparison) == card  # The same claim may be judged again.
+
     for other in (replace(CLAIM, times=1.5), replace(CLAIM, metric="samples"), replace(CLAIM, seeds=[2, 3, 4])):
-        with pytest.raises(ArgumentError, match="not written down before"):
-            register.judge(other, race)
-        with pytest.raises(ArgumentError, match="have been seen before"):
+        with pytest.raises(ArgumentError, match="not registered"):
+            register.judge(other, comparison)
+        with pytest.raises(ArgumentError, match=r"seeds .*2 .*seen"):
             register.write(other)
     register.write(replace(CLAIM, times=1.5, seeds=[3, 4]))
 
 
-def test_a_comparison_has_to_be_the_claimed_one(race):
+def test_comparison_must_match_claim(comparison):
     register = Register()
     register.write(CLAIM)
-    for other, words in (
-        (replace(race, title="another"), "the claim is about 'mine'"),
-        (replace(race, target=None), "give target="),
-        (replace(race, target=1e9), "before it had begun"),
-        (replace(race, results={**race.results, "b": race.results["b"][:2]}), r"not finished in the comparison: \[2\]"),
+    for other, pattern in (
+        (replace(comparison, title="another"), r"condition='mine'.*title='another'"),
+        (replace(comparison, target=None), "target="),
+        (replace(comparison, target=1e9), "before training"),
+        (replace(comparison, results={**comparison.results, "b": comparison.results["b"][:2]}), r"seeds \[2\]"),
     ):
-        with pytest.raises(ArgumentError, match=words):
+        with pytest.raises(ArgumentError, match=pattern):
             register.judge(CLAIM, other)
     unknown = register.write(replace(CLAIM, better="c"))
-    with pytest.raises(ArgumentError, match="better='c' is not known"):
-        register.judge(unknown, race)
+    with pytest.raises(ArgumentError, match="better='c'"):
+        register.judge(unknown, comparison)
 
 
-def test_stored_runs_have_been_seen():
+def test_stored_seeds_and_unknown_names_are_rejected():
     for seeds in (1, [7, 8], [100]):
-        with pytest.raises(ArgumentError, match="have been seen before"):
+        with pytest.raises(ArgumentError, match=r"seeds (0|7|100) .*seen"):
             Register().write(Claim("LayUp", "SyncSGD", 1.3, "IID, equal", seeds))
     register = Register()
     for changed in ({"better": "Layup"}, {"condition": "IID, one 5x slower"}):
@@ -90,28 +104,26 @@ def test_stored_runs_have_been_seen():
             register.judge(claim)
 
 
-def test_both_methods_are_under_the_condition():
+def test_condition_must_slow_both_methods():
     register = Register()
-    with pytest.raises(ArgumentError, match="nothing of LPPSGD is slow"):
+    with pytest.raises(ArgumentError, match=r"condition='IID, one 4x slower'.*LPPSGD"):
         register.judge(register.write(Claim("LPPSGD", "SyncSGD", 2, "IID, one 4x slower", [8])))
 
 
 @pytest.mark.parametrize(
-    "changed, words",
+    "changed, pattern",
     [
         ({"times": 0}, "times=0"),
-        ({"metric": "minutes"}, "Allowed: 'seconds', 'samples'"),
-        ({"than": "b"}, "compares two"),
-        ({"seeds": [1, 1]}, "twice"),
+        ({"metric": "minutes"}, r"metric='minutes'.*'seconds', 'samples'"),
+        ({"than": "b"}, r"than=.*'b'"),
+        ({"seeds": [1, 1]}, r"seeds=\(1, 1\)"),
         ({"seeds": []}, "empty"),
     ],
 )
-def test_what_is_no_claim(changed, words):
-    with pytest.raises(ArgumentError, match=words):
+def test_invalid_claim_is_rejected(changed, pattern):
+    with pytest.raises(ArgumentError, match=pattern):
         replace(CLAIM, **changed)
 
 
-def test_the_figure_s_claims_name_stored_methods():
-    from minilayup.course.figures.claim_card import PUBLISHED
-
-    assert {name for said in PUBLISHED.values() for name in (said.better, said.than)} <= set(claims.methods())
+def test_published_claims_name_known_methods():
+    assert {name for claim in PUBLISHED.values() for name in (claim.better, claim.than)} <= set(claims.methods())

@@ -1,4 +1,4 @@
-"""What lesson 10's lanes are made of; a GPU's part with stand-ins for a stream and its events."""
+"""Tests of the timeline recordings of lesson 10, with fake CUDA streams and events."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from minilayup.runtime.gpu.view import GPUView
 from minilayup.view import View
 
 TASK = lu.tasks.fashion_mnist("small-mlp")
-TWO = lu.LocalSGD(2, steps=5)  # each worker has half of the batches, however busy the machine is
+METHOD = lu.LocalSGD(2, steps=5)  # Each worker gets half of the batches regardless of machine load.
 SETTINGS = {"samples": 20 * 8, "batch_size": 8}
 
 
-class Event:
-    """A CUDA event, whose stream is always idle."""
+class FakeEvent:
+    """A fake CUDA event on a stream that is always idle."""
 
     def __init__(self, enable_timing: bool) -> None:
         assert enable_timing
@@ -30,60 +30,70 @@ class Event:
     def synchronize(self) -> None:
         pass
 
-    def elapsed_time(self, later: Event) -> float:
+    def elapsed_time(self, later: FakeEvent) -> float:
         return 1e3 * (later.at - self.at)
 
 
-class Stream:
-    """A GPU's stream."""
+class FakeStream:
+    """A fake CUDA stream."""
 
     device = torch.device("cuda", 0)
 
 
-class Late(GPUView):
-    """A view that has a stream, and computes as on the CPU."""
+class FakeGPUView(GPUView):
+    """A view that has a fake stream but computes on the CPU."""
 
     def __init__(self, *arguments: object) -> None:
         View.__init__(self, *arguments)
-        self.stream = Stream()
+        self.stream = FakeStream()
 
-    forward, backward, know, _written = View.forward, View.backward, View.know, View._written
+    forward = View.forward
+    backward = View.backward
+    know = View.know
+    _written = View._written
 
 
 @pytest.fixture
-def whole(monkeypatch):
-    """Recordings keep the whole run."""
-    monkeypatch.setitem(lanes.SHOWN, "s", 600.0)
+def full_window(monkeypatch):
+    """Make recordings keep the entire run."""
+    monkeypatch.setitem(lanes.WINDOW_SECONDS, "s", 600.0)
 
 
-def by_batch(recording: lanes.Data, lane: str) -> dict[tuple[str, int], tuple[float, float]]:
-    return {(kind, batch): (start, end) for own, kind, batch, start, end in recording["passes"] if own.startswith(lane)}
+def index_passes(recording: lanes.Data, lane: str) -> dict[tuple[str, int], tuple[float, float]]:
+    return {
+        (kind, batch): (start, end) for name, kind, batch, start, end in recording["passes"] if name.startswith(lane)
+    }
 
 
-def test_a_thread_computes_forward_then_backward(whole):
-    found = lanes.record(TASK, TWO, **SETTINGS)
-    assert found["lanes"] == ["thread 0", "thread 1"] and found["unit"] == "s"
-    assert found["finished"] == 20 and found["speeds"][0] > 0
-    passes = by_batch(found, "thread")
-    assert len(passes) == 40 and all(passes["forward", k][1] <= passes["backward", k][0] for k in range(20))
+def test_threads_record_forward_before_backward(full_window):
+    recording = lanes.record(TASK, METHOD, **SETTINGS)
+    assert recording["lanes"] == ["thread 0", "thread 1"]
+    assert recording["unit"] == "s"
+    assert recording["finished"] == 20
+    assert recording["speeds"][0] > 0
+    passes = index_passes(recording, "thread")
+    assert len(passes) == 40
+    assert all(passes["forward", k][1] <= passes["backward", k][0] for k in range(20))
 
 
-def test_a_stream_has_lanes_of_its_own_on_the_same_clock(monkeypatch, whole):
-    monkeypatch.setattr("minilayup.runtime.engines.assembly.View", Late)
-    monkeypatch.setattr(torch.cuda, "Event", Event)
-    found = lanes.record(TASK, TWO, **SETTINGS)
-    assert found["lanes"] == ["thread 0", "thread 1", "stream 0", "stream 1"]
-    launched, computed = by_batch(found, "thread"), by_batch(found, "stream")
-    lane = {(own[:6], batch): own[-1] for own, _, batch, *_ in found["passes"]}
+def test_streams_get_lanes_on_the_run_clock(monkeypatch, full_window):
+    monkeypatch.setattr("minilayup.runtime.engines.assembly.View", FakeGPUView)
+    monkeypatch.setattr(torch.cuda, "Event", FakeEvent)
+    recording = lanes.record(TASK, METHOD, **SETTINGS)
+    assert recording["lanes"] == ["thread 0", "thread 1", "stream 0", "stream 1"]
+    launched = index_passes(recording, "thread")
+    computed = index_passes(recording, "stream")
+    lane = {(name[:6], batch): name[-1] for name, _, batch, *_ in recording["passes"]}
     assert all(lane["thread", k] == lane["stream", k] for k in range(20))
-    assert launched.keys() == computed.keys() and len(launched) == 40
-    for key in launched:  # not before it is launched
+    assert launched.keys() == computed.keys()
+    assert len(launched) == 40
+    for key in launched:  # A pass cannot execute before it is launched.
         assert all(late >= early - 2e-5 for early, late in zip(launched[key], computed[key]))
 
 
-def test_one_core_is_shared_only_inside():
-    if not lanes.PINS:
-        pytest.skip("this system lets no program choose its cores")
+def test_sharing_pins_one_core_and_restores_affinity():
+    if not lanes.HAS_AFFINITY:
+        pytest.skip("This platform does not support CPU affinity.")
     before = os.sched_getaffinity(0)
     with lanes.sharing("cpu"):
         assert len(os.sched_getaffinity(0)) == 1
@@ -92,22 +102,25 @@ def test_one_core_is_shared_only_inside():
     assert os.sched_getaffinity(0) == before
 
 
-def test_a_system_without_the_choice_of_a_core_is_said_so(monkeypatch):
-    monkeypatch.setattr(lanes, "PINS", False)
+def test_banner_reports_missing_affinity_support(monkeypatch):
+    monkeypatch.setattr(lanes, "HAS_AFFINITY", False)
     monkeypatch.delattr(os, "sched_setaffinity", raising=False)
-    with lanes.sharing("cpu"):  # does not ask for what is not there
+    with lanes.sharing("cpu"):  # Must not call the missing function.
         assert "ALL cores" in lanes.banner("cpu")
 
 
-def test_the_figure_offers_what_is_measured_here_and_what_a_gpu_has_recorded(monkeypatch):
-    own = lanes.measure(TASK, "cpu", tries=1, batches=4)
-    assert set(own["loads"]) == set(lanes.LOADS) and "NO GPU" in own["banner"]
-    figure = LaneView(own)
-    assert figure.settings["device"] == f"yours: {own['name']}" and "NO GPU HERE" in figure.text()
+def test_lane_view_offers_local_and_stored_gpu_recordings(monkeypatch):
+    local = lanes.measure(TASK, "cpu", tries=1, batches=4)
+    assert set(local["loads"]) == set(lanes.LOADS)
+    assert "NO GPU" in local["banner"]
+    figure = LaneView(local)
+    assert figure.settings["device"] == f"yours: {local['name']}"
+    assert "NO GPU HERE" in figure.text()
 
-    gpu = {**own, "name": "cuda:0, a GPU", "banner": "ON cuda:0"}
+    gpu = {**local, "name": "cuda:0, a GPU", "banner": "ON cuda:0"}
     stored = lane_view.stored
     monkeypatch.setattr(lane_view, "stored", lambda name: {"recorded": [gpu]} if "gpu" in name else stored(name))
     figure = LaneView()
     figure.set(device="cuda:0, a GPU")
-    assert figure.text().startswith("ON cuda:0") and "<svg" in figure.svg()
+    assert figure.text().startswith("ON cuda:0")
+    assert "<svg" in figure.svg()

@@ -1,9 +1,8 @@
-"""`LiveRun` in a real kernel: it starts only when asked, and leaves no thread however it ends."""
+"""Tests that `LiveRun` starts only on request and never leaks a thread, in a real Jupyter kernel."""
 
 from __future__ import annotations
 
 import math
-import time
 from collections import Counter
 from types import SimpleNamespace
 
@@ -15,37 +14,44 @@ from minilayup.course import figures
 pytest.importorskip("ipykernel")
 from jupyter_client import KernelManager
 
-OPEN = """
+SETUP = """
 import threading, minilayup as lu
 from minilayup import course, figures
 task = lu.tasks.fashion_mnist("mlp")
-def ours():
+def live_threads():
     return [t.name for t in threading.enumerate() if t.name.startswith("minilayup-")]
 """
-MAKE = "live = figures.LiveRun(task, lu.Hogwild(2), seconds=60)\nlive"
+CREATE_RUN = "live = figures.LiveRun(task, lu.Hogwild(2), seconds=60)\nlive"
 
 
 class Kernel:
-    """A kernel of its own, in which cells are run as a notebook runs them."""
+    """A Jupyter kernel that executes cells as a notebook does."""
 
-    def __init__(self) -> None:
+    def start(self) -> None:
         self.manager = KernelManager()
         self.manager.start_kernel()
         self.client = self.manager.client()
         self.client.start_channels()
         self.client.wait_for_ready(timeout=60)
+        self.run(SETUP)
 
-    def begin(self, code: str) -> str:
+    def close(self) -> None:
+        self.client.stop_channels()
+        self.manager.shutdown_kernel(now=True)
+
+    def submit(self, code: str) -> str:
         return str(self.client.execute(code))
 
-    def end(self, ident: str) -> tuple[str, str]:
-        """(what the cell printed, the name of its error)."""
-        printed, error = "", ""
+    def collect(self, message_id: str) -> tuple[str, str]:
+        """Wait for a cell to finish and return its output and the name of its exception, if any."""
+        printed = ""
+        error = ""
         while True:
             message = self.client.get_iopub_msg(timeout=120)
-            if message["parent_header"].get("msg_id") != ident:
+            if message["parent_header"].get("msg_id") != message_id:
                 continue
-            kind, content = message["header"]["msg_type"], message["content"]
+            kind = message["header"]["msg_type"]
+            content = message["content"]
             if kind == "stream":
                 printed += content["text"]
             elif kind == "error":
@@ -54,89 +60,101 @@ class Kernel:
                 return printed, error
 
     def run(self, code: str) -> str:
-        printed, error = self.end(self.begin(code))
+        printed, error = self.collect(self.submit(code))
         assert not error, f"{error} in {code!r}: {printed}"
         return printed.strip()
 
 
-@pytest.fixture
-def kernel():
+@pytest.fixture(scope="module")
+def shared_kernel():
     kernel = Kernel()
-    kernel.run(OPEN)
-    kernel.run(MAKE)
+    kernel.start()
     yield kernel
-    kernel.client.stop_channels()
-    kernel.manager.shutdown_kernel(now=True)
+    kernel.close()
 
 
-UNDER_WAY = (
-    "while not (live._losses and live._picture.value): live._over.wait(0.05); assert live.running, live._words.value"
-)
+@pytest.fixture
+def kernel(shared_kernel):
+    """Provide a kernel with a new `LiveRun` named ``live``. The kernel is reused unless a test shuts it down."""
+    if not shared_kernel.manager.is_alive():
+        shared_kernel.close()
+        shared_kernel.start()
+    shared_kernel.run(CREATE_RUN)
+    yield shared_kernel
+    if shared_kernel.manager.is_alive():
+        shared_kernel.run("live.stop()")
 
 
-def test_making_it_starts_nothing(kernel):
-    assert kernel.run("print(ours())") == "[]"
+WAIT_FOR_PLOT = """
+while not (live._losses and live._plot.value):
+    live._finished.wait(0.05)
+    assert live.running, live._status.value
+"""
 
 
-def test_it_trains_while_the_cell_has_returned_and_stops_when_asked(kernel):
+def test_constructor_starts_no_thread(kernel):
+    assert kernel.run("print(live_threads())") == "[]"
+
+
+def test_trains_in_background_until_stopped(kernel):
     kernel.run("live.start()")
-    kernel.run(UNDER_WAY)
-    assert "minilayup-live" in kernel.run("print(ours())")
+    kernel.run(WAIT_FOR_PLOT)
+    assert "minilayup-live" in kernel.run("print(live_threads())")
     kernel.run("live._stop_button.click()")
     assert float(kernel.run("print(live.wait().samples)")) > 0
-    assert kernel.run("print(ours())") == "[]"
-    assert "samples" in kernel.run("print(live._words.value)")
+    assert kernel.run("print(live_threads())") == "[]"
+    assert "samples" in kernel.run("print(live._status.value)")
 
 
-def test_a_second_one_and_a_measuring_cell_refuse_while_it_runs(kernel):
+def test_second_run_and_measurement_are_rejected_while_running(kernel):
     kernel.run("live.start()")
     kernel.run("other = figures.LiveRun(task, lu.SGD())")
     for code in ("other.start()", "live.start()", "course.alone()"):
-        assert kernel.end(kernel.begin(code))[1] == "RuntimeError"
-    kernel.run("other._start_button.click()")  # pressed, it says so instead
-    assert "Press its Stop" in kernel.run("print(other._words.value)")
+        assert kernel.collect(kernel.submit(code))[1] == "RuntimeError"
+    kernel.run("other._start_button.click()")  # The button displays the error instead of raising it.
+    assert "Stop" in kernel.run("print(other._status.value)")
     kernel.run("live.stop(); course.alone(); other.start(); other.stop()")
-    assert kernel.run("print(ours())") == "[]"
+    assert kernel.run("print(live_threads())") == "[]"
 
 
-def test_running_its_cell_again_ends_it(kernel):
+def test_rerunning_cell_stops_run(kernel):
     kernel.run("first = live; live.start()")
-    kernel.run(MAKE)
-    assert kernel.run("print(first.running, first is live, ours())") == "False False []"
+    kernel.run(CREATE_RUN)
+    assert kernel.run("print(first.running, first is live, live_threads())") == "False False []"
 
 
-def test_an_interrupted_waiting_cell_ends_it(kernel):
+def test_interrupting_wait_stops_run(kernel):
     kernel.run("live.start()")
-    kernel.run(UNDER_WAY)
-    kernel.run("wait = live._over.wait; live._over.wait = lambda most=None: (print('waits'), wait(most))[1]")
-    waiting = kernel.begin("live.wait()")
+    kernel.run(WAIT_FOR_PLOT)
+    kernel.run("wait = live._finished.wait")
+    kernel.run("live._finished.wait = lambda timeout=None: print('waiting') or wait(timeout)")
+    waiting = kernel.submit("live.wait()")
     while kernel.client.get_iopub_msg(timeout=60)["header"]["msg_type"] != "stream":
-        pass  # an interrupt that comes before the cell runs is lost
+        pass  # An interrupt sent before the cell starts would be lost.
     kernel.manager.interrupt_kernel()
-    assert kernel.end(waiting)[1] == "KeyboardInterrupt"
-    assert kernel.run("print(ours(), live.result.samples > 0)") == "[] True"
+    assert kernel.collect(waiting)[1] == "KeyboardInterrupt"
+    assert kernel.run("print(live_threads(), live.result.samples > 0)") == "[] True"
 
 
-def test_what_the_run_raises_is_shown_and_raised_where_it_is_waited_for(kernel):
+def test_error_is_displayed_and_reraised_by_wait(kernel):
     kernel.run("live = figures.LiveRun(task, lu.Hogwild(2), lr=1e6); live.start()")
-    assert kernel.end(kernel.begin("live.wait()"))[1] == "Diverged"
-    assert "Diverged" in kernel.run("print(live._words.value)")
-    assert kernel.run("print(ours())") == "[]"
+    assert kernel.collect(kernel.submit("live.wait()"))[1] == "Diverged"
+    assert "Diverged" in kernel.run("print(live._status.value)")
+    assert kernel.run("print(live_threads())") == "[]"
 
 
-def test_a_loss_that_is_not_finite_is_not_drawn():
+def test_non_finite_loss_is_not_plotted():
     live = figures.LiveRun(lu.tasks.fashion_mnist("small-mlp"), lu.SGD())
     losses = iter([2.0, math.inf, math.nan, None])
     for second in range(4):
-        live._watch(SimpleNamespace(loss=lambda: next(losses), seconds=second, samples=64, staleness=Counter))
-    assert live._losses == [(0, 2.0)] and "training loss 2.00" in live._words.value
+        live._on_progress(SimpleNamespace(loss=lambda: next(losses), seconds=second, samples=64, staleness=Counter))
+    assert live._losses == [(0, 2.0)]
+    assert "training loss 2.00" in live._status.value
 
 
-def test_the_end_of_the_kernel_ends_it(kernel):
+def test_kernel_shutdown_stops_run(kernel):
     kernel.run("live.start()")
-    kernel.run(UNDER_WAY)
+    kernel.run(WAIT_FOR_PLOT)
     kernel.client.shutdown()
-    deadline = time.monotonic() + 60
-    while kernel.manager.is_alive() and time.monotonic() < deadline:
-        time.sleep(0.05)  # a process of its own: there is nothing else to wait for
+    kernel.manager.provisioner.process.wait(timeout=60)
     assert not kernel.manager.is_alive()

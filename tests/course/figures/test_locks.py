@@ -1,55 +1,67 @@
-"""The figure of lesson 12 draws what the library does, and its locks are those that the methods keep."""
+"""Tests that the schedules in ``locks.js`` match the library and obey the selected locks."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import product
 
 import node
 import pytest
+import torch
 
 import minilayup as lu
 from minilayup.course.figures import Locks
 from minilayup.course.figures.schedules import METHODS, schedule
 
-NAMES = ("forward", "update", "backward", "transport")
-needs_node = pytest.mark.skipif(not node.found(), reason="there is no Node.js. On Debian: apt install nodejs")
-SHOWN = Locks().data["schedules"]
+LOCKS = ("forward", "update", "backward", "transport")
+needs_node = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
+SCHEDULES = Locks().data["schedules"]
+
+
+@pytest.fixture(scope="module")
+def task():
+    """Return the lesson's task with one test sample, since evaluation does not affect the schedule."""
+    cnn = lu.tasks.fashion_mnist("cnn")
+    return replace(cnn, test=cnn.test.batch(torch.arange(1)))
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_the_schedules_are_those_of_the_virtual_clock(name):
-    assert SHOWN[name] == schedule(lu.tasks.fashion_mnist("cnn"), name)
+def test_stored_schedule_matches_virtual_clock(task, name):
+    assert SCHEDULES[name] == schedule(task, name)
 
 
-def kept(cells):
-    """Which of the first three locks a schedule keeps, whatever the method says of itself."""
-    begins = {tuple(cell[:3]): cell[4] for cell in cells}
-    ends = {tuple(cell[:3]): cell[5] for cell in cells}
-    learnt = [(block, batch) for block, kind, batch in begins if kind == "b"]
-    done = {batch: max(ends[block, "b", batch] for block, other in learnt if other == batch) for _, batch in learnt}
+def detect_locks(cells):
+    """Determine from a schedule's times whether it obeys the forward, update and backward locks."""
+    starts = {(block, kind, batch): start for block, kind, batch, _, start, _ in cells}
+    ends = {(block, kind, batch): end for block, kind, batch, _, _, end in cells}
+    backward_passes = [(block, batch) for block, kind, batch in starts if kind == "b"]
+    done = {
+        batch: max(ends[block, "b", batch] for block, other in backward_passes if other == batch)
+        for _, batch in backward_passes
+    }
     return {
-        "forward": all(done[batch - 1] <= begins[0, "f", batch] for batch in done if batch),
-        "update": all(ends[3, "f", batch] <= begins[block, "b", batch] for block, batch in learnt),
+        "forward": all(done[batch - 1] <= starts[0, "f", batch] for batch in done if batch),
+        "update": all(ends[3, "f", batch] <= starts[block, "b", batch] for block, batch in backward_passes),
         "backward": all(
-            ends[block + 1, "b", batch] <= begins[block, "b", batch] for block, batch in learnt if block < 3
+            ends[block + 1, "b", batch] <= starts[block, "b", batch] for block, batch in backward_passes if block < 3
         ),
     }
 
 
 @needs_node
-def test_each_method_keeps_the_locks_that_are_closed_and_breaks_the_others():
-    positions = [dict(zip(NAMES, states)) for states in product(("closed", "open"), repeat=4)]
-    found = node.node("locks", f"{positions}.map(locksModule.remains)")
-    methods = [(one["method"], position) for one, position in zip(found, positions) if "method" in one]
+def test_each_method_obeys_exactly_the_closed_locks():
+    positions = [dict(zip(LOCKS, states)) for states in product(("closed", "open"), repeat=4)]
+    results = node.node("locks", f"{positions}.map(locksModule.remains)")
+    methods = [(result["method"], position) for result, position in zip(results, positions) if "method" in result]
     assert {name for name, _ in methods} == {"sync_pipeline", "pipedream", "fa", "dfa", "cdni", "bll"}
-    assert all(one.get("none", "").endswith(".") for one in found if "method" not in one)
+    assert all(result.get("none", "").endswith(".") for result in results if "method" not in result)
     for name, position in methods:
-        expected = {lock: position[lock] == "closed" for lock in NAMES[:3]}
-        if name == "cdni":  # no rule: it teaches its predictors meanwhile
+        expected = {lock: position[lock] == "closed" for lock in LOCKS[:3]}
+        if name == "cdni":  # The next batch waits while the gradient predictors train, although no lock requires it.
             expected["forward"] = True
-        assert kept(SHOWN[name]) == expected, name
+        assert detect_locks(SCHEDULES[name]) == expected, name
 
 
 @needs_node
-def test_four_cores_with_backpropagation_are_as_fast_as_one():
+def test_backpropagation_on_four_cores_has_no_speedup():
     assert node.node("locks", "figure.bet.outcome(figure.bet.at, data)") == 1

@@ -1,4 +1,4 @@
-"""The vote of lesson 09 counts the steps as the library's own ballot does."""
+"""Tests that ``vote.js`` measures each worker's contribution as the library's ballot task does."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ import minilayup as lu
 from minilayup.course.figures import straggler_board
 from minilayup.course.lessons import ballot
 
-pytestmark = pytest.mark.skipif(not node.found(), reason="there is no Node.js. On Debian: apt install nodejs")
+pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
 RULES = {"pair average": "average", "push-sum": "push-sum"}
 
 
 @dataclass(frozen=True)
-class Noted(lu.LayUp):
-    """LayUp that notes whom each worker sends to, batch by batch."""
+class RecordingLayUp(lu.LayUp):
+    """LayUp that records the peer each worker selects for each batch."""
 
     sent: dict[int, list[int]] = field(default_factory=lambda: {i: [] for i in range(4)})
 
@@ -29,66 +29,75 @@ class Noted(lu.LayUp):
         return peer
 
 
-def vote(rule: str, slow: float, samples: int):
-    """A ballot without jitter: the run, and its steps in their order: (when, worker, peer)."""
-    method = Noted(4, exchange=RULES[rule], probability=1.0)
+def run_ballot(rule: str, slow: float, samples: int):
+    """Run the ballot task without jitter. Return the result and its steps in order, as (time, worker, peer)."""
+    method = RecordingLayUp(4, exchange=RULES[rule], probability=1.0)
     run = lu.train(
-        ballot.ballot(4), method, samples=samples, batch_size=1, rule=lu.rules.SGD(lr=1.0), engine=lu.Virtual(jitter=0),
-        slow={3: slow}, progress=False, evaluate_every=10**9,
-    )  # fmt: skip
+        ballot.ballot(4),
+        method,
+        samples=samples,
+        batch_size=1,
+        rule=lu.rules.SGD(lr=1.0),
+        engine=lu.Virtual(jitter=0),
+        slow={3: slow},
+        progress=False,
+        evaluate_every=10**9,
+    )
     peers = {worker: iter(sent) for worker, sent in method.sent.items()}
     return run, [(event.end, event.worker, next(peers[event.worker])) for event in run.trace.events("write")]
 
 
 @pytest.mark.parametrize("rule", RULES)
-@pytest.mark.parametrize("slow", [1, 3.7])  # at 4 some steps end together, and the trace does not say which was first
-def test_the_same_steps_leave_the_same_votes(rule, slow):
-    run, steps = vote(rule, slow, 150)
-    run_it = f"""(m => {{
+@pytest.mark.parametrize("slow", [1, 3.7])  # With 4, steps finish simultaneously and the trace loses their order.
+def test_contributions_match_library_for_same_steps(rule, slow):
+    run, steps = run_ballot(rule, slow, 150)
+    script = f"""(m => {{
       for (const [, i, j] of {json.dumps(steps)}) voteModule.step(m, i, j);
       return [m.made, voteModule.counted(m)];
     }})(figure.start({{slow: {slow}, rule: {rule!r}}}))"""
-    made, counted = node.node("vote", run_it)
-    assert made == ballot.made(run)
-    assert counted == pytest.approx(ballot.counted(run), rel=1e-4)  # the library's are float32
+    executed, effective = node.node("vote", script)
+    assert executed == ballot.made(run)
+    assert effective == pytest.approx(ballot.counted(run), rel=1e-4)  # The library uses float32.
 
 
 @pytest.mark.parametrize("slow", [1, 4, 10])
-def test_the_workers_step_when_those_of_the_virtual_clock_do(slow):
-    _, steps = vote("pair average", slow, 120)
-    until = steps[80][0] - 1e-6  # when the samples end, only the slow worker is still busy
-    made = [sum(worker == i for at, worker, _ in steps if at < until) for i in range(4)]
+def test_step_times_match_virtual_clock(slow):
+    _, steps = run_ballot("pair average", slow, 120)
+    end, _, _ = steps[80]  # Stay clear of the end of the run, when only the straggler is still busy.
+    until = end - 1e-6
+    executed = [sum(worker == i for at, worker, _ in steps if at < until) for i in range(4)]
     time = (-1.5 + (1.5**2 + until) ** 0.5) / 0.5
-    found = node.node(
+    actual = node.node(
         "vote",
         f"""(m => [voteModule.clock({time}), figure.advance(m, {time}).made])(
           figure.start({{slow: {slow}, rule: "push-sum"}}))""",
     )
-    assert found == [pytest.approx(until), made]
+    assert actual == [pytest.approx(until), executed]
 
 
-def test_what_the_rules_count_in_the_long_run():
-    """Pair averages and divided steps count each step once; with push-sum a slow worker has nearly the same say."""
+def test_long_run_contributions_depend_on_exchange_rule():
+    """Check that averaging and divided steps count each step once, while push-sum weights workers almost equally."""
     run = """["pair average", "push-sum", "push-sum, divided step"].map(rule => {
       const m = figure.advance(figure.start({slow: 4, rule}), 400);
       return [m.made, voteModule.counted(m)];
     })"""
-    (made, average), (_, push_sum), (_, divided) = node.node("vote", run)
-    assert average == pytest.approx(made) and divided == pytest.approx(made)
-    assert made[3] / sum(made) == pytest.approx(1 / 13, abs=0.001)
+    (executed, average), (_, push_sum), (_, divided) = node.node("vote", run)
+    assert average == pytest.approx(executed)
+    assert divided == pytest.approx(executed)
+    assert executed[3] / sum(executed) == pytest.approx(1 / 13, abs=0.001)
     assert [votes / sum(push_sum) for votes in push_sum] == pytest.approx([0.25] * 4, abs=0.02)
-    held = ballot.hold(lu.LayUp(4, exchange="push-sum", probability=1.0), {3: 4.0})
-    assert ballot.counted(held)[3] / sum(ballot.counted(held)) == pytest.approx(0.25, abs=0.05)
+    result = ballot.hold(lu.LayUp(4, exchange="push-sum", probability=1.0), {3: 4.0})
+    assert ballot.counted(result)[3] / sum(ballot.counted(result)) == pytest.approx(0.25, abs=0.05)
 
 
-def test_the_bet_is_told_what_the_steps_say():
-    assert node.node("vote", "figure.bet.outcome(figure.bet.at)") == 8  # % of the steps: 5 of 65
+def test_answer_is_straggler_share_of_steps():
+    assert node.node("vote", "figure.bet.outcome(figure.bet.at)") == 8  # 5 of 65 steps, in percent.
 
 
-def test_it_takes_the_state_lines_of_the_older_figure():
-    older = straggler_board.StragglerBoard()
-    older.set(factor="10 times slower", exchange="push-sum", messages="half are lost")
+def test_accepts_straggler_board_state_line():
+    chart = straggler_board.StragglerBoard()
+    chart.set(factor="10 times slower", exchange="push-sum", messages="half are lost")
     read = "livingModule.read(figure, {}).settings"
-    assert node.node("vote", read.format(json.dumps(older.state()))) == {"slow": 10, "rule": "push-sum"}
-    older.set(factor="as fast as the others", exchange="relaxed push-sum")
-    assert node.node("vote", read.format(json.dumps(older.state()))) == {"slow": 1, "rule": "pair average"}
+    assert node.node("vote", read.format(json.dumps(chart.state()))) == {"slow": 10, "rule": "push-sum"}
+    chart.set(factor="as fast as the others", exchange="relaxed push-sum")
+    assert node.node("vote", read.format(json.dumps(chart.state()))) == {"slow": 1, "rule": "pair average"}

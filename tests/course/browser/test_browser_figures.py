@@ -1,0 +1,144 @@
+"""Tests of the browser figures in a real JupyterLab: predictions, controls, accessibility and reopening."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from minilayup.course.figures import LIVING
+from minilayup.runtime.results.plotting import contrast
+from tests.course.browser.lab import Lab
+from tests.course.browser.page import Notebook
+
+pytestmark = [pytest.mark.browser, pytest.mark.timeout(900), pytest.mark.xdist_group("browser_figures")]
+FIGURES = sorted(figure.__name__ for figure in LIVING.values())
+STATUS = "[role=status]"
+STATE_LINE = ".state input"
+
+
+@pytest.fixture(scope="module")
+def gallery(context: Any, lab: Lab) -> Iterator[Notebook]:
+    """Run a notebook that displays every browser figure, each still asking for its prediction."""
+    lab.write_notebook("gallery.ipynb", "from minilayup import figures", *(f"figures.{name}()" for name in FIGURES))
+    with Notebook(context, lab, "gallery.ipynb") as opened:
+        opened.page.emulate_media(reduced_motion="reduce")  # Skip animations. The reopening test plays one.
+        opened.run()
+        for figure in opened.browser_figures:
+            figure.locator("summary").press("Enter")  # Expand the State line.
+        yield opened
+
+
+@pytest.fixture(scope="module")
+def lesson(context: Any, lab: Lab) -> Iterator[Notebook]:
+    """Run a notebook with a browser figure and a chart, each followed by an explanation, and then a widget."""
+    nbformat = pytest.importorskip("nbformat")
+    explanation = '<details class="meaning"><summary>After your bet: what it means</summary>\n\nThis.\n\n</details>'
+    lab.write_notebook(
+        "lesson.ipynb",
+        "from minilayup import figures\nfigures.Race()",
+        nbformat.v4.new_markdown_cell(explanation),
+        "figures.StragglerBench()",
+        nbformat.v4.new_markdown_cell(explanation),
+        "w = figures.Race().widget()\nw",
+        "print(w.state)",
+    )
+    with Notebook(context, lab, "lesson.ipynb") as opened:
+        opened.page.emulate_media(reduced_motion="reduce")
+        opened.run()
+        assert opened.page.locator("details[open]").count() == 0
+        yield opened
+
+
+def submit_prediction(figure: Any) -> None:
+    """Submit the prediction with the keyboard and wait until the answer is revealed."""
+    figure.locator("form.bet button").press("Enter")
+    figure.locator("form.controls label >> visible=true").first.wait_for()
+
+
+def test_figures_ask_for_prediction_and_fit_on_screen(gallery: Notebook) -> None:
+    assert len(gallery.browser_figures) == len(FIGURES)
+    for figure in gallery.browser_figures:
+        assert figure.locator("form.bet >> visible=true").count() == 1
+        assert figure.locator("svg[role=img][aria-label]").count() == 1
+        assert figure.bounding_box()["height"] <= 680, "The figure and its controls must fit a 1280 × 800 window."
+    assert gallery.find_tracebacks() == []
+    assert gallery.find_unnamed_controls() == []
+
+
+def test_predictions_and_controls_work_with_keyboard(gallery: Notebook) -> None:
+    for figure in gallery.browser_figures:
+        figure.scroll_into_view_if_needed()
+        if figure.locator("form.bet >> visible=true").count():
+            submit_prediction(figure)
+        status = figure.locator(STATUS)
+        line = figure.locator(STATE_LINE)
+        assert "Your bet for the question was" in status.inner_text()
+        controls = figure.locator("form.controls :is(input, select)")
+        for k in range(controls.count()):
+            control = controls.nth(k)
+            before = line.input_value()
+            control.press("ArrowUp" if control.evaluate("e => e.localName === 'select'") else "ArrowRight")
+            if line.input_value() == before:
+                control.press("ArrowDown" if control.evaluate("e => e.localName === 'select'") else "ArrowLeft")
+            assert line.input_value() != before, f"{before}: control {k} changes nothing"
+    assert gallery.find_unnamed_controls() == []
+
+
+def test_invalid_state_line_displays_error(gallery: Notebook) -> None:
+    for figure in gallery.browser_figures:
+        figure.locator(STATE_LINE).fill("Something else=1")
+        figure.locator(STATE_LINE).press("Enter")
+        assert "Something" in figure.locator(STATUS).inner_text()
+        figure.get_by_role("button", name="Reset").press("Enter")
+
+
+@pytest.mark.parametrize("theme", ["Light", "Dark"])
+def test_text_has_contrast_in_both_themes(gallery: Notebook, theme: str) -> None:
+    gallery.set_theme(theme)
+    try:
+        assert [pair for pair in gallery.get_text_colors() if contrast(*pair) < 4.5] == []
+    finally:
+        gallery.set_theme("Light")
+
+
+def test_nothing_is_clipped_at_400_percent_zoom(gallery: Notebook) -> None:
+    gallery.resize(320, 256)
+    try:
+        assert gallery.find_clipped_elements() == []
+    finally:
+        gallery.resize(1280, 900)
+
+
+@pytest.mark.parametrize("index, button", [(0, "Bet, and let it run"), (1, "Bet, and see")], ids=["browser", "chart"])
+def test_explanation_opens_after_prediction(lesson: Notebook, index: int, button: str) -> None:
+    opened = lesson.page.locator("details.meaning").nth(index).and_(lesson.page.locator("[open]"))
+    assert opened.count() == 0
+    lesson.page.get_by_role("button", name=button, exact=True).first.press("Enter")
+    opened.wait_for()
+
+
+def test_widget_reports_state_to_python(lesson: Notebook) -> None:
+    submit_prediction(lesson.browser_figures[-1])
+    lesson.wait_until_idle()
+    for command in ("move-cursor-down", "run-cell"):
+        lesson.page.evaluate("command => jupyterapp.commands.execute(command)", f"notebook:{command}")
+    lesson.page.get_by_text("Race slow=4 predicted=50", exact=True).wait_for()
+    assert lesson.console_errors == []
+    assert lesson.external_requests == []
+
+
+def test_figure_works_in_reopened_notebook_without_running_cells(context: Any, lab: Lab) -> None:
+    lab.write_notebook("saved.ipynb", "from minilayup import figures\nfigures.Race()")
+    with Notebook(context, lab, "saved.ipynb") as original:
+        original.run()
+        original.browser_figures[0].wait_for()
+        original.page.evaluate("() => jupyterapp.commands.execute('docmanager:save')")
+
+    with Notebook(context, lab, "saved.ipynb") as reopened:
+        [figure] = reopened.browser_figures
+        submit_prediction(figure)
+        assert "it is 25 %" in figure.locator(STATUS).inner_text()
+        assert reopened.console_errors == []
+        assert reopened.external_requests == []
