@@ -91,12 +91,12 @@ export function line(figure, settings, bet) {
 export function read(figure, words) {
   const [name, ...pairs] = words.trim().match(/(?:[^\s'"]|'[^']*'|"[^"]*")+/g) ?? [""];
   const renamed = name === figure.name ? {} : figure.formerly?.[name];
-  if (!renamed) throw new Error(`This is the State line of “${name}”, and the figure is “${figure.name}”.`);
+  if (!renamed) throw new Error(`This State line belongs to “${name}”. Paste one from “${figure.name}”.`);
   const settings = settingsOf(figure);
   let bet = null;
   for (const pair of pairs) {
     const at = pair.indexOf("="), given = pair.slice(0, at), value = pair.slice(at + 1).replace(/['"]/g, "");
-    if (at < 1) throw new Error(`“${pair}” in the line is not of the form name=value.`);
+    if (at < 1) throw new Error(`“${pair}” in the State line is malformed. Write each setting as name=value.`);
     if (given === "predicted") {
       if (name === figure.name) bet = allowed({ name: given, ...figure.bet }, value);
       continue; // A predecessor's prediction answered a different question, so it is ignored.
@@ -104,18 +104,20 @@ export function read(figure, words) {
     const [named, change] = [renamed[given] ?? given].flat(), meant = change ? change(value) : value;
     const control = figure.controls.find((control) => control.name === named);
     if (control && meant !== undefined) settings[control.name] = allowed(control, meant);
-    else if (name === figure.name) throw new Error(`There is no “${given}” here, only ${Object.keys(settings).join(", ")}.`);
+    else if (name === figure.name)
+      throw new Error(`Unknown control “${given}”. Use one of: ${Object.keys(settings).join(", ")}.`);
   }
   return { settings, bet };
 }
 
 function allowed({ name, options, low, high }, value) {
   if (options) {
-    if (!(value in options)) throw new Error(`${name}=${value} is not allowed: ${Object.keys(options).join(", ")} are.`);
+    if (!(value in options))
+      throw new Error(`${name}=${value} is invalid. Use one of: ${Object.keys(options).join(", ")}.`);
     return value;
   }
   if (value === "" || !(Number(value) >= low && Number(value) <= high))
-    throw new Error(`${name}=${value} is not allowed: it is from ${low} to ${high}.`);
+    throw new Error(`${name}=${value} is invalid. Use a number from ${low} to ${high}.`);
   return Number(value);
 }
 
