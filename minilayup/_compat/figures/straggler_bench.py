@@ -14,7 +14,7 @@ from matplotlib.figure import SubFigure
 from ...course.figures.controls import Number, Prediction
 from ...course.figures.figure import Data, Figure
 from ...experiments import theory
-from ...experiments.measure import computed
+from ...experiments.measure import batch_intervals
 from ...runtime.results import observers, plotting
 from ...runtime.results.table import Table
 from ...runtime.results.trace import Trace
@@ -29,9 +29,9 @@ Spans = list[tuple[float, float]]  # Start and end of each batch in seconds.
 
 def draw_durations(worker: int, factor: float, jitter: float, seed: int = 0) -> Iterator[float]:
     """Yield the durations of a worker's batches in seconds, drawn exactly as on the virtual clock."""
-    rng = observers.source(worker, seed)
+    rng = observers.make_jitter_rng(worker, seed)
     while True:
-        yield sum(factor * cost * observers.jitter(rng, jitter) for cost in PASSES)
+        yield sum(factor * cost * observers.draw_jitter(rng, jitter) for cost in PASSES)
 
 
 def schedule(
@@ -63,7 +63,7 @@ def schedule(
 
 def lanes(trace: Trace) -> list[Spans]:
     """Return the start and end time of every batch of each worker in a run's trace."""
-    return list(computed(trace).values())
+    return list(batch_intervals(trace).values())
 
 
 class StragglerBench(Figure):

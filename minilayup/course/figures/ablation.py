@@ -92,7 +92,7 @@ class Ablation(Figure):
             [plotting.line(self._axes, k, marker="", linewidth=0.6) for _ in ("lowest", "highest")] for k in range(5)
         ]
         self._ends = [
-            self._axes.plot([], [], color=plotting.COLOURS[k], marker=plotting.MARKERS[k])[0] for k in range(5)
+            self._axes.plot([], [], color=plotting.COLORS[k], marker=plotting.MARKERS[k])[0] for k in range(5)
         ]
         self._baseline_label = self._axes.text(0, 0, "one thread", va="top", ha="right")
 

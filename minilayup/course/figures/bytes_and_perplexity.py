@@ -105,7 +105,7 @@ class BytesAndPerplexity(Figure):
                 [],
                 [],
                 plotting.MARKERS[series.style],
-                color=plotting.COLOURS[series.style],
+                color=plotting.COLORS[series.style],
                 markersize=6,
                 fillstyle=series.fill,
             )

@@ -152,7 +152,7 @@ def summarize_ratios(ratios: Sequence[float | None], times: float) -> Data:
 
 def render_card(data: Data, caption: str) -> str:
     """Render a claim card as an HTML ``<figure>``. See `CardArtists.update` for the contents of ``data``."""
-    with plotting.DRAWING, matplotlib.rc_context(plotting.STYLE):
+    with plotting.DRAW_LOCK, matplotlib.rc_context(plotting.STYLE):
         canvas = plotting.canvas(*ClaimCard.size)
         CardArtists(canvas).update(data)
     svg = plotting.render(canvas, caption, "Card")
@@ -170,13 +170,13 @@ class CardArtists:
         axes.xaxis.set_minor_locator(NullLocator())
         axes.xaxis.set_major_formatter("{x:g}")
 
-        axes.axvline(1, color=plotting.COLOURS[4], linewidth=0.8)
-        self._claimed = axes.axvline(1, color=plotting.COLOURS[1], linestyle="--")
+        axes.axvline(1, color=plotting.COLORS[4], linewidth=0.8)
+        self._claimed = axes.axvline(1, color=plotting.COLORS[1], linestyle="--")
         self._claimed_label = axes.text(1, 0, "claimed", va="bottom")
         self._dots = plotting.line(axes, 0, linestyle="")
         self._missing_labels = [axes.text(0, 0, "never arrived", va="center", visible=False) for _ in range(8)]
-        self._span = axes.plot([], [], color=plotting.COLOURS[2], linewidth=2, marker="|", markersize=12)[0]
-        self._mean = axes.plot([], [], "D", color=plotting.COLOURS[2], markersize=8)[0]
+        self._span = axes.plot([], [], color=plotting.COLORS[2], linewidth=2, marker="|", markersize=12)[0]
+        self._mean = axes.plot([], [], "D", color=plotting.COLORS[2], markersize=8)[0]
         self._summary = [canvas.text(0.78, y, "", va="top") for y in (0.86, 0.68, 0.5, 0.32)]
 
     def update(self, data: Data) -> None:

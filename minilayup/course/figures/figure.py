@@ -193,7 +193,7 @@ class Figure(ABC):
 
     def svg(self) -> str:
         """Render the plot as inline SVG, with the title and `text` as its accessible name."""
-        with plotting.DRAWING, matplotlib.rc_context(plotting.STYLE):
+        with plotting.DRAW_LOCK, matplotlib.rc_context(plotting.STYLE):
             if self._canvas is None:
                 self._create_canvas()
             assert self._canvas is not None
@@ -214,7 +214,7 @@ class Figure(ABC):
 
     def alone(self) -> str:
         """Render the plot as a standalone SVG document with a white background."""
-        return plotting.alone(self.svg())
+        return plotting.to_standalone(self.svg())
 
     def _create_canvas(self) -> None:
         width, height = self.size
@@ -239,8 +239,8 @@ class Figure(ABC):
         unit = answer.unit if isinstance(answer, Number) else ""
         axes.set_xlabel(f"{answer.label}, {unit}" if unit else answer.label)
 
-        self._prediction_marker = axes.plot([], [], "v", color=plotting.COLOURS[1], markersize=9, clip_on=False)[0]
-        self._outcome_marker = axes.plot([], [], "o", color=plotting.COLOURS[0], markersize=7, clip_on=False)[0]
+        self._prediction_marker = axes.plot([], [], "v", color=plotting.COLORS[1], markersize=9, clip_on=False)[0]
+        self._outcome_marker = axes.plot([], [], "o", color=plotting.COLORS[0], markersize=7, clip_on=False)[0]
         self._strip_figure = lower
 
     def _update_strip(self) -> None:

@@ -116,12 +116,12 @@ class SimulatedRun:
         self.timings: list[BatchTimes] = []
         self._seconds = seconds
         self._remaining = iter(range(batches))
-        self._rngs = [observers.source(index, seed) for index in range(programs)]
+        self._rngs = [observers.make_jitter_rng(index, seed) for index in range(programs)]
 
     def replica(self) -> None:
         """Return None, because the simulation has no weights."""
 
-    def view(self, *_: Any) -> SimulatedView:
+    def view(self, *args: Any, **kwargs: Any) -> SimulatedView:
         """Create a simulated view for the pool."""
         return SimulatedView(self)
 
@@ -132,7 +132,7 @@ class SimulatedRun:
     def work(self, phase: str) -> None:
         """Advance the clock by the jittered duration of a ``"forward"`` or ``"backward"`` pass."""
         rng = self._rngs[self.clock.program.index]
-        self.clock.sleep(self._seconds[phase] * observers.jitter(rng, JITTER))
+        self.clock.sleep(self._seconds[phase] * observers.draw_jitter(rng, JITTER))
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import SubFigure
 
 from ...runtime.results import plotting
-from ...runtime.results.plotting import Place
+from ...runtime.results.plotting import Position
 from ...runtime.results.table import Table
 from ...topology import TOPOLOGIES, peers_of
 from .controls import Choice, Number, Prediction
@@ -106,7 +106,7 @@ class GossipGraph(Figure):
 
         mean.set(title="Worker 0 in the mean model", ylabel="%", xlim=(0, STEPS + 8), ylim=(0, 75))
         mean.set_yticks([0, 20, 40, 60])
-        fair = mean.axhline(FAIR_SHARE, color=plotting.COLOURS[4], linestyle="--", linewidth=1.2, label="fair: 12.5 %")
+        fair = mean.axhline(FAIR_SHARE, color=plotting.COLORS[4], linestyle="--", linewidth=1.2, label="fair: 12.5 %")
         self._mean = plotting.line(mean, 0, marker="", linewidth=2.2)
         self._ends = plotting.line(
             mean, 0, f"ends of {DRAWS} draws", marker="_", linestyle="", markersize=8, markeredgewidth=2
@@ -134,15 +134,15 @@ class GossipGraph(Figure):
         axes.set(xlim=(-1.82, 1.82), ylim=(-1.9, 1.55))
         axes.axis("off")
         self._axes = axes
-        self._edges = axes.plot([], [], color=plotting.COLOURS[4], linewidth=0.8)[0]
-        self._paths = axes.plot([], [], color=plotting.COLOURS[3], linewidth=2.5)[0]
+        self._edges = axes.plot([], [], color=plotting.COLORS[4], linewidth=0.8)[0]
+        self._paths = axes.plot([], [], color=plotting.COLORS[3], linewidth=2.5)[0]
 
         style: dict[str, Any] = {"linestyle": "none", "markersize": 13}
         self._nodes = {
-            name: axes.plot([], [], plotting.MARKERS[k], color=plotting.COLOURS[k], **style)[0]
+            name: axes.plot([], [], plotting.MARKERS[k], color=plotting.COLORS[k], **style)[0]
             for name, k in (("less", 0), ("more", 1), ("fair", 2))
         }
-        self._in_flight = axes.plot([], [], "D", color=plotting.COLOURS[3], markersize=7)[0]
+        self._in_flight = axes.plot([], [], "D", color=plotting.COLORS[3], markersize=7)[0]
         self._lost = axes.plot([], [], "x", color=plotting.INK, markersize=10, markeredgewidth=2.5)[0]
         self._labels = [axes.text(0, 0, "", ha="center", va="center", fontsize=9) for _ in range(WORKERS)]
         legend = "● less than fair, ▲ nearly fair, ■ more, ◆ message, ✕ lost"
@@ -226,7 +226,7 @@ def _describe_step(states: list[State], step: int) -> str:
     return f"Step {step}: worker {i} still waits for an answer"  # Only pairwise averaging waits for replies.
 
 
-def _layout_nodes(graph: str) -> list[Place]:
+def _layout_nodes(graph: str) -> list[Position]:
     """Arrange the workers in a circle. In a star, worker 0 moves from the bottom position to the center."""
     angles = [math.pi / 2 - 2 * math.pi * k / WORKERS for k in range(WORKERS)]
     circle = [(math.cos(angle), math.sin(angle)) for angle in angles]
@@ -234,7 +234,7 @@ def _layout_nodes(graph: str) -> list[Place]:
     return [(0.0, 0.0), *circle[half + 1 :], *circle[:half]] if graph == "star" else circle
 
 
-def _trace_packet(packet: Data, positions: list[Place]) -> tuple[Place, Place]:
+def _trace_packet(packet: Data, positions: list[Position]) -> tuple[Position, Position]:
     """Return the segment that a message has traveled: one third of its edge, then two thirds."""
     (x, y) = positions[packet["from"]]
     (to_x, to_y) = positions[packet["to"]]
@@ -242,5 +242,5 @@ def _trace_packet(packet: Data, positions: list[Place]) -> tuple[Place, Place]:
     return (x, y), (x + share * (to_x - x), y + share * (to_y - y))
 
 
-def _unzip(positions: list[Place]) -> tuple[list[float], list[float]]:
+def _unzip(positions: list[Position]) -> tuple[list[float], list[float]]:
     return [x for x, _ in positions], [y for _, y in positions]

@@ -142,23 +142,23 @@ class PassTimer:
             observer = run.observer
             assert isinstance(observer, Recorder)
             self._clock = run.clock
-            began = observer.began
-            ended = observer.ended
+            record_start = observer.on_pass_start
+            record_end = observer.on_pass_end
 
             def on_start(view: View, kind: str) -> None:
                 self._cpu_start = min(self._cpu_start, time.process_time())
-                began(view, kind)
+                record_start(view, kind)
                 self._mark(view, kind)
 
             def on_end(view: View, kind: str) -> None:
                 if kind == "forward":
-                    observer.through(view)  # Record the computation before a straggler's added delay.
+                    observer.finish_forward(view)  # Record the computation before a straggler's added delay.
                 self._mark(view, kind)
                 self.cpu_seconds = time.process_time() - self._cpu_start
-                ended(view, kind)
+                record_end(view, kind)
 
-            observer.began = on_start  # type: ignore[method-assign]
-            observer.ended = on_end  # type: ignore[method-assign]
+            observer.on_pass_start = on_start  # type: ignore[method-assign]
+            observer.on_pass_end = on_end  # type: ignore[method-assign]
             return method.programs(run)
 
         instrumented = copy.copy(method)

@@ -192,7 +192,7 @@ class LiveRun:
         self._box = w.VBox([title, buttons, self._plot, self._status])
         self._box.add_class("minilayup-live")
 
-        with plotting.DRAWING, matplotlib.rc_context(plotting.STYLE):
+        with plotting.DRAW_LOCK, matplotlib.rc_context(plotting.STYLE):
             self._canvas = plotting.canvas(7.2, 2.6)
             left, right = self._canvas.subplots(1, 2, gridspec_kw={"bottom": 0.2, "left": 0.1, "right": 0.98})
             left.set(title="Training loss", xlabel="seconds", xlim=(0, self.seconds))

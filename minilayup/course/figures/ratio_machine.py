@@ -161,7 +161,7 @@ class RatioMachine(Figure):
 
     def _create_series(self, axes: Any) -> dict[str, Any]:
         """Create one panel's closed-form, simulated and measured series, error bars and selection ring."""
-        spread = axes.plot([], [], "-", color=plotting.COLOURS[1], linewidth=1.2)[0]
+        spread = axes.plot([], [], "-", color=plotting.COLORS[1], linewidth=1.2)[0]
         return {
             "closed": plotting.line(axes, 0, "closed form", marker="", linewidth=1.8),
             "virtual": plotting.line(axes, 2, "virtual clock", linestyle="", markersize=6, markerfacecolor="none"),
@@ -177,8 +177,8 @@ class RatioMachine(Figure):
         axes.set_xticks(list(BACKWARDS))
         axes.yaxis.set_major_locator(MaxNLocator(4, steps=[1, 2, 5, 10]))
 
-        self._core_line = axes.plot([0.6, 6.4], [0, 0], color=plotting.COLOURS[4], linewidth=1, linestyle=":")[0]
-        self._forward_line = axes.plot([0.6, 6.4], [0, 0], color=plotting.COLOURS[4], linewidth=1, linestyle=":")[0]
+        self._core_line = axes.plot([0.6, 6.4], [0, 0], color=plotting.COLORS[4], linewidth=1, linestyle=":")[0]
+        self._forward_line = axes.plot([0.6, 6.4], [0, 0], color=plotting.COLORS[4], linewidth=1, linestyle=":")[0]
         above: dict[str, Any] = {"xytext": (0, 8), "textcoords": "offset points", "ha": "right", "fontsize": 9}
         self._core_label = axes.annotate("", (6.4, 0), **above)
         self._forward_label = axes.annotate("", (6.4, 0), **above)

@@ -157,10 +157,10 @@ class Scheduler(Figure):
         for row, thread in enumerate("BA"):
             axes.text(-0.2, row, thread, ha="right", va="center")
 
-        self._write_lines = [axes.plot([], [], ":", color=plotting.COLOURS[k], linewidth=1.5)[0] for k in (0, 1)]
+        self._write_lines = [axes.plot([], [], ":", color=plotting.COLORS[k], linewidth=1.5)[0] for k in (0, 1)]
         self._windows = [plotting.Bars(axes, k, height=0.44, hollow=True) for k in (0, 1)]
         self._marks = {
-            (thread, kind): axes.plot([], [], marker, color=plotting.COLOURS[k], markersize=size)[0]
+            (thread, kind): axes.plot([], [], marker, color=plotting.COLORS[k], markersize=size)[0]
             for k, thread in enumerate("AB")
             for kind, marker, size in (("read", "o", 6), ("compute", ".", 4), ("write", "s", 7))
         }
@@ -180,9 +180,9 @@ class Scheduler(Figure):
         """Create the curve of the shared weight and a reference curve for sequential updates."""
         axes.set(xlim=(0.3, MAX_MOVES + 0.7), ylim=(0, 88), yticks=[0, 32, 64])
         axes.xaxis.set_major_locator(FixedLocator([1, 6, 12, 18]))
-        self._sequential = axes.plot([], [], color=plotting.COLOURS[4], linestyle="--", drawstyle="steps-post")[0]
-        self._w = axes.plot([], [], color=plotting.COLOURS[2], drawstyle="steps-post", linewidth=2)[0]
-        self._dots = [axes.plot([], [], "s", color=plotting.COLOURS[k], markersize=6)[0] for k in (0, 1)]
+        self._sequential = axes.plot([], [], color=plotting.COLORS[4], linestyle="--", drawstyle="steps-post")[0]
+        self._w = axes.plot([], [], color=plotting.COLORS[2], drawstyle="steps-post", linewidth=2)[0]
+        self._dots = [axes.plot([], [], "s", color=plotting.COLORS[k], markersize=6)[0] for k in (0, 1)]
         self._values = [axes.text(0, 0, "", fontsize=9) for _ in range(MAX_MOVES // 3)]
         axes.text(
             MAX_MOVES + 0.7,

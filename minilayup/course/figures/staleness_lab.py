@@ -161,7 +161,7 @@ class StalenessLab(Figure):
                 "linestyle": "-" if k == 0 else plotting.DASHES[k],
                 "linewidth": 2.2 if k == 0 else 1.3,
             }
-            chart.plot(taus, [threshold(tau) for tau in taus], color=plotting.COLOURS[k], **style)
+            chart.plot(taus, [threshold(tau) for tau in taus], color=plotting.COLORS[k], **style)
         chart.text(8.9, 0.102, "border", fontsize=9, fontweight="bold")
         chart.text(5.2, 0.75, "border if staleness were noise", fontsize=9)
         chart.text(-0.4, 0.0225, "▲ measured: a perceptron\nwith 1 to 16 workers", fontsize=9)
@@ -173,14 +173,14 @@ class StalenessLab(Figure):
             [r["staleness"] for r in rows],
             [2 * r["relative"] for r in rows],
             plotting.MARKERS[2],
-            color=plotting.COLOURS[2],
+            color=plotting.COLORS[2],
             markersize=7,
             linestyle="none",
         )
         for row in rows:  # Error bars span the range of the seeds.
             low = 2 * min(row["relatives"])
             high = 2 * max(row["relatives"])
-            chart.plot([row["staleness"]] * 2, [low, high], color=plotting.COLOURS[2], linewidth=1.2)
+            chart.plot([row["staleness"]] * 2, [low, high], color=plotting.COLORS[2], linewidth=1.2)
             chart.text(row["staleness"] + 0.3, 2.15 * row["relative"], f"{row['workers']}", fontsize=9)
 
         if self._user_points:
@@ -189,7 +189,7 @@ class StalenessLab(Figure):
                 delays,
                 [2 * rate for rate in rates],
                 plotting.MARKERS[3],
-                color=plotting.COLOURS[3],
+                color=plotting.COLORS[3],
                 markersize=8,
                 linestyle="none",
             )

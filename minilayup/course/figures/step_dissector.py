@@ -114,7 +114,7 @@ class StepDissector(Figure):
         memory.locator_params(nbins=5)
         memory.locator_params("y", nbins=2)
         self._live = plotting.line(memory, 3, marker="", linestyle="-", drawstyle="steps-post", linewidth=2)
-        self._peak = memory.plot([], [], "v", color=plotting.COLOURS[1], markersize=8)[0]
+        self._peak = memory.plot([], [], "v", color=plotting.COLORS[1], markersize=8)[0]
         self._cursors = [
             axes.axvline(0, color=plotting.INK, linestyle=":", linewidth=1.4) for axes in (timeline, memory)
         ]
@@ -125,15 +125,15 @@ class StepDissector(Figure):
         """Create the panel with one labeled backward-to-forward ratio per model."""
         rows = len(self._names)
         reference = plotting.segments(((2, k - 0.22), (2, k + 0.22)) for k in range(rows))
-        axes.plot(*reference, color=plotting.COLOURS[4], linestyle="--")
+        axes.plot(*reference, color=plotting.COLORS[4], linestyle="--")
         axes.set(ylim=(rows - 0.3, -0.75), title="Backward ÷ forward", yticks=[])
         axes.set_xlabel("● time  ◇ operations")
         axes.spines["left"].set_visible(False)
 
-        self._spread = axes.plot([], [], "-", color=plotting.COLOURS[0], linewidth=3)[0]
-        (self._flops,) = axes.plot([], [], "D", color=plotting.COLOURS[3], markersize=6, markerfacecolor="none")
-        (self._others,) = axes.plot([], [], "o", color=plotting.COLOURS[0], markersize=6)
-        (self._chosen,) = axes.plot([], [], "o", color=plotting.COLOURS[0], markersize=10)
+        self._spread = axes.plot([], [], "-", color=plotting.COLORS[0], linewidth=3)[0]
+        (self._flops,) = axes.plot([], [], "D", color=plotting.COLORS[3], markersize=6, markerfacecolor="none")
+        (self._others,) = axes.plot([], [], "o", color=plotting.COLORS[0], markersize=6)
+        (self._chosen,) = axes.plot([], [], "o", color=plotting.COLORS[0], markersize=10)
         self._values = [axes.text(0, k - 0.44, "", va="center", fontsize=9) for k in range(rows)]
 
     def update(self, data: Data) -> None:

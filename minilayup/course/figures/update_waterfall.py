@@ -100,7 +100,7 @@ class UpdateWaterfall(Figure):
             [], [], "^", color=plotting.INK, fillstyle="none", label="thread 2 reads, without it"
         )[0]
         self._fresh_reads = left.plot(
-            [], [], "^", color=plotting.COLOURS[2], clip_on=False, label="thread 2 reads, first with it"
+            [], [], "^", color=plotting.COLORS[2], clip_on=False, label="thread 2 reads, first with it"
         )[0]
         self._age_waits = plotting.Bars(right, 1)
         self._age_read_waits = plotting.Bars(right, 2)

@@ -1,6 +1,6 @@
 """Fixtures for ``make test-browser``. The tests are skipped without Playwright or Chromium.
 
-Each pytest process has its own JupyterLab, Chromium and copy of the notebooks. Tests that share an open notebook form an
+Each pytest process has its own JupyterLab, Chromium and copy of the notebooks. Tests that share a notebook form an
 ``xdist_group``, so with ``--dist loadgroup`` they run in order on one worker and the notebook runs once.
 """
 

@@ -95,7 +95,8 @@ TEXT_COLORS = """figure => {
     let behind = label;
     while (behind.parentElement && !(behind instanceof HTMLElement && opaque(getComputedStyle(behind).backgroundColor)))
       behind = behind.parentElement;
-    found.add(JSON.stringify([foreground, shape ? getComputedStyle(shape).fill : getComputedStyle(behind).backgroundColor]));
+    const background = shape ? getComputedStyle(shape).fill : getComputedStyle(behind).backgroundColor;
+    found.add(JSON.stringify([foreground, background]));
   }
   return [...found].map(JSON.parse);
 }"""

@@ -49,8 +49,8 @@ class FakeGPUView(GPUView):
 
     forward = View.forward
     backward = View.backward
-    know = View.know
-    _written = View._written
+    report_loss = View.report_loss
+    _finish_batch = View._finish_batch
 
 
 @pytest.fixture
