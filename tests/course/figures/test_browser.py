@@ -93,6 +93,7 @@ def test_lanes_match_virtual_clock(workers, factor):
     assert waits == pytest.approx(1 - busy / (36 * workers))
 
 
+@pytest.mark.slow
 def test_waiting_under_jitter_matches_virtual_clock():
     """Compare the means of long runs, because the two simulations use different RNGs."""
     settings = "{workers: 8, factor: 1, jitter: 0.3, stumble: 0}"

@@ -25,7 +25,7 @@ from tests.course.lessons.lessons import NOTEBOOKS, load
 SVG = "{http://www.w3.org/2000/svg}"
 
 
-# The quick suite draws every figure once and checks the behavior they inherit on these two.
+# The quick suite draws each figure that needs no training, and checks the inherited behavior on these two.
 QUICK = ("00 sampler", "03")
 CASES = {key: pytest.param(key, marks=[] if key in QUICK else pytest.mark.slow) for key in FIGURES}
 
@@ -192,7 +192,7 @@ def test_widget_reveals_plot_after_prediction(figure):
     assert description.value != before
 
 
-@pytest.mark.parametrize("key", FIGURES)
+@pytest.mark.parametrize("key", [CASES[key] if cls.trains else key for key, cls in FIGURES.items()])
 def test_labels_are_real_text_of_at_least_12_pixels(figure):
     root = check_svg(figure)
     texts = [element for element in root.iter(f"{SVG}text")]
@@ -211,6 +211,7 @@ def test_lesson_finding_holds(figure, key):
         assert holds(figure.data()), f"{figure.finding} does not hold at: {line}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
 def test_notebook_preview_is_up_to_date(path):
     """Compare the alt text with the figure's description. Run ``make figures`` if they differ."""

@@ -59,6 +59,7 @@ def test_prediction_run_ends_at_expected_consensus():
     assert max(values) - min(values) < 0.005
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", ["star", "ring", "complete"])
 def test_mean_consensus_matches_expected_influence(graph):
     script = f"""Array.from({{length: 2000}}, (_, draw) => {{

@@ -92,10 +92,12 @@ while not (live._losses and live._plot.value):
 """
 
 
+@pytest.mark.slow
 def test_constructor_starts_no_thread(kernel):
     assert kernel.run("print(live_threads())") == "[]"
 
 
+@pytest.mark.slow
 def test_trains_in_background_until_stopped(kernel):
     kernel.run("live.start()")
     kernel.run(WAIT_FOR_PLOT)
@@ -106,6 +108,7 @@ def test_trains_in_background_until_stopped(kernel):
     assert "samples" in kernel.run("print(live._status.value)")
 
 
+@pytest.mark.slow
 def test_second_run_and_measurement_are_rejected_while_running(kernel):
     kernel.run("live.start()")
     kernel.run("other = figures.LiveRun(task, lu.SGD())")
@@ -117,12 +120,14 @@ def test_second_run_and_measurement_are_rejected_while_running(kernel):
     assert kernel.run("print(live_threads())") == "[]"
 
 
+@pytest.mark.slow
 def test_rerunning_cell_stops_run(kernel):
     kernel.run("first = live; live.start()")
     kernel.run(CREATE_RUN)
     assert kernel.run("print(first.running, first is live, live_threads())") == "False False []"
 
 
+@pytest.mark.slow
 def test_interrupting_wait_stops_run(kernel):
     kernel.run("live.start()")
     kernel.run(WAIT_FOR_PLOT)
@@ -136,11 +141,20 @@ def test_interrupting_wait_stops_run(kernel):
     assert kernel.run("print(live_threads(), live.result.samples > 0)") == "[] True"
 
 
+@pytest.mark.slow
 def test_error_is_displayed_and_reraised_by_wait(kernel):
     kernel.run("live = figures.LiveRun(task, lu.Hogwild(2), lr=1e6); live.start()")
     assert kernel.collect(kernel.submit("live.wait()"))[1] == "Diverged"
     assert "Diverged" in kernel.run("print(live._status.value)")
     assert kernel.run("print(live_threads())") == "[]"
+
+
+def test_start_and_stop_work_without_kernel():
+    live = figures.LiveRun(lu.tasks.quadratic(), lu.SGD(), seconds=600)
+    live.start()
+    live.stop()
+    assert not live.running
+    assert isinstance(live.wait(), lu.Result)
 
 
 def test_non_finite_loss_is_not_plotted():
@@ -152,6 +166,7 @@ def test_non_finite_loss_is_not_plotted():
     assert "training loss 2.00" in live._status.value
 
 
+@pytest.mark.slow
 def test_kernel_shutdown_stops_run(kernel):
     kernel.run("live.start()")
     kernel.run(WAIT_FOR_PLOT)

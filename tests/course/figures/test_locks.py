@@ -25,7 +25,9 @@ def task():
     return replace(cnn, test=cnn.test.batch(torch.arange(1)))
 
 
-@pytest.mark.parametrize("name", METHODS)
+@pytest.mark.parametrize(
+    "name", [name if name == "fa" else pytest.param(name, marks=pytest.mark.slow) for name in METHODS]
+)
 def test_stored_schedule_matches_virtual_clock(task, name):
     assert SCHEDULES[name] == schedule(task, name)
 

@@ -104,7 +104,11 @@ def sample_simulation(settings, times, expression):
     )
 
 
-@pytest.mark.parametrize("settings", SETTINGS, ids=lambda settings: " ".join(map(str, settings.values())))
+@pytest.mark.parametrize(
+    "settings",
+    [case if case["forward"] == 1 else pytest.param(case, marks=pytest.mark.slow) for case in SETTINGS],
+    ids=lambda settings: " ".join(map(str, settings.values())),
+)
 def test_simulation_matches_virtual_clock(settings):
     observed = {}
     events = trace_virtual_run(observed, **settings)

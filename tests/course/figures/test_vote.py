@@ -60,6 +60,7 @@ def test_contributions_match_library_for_same_steps(rule, slow):
     assert effective == pytest.approx(ballot.counted(run), rel=1e-4)  # The library uses float32.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", [1, 4, 10])
 def test_step_times_match_virtual_clock(slow):
     _, steps = run_ballot("pair average", slow, 120)
@@ -75,6 +76,7 @@ def test_step_times_match_virtual_clock(slow):
     assert actual == [pytest.approx(until), executed]
 
 
+@pytest.mark.slow
 def test_long_run_contributions_depend_on_exchange_rule():
     """Check that averaging and divided steps count each step once, while push-sum weights workers almost equally."""
     run = """["pair average", "push-sum", "push-sum, divided step"].map(rule => {
