@@ -10,7 +10,7 @@ import numpy as np
 
 from ..exercise import Asked, Exercise, Verdict, is_number
 from ..figures.claims import SEEN, Claim, Register, measure
-from ..figures.verdict import half_width, in_words, verdict
+from ..figures.verdict import describe_verdict, half_width, verdict
 
 
 # -- 99.1 --------------------------------------------------------------------------------------------------------------
@@ -102,7 +102,7 @@ def _replicate(expected: str, answer: dict[str, Claim]) -> Verdict:
     for predicted, claim in answer.items():
         replication = register.write(replace(claim, seeds=range(FIRST_SEED, FIRST_SEED + len(claim.seeds))))
         ratios = measure(replication)
-        summaries.append(f"{claim.condition}: {in_words(ratios, claim.times)}")
+        summaries.append(f"{claim.condition}: {describe_verdict(ratios, claim.times)}")
         outcome = verdict(ratios, claim.times)
         if outcome == predicted or hint:
             continue

@@ -2,9 +2,9 @@
 
 import torch
 import torch.nn.functional as F
+from minilayup.figures.straggler_bench import SECONDS, done, lanes, schedule
 
 import minilayup as lu
-from minilayup._compat.figures.straggler_bench import SECONDS, done, lanes, schedule
 
 SEEDS = (0, 1, 2)
 

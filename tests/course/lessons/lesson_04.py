@@ -7,7 +7,7 @@ from typing import Any
 
 from minilayup import theory
 from minilayup.course.figures.figure import Data
-from minilayup.course.figures.staleness_lab import noisy_descent, wave
+from minilayup.course.figures.staleness_lab import analyze_delay, noisy_descent
 
 SEEDS = range(20)
 
@@ -49,7 +49,7 @@ FINDINGS: list[tuple[str, Callable[[Data], bool]]] = [
     ("StalenessLab tau=8 a=0.3", _delay_diverges_but_noise_converges),
     ("StalenessLab tau=8 a=0.3", _threshold_is_sharp),
     ("StalenessLab tau=3 a=0.3", lambda data: data["stable"] and abs(data["path"][-1]) < 0.2),
-    ("StalenessLab tau=0 a=0.3", lambda data: data["border"] == 2 and abs(wave(1.99, 0)[0] - 0.99) < 1e-9),
+    ("StalenessLab tau=0 a=0.3", lambda data: data["border"] == 2 and abs(analyze_delay(1.99, 0)[0] - 0.99) < 1e-9),
     ("StalenessLab tau=8 a=0.3", _measured_rates_follow_threshold),
 ]
 
