@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 
+import pytest
 import torch
 import torch.nn.functional as F
 from hypothesis import given, settings
@@ -241,6 +242,7 @@ def test_in_process_engines_match_torch_optim(scenario, method, engine):
     assert_same_state(train_with_minilayup(scenario, engine, method), train_with_torch_optim(scenario))
 
 
+@pytest.mark.slow
 @deterministic_settings(max_examples=8)
 @given(SCENARIOS, ONE_WORKER)
 def test_process_engine_matches_torch_optim(scenario, method):

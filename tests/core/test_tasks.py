@@ -60,6 +60,7 @@ def test_fashion_mnist_supports_each_model(model: str) -> None:
     assert 0.5 < loss.item() < 10
 
 
+@pytest.mark.slow
 def test_cnn_learns_fashion_mnist() -> None:
     torch.manual_seed(0)
     task = tasks.fashion_mnist("cnn")
@@ -119,6 +120,7 @@ def test_built_in_tasks_are_picklable() -> None:
 # Text tasks
 
 
+@pytest.mark.slow
 def test_small_gpt_learns_python_source() -> None:
     task = tasks.python_source("small-gpt")
     assert len(task.train) == 4_375

@@ -286,10 +286,7 @@ def test_trained_model_survives_an_evaluation_error(tmp_path):
     assert has_same_state(result.model, train_with_torch_optim(make_mlp()))
     assert math.isnan(result.score)
     assert not math.isnan(result.points[0].score)
-    assert (
-        "the model is trained, and is in .model, but could not be scored: MemoryError: out of memory"
-        in result.summary()
-    )
+    assert ".model, but evaluation failed: MemoryError: out of memory" in result.summary()
     assert max(calls) == BATCH
     resumed = lu.resume(
         file, samples=2 * STEPS * BATCH, task=make_task(make_mlp, accuracy=lu.tasks.classification_accuracy)
@@ -371,7 +368,10 @@ def test_drift_supports_complex_and_half_precision_weights():
 
 @pytest.mark.parametrize("engine", ["threads", "virtual"])
 def test_concurrent_runs_are_initialized_from_their_seeds(engine):
-    deep = make_task(lambda: nn.Sequential(nn.Linear(6, 8), *(nn.Linear(8, 8) for _ in range(20)), nn.Linear(8, 3)))
+    deep = make_task(
+        lambda: nn.Sequential(nn.Linear(6, 8), *(nn.Linear(8, 8) for _ in range(20)), nn.Linear(8, 3)),
+        test=(X[:BATCH], Y[:BATCH]),
+    )
     options = {"samples": 4 * BATCH, "engine": engine, "rule": lu.rules.SGD(0.0)}
     with ThreadPoolExecutor(4) as pool:
         concurrent = list(pool.map(lambda seed: train(deep, **options, seed=seed).model, [0, 1] * 4))

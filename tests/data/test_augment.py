@@ -44,9 +44,9 @@ def test_each_image_is_a_random_crop_with_a_random_flip():
 def test_augmentation_depends_only_on_seed_and_index():
     batch = make_batch()
     expected = flip_and_crop(batch, 3, 7)[0]
-    state = torch.rng.get_rng_state()
+    state = torch.random.get_rng_state()
     assert torch.equal(expected, flip_and_crop(copy.deepcopy(batch), 3, 7)[0])
-    assert torch.equal(state, torch.rng.get_rng_state())
+    assert torch.equal(state, torch.random.get_rng_state())
     assert torch.equal(batch[0], make_batch()[0])
     assert not torch.equal(expected, flip_and_crop(batch, 3, 8)[0])
     assert not torch.equal(expected, flip_and_crop(batch, 4, 7)[0])

@@ -58,6 +58,7 @@ def test_fashion_mnist_license_is_bundled() -> None:
 
 
 @pytest.mark.skipif(not ORIGINALS.is_dir(), reason=f"the original files are not in {ORIGINALS}")
+@pytest.mark.slow
 def test_fashion_mnist_subset_is_reproducible(tmp_path: Path) -> None:
     script = import_subset_script()
     arrays = script.subset(ORIGINALS)

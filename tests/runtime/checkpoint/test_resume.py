@@ -47,7 +47,7 @@ METHODS = {
 
 
 def make_task():
-    """Create a random four-class task with BatchNorm and dropout. The initial weights differ resumed calls."""
+    """Create a random four-class task with BatchNorm and dropout. The initial weights differ between calls."""
     rng = torch.Generator().manual_seed(0)
     x = torch.randn(400, 12, generator=rng)
     y = torch.randint(4, (400,), generator=rng)
