@@ -1,8 +1,14 @@
-"""One rank's part of a run of several ranks, as torchrun starts it.  Prints "training" once it does, then what came of
-it as JSON.
+"""One rank of a multi-node test run, which prints a JSON report: ``python rank_run.py METHOD [name=JSON ...]``.
 
-main(METHOD, option=value, …), or python rank_run.py METHOD …: options of `lu.train`, of the engine, "fault" (of rank
-"at"), "resume", "width" of the model.
+The options are those of `lu.train` and `lu.Torchrun`, and:
+
+* ``width``: Hidden size of the model.
+* ``resume``: Path of a checkpoint to resume.
+* ``fault``: A fault from `inject_fault`.
+* ``victim``: The rank that gets the fault.
+
+Faults depend only on progress. The victim fails at its step `FAULT_STEP`. A run with a fault has no budget that it
+could use up, so the other ranks cannot finish first. They stop `RECOVERY_STEPS` steps after they detect the failure.
 """
 
 import gc
@@ -23,96 +29,144 @@ import fault_task
 import torch
 
 import minilayup as lu
+from minilayup.gossip import EXCHANGES
 from minilayup.methods import BY_NAME
 
-LISTENS = "0A"  # in Linux's table of sockets
-RULES = ("average", "push-sum", "relaxed", "increment", "cumulative")
+FAULT_STEP = 30
+RECOVERY_STEPS = 30
+TCP_LISTEN = "0A"  # The socket state in /proc/net/tcp.
 
 
-def make(name, workers):
-    """A method by name; an exchange rule's name means LayUp with it."""
-    return lu.LayUp(workers, exchange=name) if name in RULES else BY_NAME[name](workers)
+def inject_fault(fault):
+    """Make this process fail. Runs on the worker thread."""
+    match fault:
+        case "kill":
+            signal.raise_signal(signal.SIGKILL)
+        case "hang":
+            threading.Event().wait()
+        case "freeze":
+            signal.raise_signal(signal.SIGSTOP)  # Unlike os.kill, this stops the calling thread before it returns.
+        case "freeze-then-hang":  # Like a gloo collective that keeps waiting for peers that have exited.
+            inject_fault("freeze")
+            inject_fault("hang")
+        case "exception":
+            raise KeyError("injected fault")
+        case "interrupt":
+            os.kill(os.getpid(), signal.SIGINT)
+        case "external":  # The test injects the fault when it reads this line.
+            print_line("ready for the fault")
+        case _:
+            raise ValueError(f"Unknown fault {fault!r}.")
 
 
-def failing(calls, fault, module, batch):
-    """The task's loss, for the first batches; then what ``fault`` says."""
-    if next(calls) > 30:  # not by the clock: on a busy machine that would strike before the ranks have met
-        match fault:
-            case "kill":
-                os.kill(os.getpid(), signal.SIGKILL)
-            case "hang":
-                time.sleep(1e6)
-            case "freeze":
-                os.kill(os.getpid(), signal.SIGSTOP)
-            case "exception":
-                raise KeyError("oh")
-            case "interrupt":
-                os.kill(os.getpid(), signal.SIGINT)
-                time.sleep(0.2)
+def compute_loss_with_fault(steps, fault, module, batch):
+    """Compute the task's loss, and inject ``fault`` at `FAULT_STEP` unless it is None."""
+    step = next(steps)
+    if step == FAULT_STEP and fault is not None:
+        inject_fault(fault)
+    if step > FAULT_STEP:
+        time.sleep(0.01)  # Only saves CPU time while a timeout runs. No outcome depends on it.
     return fault_task.loss(module, batch)
 
 
-def announce(said, run):
-    """Watches a run; says once that it trains."""
-    if run.samples and not said:
-        said.append(True)
-        sys.stdout.write("training\n")
-        sys.stdout.flush()
+class StopAfterRecovery:
+    """A ``watch=`` callback that stops the run once this rank has trained `RECOVERY_STEPS` steps without the victim."""
+
+    def __init__(self, rank, victim):
+        self.rank = rank
+        self.victim = victim
+        self.last_step = None
+
+    def __call__(self, watch):
+        run = watch._run
+        if not run.is_lost[self.victim]:
+            return
+        step = run.replicas[self.rank].batches
+        if self.last_step is None:
+            self.last_step = step + RECOVERY_STEPS
+        if step >= self.last_step:
+            watch.stop()
 
 
-def inside(run, rank):
-    """What a result does not say: this rank's own numbers, and on the rank that leads the masses of all."""
-    own = run.state.args[2]
-    ledger = own.transport.exchange.ledger
+def train(name, rank, *, width=32, resume=None, fault=None, victim=None, **options):
+    """Train with the method called ``name``. The name of an exchange rule selects LayUp with that rule."""
+    torch.manual_seed(0)
+    task = fault_task.task(width)
+    if resume is not None:
+        return lu.resume(resume, task=task, progress=False, **options)
+
+    if fault is not None:
+        task.loss = partial(compute_loss_with_fault, itertools.count(), fault if rank == victim else None)
+        options |= {"seconds": 10**6, "watch": StopAfterRecovery(rank, victim)}
+
+    workers = int(os.environ["WORLD_SIZE"])
+    method = lu.LayUp(workers, exchange=name) if name in EXCHANGES else BY_NAME[name](workers)
+    timeouts = {key: options.pop(key) for key in ("start", "silence", "patience") if key in options}
+    return lu.train(task, method, engine=lu.Torchrun(**timeouts), batch_size=8, progress=False, **options)
+
+
+def summarize(result, rank):
+    """Return the values that tests check, from the result and from this rank's `Run`."""
+    run = next(argument for argument in result.state.args if isinstance(argument, lu.Run))
+    ledger = run.transport.exchange.ledger
+    layers = run.replicas[rank].layers
+    weights = torch.cat([tensor.detach().flatten() for tensor in (*result.model.parameters(), *result.model.buffers())])
     return {
-        "own": own.replicas[rank].layers[0].flat[:200].tolist(),
-        "own_skipped": own.transport.skipped[rank],
-        "mass": [sum(ledger.mass(layer, worker) for worker in range(run.workers)) for layer in range(3)],
+        "samples": result.samples,
+        "updates": result.updates,
+        "seconds": result.seconds,
+        "leader": result.settings["leader"],
+        "lost": result.lost_workers,
+        "lost_messages": result.lost,
+        "masses": result.masses,
+        "merges": result.merges,
+        "scores": [point.score for point in result.points],
+        "drift": result.points[-1].drift,
+        "weights": hashlib.sha256(weights.numpy().tobytes()).hexdigest(),
+        "head": weights[:200].tolist(),
+        "local_head": layers[0].flat[:200].tolist(),
+        "local_skipped": run.transport.skipped[rank],
+        # These two cover all ranks only on the leader.
+        "traced_updates": sum(result.trace.staleness(0).values()),
+        "total_mass": [sum(ledger.mass(layer.index, worker) for worker in range(run.workers)) for layer in layers],
     }
 
 
-def left_over():
-    """What is left of a run in this process: threads, and sockets that listen."""
-    names = [thread.name for thread in threading.enumerate() if thread is not threading.main_thread()]
-    files = [os.readlink(file) for file in glob.glob("/proc/self/fd/*") if os.path.islink(file)]
-    for table in map(Path, glob.glob("/proc/self/net/tcp*")):
-        rows = [line.split() for line in table.read_text().splitlines()]
-        names += [f"port {row[1]}" for row in rows if row[3] == LISTENS and f"socket:[{row[9]}]" in files]
-    return names
+def find_leaks():
+    """Return the threads and listening sockets that remain in this process."""
+    leaks = [thread.name for thread in threading.enumerate() if thread is not threading.main_thread()]
+    open_files = [os.readlink(file) for file in glob.glob("/proc/self/fd/*") if os.path.islink(file)]
+    for table in Path("/proc/self/net").glob("tcp*"):
+        for line in table.read_text().splitlines():
+            _, address, _, state, *_, inode = line.split()[:10]
+            if state == TCP_LISTEN and f"socket:[{inode}]" in open_files:
+                leaks.append(f"port {address}")
+    return leaks
 
 
-def main(method, *options):
-    given = {name: json.loads(value) for name, value in (option.split("=", 1) for option in options)}
-    fault, at, path = given.pop("fault", None), given.pop("at", -1), given.pop("resume", None)
-    rank, ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-    settings = {name: given.pop(name) for name in ("start", "silence", "patience") if name in given}
-    torch.manual_seed(given.pop("model_seed", 0))
-    task = fault_task.task(given.pop("width", 32))
-    if rank == at:
-        task.loss = partial(failing, itertools.count(), fault)
-    said = {"rank": rank}
+def print_line(text):
+    """Print a line with a single write, because other ranks may share the pipe."""
+    sys.stdout.write(text + "\n")
+    sys.stdout.flush()
+
+
+def main(method, *arguments):
+    gc.freeze()  # Scanning PyTorch's own objects would hold the GIL and delay heartbeats.
+    options = {name: json.loads(value) for name, value in (argument.split("=", 1) for argument in arguments)}
+    rank = int(os.environ["RANK"])
+
+    report = {"rank": rank}
     try:
-        if path:
-            run = lu.resume(path, task=task, progress=False, **given)
-        else:
-            engine = lu.Torchrun(**settings)
-            given |= {"batch_size": 8, "progress": False, "watch": partial(announce, [])}
-            run = lu.train(task, make(method, ranks), engine=engine, **given)
-        weights = torch.cat([p.detach().flatten() for p in (*run.model.parameters(), *run.model.buffers())])
-        said |= {
-            "samples": run.samples, "updates": run.updates, "lost": run.lost_workers, "masses": run.masses,
-            "writes": sum(run.trace.staleness(0).values()), "leader": run.settings["leader"],
-            "points": [point.score for point in run.points], "drift": run.points[-1].drift, "lost_puts": run.lost,
-            "weights": hashlib.sha256(weights.numpy().tobytes()).hexdigest(), "merges": run.merges,
-            "head": weights[:200].tolist(), "seconds": run.seconds, **inside(run, rank),
-        }  # fmt: skip
+        result = train(method, rank, **options)  # Kept alive: a result must not hold threads or sockets either.
+        report |= summarize(result, rank)
     except BaseException as error:
-        said |= {"error": type(error).__name__, "text": str(error), "traceback": traceback.format_exc()}
-    if "error" in said:
-        gc.collect()  # the error has held all that its traceback leads to
-    said["left"] = left_over()
-    sys.stdout.write(json.dumps(said) + "\n")  # at once: another rank may write to the same pipe
-    sys.exit("error" in said)
+        report |= {"error": type(error).__name__, "message": str(error), "traceback": traceback.format_exc()}
+    if "error" in report:
+        gc.collect()  # Free the objects that the traceback referenced.
+
+    report["leaks"] = find_leaks()
+    print_line(json.dumps(report))
+    sys.exit("error" in report)
 
 
 if __name__ == "__main__":

@@ -1,76 +1,112 @@
-"""Starts the ranks of a run as torchrun would, without waiting for torchrun itself."""
+"""Start the ranks of a run on the loopback interface as torchrun would, but without its startup time."""
 
 import json
 import signal
 import socket
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from forked import Forked
 
 from minilayup.runtime.multinode.rendezvous import Ranks
 
-LIMIT = 120  # seconds: a run that does not end is a failed test
+LOOPBACK = "127.0.0.1"
+TIMEOUT = 120  # Seconds after which a test counts as hung. Passing tests never wait for it.
 
 
 def free_port():
-    """A port of this machine that nobody uses now."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
+    """Return a TCP port that is currently unused."""
+    with socket.create_server((LOOPBACK, 0)) as server:
         return server.getsockname()[1]
 
 
-def environment(rank, ranks, port):
-    """That of a rank on this machine, as torchrun makes it."""
-    return {"OMP_NUM_THREADS": "1", **Ranks(rank, ranks, rank, ranks, "127.0.0.1", port).environment()}
+def make_local_ranks(rank, world_size, port):
+    """Return the `Ranks` of one process in a single-node run."""
+    return Ranks(rank=rank, ranks=world_size, local=rank, here=world_size, address=LOOPBACK, port=port)
 
 
-def start(ranks, arguments, script="rank_run"):
-    """The processes of all ranks, on this machine.  An argument that is a function gets the rank."""
+def environment(rank, world_size, port):
+    """Return the environment variables that torchrun sets for one process in a single-node run."""
+    return {"OMP_NUM_THREADS": "1", **make_local_ranks(rank, world_size, port).environment()}
+
+
+def map_in_threads(function, items):
+    """Call a function on all items concurrently, as the ranks of a collective must, and return the results."""
+    with ThreadPoolExecutor(len(items)) as pool:
+        return list(pool.map(function, items))
+
+
+def format_options(**options):
+    """Return options as the ``name=JSON`` arguments that ``rank_run.py`` takes."""
+    return [f"{name}={json.dumps(value, default=str)}" for name, value in options.items()]
+
+
+def outcome(world_size, *arguments, script="rank_run", **options):
+    """Run a script's ``main`` on each rank and return one report per rank.
+
+    Args:
+        world_size: Number of ranks.
+        *arguments: Positional arguments for ``main``.
+        script: Name of a module in this folder.
+        **options: Options for ``rank_run.py``. A list holds one value per rank.
+
+    Returns:
+        For each rank, the JSON object on its last output line, plus its exit ``code`` and its ``stderr``.
+    """
     port = free_port()
-    return [
-        Forked(
-            script,
-            [argument(rank) if callable(argument) else argument for argument in arguments],
-            environment(rank, ranks, port),
-        )
-        for rank in range(ranks)
-    ]
-
-
-def outcome(ranks, *arguments, script="rank_run"):
-    """What each rank says of its run: its JSON, its exit code and its standard error."""
-    return collect(start(ranks, arguments, script))
-
-
-def collect(processes):
-    """Wait for all; frozen ones are woken when the others have ended."""
-    told, until = {}, time.monotonic() + LIMIT
+    processes = []
     try:
-        while left := [process for process in processes if process not in told]:
-            if all(map(frozen, left)):
-                for process in left:
-                    process.send_signal(signal.SIGCONT)
-            for process in left:
-                try:
-                    out, err = process.communicate(timeout=0.1)
-                except subprocess.TimeoutExpired:
-                    if time.monotonic() > until:
-                        raise
-                    continue
-                last = (out.splitlines() or [""])[-1]
-                said = json.loads(last) if last.startswith("{") else {}
-                told[process] = {"code": process.returncode, "stderr": err, **said}
+        for rank in range(world_size):
+            rank_options = {name: value[rank] if isinstance(value, list) else value for name, value in options.items()}
+            rank_arguments = [*arguments, *format_options(**rank_options)]
+            processes.append(Forked(script, rank_arguments, environment(rank, world_size, port)))
+        return collect_reports(processes)
     finally:
         for process in processes:
             process.kill()
             process.wait()
-    return [told[process] for process in processes]
 
 
-def frozen(process):
-    """Whether a process is stopped."""
+def collect_reports(processes):
+    """Wait for all processes and return their reports. A frozen process is resumed once the others have exited."""
+    reports = {}
+    deadline = time.monotonic() + TIMEOUT
+    while pending := [process for process in processes if process not in reports]:
+        assert time.monotonic() < deadline, f"{len(pending)} ranks did not exit. The others: {list(reports.values())}"
+        if all(map(is_frozen, pending)):
+            for process in pending:
+                process.send_signal(signal.SIGCONT)
+
+        for process in pending:
+            try:
+                stdout, stderr = process.communicate(timeout=0.1)
+            except subprocess.TimeoutExpired:
+                continue
+            last_line = (stdout.splitlines() or [""])[-1]
+            report = json.loads(last_line) if last_line.startswith("{") else {}
+            reports[process] = {"code": process.returncode, "stderr": stderr, **report}
+    return [reports[process] for process in processes]
+
+
+def is_frozen(process):
+    """Return whether a process has been stopped by SIGSTOP."""
     try:
-        return Path(f"/proc/{process.pid}/stat").read_text().rsplit(")", 1)[1].split()[0] == "T"
+        stat = Path(f"/proc/{process.pid}/stat").read_text()
     except OSError:
         return False
+    _, _, fields_after_name = stat.rpartition(") ")
+    return fields_after_name.startswith("T")
+
+
+def check_agreement(reports):
+    """Assert that all ``rank_run.py`` ranks succeeded, leaked nothing and got the same result. Return the first."""
+    for report in reports:
+        assert report["code"] == 0, report.get("traceback") or report
+        assert report["leaks"] == []
+
+    per_rank_keys = {"rank", "stderr", "traced_updates", "local_head", "local_skipped", "total_mass"}
+    results = [{key: value for key, value in report.items() if key not in per_rank_keys} for report in reports]
+    assert all(result == results[0] for result in results)
+    return reports[0]

@@ -1,8 +1,10 @@
-"""make soak, the second part: torchrun starts two ranks, again and again, with random faults; nothing may be left.
+"""The second part of ``make soak``: start two ranks with torchrun repeatedly, inject faults and check for leaks.
 
-python tests/soak_ranks.py [runs] [seed]
+Usage: ``python tests/support/soak_ranks.py [runs] [seed]``. The default 8 runs pair every fault with one asynchronous
+and one synchronous method, and 16 runs cover all combinations.
 """
 
+import itertools
 import json
 import os
 import random
@@ -12,72 +14,101 @@ import sys
 import tempfile
 import time
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 
-from ranks import LIMIT, free_port
+from ranks import TIMEOUT, format_options, free_port
 
-HERE = Path(__file__).parent
-METHODS = ["average", "push-sum", "sync-sgd", "ddp"]
-FAULTS = ["none", "exception", "kill", "ctrl-c"]
+RANK_RUN = str(Path(__file__).resolve().with_name("rank_run.py"))
+METHOD_PAIRS = [("average", "sync-sgd"), ("push-sum", "ddp")]
+FAULT_OPTIONS = {
+    "none": format_options(samples=1600),
+    "exception": format_options(fault="exception", victim=1),
+    "kill": format_options(fault="kill", victim=1),
+    "ctrl-c": format_options(fault="external", victim=1),
+}
 
 
-def of_all_processes(name):
-    """A file of each process in /proc, by what the process is called."""
+def generate_cases(seed):
+    """Yield ``(method, fault)`` pairs endlessly, without repeating one before all have occurred."""
+    faults = random.Random(seed).sample(list(FAULT_OPTIONS), len(FAULT_OPTIONS))
+    for offset in itertools.count():
+        for index, fault in enumerate(faults, offset):
+            for method in METHOD_PAIRS[index % len(METHOD_PAIRS)]:
+                yield method, fault
+
+
+def find_processes_in(folder):
+    """Return the command lines of the processes whose working directory is ``folder``."""
+    commands = []
     for process in Path("/proc").glob("[0-9]*"):
-        try:
-            yield (process / "cmdline").read_text().replace("\0", " "), (process / name).read_text(errors="replace")
-        except OSError:  # it has ended meanwhile, or is somebody else's
-            pass
+        with suppress(OSError):  # The process has exited or belongs to another user.
+            if (process / "cwd").samefile(folder):
+                commands.append((process / "cmdline").read_text().replace("\0", " "))
+    return commands
 
 
-def unused(names):
-    """Those files in shared memory that are there, but not in use: other programs have theirs, too."""
-    maps = "".join(text for _, text in of_all_processes("maps"))
-    return [name for name in names if name not in maps and os.path.exists(f"/dev/shm/{name}")]
+def is_orphaned(name):
+    """Return whether no process maps a file in /dev/shm. Unrelated programs create files there too."""
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if name in (process / "maps").read_text(errors="replace"):
+                return False
+    return os.path.exists(f"/dev/shm/{name}")
 
 
-def one(method, fault, folder):
-    """One run; returns how torchrun has ended and what the ranks have said, after a look at what they have left."""
-    port, shared = free_port(), set(os.listdir("/dev/shm"))
-    command = [
-        sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2", "--master-port", str(port),
-        str(HERE / "rank_run.py"), method, "seconds=0.5" if fault == "none" else "seconds=60", "at=1",
-        f"fault={json.dumps(fault)}",
-    ]  # fmt: skip
-    environment = {**os.environ, "OMP_NUM_THREADS": "1", "TMPDIR": folder}
+def run_torchrun(method, fault, folder):
+    """Run two ranks in ``folder``, and return torchrun's exit code and output lines."""
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}"]
+    lines = []
     with subprocess.Popen(
-        command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True
+        [*torchrun, RANK_RUN, method, *FAULT_OPTIONS[fault]],
+        cwd=folder,  # Every descendant inherits it, which identifies leaked processes.
+        env={**os.environ, "OMP_NUM_THREADS": "1", "TMPDIR": folder},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        start_new_session=True,
     ) as launcher:
         try:
-            said = []
             if fault == "ctrl-c":
-                while "training" not in (line := launcher.stdout.readline()):
-                    said.append(line)
-                os.killpg(launcher.pid, signal.SIGINT)  # as a terminal does
-            said += launcher.communicate(timeout=LIMIT)[0].splitlines()
+                while "ready for the fault" not in (line := launcher.stdout.readline()):
+                    assert line, "".join(lines)
+                    lines.append(line)
+                os.killpg(launcher.pid, signal.SIGINT)  # A terminal signals the whole process group.
+            output, _ = launcher.communicate(timeout=TIMEOUT)
         finally:
-            launcher.kill()
-    ends = [json.loads(line) for line in said if line.startswith("{")]
-    left = {
-        "processes": [name for name, text in of_all_processes("environ") if f"TMPDIR={folder}" in text],
-        "folders": [name for name in os.listdir(folder) if not name.startswith("torch")],  # its caches, torchrun's log
-        "shared memory": unused(set(os.listdir("/dev/shm")) - shared),
-        "in the ranks": [end["left"] for end in ends if end["left"]],
+            launcher.terminate()  # After SIGKILL, torchrun could not stop its ranks.
+    return launcher.returncode, lines + output.splitlines()
+
+
+def check_run(method, fault, folder):
+    """Run one case, assert that it leaks nothing, and return a description of how it ended."""
+    shared_files_before = set(os.listdir("/dev/shm"))
+    exit_code, lines = run_torchrun(method, fault, folder)
+    reports = [json.loads(line) for line in lines if line.startswith("{")]
+
+    leaks = {
+        "processes": find_processes_in(folder),
+        "files": [name for name in os.listdir(folder) if not name.startswith("torch")],  # PyTorch's caches and logs.
+        "shared memory": [name for name in set(os.listdir("/dev/shm")) - shared_files_before if is_orphaned(name)],
+        "threads and sockets": [report["leaks"] for report in reports if report["leaks"]],
     }
-    assert not any(left.values()), (method, fault, left)
-    assert (launcher.returncode == 0) == (fault == "none"), (method, fault, "\n".join(said))
-    return launcher.returncode, sorted(end.get("error", "end") for end in ends)
+    assert not any(leaks.values()), (method, fault, leaks)
+    assert (exit_code == 0) == (fault == "none"), (method, fault, "\n".join(lines))
+    return f"exit code {exit_code}, ranks {sorted(report.get('error', 'finished') for report in reports)}"
 
 
-def main(runs=20, seed=0):
-    source, ends, start = random.Random(seed), Counter(), time.perf_counter()
-    for _ in range(runs):
-        method, fault = source.choice(METHODS), source.choice(FAULTS)
+def main(runs=8, seed=0):
+    start = time.perf_counter()
+    outcomes = Counter()
+    for method, fault in itertools.islice(generate_cases(seed), runs):
         with tempfile.TemporaryDirectory() as folder:
-            ends[fault, str(one(method, fault, folder))] += 1
+            outcomes[fault, check_run(method, fault, folder)] += 1
+
     print(f"torchrun: {runs} runs in {time.perf_counter() - start:.0f} s")
-    for (fault, end), count in sorted(ends.items()):
-        print(f"  {fault:<10} -> {end:<40} {count}")
+    for (fault, outcome), count in sorted(outcomes.items()):
+        print(f"  {fault:<10} -> {outcome:<65} {count}")
 
 
 if __name__ == "__main__":

@@ -1,23 +1,26 @@
-"""A network of hosts for each test here.
+"""Fixtures for the multi-node tests."""
 
-They run with ``make test-hosts``; elsewhere, and where Linux lets nobody make a network, they are skipped.
-"""
-
-from __future__ import annotations
-
-from collections.abc import Iterator
+import threading
 
 import pytest
+from ranks import LOOPBACK, TIMEOUT
 
-from minilayup.experiments.benchmarks.network import Network, NoNetwork
+from minilayup.runtime.multinode.mesh import Mesh
+from minilayup.runtime.multinode.sockets import Listener
 
 
 @pytest.fixture
-def network() -> Iterator[Network]:
-    """A switch; whatever is plugged into it is gone after the test."""
-    try:
-        made = Network()
-    except NoNetwork as error:
-        pytest.skip(f"no hosts on this machine: {error}")
-    with made:
-        yield made
+def meshes():
+    """Yield the connected meshes of two ranks in this process."""
+    first = Listener(LOOPBACK)
+    second = Listener(LOOPBACK)
+    token = b"a 16-byte token."
+    meshes = [
+        Mesh(0, first, peers={1: second.addresses}, token=token, silence=TIMEOUT),
+        Mesh(1, second, peers={0: first.addresses}, token=token, silence=TIMEOUT),
+    ]
+    yield meshes
+
+    for mesh in reversed(meshes):  # Rank 0 would wait for rank 1 if a test has stopped that rank's mesh thread.
+        mesh.close()
+    assert not [thread for thread in threading.enumerate() if thread.name == "minilayup-mesh"]

@@ -1,113 +1,155 @@
-"""torchrun on three hosts: an ordinary run, a slow cable, and a host that is gone in the middle of a run."""
+"""Runs on three hosts in separate network namespaces, with slow links and failing hosts. Run ``make test-hosts``."""
 
 import json
 import os
 import sys
 import time
-from pathlib import Path
 
 import pytest
+import rank_run
+from ranks import TIMEOUT, format_options
 
-from minilayup.experiments.benchmarks import multinode as bench_hosts
+from minilayup.experiments.benchmarks import multinode
+from minilayup.experiments.benchmarks.network import Network, NoNetwork
+from minilayup.runtime.multinode.rendezvous import Ranks
 
 pytestmark = pytest.mark.hosts
 
-RANK_RUN = str(Path(__file__).parents[2] / "support" / "rank_run.py")
-SOON = 10  # seconds after which synchronous ranks have ended that have lost one
+MAX_SECONDS_TO_STOP = 10  # For synchronous ranks after a host fails, with the default heartbeat timeout.
 
 
-def torchrun(network, *command):
-    """Three hosts, on each of which torchrun starts one rank."""
-    return [
-        network.start(
-            [
-                sys.executable, "-m", "torch.distributed.run", "--nnodes", "3", "--node-rank", str(number),
-                "--master-addr", network.address(0), *command,
-            ],
-            {**os.environ, "OMP_NUM_THREADS": "1"},
-        )
-        for number in range(3)
-    ]  # fmt: skip
+@pytest.fixture
+def network():
+    """Yield a virtual network whose hosts are killed after the test."""
+    try:
+        network = Network()
+    except NoNetwork as error:
+        pytest.skip(f"Network namespaces are unavailable: {error}")
+    with network:
+        yield network
 
 
-def heard(host, words):
-    """The first line that a host says with these words in it; torchrun itself may go on for minutes after that."""
-    said = []
+def start_with_torchrun(network, *command):
+    """Start three hosts, on each of which torchrun launches one rank."""
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nnodes=3", f"--master-addr={network.address(0)}"]
+    environment = {**os.environ, "OMP_NUM_THREADS": "1"}
+    return [network.start([*torchrun, f"--node-rank={rank}", *command], environment) for rank in range(3)]
+
+
+def start_rank(network, rank, method, **options):
+    """Start a host that runs ``rank_run.py`` directly, which takes half the startup time of torchrun."""
+    ranks = Ranks(rank=rank, ranks=3, local=0, here=1, address=network.address(0), port=29500)
+    environment = {**os.environ, **ranks.environment(), "OMP_NUM_THREADS": "1"}
+    return network.start([sys.executable, rank_run.__file__, method, *format_options(**options)], environment)
+
+
+def read_until(host, text):
+    """Return a host's first output line that contains ``text``. torchrun itself may keep running for minutes."""
+    skipped = []
     for line in host.stdout:
-        if words in line:
+        if text in line:
             return line
-        said.append(line)
-    raise AssertionError("".join(said))
+        skipped.append(line)
+    raise AssertionError("".join(skipped))
 
 
-def results(hosts):
-    """What the ranks say of their run, as `rank_run.py` prints it."""
-    lines = [heard(host, '{"rank": ') for host in hosts]
+def read_reports(hosts):
+    """Return the JSON report that ``rank_run.py`` prints on each host."""
+    lines = [read_until(host, '{"rank": ') for host in hosts]
     return [json.loads(line[line.index("{") :]) for line in lines]
 
 
-def lose(network, hosts, number, how):
-    """Lose a host as soon as it trains."""
-    heard(hosts[number], "training\n")
-    if how == "killed":
-        hosts[number].kill()
+def fail_host(network, victim, fault):
+    """Kill or unplug a host once it has reached `rank_run.FAULT_STEP`, and return the other hosts."""
+    survivors = list(network.hosts)
+    host = survivors.pop(victim)
+    read_until(host, "ready for the fault")
+    if fault == "kill":
+        host.kill()
     else:
-        network.unplug(number)
+        network.unplug(victim)
+    return survivors
 
 
-def test_a_run_ends_on_all_hosts_and_every_gradient_is_counted_once(network, tmp_path):
-    hosts = torchrun(
-        network, "-m", "minilayup", "train", "layup", "--engine", "torchrun", "--model", "mlp", "--samples", "20000",
-        "--out", str(tmp_path),
-    )  # fmt: skip
-    said = [host.communicate()[0] for host in hosts]
-    assert [host.returncode for host in hosts] == [0, 0, 0], said
-    assert ["LayUp(workers=3)" in text for text in said] == [True, False, False]
-    run = json.loads((tmp_path / "result.json").read_text())
-    assert 20_000 <= run["samples"] == 64 * run["updates"] and run["merges"] > 0 and run["lost_workers"] == {}
+def test_cli_run_finishes_on_all_hosts_and_counts_every_gradient_once(network, tmp_path):
+    train = "-m minilayup train layup --engine torchrun --model mlp --samples 6000".split()
+    hosts = start_with_torchrun(network, *train, "--out", str(tmp_path))
+    outputs = [host.communicate()[0] for host in hosts]
+    assert [host.returncode for host in hosts] == [0, 0, 0], outputs
+    assert ["LayUp(workers=3)" in output for output in outputs] == [True, False, False]
+
+    result = json.loads((tmp_path / "result.json").read_text())
+    assert result["samples"] >= 6000
+    assert result["samples"] == 64 * result["updates"]
+    assert result["merges"] > 0
+    assert result["lost_workers"] == {}
     layers = 4
-    assert sum(run["staleness"].values()) == layers * run["updates"]
+    assert sum(result["staleness"].values()) == layers * result["updates"]
 
 
-def test_nobody_waits_for_a_host_with_a_slow_cable(network):
-    width, mbits = 8000, 50
-    hosts = torchrun(network, RANK_RUN, "push-sum", "seconds=4", f"width={width}")
-    network.slow_down(1, mbits)
-    said = results(hosts)
-    put = 4 * width * (20 + 1 + 2 + 5)  # bytes that follow a batch which is exchanged: every second one
-    carried = mbits / 8 * 1e6 * said[0]["seconds"] / put
-    own = [said[0]["writes"] - said[1]["writes"] - said[2]["writes"], said[1]["writes"], said[2]["writes"]]
-    assert min(own) > 4 * carried  # had it waited for the cable, each fourth batch would have gone over it
-    assert all(rank["own_skipped"] > 0 for rank in said)
-    assert said[0]["mass"] == [3.0] * 3 and said[0]["lost"] == {}
+def test_no_rank_waits_for_a_slow_link(network):
+    width = 8000
+    mbits = 50
+    for rank in range(3):
+        start_rank(network, rank, "push-sum", seconds=4, width=width)
+        if rank == 1:  # Training cannot begin before rank 2 has started.
+            network.slow_down(rank, mbits)
+    leader, *followers = read_reports(network.hosts)
+
+    model_bytes = 4 * width * (20 + 1 + 2 + 5)
+    models_carried = mbits / 8 * 1e6 * leader["seconds"] / model_bytes
+    follower_steps = [report["traced_updates"] for report in followers]
+    leader_steps = leader["traced_updates"] - sum(follower_steps)
+    # Every second step sends the model to one of two peers, so at least a quarter of a rank's steps use the slow link.
+    assert min(leader_steps, *follower_steps) > 4 * models_carried
+    assert all(report["local_skipped"] > 0 for report in [leader, *followers])
+    assert leader["total_mass"] == [3.0] * 3
+    assert leader["lost"] == {}
 
 
-@pytest.mark.parametrize(("rule", "number", "how"), [("push-sum", 0, "killed"), ("average", 1, "unplugged")])
-def test_layup_goes_on_without_a_host(network, rule, number, how):
-    hosts = torchrun(network, RANK_RUN, rule, "seconds=5", "silence=3")
-    lose(network, hosts, number, how)
-    said = results(hosts[:number] + hosts[number + 1 :])
-    why = said[0]["lost"][str(number)]
-    assert {"killed": "closed its connection", "unplugged": "was silent for 3 s"}[how] in why
-    assert "its mass" in why and "a layer, is written off" in why
-    masses = said[0]["masses"]
-    assert masses[number] == [0.0] * 3 and all(s["masses"] == masses and s["head"] == said[0]["head"] for s in said)
-    mean = [sum(masses[s["rank"]][0] * s["own"][k] for s in said) for k in range(200)]
-    assert said[0]["head"] == pytest.approx(mean, abs=1e-6)
+@pytest.mark.parametrize(
+    ("exchange", "victim", "fault", "expected_reason"),
+    [
+        pytest.param("push-sum", 0, "kill", "disconnected unexpectedly", id="kill"),
+        pytest.param("average", 1, "unplug", "sent no heartbeat for 3 s", id="unplug"),
+    ],
+)
+def test_layup_survives_a_lost_host(network, exchange, victim, fault, expected_reason):
+    options = format_options(fault="external", victim=victim, silence=3)
+    start_with_torchrun(network, rank_run.__file__, exchange, *options)
+    leader, follower = read_reports(fail_host(network, victim, fault))
+
+    reason = leader["lost"][str(victim)]
+    assert expected_reason in reason
+    assert "its push-sum weight" in reason
+    assert "per layer) was discarded" in reason
+    assert leader["masses"][victim] == [0.0] * 3
+    assert follower["masses"] == leader["masses"]
+    assert follower["head"] == leader["head"]
+
+    first_layer_masses = [masses[0] for masses in leader["masses"]]
+    average = [
+        sum(first_layer_masses[report["rank"]] * report["local_head"][index] for report in (leader, follower))
+        for index in range(200)
+    ]
+    assert leader["head"] == pytest.approx(average, abs=1e-6)
 
 
-@pytest.mark.parametrize("how", ["killed", "unplugged"])
+@pytest.mark.parametrize("fault", ["kill", "unplug"])
 @pytest.mark.parametrize("method", ["sync-sgd", "ddp"])
-def test_synchronous_methods_end_and_name_the_rank(network, method, how):
-    hosts = torchrun(network, RANK_RUN, method, "seconds=60")
-    lose(network, hosts, 1, how)
-    lost_at = time.monotonic()
-    for host in (hosts[0], hosts[2]):
-        assert "rank 1 " in heard(host, "cannot go on without it")
-        heard(host, "failed (exitcode: 1)")  # torchrun says so of the rank; itself it takes a little longer
-    assert time.monotonic() - lost_at < SOON
+def test_synchronous_method_stops_and_names_the_lost_host(network, method, fault):
+    for rank in range(3):
+        start_rank(network, rank, method, fault="external", victim=1)
+    survivors = fail_host(network, victim=1, fault=fault)
+    failure_time = time.monotonic()
+
+    for host in survivors:
+        assert "rank 1 " in read_until(host, "cannot continue")
+        assert host.wait(TIMEOUT) == 1
+    assert time.monotonic() - failure_time < MAX_SECONDS_TO_STOP
 
 
-def test_the_performance_figure_can_be_measured():
-    figure = bench_hosts.hosts(1, tiny=True)
-    assert figure.met is not None and figure.median > 0
+def test_multinode_benchmark_runs():
+    benchmark = multinode.hosts(1, tiny=True)
+    assert benchmark.met is not None
+    assert benchmark.median > 0

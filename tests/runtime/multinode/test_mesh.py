@@ -1,0 +1,108 @@
+"""The mesh delivers frames, runs collectives and detects lost peers."""
+
+import random
+import threading
+from contextlib import closing
+
+import pytest
+from ranks import LOOPBACK, TIMEOUT, map_in_threads
+
+from minilayup.errors import WorkerLost
+from minilayup.runtime.multinode.mesh import Mesh
+from minilayup.runtime.multinode.sockets import Frame, FrameType, Listener
+
+
+def test_frames_arrive_intact_and_in_order_but_priority_frames_overtake(meshes):
+    sender, receiver = meshes
+    received = []
+
+    def on_layer(peer, frame):
+        if frame.number == 0:  # Leave the other layers queued until the priority frame has arrived.
+            receiver._listener.priority.poll(0 if "progress" in received else 1000 * TIMEOUT)
+        received.append((frame.number, bytes(frame.data)))
+
+    receiver.on[FrameType.LAYER] = on_layer
+    receiver.on[FrameType.PROGRESS] = lambda peer, frame: received.append("progress")
+    assert receiver.wait(lambda: not receiver.pending_peers, TIMEOUT)  # The first heartbeat has priority too.
+
+    payloads = [random.Random(size).randbytes(size) for size in (1, 10, 0, 10**4, 10**6, 10**7, 5)]
+    for number, payload in enumerate(payloads):
+        sender.send(1, Frame(FrameType.LAYER, number, mass=0.5, data=payload))
+    sender.send(1, Frame(FrameType.PROGRESS))
+
+    assert receiver.wait(lambda: len(received) == 8, TIMEOUT)
+    assert [entry for entry in received if entry != "progress"] == list(enumerate(payloads))
+    assert received[-1] != "progress"
+
+
+def test_decide_returns_the_leaders_decision_on_all_ranks(meshes):
+    def join_reports(reports):
+        return b"+".join(reports.values())
+
+    def decide_three_times(mesh):
+        return [mesh.decide(b"%d" % (mesh.rank + index), join_reports, TIMEOUT) for index in range(3)]
+
+    on_follower, on_leader = map_in_threads(decide_three_times, meshes[::-1])
+    assert on_follower == on_leader
+    assert sorted(on_leader[2].split(b"+")) == [b"2", b"3"]
+
+
+def test_collective_timeout_names_the_missing_ranks(meshes):
+    with pytest.raises(WorkerLost, match=r"Ranks \[1\] .* 0.1 s"):
+        meshes[0].barrier(timeout=0.1)
+
+
+def test_next_rank_replaces_a_lost_leader(meshes):
+    leader, successor = meshes
+    leader.close("failed")
+    assert successor.decide(b"report", lambda reports: reports[1], TIMEOUT) == b"report"
+    assert successor.lost == {0: "failed"}
+    assert successor.leader == 1
+
+
+def test_normal_close_waits_until_a_slow_peer_has_received_everything(meshes, monkeypatch):
+    monkeypatch.setattr("minilayup.runtime.multinode.mesh.GRACE_SECONDS", 0)
+    sender, receiver = meshes
+    closer = threading.Thread(target=sender.close)
+    close_started = threading.Event()
+    sizes = []
+
+    def on_layer(peer, frame):
+        close_started.wait(TIMEOUT)
+        closer.join(0.05)  # A close that did not wait would finish here.
+        assert closer.is_alive()
+        sizes.append(len(frame.data))
+
+    receiver.on[FrameType.LAYER] = on_layer
+    for _ in range(4):
+        sender.send(1, Frame(FrameType.LAYER, data=bytes(10_000_000)))
+    closer.start()
+    close_started.set()
+
+    assert receiver.wait(lambda: 0 in receiver.lost, TIMEOUT)
+    closer.join()
+    assert sizes == [10_000_000] * 4
+
+
+def test_wait_raises_the_exception_of_a_handler(meshes):
+    sender, receiver = meshes
+
+    def fail(peer, frame):
+        raise KeyError("injected fault")
+
+    receiver.on[FrameType.LAYER] = fail
+    sender.send(1, Frame(FrameType.LAYER))
+    with pytest.raises(KeyError, match="injected fault"):
+        receiver.wait(lambda: False, TIMEOUT)
+
+
+def test_peer_without_heartbeats_is_lost():
+    lost = []
+    with (
+        closing(Listener(LOOPBACK)) as silent_peer,
+        closing(Mesh(0, Listener(LOOPBACK), peers={1: silent_peer.addresses}, token=bytes(16), silence=60)) as mesh,
+    ):
+        mesh.on_lost = lambda peer, reason: lost.append((peer, reason))
+        mesh._connections[1].last_received -= 60
+        assert mesh.wait(lambda: bool(lost), 30)
+    assert lost == [(1, "sent no heartbeat for 60 s")]

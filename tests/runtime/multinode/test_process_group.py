@@ -1,0 +1,13 @@
+"""Selection of the network interface for gloo."""
+
+import sys
+
+import pytest
+
+from minilayup.runtime.multinode.process_group import find_interface
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="The lookup uses a Linux ioctl.")
+def test_find_interface_looks_up_local_addresses():
+    assert find_interface("127.0.0.1") == "lo"
+    assert find_interface("192.0.2.1") is None

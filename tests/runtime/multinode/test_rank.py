@@ -1,0 +1,86 @@
+"""How ranks react when one of them fails. ``rank_run.py`` triggers every fault by progress, not by time."""
+
+import signal
+
+import pytest
+from ranks import TIMEOUT, check_agreement, outcome
+
+slow = pytest.mark.slow
+
+
+def run_with_fault(method, fault, *, world_size=3, victim=1, silence=TIMEOUT, patience=TIMEOUT):
+    """Return the victim's report and those of the survivors. Only a timeout that the test sets can expire."""
+    reports = outcome(world_size, method, fault=fault, victim=victim, silence=silence, patience=patience)
+    victim_report = reports.pop(victim)
+    return victim_report, reports
+
+
+def get_error_text(report):
+    """Return a rank's error, which it raises or, if its worker is blocked, prints before exiting."""
+    return report.get("message", "") + report["stderr"]
+
+
+@pytest.mark.parametrize("exchange", ["average", "push-sum", pytest.param("cumulative", marks=slow)])
+@pytest.mark.parametrize("rank", [0, pytest.param(2, marks=slow)])
+def test_asynchronous_method_survives_a_killed_rank(exchange, rank):
+    victim, survivors = run_with_fault(exchange, "kill", victim=rank)
+    assert victim["code"] == -signal.SIGKILL
+
+    result = check_agreement(survivors)
+    reason = result["lost"][str(rank)]
+    assert "disconnected unexpectedly" in reason
+    assert "per layer) was discarded" in reason
+    assert result["masses"][rank] == [0.0] * 3
+    assert result["leader"] == (1 if rank == 0 else 0)
+
+
+@slow
+def test_frozen_rank_is_evicted_and_raises_when_it_resumes():
+    victim, survivors = run_with_fault("average", "freeze", silence=3)
+    assert "Rank 1 was evicted" in victim["message"]
+    assert check_agreement(survivors)["lost"]["1"].startswith("sent no heartbeat for 3 s")
+
+
+def test_hung_rank_notifies_its_peers_and_exits():
+    victim, survivors = run_with_fault("average", "hang", patience=[TIMEOUT, 2, TIMEOUT])
+    assert victim["code"] == 1
+    assert "Rank 1 is hung (no batch for 2 s)" in victim["stderr"]
+    assert check_agreement(survivors)["lost"]["1"].startswith("is hung (no batch for 2 s)")
+
+
+@pytest.mark.parametrize(("fault", "error"), [("exception", "ProgramError"), ("interrupt", "KeyboardInterrupt")])
+def test_exception_is_raised_on_its_rank_and_reported_to_the_peers(fault, error):
+    victim, survivors = run_with_fault("average", fault, world_size=2)
+    assert victim["error"] == error
+    assert victim["leaks"] == []
+    assert check_agreement(survivors)["lost"]["1"].startswith(f"failed with {error}")
+
+
+@pytest.mark.parametrize("method", ["sync-sgd", pytest.param("ddp", marks=slow)])
+@pytest.mark.parametrize(
+    ("fault", "silence", "reason"),
+    [
+        pytest.param("kill", TIMEOUT, "disconnected unexpectedly", id="kill"),
+        pytest.param("freeze", 3, "sent no heartbeat for 3 s", id="freeze", marks=slow),
+    ],
+)
+def test_synchronous_method_stops_and_names_the_lost_rank(method, fault, silence, reason):
+    _, survivors = run_with_fault(method, fault, silence=silence)
+    for report in survivors:
+        assert f"rank 1 {reason}" in get_error_text(report)
+        assert "cannot continue" in get_error_text(report)
+
+
+@slow
+def test_evicted_synchronous_rank_exits_although_its_worker_is_blocked():
+    victim, _ = run_with_fault("sync-sgd", "freeze-then-hang", world_size=2, silence=3)
+    assert victim["code"] == 1
+    assert "minilayup: " in victim["stderr"]
+
+
+@slow
+def test_synchronous_run_blames_the_hung_rank_and_not_the_waiting_ranks():
+    victim, survivors = run_with_fault("sync-sgd", "hang", patience=3)
+    assert "Rank 1 is hung (no batch for 3 s)" in victim["stderr"]
+    for report in survivors:
+        assert "SyncSGD is synchronous and cannot continue: rank 1 is hung (no batch for 3 s)." in get_error_text(report)

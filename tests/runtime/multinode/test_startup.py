@@ -1,0 +1,25 @@
+"""Unsupported methods and inconsistent arguments are rejected on every rank."""
+
+from ranks import outcome
+
+from minilayup.runtime.multinode.startup import list_multinode_methods
+
+
+def test_ranks_with_different_arguments_are_rejected():
+    for report in outcome(2, "average", samples=800, seed=[0, 1]):
+        assert report["error"] == "ArgumentError"
+        assert report["message"].startswith("Rank 1 ")
+        assert "seed than rank 0" in report["message"]
+
+
+def test_shared_replica_is_rejected_with_a_list_of_supported_methods():
+    for report in outcome(2, "hogwild", samples=800):
+        assert report["error"] == "ArgumentError"
+        assert "needs shared memory" in report["message"]
+        assert ", ".join(list_multinode_methods()) in report["message"]
+
+
+def test_supported_methods_have_several_workers_and_no_shared_memory():
+    names = set(list_multinode_methods())
+    assert names >= {"LayUp", "SyncSGD", "DDP", "LocalSGD", "GoSGD", "SGP"}
+    assert names.isdisjoint({"SGD", "Hogwild", "PDASGD", "LAPSGD", "LPPSGD", "Pipeline"})
