@@ -1,4 +1,4 @@
-"""One's own loop: bitwise what torch.optim does, and nothing is left of it afterwards."""
+"""`lu.layerwise` trains like ``torch.optim`` and leaves an ordinary model behind."""
 
 import copy
 
@@ -6,162 +6,245 @@ import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 
 import minilayup as lu
 from minilayup.errors import ArgumentError, DataError
+from tests.runtime.loops.common import OPTIMIZERS, assert_same_weights, compute_loss, make_batches, make_mlp, train
 
 
-class Odd(nn.Module):
-    """Tied, frozen, reused, unused and partly used parameters."""
+class IrregularModel(nn.Module):
+    """A model with tied, frozen, reused, unused and partly used parameters."""
 
     def __init__(self):
         super().__init__()
-        self.first, self.shared, self.unused = nn.Linear(12, 12), nn.Linear(12, 12), nn.Linear(12, 12)
-        self.tied, self.partly, self.last = nn.Linear(12, 12), nn.Linear(12, 12), nn.Linear(12, 4)
+        self.first = nn.Linear(12, 12)
+        self.reused = nn.Linear(12, 12)
+        self.unused = nn.Linear(12, 12)
+        self.tied = nn.Linear(12, 12)
+        self.partly_used = nn.Linear(12, 12)
+        self.last = nn.Linear(12, 4)
         self.tied.weight = self.first.weight
-        self.shared.bias.requires_grad_(False)
+        self.reused.bias.requires_grad_(False)
 
     def forward(self, x):
-        x = self.shared(self.shared(self.first(x)).relu()).relu()
-        return self.last(F.linear(self.tied(x), self.partly.weight))
+        x = self.reused(self.first(x)).relu()
+        x = self.reused(x).relu()
+        return self.last(F.linear(self.tied(x), self.partly_used.weight))
 
 
-def mlp():
+class CheckpointedModel(nn.Module):
+    """A model that recomputes its middle part during the backward pass."""
+
+    def __init__(self, last, reentrant):
+        super().__init__()
+        self.first = nn.Linear(12, 12)
+        self.middle = make_mlp()
+        self.last = last
+        self.reentrant = reentrant
+
+    def forward(self, x):
+        return self.last(checkpoint(self.middle, self.first(x), use_reentrant=self.reentrant))
+
+
+def make_batch_norm_mlp():
     return nn.Sequential(nn.Linear(12, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Linear(16, 4))
 
 
-def batches(count=12, rows=8):
-    noise = torch.Generator().manual_seed(0)
-    return [(torch.randn(rows, 12, generator=noise), torch.randint(4, (rows,), generator=noise)) for _ in range(count)]
+def compute_loss_with_gradient_penalty(model, x, y):
+    x = x.clone().requires_grad_()
+    loss = compute_loss(model, x, y)
+    (input_grad,) = torch.autograd.grad(loss, x, create_graph=True)
+    return loss + input_grad.square().sum()
 
 
-RULES = {
-    "sgd": (lu.rules.SGD(lr=0.1), lambda p: torch.optim.SGD(p, lr=0.1)),
-    "momentum": (
-        lu.rules.SGD(lr=0.1, momentum=0.9, nesterov=True, weight_decay=0.01),
-        lambda p: torch.optim.SGD(p, lr=0.1, momentum=0.9, nesterov=True, weight_decay=0.01),
-    ),
-    "adamw": (lu.rules.AdamW(lr=0.01), lambda p: torch.optim.AdamW(p, lr=0.01)),
-}
-
-
-@pytest.mark.parametrize("make", [mlp, Odd])
-@pytest.mark.parametrize("rule", RULES)
-@pytest.mark.parametrize("parts", [1, 3])
-def test_equals_torch_optim(make, rule, parts):
+def check_against_torch_optim(make_model, loss, optimizer_name, micro_batches, atol):
     torch.manual_seed(0)
-    ours = make()
-    theirs = copy.deepcopy(ours)
-    own, optimizer = RULES[rule][0], RULES[rule][1](theirs.parameters())
-    with lu.layerwise(ours, own, micro_batches=parts) as loop:
-        for x, y in batches():
-            (F.cross_entropy(ours(x), y) / parts).backward()
-    for k, (x, y) in enumerate(batches()):
-        (F.cross_entropy(theirs(x), y) / parts).backward()
-        if k % parts == parts - 1:
-            optimizer.step()
-            optimizer.zero_grad()
-    assert loop.steps == 12 // parts
-    for (name, one), two in zip(ours.state_dict().items(), theirs.state_dict().values()):
-        if rule == "adamw":
-            torch.testing.assert_close(one, two, rtol=0, atol=1e-6)
-        else:
-            assert torch.equal(one, two), name
+    model = make_model()
+    reference = copy.deepcopy(model)
+    rule, make_optimizer = OPTIMIZERS[optimizer_name]
+
+    with lu.layerwise(model, rule, micro_batches=micro_batches) as context:
+        train(model, make_batches(), loss)
+    train(reference, make_batches(), loss, make_optimizer(reference.parameters()), micro_batches)
+
+    assert context.steps == 12 // micro_batches
+    assert_same_weights(model, reference, atol)
 
 
-def test_equals_the_method(tmp_path):
-    noise = torch.Generator().manual_seed(0)
-    x, y = torch.randn(96, 12, generator=noise), torch.randint(4, (96,), generator=noise)
-    task = lu.Task(
-        nn.Sequential(nn.Linear(12, 16), nn.ReLU(), nn.Linear(16, 4)), (x, y), (x, y), lu.tasks.classification_loss
-    )
+def fail_backward_at(parameter, loss):
+    """Run a backward pass that raises when it reaches a parameter."""
+    with parameter.register_hook(lambda grad: 1 / 0), pytest.raises(ZeroDivisionError):
+        loss.backward()
+
+
+@pytest.mark.parametrize("make_model", [make_batch_norm_mlp, IrregularModel])
+@pytest.mark.parametrize(("optimizer_name", "atol"), [("sgd", 0), ("nesterov", 0), ("adamw", 1e-6)])
+@pytest.mark.parametrize("micro_batches", [1, 3])
+def test_layerwise_matches_torch_optim(make_model, optimizer_name, atol, micro_batches):
+    def compute_scaled_loss(model, x, y):
+        return compute_loss(model, x, y) / micro_batches
+
+    check_against_torch_optim(make_model, compute_scaled_loss, optimizer_name, micro_batches, atol)
+
+
+@pytest.mark.parametrize("micro_batches", [1, 2])
+@pytest.mark.parametrize(
+    ("make_model", "loss"),
+    [
+        pytest.param(lambda: CheckpointedModel(nn.Linear(4, 4), reentrant=False), compute_loss, id="checkpoint"),
+        pytest.param(lambda: CheckpointedModel(nn.Linear(4, 4), reentrant=True), compute_loss, id="reentrant"),
+        pytest.param(lambda: CheckpointedModel(nn.Identity(), reentrant=True), compute_loss, id="reentrant-last"),
+        pytest.param(make_mlp, compute_loss_with_gradient_penalty, id="gradient-penalty"),
+    ],
+)
+def test_nested_and_auxiliary_backward_passes_are_not_steps(make_model, loss, micro_batches):
+    check_against_torch_optim(make_model, loss, "momentum", micro_batches, atol=1e-6)
+
+
+def test_layerwise_matches_the_sgd_method():
+    [(x, y)] = make_batches(1, size=96)
+    initial_model = nn.Sequential(nn.Linear(12, 16), nn.ReLU(), nn.Linear(16, 4))
+    task = lu.Task(initial_model, (x, y), (x, y), lu.tasks.classification_loss)
     model = task.model()
-    rule, schedule = lu.rules.SGD(lr=0.1, momentum=0.9), lu.rules.Cosine(96)
-    run = lu.train(
-        task, lu.SGD("layer"), samples=96, batch_size=8, rule=rule, schedule=schedule, shuffle=False, progress=False
-    )
-    with lu.layerwise(model, rule, schedule=schedule, batch_size=8):
-        for start in range(0, 96, 8):
-            task.loss(model, (x[start : start + 8], y[start : start + 8])).backward()
-    assert all(torch.equal(a, b) for a, b in zip(model.parameters(), run.model.parameters()))
+    options = {"rule": lu.rules.SGD(lr=0.1, momentum=0.9), "schedule": lu.rules.Cosine(96), "batch_size": 8}
+
+    result = lu.train(task, lu.SGD("layer"), samples=96, shuffle=False, progress=False, **options)
+    with lu.layerwise(model, **options):
+        for batch in zip(x.split(8), y.split(8)):
+            task.loss(model, batch).backward()
+    assert_same_weights(model, result.model)
 
 
-def test_nothing_is_left():
-    model = mlp()
+def test_exit_restores_an_ordinary_model_even_after_an_exception():
+    model = make_batch_norm_mlp()
     names = list(model.state_dict())
     with pytest.raises(KeyError), lu.layerwise(model):
-        for x, y in batches(2):
-            F.cross_entropy(model(x), y).backward()
-            assert all(p.grad is None for p in model.parameters())
+        for batch in make_batches(2):
+            train(model, [batch])
+            assert all(parameter.grad is None for parameter in model.parameters())
         raise KeyError
-    assert list(model.state_dict()) == names and not model._forward_pre_hooks
-    for p in model.parameters():
-        assert type(p) is nn.Parameter and p.is_leaf and p.grad is None and not p._post_accumulate_grad_hooks
-        assert p.untyped_storage().nbytes() == p.nbytes
-    x, y = batches(1)[0]
-    F.cross_entropy(model(x), y).backward()
-    assert all(p.grad is not None for p in model.parameters())
+
+    assert list(model.state_dict()) == names
+    assert not model._forward_pre_hooks
+    for parameter in model.parameters():
+        assert type(parameter) is nn.Parameter
+        assert parameter.is_leaf
+        assert parameter.grad is None
+        assert not parameter._post_accumulate_grad_hooks
+        assert parameter.untyped_storage().nbytes() == parameter.nbytes
+
+    train(model, make_batches(1))
+    assert all(parameter.grad is not None for parameter in model.parameters())
     torch.optim.SGD(model.parameters(), lr=0.1).step()
 
 
-def test_an_exception_in_a_backward_pass_leaves_nothing_for_the_next():
+def test_failed_backward_pass_does_not_affect_the_next_step():
     torch.manual_seed(0)
-    one = mlp()
-    two = copy.deepcopy(one)
-    (x, y), (x2, y2) = batches(2)
-    with lu.layerwise(one) as loop:
-        loss = F.cross_entropy(one(x), y)
-        weights = [p.detach().clone() for p in one.parameters()]
-        handle = one[0].weight.register_hook(lambda grad: 1 / 0)
-        with pytest.raises(ZeroDivisionError):
-            loss.backward()
-        handle.remove()
-        for p, weight in zip(one.parameters(), weights):
-            p.data.copy_(weight)
-        F.cross_entropy(one(x2), y2).backward()
-        assert loop.steps == 1
-    with lu.layerwise(two):
-        two(x)  # the running statistics have seen both batches
-        F.cross_entropy(two(x2), y2).backward()
-    assert all(torch.equal(a, b) for a, b in zip(one.state_dict().values(), two.state_dict().values()))
+    model = make_batch_norm_mlp()
+    reference = copy.deepcopy(model)
+    failed_batch, next_batch = make_batches(2)
+
+    with lu.layerwise(model) as context:
+        fail_backward_at(model[0].weight, compute_loss(model, *failed_batch))
+        for parameter, initial in zip(model.parameters(), reference.parameters()):  # Undo the partial update.
+            parameter.data.copy_(initial.data)
+        train(model, [next_batch])
+        assert context.steps == 1
+
+    with lu.layerwise(reference):
+        compute_loss(reference, *failed_batch)  # The BatchNorm statistics include both batches.
+        train(reference, [next_batch])
+    assert_same_weights(model, reference)
 
 
-def test_the_state_goes_through_a_file(tmp_path):
+def test_module_list_trains_in_one_context_and_recovers_from_a_failed_backward_pass():
+    def compute_chained_loss(models, x, y):
+        encoder, head = models
+        return compute_loss(head, encoder(x), y)
+
+    torch.manual_seed(0)
+    encoder = make_mlp(outputs=12)
+    head = make_mlp()
+    models = nn.ModuleList([encoder, head])
+    reference = copy.deepcopy(models)
+    rule, make_optimizer = OPTIMIZERS["momentum"]
+    batches = make_batches()
+
+    with lu.layerwise(models, rule) as context:
+        train(models, batches[:5], compute_chained_loss)
+        fail_backward_at(head[-1].weight, compute_chained_loss(models, *batches[5]))
+        assert head[-1].bias.grad is not None  # The layer has part of its gradient and was not updated.
+        train(models, batches[5:], compute_chained_loss)
+        assert context.steps == 12
+
+    train(reference, batches, compute_chained_loss, make_optimizer(reference.parameters()))
+    assert_same_weights(models, reference)
+
+
+def test_training_resumes_from_a_saved_state_dict(tmp_path):
     torch.manual_seed(0)
     rule = lu.rules.SGD(lr=0.1, momentum=0.9)
-    one = mlp()
-    two, whole = mlp(), copy.deepcopy(one)
-    with lu.layerwise(whole, rule):
-        for x, y in batches():
-            F.cross_entropy(whole(x), y).backward()
-    with lu.layerwise(one, rule) as loop:
-        for x, y in batches()[:5]:
-            F.cross_entropy(one(x), y).backward()
-        torch.save(loop.state_dict(), tmp_path / "state")
-    two.load_state_dict(one.state_dict())
-    with lu.layerwise(two, rule) as loop:
-        loop.load_state_dict(torch.load(tmp_path / "state", weights_only=True))
-        for x, y in batches()[5:]:
-            F.cross_entropy(two(x), y).backward()
-    assert loop.steps == 12
-    assert all(torch.equal(a, b) for a, b in zip(two.state_dict().values(), whole.state_dict().values()))
-    with lu.layerwise(Odd(), rule) as other, pytest.raises(DataError, match="another model"):
-        other.load_state_dict(loop.state_dict())
+    batches = make_batches()
+    interrupted = make_batch_norm_mlp()
+    reference = copy.deepcopy(interrupted)
+    with lu.layerwise(reference, rule):
+        train(reference, batches)
+    with lu.layerwise(interrupted, rule) as context:
+        train(interrupted, batches[:5])
+        torch.save(context.state_dict(), tmp_path / "state")
+
+    resumed = make_batch_norm_mlp()
+    resumed.load_state_dict(interrupted.state_dict())
+    with lu.layerwise(resumed, rule) as context:
+        context.load_state_dict(torch.load(tmp_path / "state", weights_only=True))
+        train(resumed, batches[5:])
+    assert context.steps == 12
+    assert_same_weights(resumed, reference)
+
+    with lu.layerwise(IrregularModel(), rule) as other_context, pytest.raises(DataError, match="different model"):
+        other_context.load_state_dict(context.state_dict())
 
 
-def test_what_cannot_work_is_refused():
-    model = mlp()
-    loop = lu.layerwise(model)
-    with loop, pytest.raises(ArgumentError, match="leave the other loop first"), lu.layerwise(model):
+def test_documented_input_gradient_and_clipping_recipes_work():
+    torch.manual_seed(0)
+    model = make_mlp()
+    initial = copy.deepcopy(model)
+    [(x, y)] = make_batches(1)
+    for parameter in model.parameters():
+        parameter.register_hook(lambda grad: grad.clamp(-0.001, 0.001))
+
+    with lu.layerwise(model, lu.rules.SGD(lr=1.0)) as context:
+        inputs = x.clone().requires_grad_()
+        (input_grad,) = torch.autograd.grad(compute_loss(model, inputs, y), inputs)
+        assert input_grad.abs().max() > 0
+        assert context.steps == 0
+        assert_same_weights(model, initial)
+
+        compute_loss(model, x, y).backward()
+        changes = [(new - old).abs().max().item() for new, old in zip(model.parameters(), initial.parameters())]
+    assert context.steps == 1
+    assert max(changes) == pytest.approx(0.001, rel=1e-3)
+
+
+def test_second_backward_through_a_retained_graph_is_another_step():
+    model = make_batch_norm_mlp()
+    [(x, y)] = make_batches(1)
+    with lu.layerwise(model) as context:
+        loss = compute_loss(model, x, y)
+        loss.backward(retain_graph=True)
+        loss.backward()  # Uses the updated weights.
+    assert context.steps == 2
+
+
+def test_invalid_use_is_rejected():
+    model = make_batch_norm_mlp()
+    context = lu.layerwise(model)
+    with context, pytest.raises(ArgumentError, match="Exit the other"), lu.layerwise(model):
         pass
-    with pytest.raises(ArgumentError, match="entered before"), loop:
+    with pytest.raises(ArgumentError, match="already been used"), context:
         pass
     with pytest.raises(ArgumentError, match="no trainable parameters"):
         lu.layerwise(nn.ReLU())
-    with pytest.raises(ArgumentError, match="give batch_size="):
+    with pytest.raises(ArgumentError, match=r"schedule=.*batch_size="):
         lu.layerwise(model, schedule=lu.rules.Cosine(10))
-    with lu.layerwise(model):
-        x, y = batches(1)[0]
-        loss = F.cross_entropy(model(x), y)
-        loss.backward(retain_graph=True)
-        loss.backward()  # a step of its own, with the gradients at the newest weights
