@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from ...errors import ArgumentError, DataError, check_type, positive_int
 from ...hooks import Gradients, Grads
-from ...memory import Memory, alike
+from ...memory import Memory, is_compatible
 from ...replica import Replica, trainable
 from ...rules import SGD, Constant, Rule, Schedule
 from ..engines.preflight import check_model, check_rule, check_schedule
@@ -137,7 +137,7 @@ class layerwise:
             DataError: If the state belongs to a different model or optimizer.
         """
         buffers = self._optimizer_buffers
-        if len(state["rule"]) != len(buffers) or not all(map(alike, buffers, state["rule"])):
+        if len(state["rule"]) != len(buffers) or not all(map(is_compatible, buffers, state["rule"])):
             raise DataError(
                 "The state dict belongs to a different model or optimizer. Use the model and rule= it was saved with."
             )
@@ -158,10 +158,10 @@ class layerwise:
         memory = Memory()
         self._replica = self._create_replica(parameters[0].device, memory)
 
-        first_optimizer_buffer = len(memory.pieces)
+        first_optimizer_buffer = len(memory.buffers)
         for layer in self._replica.layers:
             layer.state = self.rule.begin(layer, memory)
-        self._optimizer_buffers = memory.pieces[first_optimizer_buffer:]
+        self._optimizer_buffers = memory.buffers[first_optimizer_buffer:]
         self._bindings = ParameterBindings(self._model, leaves, self._replica)
 
         # Hooks run in the order of registration, and `_on_grad` must run before the layer is updated.

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from ...errors import ArgumentError, number, positive_int
-from ...gossip import source
+from ...gossip import make_worker_rng
 from ...hooks import Grads
 from ...memory import Memory
 from ...methods.layup import LayUp
@@ -87,7 +87,7 @@ class layup(layerwise):
         self.ranks = self._group.world_size
         self._method = LayUp(self.ranks, exchange=exchange, probability=probability)
         self._silence = number("silence", silence, 0, open_low=True)
-        self._rng = source(self.rank, positive_int("seed", seed, at_least=0))
+        self._rng = make_worker_rng(self.rank, positive_int("seed", seed, at_least=0))
         self._average = average
 
     def __enter__(self) -> layup:

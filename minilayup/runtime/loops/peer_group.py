@@ -12,7 +12,7 @@ from ...memory import Memory
 from ...methods.base import Method
 from ...replica import Replica
 from ...rules import Rule
-from ..checkpoint.config import describe
+from ..checkpoint.config import serialize
 from ..gpu.streams import SideStreams
 from ..multinode.engine import Torchrun
 from ..multinode.gather import combine_snapshots
@@ -59,7 +59,7 @@ class PeerGroup:
 
     def synchronize(self, model: nn.Module, method: Method, rule: Rule) -> None:
         """Check that all ranks have the same model, method and optimizer, and give them the same initial weights."""
-        settings = {"method": repr(describe(method)), "optimizer": repr(describe(rule))}
+        settings = {"method": repr(serialize(method)), "optimizer": repr(serialize(rule))}
         synchronize_ranks(self.mesh, settings, list_weights(model), START_TIMEOUT)
 
     def attach(self, replica: Replica, exchange: Exchange, writers: int, memory: Memory) -> None:

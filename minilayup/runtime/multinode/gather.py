@@ -17,7 +17,7 @@ from ...errors import WorkerLost
 from ...methods.base import Method
 from ...replica import Replica, trainable
 from ...run import Run
-from ..results.evaluate import KEEP_AT_MOST, Evaluator
+from ..results.evaluate import MAX_SNAPSHOT_BYTES, Evaluator
 from ..results.result import Point, Result
 from ..results.snapshot import Snapshot
 from .mesh import Mesh
@@ -73,10 +73,10 @@ class DistributedEvaluator(Evaluator):
         return {
             "snapshots": {index: vars(snapshot) for index, snapshot in self._local_snapshots.items()},
             "layers": [layer.flat for layer in replica.layers],
-            "buffers": self.changed(replica),
+            "buffers": self.copy_changed_buffers(replica),
             "masses": torch.from_numpy(run.transport.exchange.ledger.cells[:, rank].copy()),
             "counters": [list(counter) for counter in self._list_counters()],
-            "collective_bytes": run.meeting.bytes[rank],
+            "collective_bytes": run.collectives.bytes[rank],
             "traces": traces,
         }
 
@@ -93,7 +93,7 @@ class DistributedEvaluator(Evaluator):
         for counter, remote_counter in zip(self._list_counters(), report["counters"]):
             for slot, value in enumerate(remote_counter):
                 counter[slot] += value
-        run.meeting.bytes[rank] = report["collective_bytes"]
+        run.collectives.bytes[rank] = report["collective_bytes"]
 
         for program, (events, count, staleness) in report["traces"].items():
             run.trace.absorb(program, (events, count, [Counter(histogram) for histogram in staleness]))
@@ -127,10 +127,10 @@ class DistributedEvaluator(Evaluator):
             self.evaluate(combine_snapshots([self._last_evaluated[rank] for rank in ranks]))
         self.complete = at_end
 
-    def settle(self) -> None:
+    def evaluate_pending(self) -> None:
         """Evaluate the stored snapshots if this rank has gathered those of all ranks."""
         if self.complete:
-            super().settle()
+            super().evaluate_pending()
 
     def result(self, method: Method, settings: dict[str, Any]) -> Result:
         """Compute the result on the leader and return it on every rank. Only the leader's trace covers all ranks.
@@ -167,7 +167,7 @@ class DistributedEvaluator(Evaluator):
     def _decode_result(self, message: dict[str, Any], settings: dict[str, Any]) -> Result:
         values = message["values"]
         self.points = [Point(**point) for point in values.pop("points")]
-        model = self.model_here().module
+        model = self.create_scratch_replica().module
         for weight, leader_weight in zip(list_weights(model), message["weights"], strict=True):
             weight.data.copy_(leader_weight)
         return Result(**values, points=self.points, settings=settings, model=model, trace=self.run.trace)
@@ -180,7 +180,7 @@ class DistributedEvaluator(Evaluator):
 
         index = snapshot.samples // self.every
         snapshot_bytes = sum(layer.nbytes for layer in snapshot.layers[0])
-        exceeds_limit = snapshot_bytes * (len(self._local_snapshots) + 1) > KEEP_AT_MOST
+        exceeds_limit = snapshot_bytes * (len(self._local_snapshots) + 1) > MAX_SNAPSHOT_BYTES
         if not is_leader and (self.on_the_fly or exceeds_limit):
             payload = pack({"index": index, "snapshot": vars(snapshot)})
             self._mesh.send(self._mesh.leader, Frame(FrameType.SNAPSHOT, data=payload))
@@ -207,7 +207,9 @@ def materialize_replica(replica: Replica, module: nn.Module, flats: list[Tensor]
         buffers: The buffers and frozen parameters, with None for each that still has its initial value.
     """
     replica.module = module
-    for layer, flat, (_, _, parameters) in zip(replica.layers, flats, trainable(module, replica.cut), strict=True):
+    for layer, flat, (_, _, parameters) in zip(
+        replica.layers, flats, trainable(module, replica.layer_spec), strict=True
+    ):
         layer.flat = flat
         layer.tensors = layer.over(flat)
         for parameter, tensor in zip(parameters, layer.tensors, strict=True):

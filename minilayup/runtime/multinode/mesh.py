@@ -52,16 +52,15 @@ class Mesh:
         changed: Condition that is notified after each handled frame and each lost peer.
     """
 
-    poll_progress: Callable[[], bytes | None] | None = None
-    eviction_reason: str | None = None
-
     def __init__(self, rank: int, doors: Listener, peers: dict[int, list[str]], token: bytes, silence: float) -> None:
         self.rank = rank
         self.ranks = len(peers) + 1
         self.silence = silence
         self.on: dict[int, Callable[[int, Frame], None]] = {}
         self.on_lost: Callable[[int, str], None] = lambda peer, reason: None
+        self.poll_progress: Callable[[], bytes | None] | None = None
         self.lost: dict[int, str] = {}
+        self.eviction_reason: str | None = None
         self.error: BaseException | None = None
         self.changed = threading.Condition()
 

@@ -14,14 +14,14 @@ from typing import Any, NamedTuple, NoReturn
 
 import torch
 
-from ...budget import AnnouncedBudget, Budget
+from ...budget import Budget, RankBudget
 from ...clocks import RealClock
 from ...errors import ArgumentError, WorkerLost
 from ...gossip import write_off
 from ...plan import Plan
 from ...run import Diverged, Run
 from ...threads import Program, ProgramError
-from ..checkpoint.buffers import numbers_of
+from ..checkpoint.buffers import save_buffers
 from ..checkpoint.file import random_state
 from ..comm.collectives import Meeting, RankMeeting
 from ..engines.assembly import Assembly
@@ -136,12 +136,12 @@ class RankRunner:
         programs = self._set_up(segment, clock)
         self._check_peers()
         if "process" in segment.streams:
-            clock.stream = segment.streams["process"]
+            clock.rng_state = segment.streams["process"]
 
         self.mesh.barrier(self._start_timeout)  # No rank may send a layer before all can receive one.
         clock.start_at(time.perf_counter())
         for program in programs:
-            self.run.seen[program.index] = segment.seconds
+            self.run.heartbeats[program.index] = segment.seconds
         self._train(segment, programs)
         self._check_peers()
 
@@ -151,7 +151,7 @@ class RankRunner:
         self.mesh.poll_progress = None
 
         segment.seconds = clock.ended
-        segment.streams = {"process": clock.stream}
+        segment.streams = {"process": clock.rng_state}
         self._gather(segment)
         return self.run, self.evaluator
 
@@ -173,7 +173,7 @@ class RankRunner:
             clock,
             until=segment.until,
             devices=devices,
-            budget=Budget if synchronous else partial(AnnouncedBudget, rank=self.rank, ranks=mesh.ranks),
+            budget=Budget if synchronous else partial(RankBudget, rank=self.rank, ranks=mesh.ranks),
             meeting=partial(RankMeeting, self.rank) if synchronous else Meeting,
             transport=partial(MeshTransport, mesh),
             evaluator=partial(DistributedEvaluator, mesh=mesh),
@@ -235,15 +235,15 @@ class RankRunner:
         if run.identical:
             return Counts(run.budget.taken, run.samples, run.updates) if self.rank == 0 else Counts()
 
-        if isinstance(run.budget, AnnouncedBudget):
-            batches_taken = run.budget.own
+        if isinstance(run.budget, RankBudget):
+            batches_taken = run.budget.local_batches
         else:
             batches_taken = run.budget.taken if self.rank == 0 else 0
         completed = run.replicas[self.rank].batches
         return Counts(batches_taken, samples=completed * run.budget.batch_size, updates=completed)
 
     def _encode_progress(self) -> bytes:
-        _, forward_passes = self.evaluator.trained()
+        _, forward_passes = self.evaluator.loss_totals()
         self._forward_passes[self.rank] = forward_passes
         completed = self.run.replicas[self.rank].batches
         return PROGRESS_FORMAT.pack(*self._get_local_counts(), forward_passes, completed, self.run.budget.closed)
@@ -264,11 +264,11 @@ class RankRunner:
         self._forward_passes[peer] = forward_passes
 
         budget = self.run.budget
-        if isinstance(budget, AnnouncedBudget):
-            budget.hear(batches_taken - previous.batches_taken)
+        if isinstance(budget, RankBudget):
+            budget.add_remote_batches(batches_taken - previous.batches_taken)
         else:
-            budget.follow(batches_taken)
-        self.run.hear(peer, samples - previous.samples, updates - previous.updates, completed)
+            budget.advance_to(batches_taken)
+        self.run.add_remote_progress(peer, samples - previous.samples, updates - previous.updates, completed)
         if is_closed:
             budget.close()
 
@@ -276,22 +276,22 @@ class RankRunner:
 
     def _on_peer_lost(self, peer: int, reason: str) -> None:
         """Record a lost peer and drop the messages in flight to it. Runs on the mesh thread."""
-        self.run.gone[peer] = 1
-        self.run.lost.setdefault(peer, reason)
+        self.run.is_lost[peer] = 1
+        self.run.failures.setdefault(peer, reason)
         self._transport.drop_peer(peer)
         if self._first_failure_time is None:
             self._first_failure_time = self.mesh.get_last_received(peer)
 
     def _describe_lost_peers(self) -> str:
         """Return an error message that names the ranks that failed first, if they are known."""
-        lost = dict(self.run.lost)
+        lost = dict(self.run.failures)
         root_causes = {peer: reason for peer, reason in lost.items() if not reason.startswith(SECONDARY_FAILURE)}
         reasons = "; ".join(f"rank {peer} {reason}" for peer, reason in sorted((root_causes or lost).items()))
         return f"{self.plan.method.name} is synchronous and cannot continue: {reasons.removesuffix('.')}."
 
     def _has_lost_required_peer(self, timeout: float) -> bool:
         """Return whether a synchronous method has lost a rank, waiting up to ``timeout`` seconds to find out."""
-        return self.run.synchronous and self.mesh.wait(lambda: bool(self.run.lost), timeout)
+        return self.run.synchronous and self.mesh.wait(lambda: bool(self.run.failures), timeout)
 
     def _check_peers(self) -> None:
         """Raise `WorkerLost` if a synchronous method has lost a rank."""
@@ -318,7 +318,7 @@ class RankRunner:
 
     def _exit_if_hung(self, programs: list[Program]) -> None:
         """Exit the process if one of this rank's threads has made no progress for ``patience`` seconds."""
-        idle_seconds = self.run.clock.now() - min(self.run.seen[program.index] for program in programs)
+        idle_seconds = self.run.clock.now() - min(self.run.heartbeats[program.index] for program in programs)
         if idle_seconds <= self._patience:
             return
 
@@ -361,7 +361,7 @@ class RankRunner:
         """Send this rank's state to the leader, and agree on the segment's duration and whether it was interrupted."""
         run = self.run
         rank_state = {  # These keys are part of the checkpoint format.
-            "memory": numbers_of(run),
+            "memory": save_buffers(run),
             "trace": run.trace.save(),
             "streams": segment.streams,
             "heard": [list(counts) for counts in self._peer_counts],
@@ -397,7 +397,7 @@ class RankRunner:
     def _discard_lost_mass(self) -> None:
         """Discard the push-sum weight that lost ranks held, and append the amount to their failure reasons."""
         run = self.run
-        lost = [worker for worker, is_lost in enumerate(run.gone) if is_lost]
+        lost = [worker for worker, is_lost in enumerate(run.is_lost) if is_lost]
         if not lost or run.synchronous:
             return
 
@@ -405,5 +405,5 @@ class RankRunner:
         mass = write_off(run.transport.exchange.ledger, len(lost), survivors)
         subject = "its push-sum weight" if len(lost) == 1 else f"the push-sum weight of ranks {lost}"
         for worker in lost:
-            reason, _, _ = run.lost[worker].partition("; ")  # Drop the amount that an earlier segment appended.
-            run.lost[worker] = f"{reason}; {subject} ({mass:.3g} per layer) was discarded"
+            reason, _, _ = run.failures[worker].partition("; ")  # Drop the amount that an earlier segment appended.
+            run.failures[worker] = f"{reason}; {subject} ({mass:.3g} per layer) was discarded"

@@ -69,29 +69,21 @@ class Listener:
         host: Local IP address to bind. The operating system chooses the ports.
 
     Attributes:
-        addresses: The endpoints of the `priority` and `bulk` sockets, in that order.
+        priority: The socket for the `PRIORITY_TYPES`.
+        bulk: The socket for all other frames.
+        addresses: The endpoints of both sockets, in that order.
     """
 
     def __init__(self, host: str) -> None:
         self._context = zmq.Context()
-        self._priority = self.socket(zmq.PULL)
-        self._bulk = self.socket(zmq.PULL)
+        self.priority = self.socket(zmq.PULL)
+        self.bulk = self.socket(zmq.PULL)
 
         endpoint = f"tcp://[{host}]:*" if ":" in host else f"tcp://{host}:*"
         self.addresses: list[str] = []
-        for socket in (self._priority, self._bulk):
+        for socket in (self.priority, self.bulk):
             socket.bind(endpoint)
             self.addresses.append(socket.getsockopt_string(zmq.LAST_ENDPOINT))
-
-    @property
-    def priority(self) -> zmq.Socket[bytes]:
-        """The socket that receives heartbeats, replies and the other `PRIORITY_TYPES`."""
-        return self._priority
-
-    @property
-    def bulk(self) -> zmq.Socket[bytes]:
-        """The socket that receives layers, snapshots and all other frames without priority."""
-        return self._bulk
 
     def socket(self, kind: int) -> zmq.Socket[bytes]:
         """Create a ZeroMQ socket of type ``kind`` that has an unbounded queue and never reconnects."""
@@ -110,10 +102,10 @@ class Listener:
         """
         while True:
             try:
-                parts = self._priority.recv_multipart(zmq.NOBLOCK, copy=False)
+                parts = self.priority.recv_multipart(zmq.NOBLOCK, copy=False)
             except zmq.Again:
                 try:
-                    parts = self._bulk.recv_multipart(zmq.NOBLOCK, copy=False)
+                    parts = self.bulk.recv_multipart(zmq.NOBLOCK, copy=False)
                 except zmq.Again:
                     return None
 

@@ -11,7 +11,7 @@ from torch import Tensor
 from ...errors import ArgumentError
 from ...methods import METHODS, Method
 from ...plan import Plan
-from ..checkpoint.config import describe
+from ..checkpoint.config import serialize
 from .mesh import Mesh
 from .serialization import pack, unpack
 
@@ -51,8 +51,8 @@ def describe_shared_settings(plan: Plan) -> dict[str, str]:
     """Return the settings that must be equal on all ranks, keyed by their names in error messages."""
     scalars = (plan.samples, plan.seconds, plan.target, plan.batch_size, plan.seed, plan.every, plan.layers)
     return {
-        "method": repr(describe(plan.method)),
-        "optimizer": repr(describe(plan.rule)),
+        "method": repr(serialize(plan.method)),
+        "optimizer": repr(serialize(plan.rule)),
         "budget, batch size or seed": repr(scalars),
         "task": repr(plan.task.recipe or plan.task.name),
         "number of training samples": str(len(plan.task.train)),

@@ -92,7 +92,7 @@ class MeshTransport(GPUPuts):
                 continue
             message = self._unacknowledged.pop((peer, index), None)
             if message is not None:  # The worker and the mesh thread may both be here.
-                self.lost[self._courier] += 1
+                self.lost[self._delivery_writer] += 1
                 self.exchange.lost(self.replica.worker, peer, self.replica.layers[index], message)
 
     def _enqueue_layer(self, peer: int, layer: Layer, writer: int) -> None:
@@ -125,9 +125,9 @@ class MeshTransport(GPUPuts):
         with self.sides(MERGE_STREAM_OWNER, layer.flat.device):
             (flat,) = incoming.take(layer.flat.device)
             reply = self.exchange.receive(peer, self._mesh.rank, layer, Message(flat, frame.mass))
-            self._merged(layer, self._courier)
+            self._count_merge(layer, self._delivery_writer)
             if reply is not None:
-                self.bytes[self._courier] += reply.flat.nbytes
+                self.bytes[self._delivery_writer] += reply.flat.nbytes
                 payload = as_bytes(reply.flat.cpu())
         self._mesh.send(peer, Frame(FrameType.REPLY, frame.number, data=payload))
 
@@ -139,7 +139,7 @@ class MeshTransport(GPUPuts):
             with self.sides(MERGE_STREAM_OWNER, layer.flat.device):
                 (flat,) = incoming.take(layer.flat.device)
                 self.exchange.settle(self._mesh.rank, peer, layer, Message(flat))
-                self._merged(layer, self._courier)
+                self._count_merge(layer, self._delivery_writer)
         self._unacknowledged.pop((peer, frame.number), None)
 
     def _get_layer(self, frame: Frame) -> Layer:

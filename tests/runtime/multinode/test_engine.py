@@ -33,8 +33,8 @@ def test_ranks_take_disjoint_batches_from_a_common_budget():
     "exchange", [name if name == "average" else pytest.param(name, marks=pytest.mark.slow) for name in EXCHANGES]
 )
 def test_every_gradient_is_counted_once_and_all_ranks_agree(exchange):
-    result = check_agreement(outcome(3, exchange, samples=4000))
-    assert 4000 <= result["samples"] < 6000
+    result = check_agreement(outcome(3, exchange, samples=8000))
+    assert 8000 <= result["samples"] < 12_000
     assert result["samples"] == 8 * result["updates"]
     assert result["traced_updates"] == result["updates"]
     assert result["merges"] > 0
@@ -73,10 +73,10 @@ def test_reaching_the_target_stops_all_ranks():
 
 def test_run_resumes_from_a_checkpoint(tmp_path):
     path = tmp_path / "first.pt"
-    first = check_agreement(outcome(2, "push-sum", samples=2000, save=path, save_every=800))
-    resumed = check_agreement(outcome(2, "push-sum", samples=4000, resume=path, save=tmp_path / "resumed.pt"))
+    first = check_agreement(outcome(2, "push-sum", samples=4000, save=path, save_every=1600))
+    resumed = check_agreement(outcome(2, "push-sum", samples=8000, resume=path, save=tmp_path / "resumed.pt"))
 
-    assert 2000 <= first["samples"] < 4000 <= resumed["samples"]
+    assert 4000 <= first["samples"] < 8000 <= resumed["samples"]
     assert resumed["samples"] == 8 * resumed["updates"]
     assert resumed["scores"][: len(first["scores"]) - 1] == first["scores"][:-1]
     assert resumed["seconds"] > first["seconds"]

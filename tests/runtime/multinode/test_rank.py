@@ -83,4 +83,6 @@ def test_synchronous_run_blames_the_hung_rank_and_not_the_waiting_ranks():
     victim, survivors = run_with_fault("sync-sgd", "hang", patience=3)
     assert "Rank 1 is hung (no batch for 3 s)" in victim["stderr"]
     for report in survivors:
-        assert "SyncSGD is synchronous and cannot continue: rank 1 is hung (no batch for 3 s)." in get_error_text(report)
+        assert "SyncSGD is synchronous and cannot continue: rank 1 is hung (no batch for 3 s)." in get_error_text(
+            report
+        )
