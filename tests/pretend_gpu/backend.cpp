@@ -1,12 +1,16 @@
-// A pretend GPU.  Tensors lie in the host's memory and every operation is computed at once, but devices, streams, events
-// and autograd's device threads are those of PyTorch's own accelerator interface, so all that orders work on a GPU is real.
+// A simulated GPU. Tensors are stored in host memory and every operation runs immediately, but devices, streams, events
+// and autograd's device threads go through PyTorch's accelerator interface, so the synchronization calls are real.
 //
-// A detector watches whether it is ordered: it knows which stream has read or written which block of memory, and what
-// events, waits of streams and waits of the host had put into order by then (vector clocks).  What nothing has ordered is
-// a race, also if it went well.  Memory that is handed out anew while another stream may still use it is a hazard.
+// A race detector records which stream reads or writes each memory block, and uses vector clocks to track the order
+// that events, stream waits and host synchronization establish. Conflicting accesses without such an order are a race,
+// even if the result was correct. Reusing memory that another stream may still access is a hazard.
 //
-// Not there: speed, real overlap, cuDNN, NCCL.
-#include <torch/extension.h>
+// Not simulated: speed, concurrent kernels, cuDNN and NCCL.
+
+// These three headers replace torch/extension.h, which would also compile the unused C++ frontend.
+#include <ATen/ATen.h>
+#include <torch/csrc/utils/pybind.h>
+#include <torch/library.h>
 
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/EmptyTensor.h>
@@ -31,42 +35,42 @@
 namespace {
 constexpr auto KEY = c10::DispatchKey::PrivateUse1;
 constexpr auto TYPE = c10::DeviceType::PrivateUse1;
-constexpr int64_t STREAMS = 1'000'000;  // a stream's key is its device times this, plus its number there
+constexpr int64_t STREAMS = 1'000'000;  // stream key = device index * STREAMS + stream ID
 int g_devices = 2;
 
-// ---------------------------------------------------------------- who has done what, and what is in order
-using Clock = std::map<int64_t, uint64_t>;  // stream -> how many of its operations are done
+// ---------------------------------------------------------------- race detection
+using Clock = std::map<int64_t, uint64_t>;  // vector clock: stream key -> number of completed operations
 
 struct Access { uint64_t number; std::string operation; };
 
 struct Block {
   int device;
-  int64_t stream;  // that it was allocated on, and that will use its memory anew
+  int64_t stream;  // the allocating stream, which will also reuse the memory
   size_t size;
   std::string tag;
-  std::map<int64_t, Access> writes{}, reads{};  // the last of each stream
-  std::set<int64_t> recorded{};                 // record_stream: its memory stays until these are done with it, too
-  int file = -1;                                // where other processes find it
-  bool opened = false;                          // it is another process's
+  std::map<int64_t, Access> writes{}, reads{};  // each stream's latest access
+  std::set<int64_t> recorded{};                 // streams passed to record_stream; reuse waits for them too
+  int file = -1;                                // file descriptor through which other processes map the block
+  bool opened = false;                          // whether another process owns the block
 };
 
 struct Freed { std::string tag; std::map<int64_t, Access> uses; };
 
-// A copy to pinned memory that the host has not waited for: it is there only then.
+// An asynchronous copy to pinned memory. Its bytes appear only after the host has synchronized with it.
 struct Late { int64_t stream; uint64_t number; char* to; std::string bytes; };
 
-// Held for moments only, and never while a tensor is copied or freed: that can take Python's lock.
+// Hold this briefly, and never while copying or freeing a tensor, which can acquire the GIL.
 std::recursive_mutex g_mutex;
 using Lock = std::lock_guard<std::recursive_mutex>;
 bool g_watching = true;
-Clock g_host;  // what somebody on the host has waited for
+Clock g_host;  // operations that any host thread has synchronized with
 std::map<int64_t, Clock> g_streams;
 std::map<void*, Block> g_blocks;
 std::map<int64_t, std::vector<Freed>> g_freed;
 std::vector<Late> g_late;
 std::map<std::string, uint64_t> g_races, g_hazards, g_waits;
 std::map<int, size_t> g_allocated, g_most;
-size_t g_never_closed = 0;  // bytes that other processes had opened, and ended without letting go of
+size_t g_never_closed = 0;  // bytes that other processes mapped and did not release before exiting
 
 void join(Clock& into, const Clock& from) {
   for (auto& [stream, number] : from) into[stream] = std::max(into[stream], number);
@@ -97,7 +101,7 @@ Block* block_of(const at::Tensor& t) {
 
 std::string tag_of(const std::string& tag) { return tag.empty() ? "temporary" : tag; }
 
-// An operation is launched on a stream.  waits: the host goes on only when it is done.
+// Record an operation on a stream and report its races. If `waits` is set, the host blocks until it completes.
 uint64_t launch(const c10::Stream& stream, const std::string& operation, const std::vector<at::Tensor>& reads,
                 const std::vector<at::Tensor>& writes, bool waits) {
   Lock lock(g_mutex);
@@ -183,7 +187,7 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
     Lock lock(g_mutex);
     if (event) join(g_streams[key_of(s)], static_cast<Event*>(event)->clock);
   }
-  bool queryEvent(void* event) const override {  // who asks for the first time hears that it takes longer
+  bool queryEvent(void* event) const override {  // the first query of a pending event returns false
     if (!event) return true;
     Lock lock(g_mutex);
     auto& [clock, at, asked] = *static_cast<Event*>(event);
@@ -224,7 +228,7 @@ const Guard guard;
 // ---------------------------------------------------------------- memory
 const size_t PAGE = sysconf(_SC_PAGESIZE);
 
-// Whole pages, and behind them one more where processes that share them count who has opened them.
+// A block occupies whole pages, plus one trailing page that counts the processes that have mapped it.
 size_t pages(size_t size) { return (std::max<size_t>(size, 1) + PAGE - 1) / PAGE * PAGE; }
 std::atomic<int64_t>& openers(void* base, size_t size) {
   return *reinterpret_cast<std::atomic<int64_t>*>(static_cast<char*>(base) + pages(size));
@@ -262,7 +266,7 @@ struct Allocator final : c10::Allocator {
     Lock lock(g_mutex);
     auto& clock = g_streams[me];
     join(clock, g_host);
-    for (auto& freed : g_freed[me])  // a stream's memory is used anew on the same stream, at once
+    for (auto& freed : g_freed[me])  // the allocating stream may reuse freed memory immediately
       for (auto& [other, access] : freed.uses)
         if (access.number > clock[other])
           g_hazards[freed.tag + " | last used by " + access.operation + " on " + name_of(other) +
@@ -278,7 +282,7 @@ struct Allocator final : c10::Allocator {
 };
 Allocator g_allocator;
 
-// Like CUDA's IPC handles: another process can open the memory as long as the one that made it lives.
+// Return a handle like CUDA IPC's: other processes can map the memory while its owner is alive.
 std::tuple<int, int, size_t> share(const at::Tensor& t) {
   Lock lock(g_mutex);
   auto* block = block_of(t);
@@ -288,7 +292,7 @@ std::tuple<int, int, size_t> share(const at::Tensor& t) {
   if (block->file < 0) {
     block->file = memfd_create("pretend-gpu", MFD_CLOEXEC);
     TORCH_CHECK(block->file >= 0 && write(block->file, base, all) == ssize_t(all), "cannot share memory");
-    mmap(base, all, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_FIXED, block->file, 0);  // the same numbers, same place
+    mmap(base, all, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_FIXED, block->file, 0);  // keeps contents and address
   }
   return {getpid(), block->file, block->size};
 }
@@ -313,7 +317,7 @@ at::Tensor open_shared(int process, int file, size_t size, int device) {
 }
 
 std::set<void*> g_pinned;
-struct Pinned final : c10::Allocator {  // the host's memory that a GPU can copy to while the host goes on
+struct Pinned final : c10::Allocator {  // pinned host memory, the target of asynchronous copies
   static void free_it(void* base) {
     {
       Lock lock(g_mutex);
@@ -337,8 +341,8 @@ bool is_pinned(const at::Tensor& t) {
   return t.has_storage() && g_pinned.count(t.storage().mutable_data());
 }
 
-// ---------------------------------------------------------------- operations: the CPU's, on the same memory
-at::Tensor on_cpu(const at::Tensor& t) {  // the same numbers as a CPU tensor
+// ---------------------------------------------------------------- operators: CPU kernels on the same memory
+at::Tensor on_cpu(const at::Tensor& t) {  // Return a CPU tensor that aliases the same memory.
   if (t.device().type() != TYPE) return t;
   c10::Storage storage(c10::Storage::use_byte_size_t(), t.storage().nbytes(),
                        c10::DataPtr(t.storage().mutable_data(), c10::Device(c10::kCPU)), nullptr, false);
@@ -397,7 +401,7 @@ void compute(const c10::OperatorHandle& operation, c10::DispatchKeySet, torch::j
   const auto& parameters = schema.arguments();
   auto given = parameters.size(), begin = stack->size() - given;
 
-  // All tensors must be on one device, but for numbers, and for rows that are chosen.
+  // All tensors must be on one device, except for scalars and index tensors.
   std::optional<c10::Device> device;
   auto same = [&](const at::Tensor& t) {
     TORCH_CHECK(!device || *device == t.device(), "Expected all tensors to be on the same device, but found at least two devices, ",
@@ -412,7 +416,7 @@ void compute(const c10::OperatorHandle& operation, c10::DispatchKeySet, torch::j
     each_tensor((*stack)[begin + i], [&](const at::Tensor& t) { if (t.dim() > 0 && !INDEXED.count(schema.name())) same(t); });
 
   std::vector<at::Tensor> ours, cpus, reads, writes;
-  std::vector<std::pair<at::Tensor, at::Tensor>> outs;  // out=: may be given another size
+  std::vector<std::pair<at::Tensor, at::Tensor>> outs;  // out= arguments, which the kernel may resize
   std::map<size_t, at::Tensor> original;
   for (auto i : c10::irange(given)) {
     auto& value = (*stack)[begin + i];
@@ -435,7 +439,7 @@ void compute(const c10::OperatorHandle& operation, c10::DispatchKeySet, torch::j
   }
   operation.redispatchBoxed(c10::DispatchKeySet(c10::DispatchKey::CPU), stack);
 
-  // What comes back: one of the given tensors, a view of one, or something new.  Views alone launch nothing.
+  // A result is an input tensor, a view of one, or a new tensor. Creating a view launches no kernel.
   bool launches = schema.returns().empty(), waits = false;
   for (auto& [to, from] : outs) {
     launches = true;
@@ -448,7 +452,7 @@ void compute(const c10::OperatorHandle& operation, c10::DispatchKeySet, torch::j
   for (auto k : c10::irange(schema.returns().size())) {
     auto& value = (*stack)[first + k];
     auto* alias = schema.returns()[k].alias_info();
-    if (!value.isTensor() && !value.isTensorList()) launches = waits = true;  // a number, on the host
+    if (!value.isTensor() && !value.isTensorList()) launches = waits = true;  // a scalar result blocks the host
     change_tensors(value, [&](const at::Tensor& t) -> at::Tensor {
       if (!t.defined() || t.device().type() != c10::kCPU) return t;
       if (alias && alias->isWrite())
@@ -489,7 +493,7 @@ at::Tensor copy_from(const at::Tensor& from, const at::Tensor& to, bool non_bloc
     return to;
   }
   on_cpu(to).copy_(on_cpu(from));
-  if (here && there && from.device() != to.device()) {  // as CUDA does: on the source's stream, in order with both
+  if (here && there && from.device() != to.device()) {  // as in CUDA: runs on the source stream, ordered with both
     auto source = guard.getStream(from.device()), target = guard.getStream(to.device());
     { Lock lock(g_mutex); auto before = g_streams[key_of(target)]; join(g_streams[key_of(source)], before); }
     launch(source, "copy to another device", {from}, {to}, false);
@@ -525,7 +529,7 @@ at::Tensor& set_storage(at::Tensor& t, at::Storage storage, c10::SymInt offset, 
   return t;
 }
 
-// Convolutions are the CPU's own, whatever their options.
+// Convolutions use the CPU kernels for every combination of options.
 at::Tensor convolution(const at::Tensor& x, const at::Tensor& weight, const std::optional<at::Tensor>& bias,
                        c10::SymIntArrayRef stride, c10::SymIntArrayRef padding, c10::SymIntArrayRef dilation,
                        bool transposed, c10::SymIntArrayRef output_padding, c10::SymInt groups) {
@@ -593,7 +597,7 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, m) {
   m.impl("convolution_backward_overrideable", &convolution_backward);
 }
 
-// Autocast: products in the lower precision, as on CUDA; the rest as it comes.
+// As on CUDA, autocast runs matrix products in lower precision. Unlisted operators keep their input dtype.
 using at::autocast::CastPolicy;
 TORCH_LIBRARY_IMPL(_, AutocastPrivateUse1, m) { m.fallback(torch::CppFunction::makeFallthrough()); }
 TORCH_LIBRARY_IMPL(aten, AutocastPrivateUse1, m) {

@@ -1,6 +1,6 @@
-"""Compile the pretend GPU, and print the folder that gives it to Python: ``PYTHONPATH=$(python build.py)``.
+"""Compile the simulated GPU and print its directory. Usage: ``PYTHONPATH=$(python build.py)``.
 
-It is compiled once for each state of its source and each version of torch, which takes two minutes; needs g++.
+Compiling needs g++ and takes a minute or two. The result is cached per source revision and PyTorch version.
 """
 
 from __future__ import annotations
@@ -20,29 +20,31 @@ PACKAGE = HERE / "torch_pretend"
 
 
 def main() -> None:
-    os.environ["TORCH_DEVICE_BACKEND_AUTOLOAD"] = "0"  # an older one may be on the path
+    os.environ["TORCH_DEVICE_BACKEND_AUTOLOAD"] = "0"  # an older build may be on the path
     import torch
 
-    state = hashlib.sha256("".join([torch.__version__, sys.version, sysconfig.get_platform()]).encode())
+    digest = hashlib.sha256("".join([torch.__version__, sys.version, sysconfig.get_platform()]).encode())
     for source in (*sorted(PACKAGE.glob("*.py")), HERE / "backend.cpp", Path(__file__)):
-        state.update(source.read_bytes())
-    folder = CACHE / f"pretend-gpu-{state.hexdigest()[:16]}"
+        digest.update(source.read_bytes())
+    folder = CACHE / f"pretend-gpu-{digest.hexdigest()[:16]}"
     if not folder.exists():
         CACHE.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=CACHE) as made:
-            compile_into(Path(made) / "new")
-            os.replace(Path(made) / "new", folder)
+        with tempfile.TemporaryDirectory(dir=CACHE) as staging:
+            compile_into(Path(staging) / "new")
+            os.replace(Path(staging) / "new", folder)
     print(folder)
 
 
 def compile_into(folder: Path) -> None:
-    """A folder with the package, and with the word to torch that it is a backend."""
+    """Build the package in ``folder``, with the entry point that registers it as a PyTorch backend."""
     from torch.utils.cpp_extension import include_paths, library_paths
 
-    package, info = folder / PACKAGE.name, folder / f"{PACKAGE.name}-0.dist-info"
+    package = folder / PACKAGE.name
+    info = folder / f"{PACKAGE.name}-0.dist-info"
     shutil.copytree(PACKAGE, package, ignore=shutil.ignore_patterns("__pycache__"))
     info.mkdir()
-    print("Compiling the pretend GPU, once; this takes a minute or two.", file=sys.stderr)
+
+    print("Compiling the simulated GPU. This takes a minute or two, and the result is cached.", file=sys.stderr)
     include = [f"-I{path}" for path in (*include_paths(), sysconfig.get_paths()["include"])]
     options = ["-O1", "-std=c++20", "-w", "-shared", "-fPIC", "-DTORCH_EXTENSION_NAME=backend"]
     link = [*(f"-L{path}" for path in library_paths()), "-lc10", "-ltorch", "-ltorch_cpu", "-ltorch_python"]

@@ -1,9 +1,9 @@
-"""Pretend GPUs for torch, "pretend:0" and "pretend:1", on any CPU; ``backend.cpp`` says what they have of a real one.
+"""Simulated GPUs "pretend:0" and "pretend:1" that run on any CPU. ``backend.cpp`` describes what is simulated.
 
-``PYTHONPATH=$(python tests/pretend_gpu/build.py)`` gives them to every Python that is started with it: torch loads the
-backends that it finds by itself (https://docs.pytorch.org/tutorials/unstable/python_extension_autoload.html).
+Set ``PYTHONPATH=$(python tests/pretend_gpu/build.py)`` to enable them. PyTorch autoloads the backends on the path
+(https://docs.pytorch.org/tutorials/unstable/python_extension_autoload.html).
 
-`torch.pretend` looks like `torch.cuda`, as far as minilayup uses it, and can tell what the detector has found.
+`torch.pretend` implements the part of `torch.cuda` that minilayup uses, and exposes the race detector's reports.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ import torch.multiprocessing
 from . import backend
 
 NAME = "pretend"
-KIND = 20  # of the device in c10::DeviceType: PrivateUse1
+KIND = 20  # c10::DeviceType::PrivateUse1
 COUNT = int(os.environ.get("PRETEND_GPUS", "2"))
 
 
 def number(device=None) -> int:
-    """The device's index; None: the current one."""
+    """Return the index of ``device``, or of the current device if it is None."""
     if isinstance(device, int):
         return device
     index = None if device is None else torch.device(device).index
@@ -37,37 +37,38 @@ def _stream(device, id: int) -> torch.Stream:
 
 
 @contextmanager
-def _inside(stream):
-    """As ``torch.cuda.stream``."""
+def _use_stream(stream):
+    """Select a stream, like ``torch.cuda.stream``."""
     if stream is None:
         yield
         return
     index = stream.device.index
-    device, before = backend.set_device(index), backend.set_current(index, stream.stream_id)
+    device = backend.set_device(index)
+    previous = backend.set_current(index, stream.stream_id)
     try:
         yield
     finally:
-        backend.set_current(index, before)
+        backend.set_current(index, previous)
         backend.set_device(device)
 
 
 @contextmanager
-def _on(device):
-    """As ``torch.cuda.device``."""
-    before = backend.set_device(number(device))
+def _use_device(device):
+    """Select a device, like ``torch.cuda.device``."""
+    previous = backend.set_device(number(device))
     try:
         yield
     finally:
-        backend.set_device(before)
+        backend.set_device(previous)
 
 
 def _module() -> types.ModuleType:
-    module = types.ModuleType(f"torch.{NAME}", "Pretend GPUs, with the functions of torch.cuda.")
-    here = {
+    module = types.ModuleType(f"torch.{NAME}", "Simulated GPUs, with the functions of torch.cuda.")
+    functions = {
         "Stream": lambda device=None, priority=0: torch.Stream(device=torch.device(NAME, number(device))),
         "Event": lambda enable_timing=False: torch.Event(torch.device(NAME, number()), enable_timing=enable_timing),
-        "stream": _inside,
-        "device": _on,
+        "stream": _use_stream,
+        "device": _use_device,
         "current_stream": lambda device=None: _stream(device, backend.current(number(device))),
         "default_stream": lambda device=None: _stream(device, 0),
         "synchronize": lambda device=None: backend.synchronize(number(device)),
@@ -84,23 +85,23 @@ def _module() -> types.ModuleType:
         "memory_allocated": lambda device=None: backend.allocated(number(device)),
         "max_memory_allocated": lambda device=None: backend.most_allocated(number(device)),
         "reset_peak_memory_stats": lambda device=None: backend.reset_most(number(device)),
-        # Random numbers are the CPU's.
+        # Random numbers come from the CPU generator.
         "manual_seed": lambda seed: None,
         "manual_seed_all": lambda seed: None,
         "get_rng_state": lambda device=None: torch.default_generator.get_state(),
         "set_rng_state": lambda state, device=None: None,
         "_is_in_bad_fork": lambda: False,
-        # What a real GPU cannot tell.
+        # The race and leak detectors, which torch.cuda does not have.
         "watch": backend.watch,
         "found": backend.found,
         "tag": backend.tag,
         "never_closed": backend.never_closed,
     }
-    module.__dict__.update(here)
+    module.__dict__.update(functions)
     return module
 
 
-# -- between processes, as CUDA's IPC ----------------------------------------------------------------------------------
+# -- sharing tensors, as in CUDA IPC -----------------------------------------------------------------------------------
 def _reduce(tensor: torch.Tensor):
     if tensor.device.type != NAME:
         return torch.multiprocessing.reductions.reduce_tensor(tensor)
@@ -108,32 +109,32 @@ def _reduce(tensor: torch.Tensor):
     return _rebuild, (type(tensor), backend.share(tensor.detach()), tensor.device.index, layout, tensor.requires_grad)
 
 
-def _rebuild(kind, shared, device, layout, requires_grad):
+def _rebuild(cls, shared, device, layout, requires_grad):
     dtype, size, stride, offset = layout
     storage = backend.open_shared(*shared, device).untyped_storage()
     tensor = torch.empty(0, dtype=dtype, device=torch.device(NAME, device)).set_(storage, offset, size, stride)
-    return torch.nn.Parameter(tensor, requires_grad) if kind is torch.nn.Parameter else tensor
+    return torch.nn.Parameter(tensor, requires_grad) if cls is torch.nn.Parameter else tensor
 
 
 def _set(self, source):
-    whole = source.nbytes() // self.element_size()
-    return torch.ops.aten.set_.source_Storage_storage_offset(self, source, 0, [whole], [1])
+    numel = source.nbytes() // self.element_size()
+    return torch.ops.aten.set_.source_Storage_storage_offset(self, source, 0, [numel], [1])
 
 
 def load() -> None:
-    """Called by ``import torch``."""
+    """Register the backend. ``import torch`` calls this entry point."""
     global _library
     backend.set_devices(COUNT)
     torch.utils.rename_privateuse1_backend(NAME)
     torch._register_device_module(NAME, _module())
     _library = torch.library.Library("aten", "IMPL")
     _library.impl("set_.source_Storage", _set, "PrivateUse1")
-    for kind in (torch.Tensor, torch.nn.Parameter):
-        ForkingPickler.register(kind, _reduce)
+    for cls in (torch.Tensor, torch.nn.Parameter):
+        ForkingPickler.register(cls, _reduce)
     torch.distributed.Backend.register_backend("pretend-nccl", _collectives, devices=[NAME])
 
 
-def _collectives(*given):
-    from .collectives import Collectives  # here, because it takes a moment
+def _collectives(*args):
+    from .collectives import Collectives  # deferred because it is slow to import
 
-    return Collectives(*given)
+    return Collectives(*args)

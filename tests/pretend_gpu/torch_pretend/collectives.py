@@ -1,4 +1,4 @@
-"""What NCCL is to GPUs: means and broadcasts between processes that have a pretend GPU each, over gloo and copies."""
+"""A stand-in for NCCL: collectives between simulated GPUs, implemented with Gloo on CPU copies."""
 
 from __future__ import annotations
 
@@ -14,34 +14,34 @@ class Collectives(Backend):
         super().__init__(rank, size)
         self._gloo = ProcessGroupGloo(dist.PrefixStore("gloo", store), rank, size, timeout)
 
-    def getBackendName(self):  # torch calls it
+    def getBackendName(self):  # called by PyTorch
         return NAME
 
     def allreduce(self, tensors, options):
-        return self._through(self._gloo.allreduce, tensors, options)
+        return self._run_on_cpu(self._gloo.allreduce, tensors, options)
 
     def broadcast(self, tensors, options):
-        return self._through(self._gloo.broadcast, tensors, options)
+        return self._run_on_cpu(self._gloo.broadcast, tensors, options)
 
-    def allgather(self, everyones, own, options):
-        copies = [[t.cpu() for t in tensors] for tensors in everyones]
-        self._gloo.allgather(copies, [t.cpu() for t in own], options).wait()
-        for tensors, there in zip(everyones, copies):
-            for tensor, copy in zip(tensors, there):
+    def allgather(self, outputs, inputs, options):
+        copies = [[t.cpu() for t in tensors] for tensors in outputs]
+        self._gloo.allgather(copies, [t.cpu() for t in inputs], options).wait()
+        for tensors, gathered in zip(outputs, copies):
+            for tensor, copy in zip(tensors, gathered):
                 tensor.copy_(copy)
-        return _done(everyones)
+        return _completed_work(outputs)
 
-    def _through(self, operation, tensors, options):
+    def _run_on_cpu(self, operation, tensors, options):
         if any(t.device.type == "cpu" for t in tensors):
             raise RuntimeError("No backend type associated with device type cpu")
         copies = [t.cpu() for t in tensors]
         operation(copies, options).wait()
         for tensor, copy in zip(tensors, copies):
             tensor.copy_(copy)
-        return _done(tensors)
+        return _completed_work(tensors)
 
 
-def _done(result):
+def _completed_work(result):
     future = torch.futures.Future()
     future.set_result(result)
     return _create_work_from_future(future)
