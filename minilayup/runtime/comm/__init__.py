@@ -1,1 +1,1 @@
-"""How workers reach one another: who may talk to whom, what a link costs, and what workers wait for."""
+"""Communication between workers: collectives, point-to-point messages and gossip between GPUs."""

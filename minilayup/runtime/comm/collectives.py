@@ -1,14 +1,14 @@
-"""Where workers meet: which rounds they begin, means over all of them, and messages that their receiver waits for.
+"""Synchronous communication: all-reduce, point-to-point messages and agreement on training rounds.
 
-`Meeting`: the workers are programs of one process.  `GroupMeeting`: each is a process of its own, and means are taken
-through ``torch.distributed``.  `RankMeeting`: on several machines, where no memory is shared either.
+In a round, every worker trains on the same number of batches. `Collectives` serves threads of one process,
+`ProcessGroupCollectives` serves processes that share memory, and `MultiNodeCollectives` serves ranks that do not.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -19,186 +19,246 @@ from ...gossip import Exchange
 from ...memory import Memory
 from ...replica import Replica
 from ...threads import Clock
-from ..gpu.streams import Handed
-from .pending import Delivery, GroupDelivery, GroupReduction, Reduction, SharedDelivery, SharedReduction, size_of
+from ...transport import Link
+from ..gpu.streams import TensorHandoff
+from .pending import (
+    Delivery,
+    GroupDelivery,
+    GroupReduction,
+    QueuedMessage,
+    Reduction,
+    SharedDelivery,
+    SharedReduction,
+    count_bytes,
+)
 from .push import Push
 
-if TYPE_CHECKING:
-    from ...transport import Link
-
-ROUNDS = 16  # that machines agree on at a time, where nothing but the number of samples ends the run
-LOOK_EVERY = 1e-3  # seconds, where a process waits for what others write into the common memory
+ROUNDS_PER_BROADCAST = 16  # rounds that ranks agree on at once if only the sample count can end the run
+POLL_INTERVAL = 1e-3  # seconds between checks of a condition in shared memory
 DTYPES = (None, torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128)
+MAX_DIMS = 10  # the length to which tensor shapes are padded for sending
+
 MaybeTensor = TypeVar("MaybeTensor", bound="Tensor | None")
-Steps = Callable[[int], int]  # samples trained before a round -> steps that each worker makes in it
+Steps = Callable[[int], int]  # maps the samples trained before a round to the steps per worker in that round
 
 
-class Meeting:
-    """Workers that share their memory and are programs of one process.
+class Collectives:
+    """Collective operations between workers that are threads of one process.
+
+    Args:
+        clock: The clock that threads wait on.
+        link: The simulated network, or None for instant communication.
+        workers: Number of workers.
+        memory: Allocator for the counters.
 
     Attributes:
-        bytes: [worker], sent in all-reduces and messages.
+        bytes: Bytes that each worker has sent in all-reduces and point-to-point messages.
     """
 
     def __init__(self, clock: Clock, link: Link | None, workers: int, memory: Memory) -> None:
-        self._clock, self._link, self._workers, self._lock = clock, link, workers, memory.lock
-        self._next = memory.integers(workers)  # the first batch of each worker's next round
-        self._over = memory.integers(1)  # how often a worker has ended a round
-        self._begun = [0] * workers  # all-reduces, by each worker
-        self._open: dict[int, SharedReduction] = {}  # those that not all workers have begun, by their number
-        self._boxes: defaultdict[tuple[int, int], deque[tuple[float, Handed]]] = defaultdict(deque)
+        self._clock = clock
+        self._link = link
+        self._workers = workers
+        self._lock = memory.lock
+
+        # Checkpoints depend on the order of these allocations.
+        self._next_batch = memory.integers(workers)  # index of the first batch of each worker's next round
+        self._finished_rounds = memory.integers(1)  # summed over workers
         self.bytes = memory.integers(workers)
 
+        self._started_reductions = [0] * workers
+        self._open_reductions: dict[int, SharedReduction] = {}  # by sequence number, until all workers have joined
+        self._queues: defaultdict[tuple[int, int], deque[QueuedMessage]] = defaultdict(deque)  # by (sender, receiver)
+
     def next_round(self, worker: int, budget: Budget, steps: Steps) -> tuple[int, int] | None:
-        """The number of the first batch of the worker's next round, and its steps; None for all when the budget is
-        spent.  Nobody waits here: who comes first takes the round for all."""
-        first = self._next[worker]
-        count = int(min(steps(first * budget.batch_size), max(1, budget.steps_left(first, self._workers))))
+        """Reserve the batches of a worker's next round, without blocking. The first worker to ask reserves for all.
+
+        Args:
+            worker: The calling worker.
+            budget: The budget to take batches from.
+            steps: Maps the samples trained so far to the steps per worker in this round.
+
+        Returns:
+            The index of the round's first batch and the steps per worker, or None for every worker once the budget is
+            spent.
+        """
+        first = self._next_batch[worker]
+        steps_left = max(1, budget.steps_left(first, self._workers))
+        count = int(min(steps(first * budget.batch_size), steps_left))
         if budget.take(self._clock, count * self._workers, first) is None:
             return None
-        self._next[worker] = first + count * self._workers
+        self._next_batch[worker] = first + count * self._workers
         return first, count
 
-    def ends_round(self) -> bool:
-        """A worker has ended a round; whether it is to count it for all, because it is the last one."""
+    def finish_round(self) -> bool:
+        """Record that a worker has finished a round. Return True for the last worker, which must count its samples."""
         with self._lock:
-            self._over[0] += 1
-            return self._over[0] % self._workers == 0
+            self._finished_rounds[0] += 1
+            return self._finished_rounds[0] % self._workers == 0
 
-    def sent(self, worker: int, size: int) -> None:
-        """Count a ring all-reduce of so many bytes: each worker sends 2 (n-1) of n parts."""
+    def count_all_reduce(self, worker: int, size: int) -> None:
+        """Count a worker's traffic in a ring all-reduce of ``size`` bytes: ``2 (n - 1) / n * size`` for n workers."""
         self.bytes[worker] += 2 * (self._workers - 1) * size // self._workers
 
     def begin_all_reduce(self, worker: int, tensors: Sequence[Tensor | None]) -> Reduction:
-        """A worker's n-th all-reduce is everyone's n-th.  The tensors must stay as they are until it is over."""
-        self.sent(worker, size_of(tensors))
+        """Start an asynchronous all-reduce and return its handle.
+
+        Workers' calls are matched by their order. Do not modify the tensors until the all-reduce has completed.
+        """
+        self.count_all_reduce(worker, count_bytes(tensors))
         with self._clock.lock:
-            number = self._begun[worker]
-            self._begun[worker] += 1
-            reduction = self._open.setdefault(number, SharedReduction(self._clock, self._workers))
-            if reduction.bring(worker, tensors, self._link):
-                del self._open[number]
+            sequence_number = self._started_reductions[worker]
+            self._started_reductions[worker] += 1
+            reduction = self._open_reductions.setdefault(sequence_number, SharedReduction(self._clock, self._workers))
+            if reduction.contribute(worker, tensors, self._link):
+                del self._open_reductions[sequence_number]
         return reduction
 
     def all_reduce(self, worker: int, tensors: Sequence[MaybeTensor]) -> list[MaybeTensor]:
-        """The mean of each tensor over all workers, added up in the workers' order; a None counts as zeros, and stays
-        None where all are."""
+        """Return the mean of each tensor over all workers, summed in worker order.
+
+        A None entry counts as zeros. The result is None where every worker passed None.
+        """
         return self.begin_all_reduce(worker, tensors).wait()  # type: ignore[return-value]
 
     def send_receive(self, worker: int, to: int, source: int, tensors: Sequence[Tensor]) -> Delivery:
-        """Send copies of some tensors to one worker, and have such ones of another, who does the same."""
-        size = size_of(tensors)
+        """Send copies of tensors to one peer, and return a handle for receiving matching tensors from another.
+
+        Args:
+            worker: The calling worker.
+            to: The worker to send to.
+            source: The worker to receive from, which must make the corresponding call.
+            tensors: The tensors to send.
+        """
+        size = count_bytes(tensors)
         self.bytes[worker] += size
         delay = 0.0 if self._link is None else self._link.latency + size / self._link.bandwidth
         with self._clock.lock:
-            self._boxes[worker, to].append((self._clock.now() + delay, Handed([t.clone() for t in tensors])))
+            arrival_time = self._clock.now() + delay
+            copies = TensorHandoff([tensor.clone() for tensor in tensors])
+            self._queues[worker, to].append(QueuedMessage(arrival_time, copies))
             self._clock.wake((worker, to))
-            return SharedDelivery(self._clock, (source, worker), self._boxes[source, worker], tensors[0].device)
+            return SharedDelivery(self._clock, (source, worker), self._queues[source, worker], tensors[0].device)
 
     def push(self, exchange: Exchange, mine: Replica, to: int, source: int, writer: int) -> Push:
-        """See `minilayup.run.Run.push`."""
-        return Push(exchange, self.send_receive, mine, to, source, writer)
+        """Start a push-sum step that sends the replica ``mine`` to worker ``to`` and receives from ``source``."""
+        return Push(exchange, self.send_receive, mine, to=to, source=source, writer=writer)
 
     def wait_until(self, true: Callable[[], bool]) -> None:
-        """Wait until something is true, which is looked at after each batch."""
+        """Block until the predicate ``true`` holds. It is checked after every completed batch."""
         with self._clock.lock:
             while not true():
                 self._clock.block(self)
 
-    def written(self) -> None:
-        """Somebody has written a batch."""
+    def on_batch_done(self) -> None:
+        """Wake the threads blocked in `wait_until`, so that they check their predicates again."""
         with self._clock.lock:
             self._clock.wake(self)
 
     def leave(self) -> None:
-        """A program has had its last batch."""
-        self.written()
+        """Notify waiting threads that the calling thread has finished its last batch."""
+        self.on_batch_done()
 
 
-class GroupMeeting(Meeting):
-    """Workers in processes of their own, which share the run's memory and are a ``torch.distributed`` group."""
+class ProcessGroupCollectives(Collectives):
+    """Collective operations through ``torch.distributed``, for worker processes that share the run's memory."""
 
     def __init__(self, clock: Clock, link: Link | None, workers: int, memory: Memory) -> None:
         super().__init__(clock, link, workers, memory)
-        self._sent: dict[int, Any] = {}  # the last message to each worker
+        self._last_send: dict[int, Any] = {}  # work handle by receiving rank
 
     def send_receive(self, worker: int, to: int, source: int, tensors: Sequence[Tensor]) -> Delivery:
-        """As between programs."""
-        self.bytes[worker] += size_of(tensors)
+        """Send tensors to rank ``to``, and return a handle for receiving matching tensors from rank ``source``."""
+        self.bytes[worker] += count_bytes(tensors)
         delivery = GroupDelivery(source, tensors)
-        if to in self._sent:
-            self._sent[to].wait()
-        end = torch.ones(1, dtype=torch.uint8)  # says that all is there
-        self._sent[to] = dist.isend(torch.cat([*(t.cpu().view(torch.uint8) for t in tensors), end]), to)
+        if to in self._last_send:
+            self._last_send[to].wait()
+
+        chunks = [tensor.cpu().view(torch.uint8) for tensor in tensors]
+        end_marker = torch.ones(1, dtype=torch.uint8)  # lets the receiver detect a complete message
+        self._last_send[to] = dist.isend(torch.cat([*chunks, end_marker]), to)
         return delivery
 
     def wait_until(self, true: Callable[[], bool]) -> None:
-        """As between programs, but looked at again and again: nobody is woken by another process."""
+        """Poll until the predicate ``true`` holds, because other processes cannot wake this thread."""
         while not true():
-            self._clock.sleep(LOOK_EVERY)
+            self._clock.sleep(POLL_INTERVAL)
 
     def leave(self) -> None:
-        """Stay until all messages are delivered."""
-        for sent in self._sent.values():
-            sent.wait()
+        """Block until all of this rank's outgoing messages have been delivered."""
+        for work in self._last_send.values():
+            work.wait()
 
     def begin_all_reduce(self, worker: int, tensors: Sequence[Tensor | None]) -> Reduction:
-        """As between programs; no tensor may be missing."""
-        self.sent(worker, size_of(tensors))
-        return GroupReduction([t for t in tensors if t is not None], self._workers)
+        """Start an asynchronous all-reduce. None entries are dropped, so they must be the same on every rank."""
+        self.count_all_reduce(worker, count_bytes(tensors))
+        return GroupReduction([tensor for tensor in tensors if tensor is not None], self._workers)
 
     def all_reduce(self, worker: int, tensors: Sequence[MaybeTensor]) -> list[MaybeTensor]:
-        """As between programs, but added up in the order of the ring."""
-        givers = torch.tensor([int(t is not None) for t in tensors])
-        dist.all_reduce(givers)
-        if any(0 < count < self._workers for count in givers.tolist()):  # a layer that only some batches use
-            tensors = _with_zeros(tensors)
-        mean = iter(super().all_reduce(worker, tensors))
-        return [tensor if tensor is None else next(mean) for tensor in tensors]
+        """Return the mean of each tensor over all ranks, summed in ring order.
+
+        A None entry counts as zeros. The result is None where every rank passed None.
+        """
+        contributors = torch.tensor([int(tensor is not None) for tensor in tensors])
+        dist.all_reduce(contributors)
+        if any(0 < count < self._workers for count in contributors.tolist()):  # a layer that only some batches use
+            tensors = _fill_missing_with_zeros(tensors)
+
+        means = iter(super().all_reduce(worker, tensors))
+        return [tensor if tensor is None else next(means) for tensor in tensors]
 
 
-def _with_zeros(tensors: Sequence[Any]) -> list[Any]:
-    """Zeros in the place of what other workers have and this one does not; all call this at once."""
-    forms = torch.tensor([_form(tensor) for tensor in tensors])
-    dist.all_reduce(forms, op=dist.ReduceOp.MAX)
+def _fill_missing_with_zeros(tensors: Sequence[Any]) -> list[Any]:
+    """Replace None with zeros wherever another rank has a tensor. All ranks must call this together."""
+    metadata = torch.tensor([_encode_metadata(tensor) for tensor in tensors])
+    dist.all_reduce(metadata, op=dist.ReduceOp.MAX)
     device = next(tensor.device for tensor in tensors if tensor is not None)
-    return [
-        torch.zeros(form[2 : 2 + form[1]], dtype=DTYPES[form[0]], device=device)
-        if tensor is None and form[0]
-        else tensor
-        for tensor, form in zip(tensors, forms.tolist())
-    ]
+
+    filled = []
+    for tensor, (dtype_index, ndim, *shape) in zip(tensors, metadata.tolist()):
+        dtype = DTYPES[dtype_index]
+        if tensor is None and dtype is not None:
+            tensor = torch.zeros(shape[:ndim], dtype=dtype, device=device)
+        filled.append(tensor)
+    return filled
 
 
-def _form(tensor: Tensor | None) -> list[int]:
-    """What a tensor of zeros is made from: its place in `DTYPES`, its number of dimensions, and these."""
+def _encode_metadata(tensor: Tensor | None) -> list[int]:
+    """Encode a tensor's dtype and shape as ``[index in DTYPES, ndim, *shape]``, zero-padded. None is all zeros."""
     if tensor is None:
-        return [0] * 12
-    return [DTYPES.index(tensor.dtype), tensor.dim(), *tensor.shape, *[0] * (10 - tensor.dim())]
+        return [0] * (2 + MAX_DIMS)
+    padding = [0] * (MAX_DIMS - tensor.dim())
+    return [DTYPES.index(tensor.dtype), tensor.dim(), *tensor.shape, *padding]
 
 
-class RankMeeting(GroupMeeting):
-    """Workers on several machines: rank 0 takes the rounds and tells the others, several at once where it can."""
+class MultiNodeCollectives(ProcessGroupCollectives):
+    """Collective operations for ranks that share no memory. Rank 0 schedules training rounds and broadcasts them."""
 
     def __init__(self, rank: int, clock: Clock, link: Link | None, workers: int, memory: Memory) -> None:
         super().__init__(clock, link, workers, memory)
         self._rank = rank
-        self._granted: list[tuple[int, int]] = []
+        self._scheduled: list[tuple[int, int]] = []
 
     def next_round(self, worker: int, budget: Budget, steps: Steps) -> tuple[int, int] | None:
-        """As with common memory; others wait for rank 0 to decide."""
+        """Return the next round's first batch index and step count, or None at the end. May wait for rank 0."""
         self._clock.check()
-        if not self._granted:
-            rounds = torch.full((ROUNDS, 2), -1)
-            if self._rank == 0:
-                for k in range(ROUNDS if budget.seconds is None and budget.target is None else 1):
-                    if (taken := super().next_round(worker, budget, steps)) is None:
-                        break
-                    rounds[k] = torch.tensor(taken)
-            dist.broadcast(rounds, 0)
-            self._granted = [(first, count) for first, count in rounds.tolist() if count > 0]
-        return self._granted.pop(0) if self._granted else None
+        if not self._scheduled:
+            self._scheduled = self._broadcast_rounds(worker, budget, steps)
+        return self._scheduled.pop(0) if self._scheduled else None
 
-    def ends_round(self) -> bool:
-        """Rank 0 counts for all."""
+    def _broadcast_rounds(self, worker: int, budget: Budget, steps: Steps) -> list[tuple[int, int]]:
+        rounds = torch.full((ROUNDS_PER_BROADCAST, 2), -1)
+        if self._rank == 0:
+            can_plan_ahead = budget.seconds is None and budget.target is None
+            for index in range(ROUNDS_PER_BROADCAST if can_plan_ahead else 1):
+                reserved = super().next_round(worker, budget, steps)
+                if reserved is None:
+                    break
+                rounds[index] = torch.tensor(reserved)
+
+        dist.broadcast(rounds, 0)
+        return [(first, count) for first, count in rounds.tolist() if count > 0]
+
+    def finish_round(self) -> bool:
+        """Return True on rank 0, which counts the samples of each finished round for all ranks."""
         return self._rank == 0

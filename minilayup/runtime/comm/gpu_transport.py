@@ -1,4 +1,4 @@
-"""Puts between replicas on GPUs, launched on streams that hold no batch up."""
+"""Gossip between replicas on GPUs. Sends run on side streams, so they do not delay the batch in progress."""
 
 from __future__ import annotations
 
@@ -12,53 +12,61 @@ from ...transport import Link, LinkedPuts
 from ..gpu.streams import SideStreams
 
 
-class GPUPuts(LinkedPuts):
-    """Puts between replicas that may lie on GPUs, on one or several.
+class GPUTransport(LinkedPuts):
+    """A gossip transport for replicas that may be on one or several GPUs.
 
     Args:
-        sides: the streams.
+        clock: The clock that schedules delayed messages.
+        side_streams: The CUDA streams that sends and merges run on.
+        link: The simulated network, or None for instant delivery.
+        exchange: The exchange rule, which creates and merges messages.
+        writers: Number of threads that update layers, plus one for delayed deliveries.
+        memory: Allocator for the traffic counters.
     """
 
     def __init__(
         self,
         clock: Clock,
-        sides: SideStreams,
+        side_streams: SideStreams,
         link: Link | None,
         exchange: Exchange,
         writers: int,
         memory: Memory,
     ) -> None:
         super().__init__(clock, link, exchange, writers, memory)
-        self.sides = sides
+        self.side_streams = side_streams
 
     def put(self, mine: Replica, theirs: Replica, layer: int, writer: int, chance: random.Random) -> None:
-        with self.sides(mine.worker, mine.device, theirs.device):
+        with self.side_streams(mine.worker, mine.device, theirs.device):
             super().put(mine, theirs, layer, writer, chance)
 
     def take(self, mine: Replica, writer: int) -> None:
-        with self.sides(mine.worker, mine.device):
+        with self.side_streams(mine.worker, mine.device):
             super().take(mine, writer)
 
     def _receive(self, mine: Replica, theirs: Replica, layer: int, message: Message, writer: int) -> Message | None:
-        return super()._receive(mine, theirs, layer, _on(theirs, message), writer)
+        return super()._receive(mine, theirs, layer, _move_to(theirs, message), writer)
 
     def _settle(self, mine: Replica, theirs: Replica, layer: int, reply: Message, writer: int) -> None:
-        super()._settle(mine, theirs, layer, _on(mine, reply), writer)
+        super()._settle(mine, theirs, layer, _move_to(mine, reply), writer)
 
     def _arrive(self, mine: Replica, theirs: Replica, layer: int, message: Message) -> None:
-        with self.sides(mine.worker, mine.device, theirs.device):  # the GPU may not even have copied the message yet
+        # Use the sender's streams, because the GPU may not have finished copying the message yet.
+        with self.side_streams(mine.worker, mine.device, theirs.device):
             super()._arrive(mine, theirs, layer, message)
 
     def _answer(self, mine: Replica, theirs: Replica, layer: int, reply: Message) -> None:
-        with self.sides(mine.worker, mine.device, theirs.device):
+        with self.side_streams(mine.worker, mine.device, theirs.device):
             super()._answer(mine, theirs, layer, reply)
 
     def _lose(self, mine: Replica, theirs: Replica, layer: int, message: Message) -> None:
-        with self.sides(mine.worker, mine.device):
+        with self.side_streams(mine.worker, mine.device):
             super()._lose(mine, theirs, layer, message)
 
 
-def _on(replica: Replica, message: Message) -> Message:
-    """The message where the replica is that it is merged into."""
-    there = replica.device
-    return message if message.flat.device == there else message._replace(flat=message.flat.to(there))
+def _move_to(replica: Replica, message: Message) -> Message:
+    """Return a gossip message with its tensor on the device of the replica that will merge it."""
+    device = replica.device
+    if message.flat.device == device:
+        return message
+    return message._replace(flat=message.flat.to(device))

@@ -1,4 +1,4 @@
-"""Push-sum whose messages wait at the receiver until it takes them, as in GoSGD; LayUp merges them when they arrive."""
+"""Push-sum that queues messages until the receiver merges them, as in GoSGD. LayUp merges them on arrival instead."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from ..gpu.streams import synchronize
 
 
 class Inbox(PushSum):
-    """Push-sum with a queue for each worker.
+    """The push-sum exchange rule with a message queue per worker.
 
-    The queue is kept added up: merging two messages (x, a) and (y, b) one after the other is the same as merging their
-    mean (a x + b y) / (a + b) with the mass a + b.  So it takes one copy of the weights, however many wait.
+    Merging parameters x and y with push-sum weights a and b, one after the other, equals merging their weighted mean
+    (a x + b y) / (a + b) with weight a + b. A queue of any length therefore needs only one copy of the parameters.
     """
 
     conserves = "the mass and the mass-weighted sum, waiting messages included"
@@ -23,35 +23,39 @@ class Inbox(PushSum):
     def begin(self, layers: int, workers: int, memory: Memory) -> None:
         super().begin(layers, workers, memory)
         self._lock = memory.lock
-        self._apart = isinstance(memory, SharedMemory)  # processes: no stream can wait for another one's
-        self._waiting: dict[tuple[int, int], Tensor] = {}  # (receiver, layer): mean of what waits, weighted by mass
-        self._masses: dict[int, list[float]] = {}  # receiver: [layer], of what waits
+        # A CUDA stream cannot wait for another process's stream, so GPU work must complete while the lock is held.
+        self._must_synchronize = isinstance(memory, SharedMemory)
+        self._queued_means: dict[tuple[int, int], Tensor] = {}  # by (receiver, layer)
+        self._queued_masses: dict[int, list[float]] = {}  # by receiver, then layer
 
     def join(self, replica: Replica, memory: Memory) -> None:
         super().join(replica, memory)
-        self._masses[replica.worker] = memory.floats(len(replica.layers))
+        self._queued_masses[replica.worker] = memory.floats(len(replica.layers))
         for layer in replica.layers:
-            flat = memory.zeros(layer.flat.shape, layer.flat.dtype, layer.flat.device)
-            self._waiting[replica.worker, layer.index] = flat
+            mean = memory.zeros(layer.flat.shape, layer.flat.dtype, layer.flat.device)
+            self._queued_means[replica.worker, layer.index] = mean
 
     def receive(self, i: int, j: int, theirs: Layer, message: Message) -> Message | None:
-        with self._lock:  # several may send while the receiver takes
-            total = self._masses[j][theirs.index] + message.mass
-            self._waiting[j, theirs.index].lerp_(message.flat, message.mass / total)
-            self._masses[j][theirs.index] = total
-            if self._apart:
-                synchronize([theirs.flat.device])  # a GPU may not have begun
+        """Queue a message from worker ``i`` for the layer ``theirs`` of worker ``j``. There is no reply."""
+        with self._lock:  # several workers may send while the receiver empties its queue
+            total = self._queued_masses[j][theirs.index] + message.mass
+            self._queued_means[j, theirs.index].lerp_(message.flat, message.mass / total)
+            self._queued_masses[j][theirs.index] = total
+            if self._must_synchronize:
+                synchronize([theirs.flat.device])
         return None
 
     def take(self, j: int, mine: Layer) -> bool:
+        """Merge the queued messages into the layer ``mine`` of worker ``j``, and return whether there were any."""
         with self._lock:
-            mass, self._masses[j][mine.index] = self._masses[j][mine.index], 0.0
+            mass = self._queued_masses[j][mine.index]
+            self._queued_masses[j][mine.index] = 0.0
             if mass:
-                super().receive(j, j, mine, Message(self._waiting[j, mine.index], mass))
-                if self._apart:
+                super().receive(j, j, mine, Message(self._queued_means[j, mine.index], mass))
+                if self._must_synchronize:
                     synchronize([mine.flat.device])
         return mass > 0
 
     def waiting(self, j: int, layer: int) -> Message:
-        """What waits for worker j: the mean of the messages, and their mass."""
-        return Message(self._waiting[j, layer], self._masses[j][layer])
+        """Return the weighted mean and total push-sum weight of the messages queued for a layer of worker ``j``."""
+        return Message(self._queued_means[j, layer], self._queued_masses[j][layer])

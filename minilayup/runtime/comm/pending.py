@@ -1,134 +1,184 @@
-"""What has begun and is waited for later: an all-reduce, or a message that another worker is to send.
+"""Handles for communication in progress: all-reduces and incoming messages.
 
-Each is written twice: between programs of one process, and between the processes of a ``torch.distributed`` group.
+The ``Shared`` classes serve threads of one process. The ``Group`` classes use a ``torch.distributed`` process group.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import NamedTuple, Protocol
 
 import torch
 import torch.distributed as dist
-import torch.distributed.nn  # before there is a group: it would keep the one that it finds, and its sockets, for ever
+import torch.distributed.nn  # imported early: it would keep an existing process group and its sockets alive forever
 from torch import Tensor
 
 from ...threads import Clock
-from ..gpu.streams import Handed, is_gpu
-
-if TYPE_CHECKING:
-    from ...transport import Link
+from ...transport import Link
+from ..gpu.streams import TensorHandoff, is_gpu
 
 
 class Reduction(Protocol):
-    """An all-reduce that has begun, and goes on in the background."""
+    """A handle for an all-reduce that runs in the background."""
 
     def wait(self) -> list[Tensor]:
-        """The mean of each tensor over all workers, once it is there.  To be read only: all may have the same."""
+        """Wait for the all-reduce and return each tensor's mean. Do not modify the results: workers may share them."""
 
 
 class Delivery(Protocol):
-    """A message that is to come from another worker."""
+    """A handle for a message expected from another worker."""
 
-    def is_there(self) -> bool:
-        """Whether `wait` would return at once."""
+    def is_ready(self) -> bool:
+        """Return whether the message has arrived, so that `wait` would not block."""
 
     def wait(self) -> list[Tensor]:
-        """The tensors that the other one has sent."""
+        """Wait for the peer's message and return its tensors."""
 
 
 class SharedReduction:
-    """An all-reduce between programs of one process."""
+    """An all-reduce between threads of one process."""
 
     def __init__(self, clock: Clock, workers: int) -> None:
         self._clock = clock
-        self._brought: list[Handed | None] = [None] * workers
+        self._inputs: list[TensorHandoff | None] = [None] * workers
         self._devices: list[torch.device | None] = [None] * workers
-        self._mean: Handed | None = None  # None in it where nobody has brought a tensor
-        self._there = 0.0  # when the mean has come over the link
+        self._means: TensorHandoff | None = None
+        self._completion_time = 0.0  # includes the simulated network delay
 
     def wait(self) -> list[Tensor]:
-        """See `Reduction`."""
+        """Wait for all workers and the simulated network, then return each tensor's mean on the caller's device."""
         with self._clock.lock:
-            while self._mean is None:
+            while self._means is None:
                 self._clock.block(self)
-        if (left := self._there - self._clock.now()) > 0:
-            self._clock.sleep(left)
-        return self._mean.take(self._devices[self._clock.program.worker])
+        if (remaining := self._completion_time - self._clock.now()) > 0:
+            self._clock.sleep(remaining)
+        return self._means.take(self._devices[self._clock.program.worker])
 
-    def bring(self, worker: int, tensors: Sequence[Tensor | None], link: Link | None) -> bool:
-        """One more worker joins; whether it is the last, which takes the mean.  The caller holds the clock's lock."""
-        self._brought[worker] = Handed(tensors)
-        here = self._devices[worker] = next((t.device for t in tensors if t is not None), None)
-        if any(brought is None for brought in self._brought):
+    def contribute(self, worker: int, tensors: Sequence[Tensor | None], link: Link | None) -> bool:
+        """Add a worker's tensors to the all-reduce. The caller must hold the clock's lock.
+
+        Returns:
+            Whether this was the last worker, in which case the call has computed the means.
+        """
+        device = next((tensor.device for tensor in tensors if tensor is not None), None)
+        self._inputs[worker] = TensorHandoff(tensors)
+        self._devices[worker] = device
+        if any(handoff is None for handoff in self._inputs):
             return False
-        all_brought = [brought.take(here) for brought in self._brought if brought is not None]
-        mean: list[Any] = []
-        for column in zip(*all_brought, strict=True):  # in the workers' order, whoever came first
-            there = [t for t in column if t is not None]
-            mean.append(sum(there[1:], there[0]) / len(column) if there else None)
+
+        # Sum in worker order, so that rounding does not depend on the order of arrival.
+        inputs = [handoff.take(device) for handoff in self._inputs if handoff is not None]
+        means = []
+        for per_worker in zip(*inputs, strict=True):
+            present = [tensor for tensor in per_worker if tensor is not None]
+            means.append(sum(present[1:], present[0]) / len(per_worker) if present else None)
+
         if link is not None:
-            self._there = self._clock.now() + link.all_reduce_time(size_of(mean), len(all_brought))
-        self._mean = Handed(mean)
+            self._completion_time = self._clock.now() + link.all_reduce_time(count_bytes(means), len(inputs))
+        self._means = TensorHandoff(means)
         self._clock.wake(self)
         return True
 
 
+class QueuedMessage(NamedTuple):
+    """Tensors in transit between two threads, and the clock time at which they arrive."""
+
+    arrival_time: float
+    tensors: TensorHandoff
+
+
 class SharedDelivery:
-    """A message between programs of one process.
+    """A message expected from another thread of this process.
 
     Args:
-        way: (from, to); who puts something into the box calls ``clock.wake(way)``.
-        device: where the receiver wants it.
-        box: all messages on this way, and when each is there.
+        clock: The clock to wait on.
+        channel: The pair ``(sender, receiver)``. The sender calls ``clock.wake(channel)`` after queuing a message.
+        queue: The channel's messages, oldest first.
+        device: The receiver's device.
     """
 
     def __init__(
-        self, clock: Clock, way: tuple[int, int], box: deque[tuple[float, Handed]], device: torch.device
+        self, clock: Clock, channel: tuple[int, int], queue: deque[QueuedMessage], device: torch.device
     ) -> None:
-        self._clock, self._way, self._box, self._device = clock, way, box, device
+        self._clock = clock
+        self._channel = channel
+        self._queue = queue
+        self._device = device
 
-    def is_there(self) -> bool:
-        """See `Delivery`."""
-        return bool(self._box) and self._box[0][0] <= self._clock.now()
+    def is_ready(self) -> bool:
+        """Return whether the message has been sent and its simulated network delay has passed."""
+        return bool(self._queue) and self._queue[0].arrival_time <= self._clock.now()
 
     def wait(self) -> list[Tensor]:
-        """See `Delivery`."""
+        """Wait for the sender's oldest undelivered message and return its tensors on the receiver's device."""
         with self._clock.lock:
-            while not self._box:
-                self._clock.block(self._way)
-            at, message = self._box.popleft()
-        if (left := at - self._clock.now()) > 0:
-            self._clock.sleep(left)
-        return message.take(self._device)
+            while not self._queue:
+                self._clock.block(self._channel)
+            message = self._queue.popleft()
+        if (remaining := message.arrival_time - self._clock.now()) > 0:
+            self._clock.sleep(remaining)
+        return message.tensors.take(self._device)
 
 
 class GroupReduction:
-    """An all-reduce between the processes of a ``torch.distributed`` group: on GPUs, or on the CPU with copies."""
+    """A ``torch.distributed`` all-reduce with one bucket per dtype. Without a GPU backend, it uses CPU copies."""
 
     def __init__(self, tensors: Sequence[Tensor], workers: int) -> None:
-        self._tensors, self._workers = tensors, workers
-        kinds = dict.fromkeys(t.dtype for t in tensors)
-        flats = {kind: torch.cat([t.flatten() for t in tensors if t.dtype == kind]) for kind in kinds}
-        self._flats = {kind: flat if serves(flat.device) else flat.cpu() for kind, flat in flats.items()}
-        self._works = [dist.all_reduce(flat, async_op=True) for flat in self._flats.values()]
+        self._tensors = tensors
+        self._workers = workers
+        self._buckets: dict[torch.dtype, Tensor] = {}
+        for dtype in dict.fromkeys(tensor.dtype for tensor in tensors):
+            bucket = torch.cat([tensor.flatten() for tensor in tensors if tensor.dtype == dtype])
+            self._buckets[dtype] = bucket if has_backend_for(bucket.device) else bucket.cpu()
+        self._works = [dist.all_reduce(bucket, async_op=True) for bucket in self._buckets.values()]
 
     def wait(self) -> list[Tensor]:
-        """See `Reduction`."""
+        """Wait for the all-reduce and return each tensor's mean over all ranks, on its original device."""
         for work in self._works:
             work.wait()
-        parts = {}
-        for kind, flat in self._flats.items():
-            flat /= self._workers
-            parts[kind] = iter(flat.split([t.numel() for t in self._tensors if t.dtype == kind]))
-        return [next(parts[t.dtype]).view(t.shape).to(t.device) for t in self._tensors]
+
+        chunks = {}
+        for dtype, bucket in self._buckets.items():
+            bucket /= self._workers
+            sizes = [tensor.numel() for tensor in self._tensors if tensor.dtype == dtype]
+            chunks[dtype] = iter(bucket.split(sizes))
+        return [next(chunks[tensor.dtype]).view(tensor.shape).to(tensor.device) for tensor in self._tensors]
 
 
-def serves(device: torch.device) -> bool:
-    """Whether the ``torch.distributed`` group has a backend for tensors on this device.
+class GroupDelivery:
+    """A message expected from another rank of the ``torch.distributed`` process group.
 
-    gloo is one for the CPU: with a GPU's tensors it can do some things and not others.
+    Args:
+        source: The sending rank.
+        tensors: Templates for the shapes, dtypes and devices of the received tensors.
+    """
+
+    def __init__(self, source: int, tensors: Sequence[Tensor]) -> None:
+        self._templates = tensors
+        # A CPU buffer selects Gloo. With NCCL, two ranks that send to each other at the same time would deadlock.
+        self._buffer = torch.zeros(count_bytes(tensors) + 1, dtype=torch.uint8)
+        self._work = dist.irecv(self._buffer, source)
+
+    def is_ready(self) -> bool:
+        """Return whether the whole message has arrived from the sending rank."""
+        return bool(self._buffer[-1])  # the sender's end marker; Gloo reports completion only after wait()
+
+    def wait(self) -> list[Tensor]:
+        """Wait for the sending rank's message and return its tensors."""
+        assert self._work is not None
+        self._work.wait()
+        chunks = self._buffer[:-1].split([template.nbytes for template in self._templates])
+        return [
+            chunk.view(template.dtype).view(template.shape).to(template.device)
+            for chunk, template in zip(chunks, self._templates)
+        ]
+
+
+def has_backend_for(device: torch.device) -> bool:
+    """Return whether the ``torch.distributed`` process group can communicate tensors on ``device``.
+
+    Gloo counts only for the CPU, because it supports just some operations on GPU tensors.
     """
     if device.type == "cpu":
         return True
@@ -136,36 +186,19 @@ def serves(device: torch.device) -> bool:
     return backends.get(device.type, "gloo") != "gloo"
 
 
-def backend(device: torch.device, a_gpu_each: bool) -> str:
-    """What a group talks through: gloo; between GPUs what torch has for them (NCCL), unless processes share one, which
-    NCCL refuses."""
-    if not is_gpu(device) or not a_gpu_each:
+def choose_backend(device: torch.device, one_gpu_per_rank: bool) -> str:
+    """Return the backend string for ``init_process_group``: Gloo, plus the GPU's backend (NCCL) where possible.
+
+    Args:
+        device: The training device.
+        one_gpu_per_rank: Whether every rank has its own GPU. NCCL rejects ranks that share one.
+    """
+    if not is_gpu(device) or not one_gpu_per_rank:
         return "gloo"
-    own = dist.get_default_backend_for_device(device)
-    return f"cpu:gloo,{device.type}:{own}" if dist.is_backend_available(own) else "gloo"
+    gpu_backend = dist.get_default_backend_for_device(device)
+    return f"cpu:gloo,{device.type}:{gpu_backend}" if dist.is_backend_available(gpu_backend) else "gloo"
 
 
-class GroupDelivery:
-    """A message between the processes of a ``torch.distributed`` group, laid out like ``tensors``."""
-
-    def __init__(self, source: int, tensors: Sequence[Tensor]) -> None:
-        self._tensors = tensors
-        # On the CPU, so that gloo carries it: over NCCL, two that send to each other at once would wait for ever.
-        self._bytes = torch.zeros(size_of(tensors) + 1, dtype=torch.uint8)
-        self._work = dist.irecv(self._bytes, source)
-
-    def is_there(self) -> bool:
-        """See `Delivery`."""
-        return bool(self._bytes[-1])  # gloo does not say it before one waits
-
-    def wait(self) -> list[Tensor]:
-        """See `Delivery`."""
-        assert self._work is not None
-        self._work.wait()
-        parts = self._bytes[:-1].split([t.nbytes for t in self._tensors])
-        return [part.view(t.dtype).view(t.shape).to(t.device) for part, t in zip(parts, self._tensors)]
-
-
-def size_of(tensors: Sequence[Tensor | None]) -> int:
-    """Bytes of all that are there."""
-    return sum(t.nbytes for t in tensors if t is not None)
+def count_bytes(tensors: Sequence[Tensor | None]) -> int:
+    """Return the total size of the tensors in bytes, skipping None entries."""
+    return sum(tensor.nbytes for tensor in tensors if tensor is not None)

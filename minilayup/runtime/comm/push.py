@@ -1,4 +1,4 @@
-"""A push that its receiver waits for: neighbours exchange halves of their masses in step, as in SGP."""
+"""Synchronous push-sum as in Stochastic Gradient Push (SGP), where the receiver waits for each message."""
 
 from __future__ import annotations
 
@@ -12,36 +12,46 @@ from .pending import Delivery
 
 
 class Push:
-    """Half of the mass of ``mine`` leaves with a copy of its weights for one worker; the same is to come of another.
+    """One worker's push-sum step in progress. Every worker must take part in the step.
+
+    Construction sends a copy of the parameters and half of the push-sum weight to one peer. `merge` then receives the
+    same from another peer.
 
     Args:
-        send_receive: that of a `minilayup.runtime.comm.collectives.Meeting`.
-        to, source: the two other workers.  Each worker must do the same with its own.
-        writer: the program that merges.
+        exchange: The push-sum exchange rule.
+        send_receive: The run's `minilayup.runtime.comm.collectives.Collectives.send_receive`.
+        replica: The calling worker's replica.
+        to: The worker to send to.
+        source: The worker to receive from.
+        writer: Index of the thread that merges the incoming message.
     """
 
     def __init__(
         self,
         exchange: Exchange,
         send_receive: Callable[..., Delivery],
-        mine: Replica,
+        replica: Replica,
         to: int,
         source: int,
         writer: int,
     ) -> None:
-        self._exchange, self._mine, self._source, self._writer = exchange, mine, source, writer
-        messages = [exchange.send(mine.worker, to, layer) for layer in mine.layers]
-        masses = [0.0 if message is None else message.mass for message in messages]
-        as_tensor = torch.tensor(masses, dtype=torch.float64, device=mine.flats[0].device)
-        self._delivery = send_receive(mine.worker, to, source, [as_tensor, *mine.flats])
+        self._exchange = exchange
+        self._replica = replica
+        self._source = source
+        self._writer = writer
 
-    def is_there(self) -> bool:
-        """Whether `merge` need not wait."""
-        return self._delivery.is_there()
+        messages = [exchange.send(replica.worker, to, layer) for layer in replica.layers]
+        masses = [0.0 if message is None else message.mass for message in messages]
+        mass_tensor = torch.tensor(masses, dtype=torch.float64, device=replica.device)
+        self._delivery = send_receive(replica.worker, to, source, [mass_tensor, *replica.flats])
+
+    def is_ready(self) -> bool:
+        """Return whether the peer's message has arrived, so that `merge` would not block."""
+        return self._delivery.is_ready()
 
     def merge(self) -> None:
-        """Wait for the message, and merge it: ``x_i += x_j``, ``w_i += w_j``."""
+        """Wait for the peer's message and apply the push-sum update ``x_i += x_j``, ``w_i += w_j`` to each layer."""
         masses, *flats = self._delivery.wait()
-        for layer, flat, mass in zip(self._mine.layers, flats, masses.tolist()):
-            self._exchange.receive(self._source, self._mine.worker, layer, Message(flat, mass))
+        for layer, flat, mass in zip(self._replica.layers, flats, masses.tolist()):
+            self._exchange.receive(self._source, self._replica.worker, layer, Message(flat, mass))
             layer.writes[self._writer] += 1

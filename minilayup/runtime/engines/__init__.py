@@ -1,1 +1,1 @@
-"""How `minilayup.train` puts a run together, checks it, and lets it run in threads or processes."""
+"""Engines: validate and assemble a run for `minilayup.train`, then execute it in threads or processes."""

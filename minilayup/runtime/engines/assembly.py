@@ -1,4 +1,4 @@
-"""A plan becomes a run: its parts are put together, and its programs made ready."""
+"""Construction of a `Run`, its evaluator and its threads from a `Plan`. Every engine starts here."""
 
 from __future__ import annotations
 
@@ -17,34 +17,41 @@ from ...run import Run
 from ...threads import Clock, Program
 from ...transport import LinkedPuts
 from ...view import Observer, View
-from ..comm.collectives import Meeting
-from ..comm.gpu_transport import GPUPuts
-from ..gpu.formats import in_formats
-from ..gpu.streams import is_gpu, on_stream
-from ..gpu.view import GPUView, OnGPUs
+from ..comm.collectives import Collectives
+from ..comm.gpu_transport import GPUTransport
+from ..gpu.formats import Loss, apply_formats
+from ..gpu.streams import bind_to_stream, is_gpu
+from ..gpu.view import GPUState, GPUView
 from ..results.evaluate import Evaluator
 from ..results.observers import RealObserver, TracedRun
 from ..results.trace import Trace
 from .preflight import check_slow
-from .reassignment import Kept
+from .reassignment import ReassignmentGuard
 
 MakeObserver = Callable[[Run, Evaluator, list[float]], Observer]
 
 
-def real(run: Run, evaluator: Evaluator, factors: list[float]) -> Observer:
-    """Real time passes by itself."""
-    return RealObserver(run.clock, run.trace, factors, evaluator.note)
+def make_real_observer(run: Run, evaluator: Evaluator, slowdowns: list[float]) -> Observer:
+    """Create the observer for a run in wall-clock time, given each thread's slowdown factor."""
+    return RealObserver(run.clock, run.trace, slowdowns, evaluator.note)
 
 
 class Assembly:
-    """A run over the given memory, and its evaluator.
+    """A `Run` and its `Evaluator`, built from a plan.
+
+    The default factories suit threads of one process. The process and multi-node engines pass their own.
 
     Args:
-        memory: None: its own.
-        until: samples after which this segment of the run ends.
-        devices: of the replicas; default those of the plan.
-        budget, meeting, transport, evaluator: what the engine has in the place of what serves programs of one process.
-            `transport` is called with the clock, what the run has on GPUs, the exchange rule, writers and memory.
+        plan: The validated training configuration.
+        clock: The real or virtual clock that schedules the threads.
+        memory: Allocator for the run's state. Default: memory private to this process.
+        until: Total sample count at which to pause for a checkpoint, or None to use up the budget.
+        devices: Devices of the replicas. Default: ``plan.devices``.
+        budget: Factory with the signature of `Budget`.
+        meeting: Factory with the signature of `Collectives`.
+        transport: Factory for the gossip transport, called with the clock, the `SideStreams`, the exchange rule, the
+            number of writers and the memory. Default: chosen from the plan's devices and link.
+        evaluator: Factory with the signature of `Evaluator`.
     """
 
     def __init__(
@@ -55,51 +62,79 @@ class Assembly:
         until: int | None = None,
         devices: Sequence[torch.device] | None = None,
         budget: Callable[..., Budget] = Budget,
-        meeting: Callable[..., Meeting] = Meeting,
+        meeting: Callable[..., Collectives] = Collectives,
         transport: Callable[..., Puts] | None = None,
         evaluator: Callable[..., Evaluator] = Evaluator,
     ) -> None:
-        self._plan, memory = plan, Memory() if memory is None else memory
-        self._gpus = gpus = OnGPUs(in_order=plan.method.exchange_rule().in_order)
-        if transport is not None:
-            puts: Callable[..., Puts] = partial(transport, clock, gpus.sides)
-        elif any(map(is_gpu, plan.devices)):
-            puts = partial(GPUPuts, clock, gpus.sides, plan.link)
-        elif plan.link is not None:
-            puts = partial(LinkedPuts, clock, plan.link)
-        else:
-            puts = Puts
+        if memory is None:
+            memory = Memory()
+        self._plan = plan
+        self._gpu_state = GPUState(in_order=plan.method.exchange_rule().in_order)
 
-        def view(replica: Replica, loss: Callable[..., torch.Tensor], *others: Any) -> View:
-            kind = partial(GPUView, gpus) if is_gpu(replica.device) else View
-            loss = in_formats(loss, replica.device, plan.autocast, plan.channels_last)
-            return kind(replica, Kept(loss), *others)
+        segment_budget = budget(plan.samples, plan.seconds, plan.target, plan.batch_size, memory)
+        segment_budget.until = until
+        layer_names = [name for name, *_ in trainable(plan.model, plan.layers)]
 
-        counted = budget(plan.samples, plan.seconds, plan.target, plan.batch_size, memory)
-        counted.until = until
-        trace = Trace(plan.method.threads, [name for name, *_ in trainable(plan.model, plan.layers)], on=plan.trace)
-        meet = partial(meeting, clock, plan.link)
-        kind = TracedRun if plan.trace else Run
-        self.run = kind(plan, clock, counted, memory, trace, devices or plan.devices, meet, puts, view)
+        run_class = TracedRun if plan.trace else Run
+        self.run = run_class(
+            plan=plan,
+            clock=clock,
+            budget=segment_budget,
+            memory=memory,
+            trace=Trace(plan.method.threads, layer_names, on=plan.trace),
+            devices=devices or plan.devices,
+            meeting=partial(meeting, clock, plan.link),
+            transport=self._choose_transport(clock, transport),
+            view=partial(_make_view, plan, self._gpu_state),
+        )
         self.evaluator = evaluator(self.run, plan.every, on_the_fly=plan.target is not None)
 
-    def programs(self, observer: MakeObserver = real) -> list[Program]:
-        """The method's programs, numbered and slowed down as asked, ready to be run."""
-        plan, run = self._plan, self.run
-        factors: list[float] = [1.0] * plan.method.threads
-        run.watched_by(observer(run, self.evaluator, factors), self.evaluator.crossed)
-        programs = run.trace.programs = plan.method.programs(run)
-        for index, program in enumerate(programs):
-            program.index, program.seed = index, 1_000_003 * run.seed + index
+    def programs(self, observer: MakeObserver = make_real_observer) -> list[Program]:
+        """Create the method's threads, each with an index, a seed, a slowdown factor and, on a GPU, a CUDA stream.
+
+        Args:
+            observer: Factory for the observer that times and records forward and backward passes.
+        """
+        plan = self._plan
+        run = self.run
+
+        # The observer must exist before the method creates views, so this list is filled in afterward.
+        slowdowns = [1.0] * plan.method.threads
+        run.watched_by(observer(run, self.evaluator, slowdowns), self.evaluator.crossed)
+        programs = plan.method.programs(run)
+        run.trace.programs = programs
         check_slow(plan.slow, {key for program in programs for key in (program.worker, program.group)})
-        factors[:] = [float(plan.slow.get(p.worker, 1)) * float(plan.slow.get(p.group, 1)) for p in programs]
-        for program in programs:
-            if is_gpu(device := run.device(program.worker)):
-                body = partial(self._to_the_end, program.body, program.index)
-                program.body = on_stream(body, self._gpus.streams.new(device), plan.devices)
+        slowdowns[:] = [float(plan.slow.get(p.worker, 1)) * float(plan.slow.get(p.group, 1)) for p in programs]
+
+        for index, program in enumerate(programs):
+            program.index = index
+            program.seed = 1_000_003 * run.seed + index
+            device = run.device(program.worker)
+            if is_gpu(device):
+                body = partial(self._run_and_report_losses, program.body, index)
+                program.body = bind_to_stream(body, self._gpu_state.streams.new(device), plan.devices)
         return programs
 
-    def _to_the_end(self, body: Callable[[], None], program: int) -> None:
-        """A program on a GPU, with the losses that it has not looked at yet."""
+    def _choose_transport(self, clock: Clock, custom: Callable[..., Puts] | None) -> Callable[..., Puts]:
+        """Return a factory for the engine's ``custom`` gossip transport, or for the simplest one that fits the plan."""
+        plan = self._plan
+        if custom is not None:
+            return partial(custom, clock, self._gpu_state.side_streams)
+        if any(map(is_gpu, plan.devices)):
+            return partial(GPUTransport, clock, self._gpu_state.side_streams, plan.link)
+        if plan.link is not None:
+            return partial(LinkedPuts, clock, plan.link)
+        return Puts
+
+    def _run_and_report_losses(self, body: Callable[[], None], thread_index: int) -> None:
+        """Run a thread's function, then report the losses that it has not yet read from the GPU."""
         body()
-        self._gpus.launches.finish(program)
+        self._gpu_state.launches.finish(thread_index)
+
+
+def _make_view(plan: Plan, gpu_state: GPUState, replica: Replica, loss: Loss, *args: Any, **kwargs: Any) -> View:
+    """Create a CPU or GPU view of a replica that computes in the plan's precision and memory format."""
+    loss = ReassignmentGuard(apply_formats(loss, replica.device, plan.autocast, plan.channels_last))
+    if is_gpu(replica.device):
+        return GPUView(gpu_state, replica, loss, *args, **kwargs)
+    return View(replica, loss, *args, **kwargs)

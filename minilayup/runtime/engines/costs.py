@@ -1,10 +1,12 @@
-"""What a batch costs, layer by layer: operations, seconds on this machine, and seconds on the virtual clock."""
+"""The per-layer cost of one batch, in FLOPs, wall-clock seconds or virtual seconds."""
 
 from __future__ import annotations
 
 import copy
+import math
 import time
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -15,31 +17,48 @@ from ...task import Task
 
 
 def layer_costs(
-    kind: str, task: Task, model: nn.Module, data: Any, layers: str | list[str], forward: float, backward: float
+    cost: str, task: Task, model: nn.Module, data: Any, layers: str | list[str], forward: float, backward: float
 ) -> dict[str, list[float]]:
-    """Virtual seconds of each layer's share of a "forward" and of a "backward" pass; they sum to the given totals.
+    """Divide the virtual duration of the forward and backward passes among a model's layers.
 
     Args:
-        kind: "equal" (every layer the same), "flops" (in proportion to the floating-point operations of a forward pass;
-            layers without any count as one operation), "measured" (in proportion to times on this machine: then runs
-            on different machines differ).
+        cost: "equal" gives every layer the same time. "flops" divides by forward FLOPs, plus one so that no layer is
+            free. "measured" divides by times measured on this machine, so results differ between machines.
+        task: The task that provides the loss function.
+        model: The model to profile. It is not modified.
+        data: One batch.
+        layers: How to group parameters into layers, as in `minilayup.train`.
+        forward: Virtual seconds per forward pass.
+        backward: Virtual seconds per backward pass.
+
+    Returns:
+        Virtual seconds per layer, under the keys "forward" and "backward".
     """
-    count = sum(1 for _ in trainable(model, layers))
-    if kind == "equal":
-        shares = {"forward": [1.0] * count, "backward": [1.0] * count}
-    elif kind == "flops":
-        flops = [1.0 + own for own in count_flops(task, model, data, layers).layers]
+    if cost == "equal":
+        ones = [1.0 for _ in trainable(model, layers)]
+        shares = {"forward": ones, "backward": ones}
+    elif cost == "flops":
+        flops = [1.0 + count for count in count_flops(task, model, data, layers).layers]
         shares = {"forward": flops, "backward": flops}
     else:
         shares = measure(task, model, data, layers)
-    totals = {"forward": forward, "backward": backward}
-    return {k: [totals[k] * value / sum(values) for value in values] for k, values in shares.items()}
+    return {"forward": _divide(forward, shares["forward"]), "backward": _divide(backward, shares["backward"])}
+
+
+def _divide(total: float, shares: list[float]) -> list[float]:
+    return [total * share / sum(shares) for share in shares]
 
 
 @dataclass(frozen=True)
 class Flops:
-    """Floating-point operations for one batch: of both passes, and in the forward pass of each layer and of all
-    convolutions."""
+    """Floating-point operation counts for one batch.
+
+    Attributes:
+        forward: FLOPs of the forward pass.
+        backward: FLOPs of the backward pass.
+        layers: Forward FLOPs of each layer.
+        convolutions: Forward FLOPs of all convolutions.
+    """
 
     forward: int
     backward: int
@@ -48,60 +67,85 @@ class Flops:
 
     @property
     def beta(self) -> float:
-        """Operations of the backward pass over those of the forward pass: no clock, the same on each machine."""
+        """The ratio of backward to forward FLOPs. Unlike a ratio of times, it is the same on every machine."""
         return self.backward / max(1, self.forward)
 
 
 def count_flops(task: Task, model: nn.Module, data: Any, layers: str | list[str] = "module") -> Flops:
-    """Count the operations of one batch, on a copy of the model."""
-    from torch.utils.flop_counter import FlopCounterMode  # here, because it imports triton
+    """Count the FLOPs of training on the batch ``data``, using a copy of the model."""
+    from torch.utils.flop_counter import FlopCounterMode  # deferred because it imports Triton
 
-    trial = copy.deepcopy(model)
+    model = copy.deepcopy(model)
     with torch.random.fork_rng(devices=[]), FlopCounterMode(display=False) as forward:
-        loss = task.loss(trial, data)
+        loss = task.loss(model, data)
     with FlopCounterMode(display=False) as backward:
         loss.backward()
-    counts, root = forward.get_flop_counts(), type(trial).__name__
-    names = {id(module): f"{root}.{name}" if name else root for name, module in trial.named_modules()}
-    own = (sum(counts.get(names[id(module)], {}).values()) for _, module, _ in trainable(trial, layers))
-    convolutions = sum(count for operation, count in counts["Global"].items() if "conv" in str(operation))
-    return Flops(forward.get_total_flops(), backward.get_total_flops(), tuple(own), convolutions)
+
+    # The counter prefixes module names with the model's class name.
+    counts = forward.get_flop_counts()
+    root = type(model).__name__
+    names = {id(module): f"{root}.{name}" if name else root for name, module in model.named_modules()}
+    layer_counts = [counts.get(names[id(module)], {}) for _, module, _ in trainable(model, layers)]
+    return Flops(
+        forward=forward.get_total_flops(),
+        backward=backward.get_total_flops(),
+        layers=tuple(sum(by_operator.values()) for by_operator in layer_counts),
+        convolutions=sum(count for operator, count in counts["Global"].items() if "conv" in str(operator)),
+    )
 
 
 def measure(
     task: Task, model: nn.Module, data: Any, layers: str | list[str] = "module", repeats: int = 10
 ) -> dict[str, list[float]]:
-    """Seconds of each layer's share of a forward and of a backward pass on this machine: the fastest of ``repeats``.
+    """Measure the wall-clock time that each layer takes in the forward and backward passes.
 
-    A layer's forward share lasts until the next layer is entered, its backward share until its gradients are there.
+    A layer's forward time ends when the next layer starts. Its backward time ends when its gradients are complete.
+
+    Args:
+        task: The task that provides the loss function.
+        model: The model to profile. It is not modified.
+        data: One batch.
+        layers: How to group parameters into layers, as in `minilayup.train`.
+        repeats: Number of measurements. The fastest one counts.
+
+    Returns:
+        Seconds per layer, under the keys "forward" and "backward". Unused layers take 0 seconds.
     """
-    trial = copy.deepcopy(model)
-    cut = list(trainable(trial, layers))
-    best = {kind: [float("inf")] * len(cut) for kind in ("forward", "backward")}
-    marks: list[tuple[int, float]] = []
-    handles = [
-        module.register_forward_pre_hook(lambda m, x, i=i: marks.append((i, time.perf_counter())))
-        for i, (_, module, _) in enumerate(cut)
-    ]
-    handles += [
-        p.register_post_accumulate_grad_hook(lambda p, i=i: marks.append((i, time.perf_counter())))
-        for i, (_, _, own) in enumerate(cut)
-        for p in own
-    ]
+    model = copy.deepcopy(model)
+    model_layers = list(trainable(model, layers))
+    timestamps: list[tuple[int, float]] = []
+
+    def record_time(index: int, *hook_args: object) -> None:
+        timestamps.append((index, time.perf_counter()))
+
+    handles = []
+    for index, (_, module, parameters) in enumerate(model_layers):
+        hook = partial(record_time, index)
+        handles.append(module.register_forward_pre_hook(hook))
+        handles.extend(parameter.register_post_accumulate_grad_hook(hook) for parameter in parameters)
+
+    forward: dict[int, float] = {}
+    backward: dict[int, float] = {}
     with torch.random.fork_rng(devices=[]):
         for _ in range(repeats):
-            marks.clear()
-            loss = task.loss(trial, data)
-            end = time.perf_counter()
-            for (i, start), (_, stop) in zip(marks, [*marks[1:], (-1, end)]):
-                best["forward"][i] = min(best["forward"][i], stop - start)
-            marks.clear()
+            timestamps.clear()
+            loss = task.loss(model, data)
+            forward_end = time.perf_counter()
+            stops = [timestamp for _, timestamp in timestamps[1:]] + [forward_end]
+            for (index, start), stop in zip(timestamps, stops):
+                forward[index] = min(forward.get(index, math.inf), stop - start)
+
+            timestamps.clear()
             loss.backward()
-            start = end
-            for i, stop in dict(marks).items():  # the last of a layer's gradients counts
-                best["backward"][i] = min(best["backward"][i], stop - start)
+            start = forward_end
+            for index, stop in dict(timestamps).items():  # keeps the time of each layer's last gradient
+                backward[index] = min(backward.get(index, math.inf), stop - start)
                 start = stop
-            trial.zero_grad()
+            model.zero_grad()
+
     for handle in handles:
         handle.remove()
-    return {kind: [t if t < float("inf") else 0.0 for t in times] for kind, times in best.items()}
+    return {
+        "forward": [forward.get(index, 0.0) for index in range(len(model_layers))],
+        "backward": [backward.get(index, 0.0) for index in range(len(model_layers))],
+    }

@@ -1,4 +1,4 @@
-"""Which devices there are, and whether a run can use them."""
+"""GPU discovery and validation of the ``devices=`` argument."""
 
 from __future__ import annotations
 
@@ -19,92 +19,105 @@ def check_devices(
     workers: int | None = None,
     replicas: int | None = None,
 ) -> list[torch.device]:
-    """The devices, if they are there and can be used together; worker w is to be on device w % how many there are.
+    """Resolve device names and check that one run can use the devices together.
 
     Args:
-        devices: their names; the same one several times is allowed. None: the CPU.
-        virtual: whether the virtual clock is used, which is for the CPU alone.
-        threads: programs of the run on this machine.
-        workers: of the run; a device for nobody is refused. None: not known yet.
-        replicas: of the run, where workers share one; it cannot lie on several devices.
+        devices: Device names, or None for the CPU. A name may be repeated.
+        virtual: Whether the run uses the virtual clock, which supports only the CPU.
+        threads: Number of training threads on this node.
+        workers: Number of workers, if known. Every device needs at least one.
+        replicas: Number of replicas, if known. A replica that workers share cannot span devices.
 
-    Raises: `ArgumentError`.
+    Returns:
+        The devices. Worker ``w`` uses the one at index ``w % len(devices)``.
+
+    Raises:
+        ArgumentError: If a device is unavailable or does not suit the run.
     """
     check_type("devices", devices, (str, list, tuple, type(None)), "a list of names, such as ['cpu']")
-    names = ["cpu"] if devices is None else [devices] if isinstance(devices, str) else list(devices)
+    if devices is None:
+        devices = "cpu"
+    names = [devices] if isinstance(devices, str) else list(devices)
     if not names:
-        raise ArgumentError("devices=[] is empty: leave it out, or name at least one, such as 'cpu'")
-    places = [_named(name) for name in names]
-    if len({place.type for place in places}) > 1:
+        raise ArgumentError("devices=[] is empty. Omit it or name at least one device, such as 'cpu'.")
+
+    resolved = [_parse_device(name) for name in names]
+    if len({device.type for device in resolved}) > 1:
         raise ArgumentError(
-            f"devices={names}: give devices of one kind. Between the CPU and a GPU a layer is copied by a program that "
-            "waits for it, and a worker on the CPU is so much slower that the run would measure little else"
+            f"devices={names} mixes device types. Copies between the CPU and a GPU block the sending thread, and a "
+            "CPU worker is slow enough to dominate any measurement. Pass devices of one type."
         )
-    if places[0].type == "mps" and threads > 1:
+    if resolved[0].type == "mps" and threads > 1:
         raise ArgumentError(
-            "devices: on 'mps' two threads that compute at the same time end the whole process "
-            "(https://github.com/pytorch/pytorch/issues/197805), and processes cannot share its tensors; "
-            "use 'cpu', or a method with one program, such as SGD()"
+            f"devices={names} does not support {threads} threads. Concurrent threads on 'mps' crash the process "
+            "(https://github.com/pytorch/pytorch/issues/197805), and processes cannot share its tensors. "
+            "Use 'cpu' or a single-threaded method such as SGD()."
         )
-    for index, (name, place) in enumerate(zip(names, places)):
-        if place.type != "meta":
-            places[index] = _computing(name, place)  # "cuda" becomes "cuda:0"
-        if virtual and place.type != "cpu":
+
+    for index, (name, device) in enumerate(zip(names, resolved)):
+        if device.type != "meta":
+            resolved[index] = _probe_device(name, device)  # "cuda" becomes "cuda:0"
+        if virtual and device.type != "cpu":
             raise ArgumentError(
-                f"devices: the virtual clock runs on CPU tensors, not on {name!r}; use engine='threads'"
+                f"devices: the virtual clock runs on CPU tensors, not on {name!r}. Use engine='threads'."
             )
-        if place.type == "meta":
-            raise ArgumentError("devices: 'meta' tensors have no numbers to train; use 'cpu'")
-    if workers is not None and len(places) > workers:
-        raise ArgumentError(f"devices={names}: {len(places)} devices for {workers} worker(s); leave out the others")
-    if replicas is not None and len(set(places)) > replicas:
+        if device.type == "meta":
+            raise ArgumentError("devices: 'meta' tensors hold no data and cannot be trained. Use 'cpu'.")
+
+    if workers is not None and len(resolved) > workers:
         raise ArgumentError(
-            f"devices={names}: the workers of this method share {replicas} replica(s), and each lies on one device; "
-            "leave out the others"
+            f"devices={names} lists {len(resolved)} devices for {workers} worker(s). Remove the extra devices."
         )
-    return places
+    if replicas is not None and len(set(resolved)) > replicas:
+        raise ArgumentError(
+            f"devices={names} lists too many devices. The workers of this method share {replicas} replica(s), and a "
+            "replica cannot span devices. Remove the extra devices."
+        )
+    return resolved
 
 
 def gpus() -> list[str]:
-    """The GPUs that PyTorch can compute on, such as ["cuda:0", "cuda:1"]; an empty list without any.
+    """Return the names of the usable GPUs, such as ``["cuda:0", "cuda:1"]``, or an empty list if there are none.
 
-    One that is there but cannot compute (its driver or the card is too old for this build of PyTorch) is left out, and
-    a warning says why.
+    A GPU that cannot run kernels, because the card or its driver is too old for this build of PyTorch, is skipped with
+    a warning that gives the reason.
     """
-    kind = torch.accelerator.current_accelerator(check_available=True)
-    if kind is None or not is_gpu(kind):
+    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    if accelerator is None or not is_gpu(accelerator):
         return []
-    found = []
-    for name in (f"{kind.type}:{index}" for index in range(torch.accelerator.device_count())):
+
+    usable = []
+    for index in range(torch.accelerator.device_count()):
+        name = f"{accelerator.type}:{index}"
         try:
-            found.append(str(_computing(name, torch.device(name))))
+            usable.append(str(_probe_device(name, torch.device(name))))
         except ArgumentError as error:
             warnings.warn(str(error), stacklevel=2)
-    return found
+    return usable
 
 
-def _computing(name: Any, place: torch.device) -> torch.device:
-    """The device, with its number, once it has computed something: an old GPU gives memory and has no kernels."""
+def _probe_device(name: Any, device: torch.device) -> torch.device:
+    """Run a test kernel on a device and return the device with its index filled in."""
     try:
-        one = torch.ones(1, device=place)
-        (one + one).item()
+        one = torch.ones(1, device=device)
+        (one + one).item()  # an old GPU can allocate memory even if PyTorch has no kernels for it
         return one.device
     except (RuntimeError, AssertionError, NotImplementedError) as error:
-        raise _unusable(name, error) from None
+        raise _make_device_error(name, error) from None
 
 
-def _named(name: Any) -> torch.device:
+def _parse_device(name: Any) -> torch.device:
     try:
         return torch.device(name)
     except (RuntimeError, TypeError) as error:
-        raise _unusable(name, error) from None
+        raise _make_device_error(name, error) from None
 
 
-def _unusable(name: Any, error: Exception) -> ArgumentError:
+def _make_device_error(name: Any, error: Exception) -> ArgumentError:
     reason = str(error).splitlines()[0]
     if "no kernel image" in reason:  # https://github.com/pytorch/pytorch/issues/190385
         reason = (
-            "this build of PyTorch has no kernels for it. Cards before Turing need the build for CUDA 12.6, which ends "
-            "with PyTorch 2.14: pip install torch==2.14.* --index-url https://download.pytorch.org/whl/cu126"
+            "this build of PyTorch has no kernels for it. GPUs older than Turing need the CUDA 12.6 build, last "
+            "offered for PyTorch 2.14: pip install torch==2.14.* --index-url https://download.pytorch.org/whl/cu126"
         )
-    return ArgumentError(f"devices: {name!r} cannot be used on this machine ({reason}); 'cpu' can")
+    return ArgumentError(f"devices: {name!r} cannot be used on this machine ({reason}). Use 'cpu' instead.")

@@ -1,9 +1,11 @@
-"""The programs of a run as threads of this process: freely, or one at a time on a virtual clock."""
+"""The single-process engines: threads that run concurrently, or one at a time on a virtual clock."""
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 
@@ -11,33 +13,34 @@ from ...clocks import RealClock, VirtualClock
 from ...errors import choose, number
 from ...plan import Plan
 from ...run import Diverged, Run
-from ...threads import ProgramError
+from ...threads import Program, ProgramError
 from ...view import Observer
 from ..checkpoint.file import random_state, set_random_state
 from ..gpu.streams import synchronize
 from ..results.evaluate import Evaluator
 from ..results.observers import VirtualObserver, source
-from .assembly import Assembly, real
+from .assembly import Assembly
 from .costs import count_flops, layer_costs
-from .progress import bar
+from .progress import progress_bar
 from .segments import Segment
 from .watch import Watch
 
 
 @dataclass(frozen=True)
 class Threads:
-    """Programs are threads that run freely; seconds are seconds."""
+    """An engine that runs workers as concurrent threads of this process, in wall-clock time."""
 
 
 @dataclass(frozen=True)
 class Virtual:
-    """Programs run one at a time on a virtual clock; the same seed gives the same run, bit for bit.
+    """An engine that runs one thread at a time on a virtual clock. A seed reproduces a run bit for bit.
 
     Args:
-        forward, backward: virtual seconds of a batch's two passes.
-        cost: how a pass is divided among the layers: "equal", "flops", or "measured" on this machine.
-        jitter: sigma of a log-normal factor on each time.
-        per: whether that factor is drawn once for each pass of a "batch" or for each "layer".
+        forward: Virtual seconds per forward pass.
+        backward: Virtual seconds per backward pass.
+        cost: How a pass's time is divided among the layers: "equal", by "flops", or as "measured" on this machine.
+        jitter: Sigma of a log-normal factor that multiplies each duration.
+        per: "batch" draws the jitter factor once per pass, and "layer" once per layer.
     """
 
     forward: float = 1.0
@@ -54,59 +57,111 @@ class Virtual:
         choose("per", self.per, ("batch", "layer"))
 
 
-def run_here(
-    plan: Plan, kind: Threads | Virtual, progress: bool, watch: Callable[[Watch], None] | None, segment: Segment
+def run_in_threads(
+    plan: Plan, engine: Threads | Virtual, progress: bool, watch: Callable[[Watch], None] | None, segment: Segment
 ) -> tuple[Run, Evaluator]:
-    """Let the method's programs run to their end, as threads of this process."""
-    clock = RealClock() if isinstance(kind, Threads) else VirtualClock()
-    whole = Assembly(plan, clock, until=segment.until)
-    run, evaluator = whole.run, whole.evaluator
-    sources = [source(index, run.seed) for index in range(plan.method.threads)]
+    """Train in threads of this process until the next checkpoint or the end of the run.
 
-    def virtual(run: Run, evaluator: Evaluator, factors: list[float]) -> Observer:
-        assert isinstance(kind, Virtual)
-        data = run.task.batch(torch.arange(plan.batch_size), run.device(0), run.seed, 0)
-        costs = layer_costs(kind.cost, run.task, run.model, data, plan.layers, kind.forward, kind.backward)
+    Args:
+        plan: The validated training configuration.
+        engine: The engine settings, which select wall-clock or virtual time.
+        progress: Whether to show a progress bar.
+        watch: Callback that is invoked periodically during training.
+        segment: The state to start from. Its clock time and RNG states are updated in place.
+    """
+    if isinstance(engine, Virtual):
+        return _run_virtual(plan, engine, progress, watch, segment)
 
-        def operations() -> int:
-            flops = count_flops(run.task, run.model, data, plan.layers)
-            return flops.forward + flops.backward
+    clock = RealClock()
+    assembly = Assembly(plan, clock, until=segment.until)
+    programs = assembly.programs()
+    segment.begin(assembly.run, assembly.evaluator)
+    clock.stream = segment.rng_states.get("process")
 
-        around = run.clock, run.trace, factors, evaluator.note
-        return VirtualObserver(*around, costs, kind.jitter, kind.per, sources, operations)
+    _run_programs(assembly, programs, progress, watch, segment)
 
-    programs = whole.programs(virtual if isinstance(kind, Virtual) else real)
-    segment.begin(run, evaluator)
-    for program, stream, jitter in zip(
-        programs, segment.streams.get("programs", []), segment.streams.get("jitter", [])
-    ):
-        program.stream = stream
-        set_random_state(sources[program.index], jitter)
-    if isinstance(run.clock, RealClock):
-        run.clock.stream = segment.streams.get("process")
-    shown = bar(run.budget.samples, "samples", plan.method.name, progress)
-    watched = Watch(run, evaluator)
+    segment.seconds = clock.ended
+    segment.rng_states = {"process": clock.stream}
+    return assembly.run, assembly.evaluator
 
-    def tick() -> None:
-        shown.update(run.samples - shown.n)
+
+def _run_virtual(
+    plan: Plan, engine: Virtual, progress: bool, watch: Callable[[Watch], None] | None, segment: Segment
+) -> tuple[Run, Evaluator]:
+    """Train one segment on the virtual clock, where each thread has its own PyTorch and jitter RNG states."""
+    clock = VirtualClock()
+    assembly = Assembly(plan, clock, until=segment.until)
+    jitter_rngs = [source(index, plan.seed) for index in range(plan.method.threads)]
+    programs = assembly.programs(partial(_make_virtual_observer, engine, jitter_rngs))
+    segment.begin(assembly.run, assembly.evaluator)
+    saved = segment.rng_states
+    for program, torch_state, jitter_state in zip(programs, saved.get("programs", []), saved.get("jitter", [])):
+        program.stream = torch_state
+        set_random_state(jitter_rngs[program.index], jitter_state)
+
+    _run_programs(assembly, programs, progress, watch, segment)
+
+    segment.seconds = clock.now()
+    segment.rng_states = {
+        "programs": [program.stream for program in programs],
+        "jitter": [random_state(rng) for rng in jitter_rngs],
+    }
+    return assembly.run, assembly.evaluator
+
+
+def _make_virtual_observer(
+    engine: Virtual, jitter_rngs: list[random.Random], run: Run, evaluator: Evaluator, slowdowns: list[float]
+) -> Observer:
+    """Create the observer that advances the virtual clock by each layer's cost."""
+    layers = run.plan.layers
+    data = run.task.batch(torch.arange(run.plan.batch_size), run.device(0), run.seed, 0)
+    costs = layer_costs(
+        engine.cost, run.task, run.model, data, layers, forward=engine.forward, backward=engine.backward
+    )
+
+    def count_batch_flops() -> int:
+        flops = count_flops(run.task, run.model, data, layers)
+        return flops.forward + flops.backward
+
+    return VirtualObserver(
+        run.clock,
+        run.trace,
+        slowdowns,
+        evaluator.note,
+        costs,
+        engine.jitter,
+        engine.per,
+        jitter_rngs,
+        count_batch_flops,
+    )
+
+
+def _run_programs(
+    assembly: Assembly,
+    programs: list[Program],
+    progress: bool,
+    watch: Callable[[Watch], None] | None,
+    segment: Segment,
+) -> None:
+    """Run the training threads to completion while the calling thread reports progress and handles Ctrl-C."""
+    run = assembly.run
+    bar = progress_bar(run.budget.samples, "samples", run.plan.method.name, progress)
+    handle = Watch(run, assembly.evaluator)
+
+    def on_tick() -> None:
+        bar.update(run.samples - bar.n)
         if segment.stopped:
             run.budget.close()
         if watch is not None:
-            watch(watched)
+            watch(handle)
 
     try:
-        run.clock.run(programs, tick)
-        synchronize(plan.devices)  # messages that were still on their way have been merged last
-        tick()
+        run.clock.run(programs, on_tick)
+        synchronize(run.plan.devices)  # messages still in flight were merged after the threads synchronized
+        on_tick()
     except ProgramError as error:
         if isinstance(error.__cause__, Diverged):
             raise error.__cause__ from None
         raise
     finally:
-        shown.close()
-    if isinstance(run.clock, RealClock):
-        segment.streams, segment.seconds = {"process": run.clock.stream}, run.clock.ended
-    else:
-        segment.seconds = run.clock.now()
-        segment.streams = {"programs": [p.stream for p in programs], "jitter": [random_state(s) for s in sources]}
-    return run, evaluator
+        bar.close()

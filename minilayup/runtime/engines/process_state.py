@@ -1,4 +1,4 @@
-"""What a whole process has but once, as a run needs it: random streams, environment variables."""
+"""Process-wide state that a run depends on: global RNGs and environment variables."""
 
 from __future__ import annotations
 
@@ -17,9 +17,13 @@ from ..gpu.streams import is_gpu
 
 @contextmanager
 def seeded(seed: int, devices: Iterable[torch.device] = ()) -> Iterator[None]:
-    """Torch's default generators, Python's and NumPy's start at ``seed`` inside; afterwards all is `undisturbed`, also
-    on GPUs among ``devices``."""
-    with undisturbed(devices):
+    """Seed the global RNGs of PyTorch, Python and NumPy, and restore them on exit as `preserve_global_state` does.
+
+    Args:
+        seed: The seed for all three libraries.
+        devices: Devices whose RNG states are restored in addition to the CPU's.
+    """
+    with preserve_global_state(devices):
         with STREAMS:
             torch.manual_seed(seed)
             random.seed(seed)
@@ -28,24 +32,29 @@ def seeded(seed: int, devices: Iterable[torch.device] = ()) -> Iterator[None]:
 
 
 @contextmanager
-def undisturbed(devices: Iterable[torch.device] = ()) -> Iterator[None]:
-    """Afterwards all default random streams stand where they stood, and torch's number of threads is `as_before`."""
+def preserve_global_state(devices: Iterable[torch.device] = ()) -> Iterator[None]:
+    """Restore the global RNG states of PyTorch, Python and NumPy, and the intra-op thread count, on exit.
+
+    Args:
+        devices: Devices whose RNG states are restored in addition to the CPU's.
+    """
     with STREAMS:
-        python, numpy = random.getstate(), np.random.get_state()
+        python_state = random.getstate()
+        numpy_state = np.random.get_state()
     try:
         with as_before([device for device in dict.fromkeys(devices) if is_gpu(device)]):
             yield
     finally:
         with STREAMS:
-            random.setstate(python)
-            np.random.set_state(numpy)
+            random.setstate(python_state)
+            np.random.set_state(numpy_state)
 
 
-def begin_as_in(variables: dict[str, str]) -> None:
-    """In a new process: have its parent's environment variables, and no others, and start processes in the usual way.
+def inherit_environment(variables: dict[str, str]) -> None:
+    """Replace a child process's environment with its parent's ``variables`` and reset the start method.
 
-    A forkserver lives longer than a run: its children have the variables of the first one, and would start a
-    DataLoader's workers as they were started themselves.
+    A forkserver outlives a run. Without this call, its children would see the environment of the first run and would
+    start DataLoader workers with "forkserver" instead of the platform's default method.
     """
     multiprocessing.set_start_method(None, force=True)
     for name in set(os.environ) - set(variables):

@@ -1,4 +1,4 @@
-"""How far a run is: a bar that leaves nothing behind, or a line now and then where nobody could see a bar."""
+"""Progress reporting: a transient bar in terminals and notebooks, or occasional log lines elsewhere."""
 
 from __future__ import annotations
 
@@ -8,54 +8,64 @@ from contextlib import AbstractContextManager, nullcontext
 from threading import RLock
 from typing import Any
 
-EVERY = 30.0  # seconds before the first line, and at least between two
+LOG_INTERVAL = 30.0  # minimum seconds before the first log line and between lines
 
 
-def bar(total: float | None, unit: str, title: str = "", show: bool = True) -> Any:
-    """A tqdm bar on a terminal or in a notebook, `Lines` elsewhere, nothing with ``show=False``.
+def progress_bar(total: float | None, unit: str, title: str = "", show: bool = True) -> Any:
+    """Create a tqdm bar in a terminal or notebook, or a `ProgressLog` if the output is redirected.
 
-    tqdm's own watchdog thread is switched off: nothing but its end would end it.
+    Args:
+        total: The count at completion, or None if it is unknown.
+        unit: Name of the counted items, such as "samples".
+        title: Text in front of the bar.
+        show: If False, return a disabled bar.
     """
     from tqdm.auto import tqdm
 
     class Bar(tqdm):  # type: ignore[misc]
-        monitor_interval = 0
+        monitor_interval = 0  # tqdm's monitor thread would outlive the run
 
-    Bar.set_lock(RLock())  # its default is shared by processes, and outlives one that is ended
-    made = Bar(total=total, unit=f" {unit}", desc=title or None, leave=False, disable=None if show else True)
-    return Lines(total, unit, title) if show and made.disable else made
+    Bar.set_lock(RLock())  # the default is an interprocess lock, which leaks if the process is killed
+    bar = Bar(total=total, unit=f" {unit}", desc=title or None, leave=False, disable=None if show else True)
+    if show and bar.disable:
+        return ProgressLog(total, unit, title)
+    return bar
 
 
-class Lines:
-    """Where output goes to a file: a line on stderr every half a minute, and less often in a long run.
+class ProgressLog:
+    """A replacement for a tqdm bar that logs a line to stderr every 30 seconds, and less often in long runs.
 
     Attributes:
-        n: how many are done.
+        n: Number of completed items, as in tqdm.
     """
 
     def __init__(self, total: float | None, unit: str, title: str) -> None:
-        self.n, self._total, self._unit, self._title = 0, total, unit, title
+        self.n = 0
+        self._total = total
+        self._unit = unit
+        self._title = title
         self._start = time.perf_counter()
-        self._next = self._start + EVERY
+        self._next_log_time = self._start + LOG_INTERVAL
 
-    def update(self, more: int = 1) -> None:
-        """So many more are done."""
-        self.n += more
+    def update(self, n: int = 1) -> None:
+        """Count ``n`` more completed items, and log a progress line if one is due."""
+        self.n += n
         now = time.perf_counter()
-        if now < self._next:
+        if now < self._next_log_time:
             return
-        passed = now - self._start
-        self._next = now + max(EVERY, passed / 10)
-        of = left = ""
-        if self._total:
-            of = f" of {self._total:,.0f}"
-            left = f", about {passed * (self._total / self.n - 1):,.0f} s left" if self.n else ""
-        sys.stderr.write(f"{self._title}: {self.n:,}{of} {self._unit} after {passed:,.0f} s{left}\n")
+
+        elapsed = now - self._start
+        self._next_log_time = now + max(LOG_INTERVAL, elapsed / 10)
+        count = f"{self.n:,} of {self._total:,.0f}" if self._total else f"{self.n:,}"
+        line = f"{self._title}: {count} {self._unit} after {elapsed:,.0f} s"
+        if self._total and self.n:
+            line += f", about {elapsed * (self._total / self.n - 1):,.0f} s left"
+        sys.stderr.write(line + "\n")
         sys.stderr.flush()
 
     def external_write_mode(self) -> AbstractContextManager[None]:
-        """Others may write inside, as with a bar of tqdm; here nothing is in their way."""
+        """Return a no-op context. Unlike a tqdm bar, a log need not be hidden while other code prints."""
         return nullcontext()
 
     def close(self) -> None:
-        """The run says the rest."""
+        """Do nothing. Unlike a tqdm bar, a log has no display to clear."""

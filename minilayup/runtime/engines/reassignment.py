@@ -1,65 +1,90 @@
-"""What a model assigns to itself while it computes, such as ``self.weight.data = ...`` or ``self.mean = ...``.
+"""Support for models that reassign tensors in ``forward``, as in ``self.weight.data = ...`` or ``self.mean = ...``.
 
-A view's weights are aliases of the replica's, and its buffers are the replica's own.  Who assigns others cuts that tie;
-`Kept` takes the numbers over and ties it again, so that assigning does what writing in place does.
+A view shares its parameter storage and its buffers with a replica, and an assignment breaks that link.
+`ReassignmentGuard` copies the new values into the replica and restores the link, so an assignment acts like an
+in-place update.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from ...errors import ArgumentError
+from ..gpu.formats import Loss
 
-Loss = Callable[[nn.Module, Any], Tensor]
+
+class _ParameterSlot(NamedTuple):
+    """A parameter, the tensor that it must alias, and that tensor's address."""
+
+    parameter: nn.Parameter
+    original: Tensor
+    address: int
 
 
-class Kept:
-    """A loss, after which the model's weights and buffers lie where they lay.  Each view has one."""
+class _BufferSlot(NamedTuple):
+    """A module's named buffer and the replica tensor that it must refer to."""
+
+    module: nn.Module
+    name: str
+    original: Tensor
+
+
+class ReassignmentGuard:
+    """A loss wrapper that copies tensors reassigned during the forward pass back into replica storage.
+
+    Each view needs its own instance.
+    """
 
     def __init__(self, loss: Loss) -> None:
         self._loss = loss
         self._model: nn.Module | None = None
-        self._weights: list[tuple[nn.Parameter, Tensor, int]] = []  # each, where its numbers lie, and at what address
-        self._buffers: list[tuple[nn.Module, str, Tensor]] = []
+        self._parameters: list[_ParameterSlot] = []
+        self._buffers: list[_BufferSlot] = []
 
     def __call__(self, model: nn.Module, data: Any) -> Tensor:
         if model is not self._model:
-            self._model = model
-            self._weights = [(p, p.data, p.data_ptr()) for p in model.parameters()]
-            self._buffers = [(m, name, b) for m in model.modules() for name, b in m._buffers.items() if b is not None]
+            self._record_slots(model)
         loss = self._loss(model, data)
-        for weight, lies, address in self._weights:
-            if weight.data_ptr() != address:
-                _same_form(weight, lies)
-                lies.copy_(weight.data)
-                weight.data = lies
-        # The backward pass may need the old numbers of a buffer.
-        assigned = [own for own in self._buffers if own[0]._buffers[own[1]] is not own[2]]
-        if assigned and loss.requires_grad:
-            loss.register_hook(lambda grad: _when_backward_is_over(lambda: _take_over(assigned)))
+
+        for slot in self._parameters:
+            if slot.parameter.data_ptr() != slot.address:
+                _restore_parameter(slot.parameter, slot.original)
+
+        # The backward pass may need a buffer's old values, so buffers are overwritten only after it.
+        reassigned = [slot for slot in self._buffers if slot.module._buffers[slot.name] is not slot.original]
+        if reassigned and loss.requires_grad:
+            autograd_engine = torch.autograd.Variable._execution_engine
+            loss.register_hook(lambda grad: autograd_engine.queue_callback(lambda: _restore_buffers(reassigned)))
         return loss
 
-
-def _when_backward_is_over(action: Callable[[], None]) -> None:
-    """To be called in a backward pass."""
-    torch.autograd.Variable._execution_engine.queue_callback(action)
-
-
-def _take_over(assigned: list[tuple[nn.Module, str, Tensor]]) -> None:
-    for module, name, lies in assigned:
-        buffer = module._buffers[name]
-        if buffer is not None and buffer.shape == lies.shape and buffer.dtype == lies.dtype:
-            lies.data.copy_(buffer.detach())
-            module._buffers[name] = lies
+    def _record_slots(self, model: nn.Module) -> None:
+        self._model = model
+        self._parameters = [_ParameterSlot(p, p.data, p.data_ptr()) for p in model.parameters()]
+        self._buffers = [
+            _BufferSlot(module, name, buffer)
+            for module in model.modules()
+            for name, buffer in module._buffers.items()
+            if buffer is not None
+        ]
 
 
-def _same_form(weight: Tensor, lies: Tensor) -> None:
-    if weight.shape != lies.shape or weight.dtype != lies.dtype:
+def _restore_parameter(parameter: nn.Parameter, original: Tensor) -> None:
+    if parameter.shape != original.shape or parameter.dtype != original.dtype:
         raise ArgumentError(
-            f"the model has changed a weight from {lies.dtype} {list(lies.shape)} to {weight.dtype} "
-            f"{list(weight.shape)} while it computed: workers share weights, so they must keep their form"
+            f"The model changed a parameter from {original.dtype} {list(original.shape)} to {parameter.dtype} "
+            f"{list(parameter.shape)} during the forward pass. Keep shapes and dtypes fixed, because workers share "
+            "the parameters."
         )
+    original.copy_(parameter.data)
+    parameter.data = original
+
+
+def _restore_buffers(slots: list[_BufferSlot]) -> None:
+    for module, name, original in slots:
+        buffer = module._buffers[name]
+        if buffer is not None and buffer.shape == original.shape and buffer.dtype == original.dtype:
+            original.data.copy_(buffer.detach())
+            module._buffers[name] = original

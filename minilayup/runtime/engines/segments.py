@@ -1,5 +1,7 @@
-"""A run is a chain of segments: at each save point all programs end in good order, and the next segment begins from
-what was saved.  Resuming from the file is the same thing, so a resumed virtual run equals the uninterrupted one.
+"""The checkpoint loop. A segment is the part of a run between two checkpoints.
+
+At each checkpoint, all threads finish their batches and exit, and the next segment starts from the saved state.
+Resuming from a file takes the same path, so on the virtual clock a resumed run equals the uninterrupted one.
 """
 
 from __future__ import annotations
@@ -25,120 +27,146 @@ from ..results.result import Point, Result
 
 @dataclass
 class Segment:
-    """What an engine needs to run one segment, and what it leaves.
+    """An engine's inputs and outputs for the part of a run between two checkpoints.
 
     Attributes:
-        state: of the segment before (None: the run begins).
-        until: samples after which it ends; None: when the budget is spent.
-        streams: by name, where the engine's own random streams stand; it reads and replaces them.
-        seconds: the clock's, at its end.
-        points: the evaluations up to its end.
-        stopped: whether somebody has pressed Ctrl-C and the run is to end in good order.
-        ranks: what each rank goes on from, where ranks share no memory.
+        state: The checkpoint to start from, or None in a new run.
+        until: Total sample count at which the segment ends, or None to use up the budget.
+        rng_states: Engine-specific RNG states by name. The engine reads them at the start and replaces them at the end.
+        seconds: The clock time, which the engine advances to the end of the segment.
+        stopped: Whether the user has pressed Ctrl-C to request a graceful stop.
+        points: The evaluation history up to the end of the segment.
+        ranks: The state that each rank resumes from, in multi-node runs.
     """
 
     state: dict[str, Any] | None
     until: int | None
-    streams: dict[str, Any] = field(default_factory=dict)
+    rng_states: dict[str, Any] = field(default_factory=dict)
     seconds: float = 0.0
     stopped: bool = False
     points: list[dict[str, Any]] = field(default_factory=list)
     ranks: dict[str, Any] = field(default_factory=dict)
 
     def begin(self, run: Run, evaluator: Evaluator) -> None:
-        """Put the saved numbers into a run that has just been put together; or take its first snapshot."""
-        if self.state is None:
+        """Load the checkpoint into a newly assembled run. Without one, snapshot the initial weights for evaluation."""
+        state = self.state
+        if state is None:
             evaluator.take()
             return
-        put_back(run, self.state["memory"])
+
+        put_back(run, state["memory"])
         run.budget.reopen()
-        run.trace.load(self.state["trace"])
-        for worker, saved in enumerate(self.state["workers"]):
-            set_random_state(run.random(worker), saved)
-        evaluator.points = [Point(**{**p, "drift_layers": tuple(p["drift_layers"])}) for p in self.state["points"]]
-        run.lost.update(self.state["lost"])
-        self.streams, self.seconds = dict(self.state["streams"]), self.state["seconds"]
+        run.trace.load(state["trace"])
+        for worker, rng_state in enumerate(state["workers"]):
+            set_random_state(run.random(worker), rng_state)
+        evaluator.points = [_load_point(fields) for fields in state["points"]]
+        run.lost.update(state["lost"])
+
+        self.rng_states = dict(state["streams"])
+        self.seconds = state["seconds"]
         run.clock.continue_at(self.seconds)
 
 
-Go = Callable[[Segment], tuple[Run, Evaluator]]
+def _load_point(fields: dict[str, Any]) -> Point:
+    fields = {**fields, "drift_layers": tuple(fields["drift_layers"])}
+    return Point(**fields)
 
 
 def run_segments(
-    plan: Plan, engine: str, settings: dict[str, Any], go: Go, save: Path | None, every: int | None, state: Any
+    plan: Plan,
+    engine: str,
+    settings: dict[str, Any],
+    run_segment: Callable[[Segment], tuple[Run, Evaluator]],
+    save: Path | None,
+    every: int | None,
+    state: Any,
 ) -> Result:
-    """Run a plan to its end, saving on the way.
+    """Train a plan to completion, saving checkpoints along the way.
 
     Args:
-        go: lets the engine run one segment.
-        save: the file, or None; every: samples between two saves, None: only at the end.
-        state: of a saved run that goes on, or None.
+        plan: The validated training configuration.
+        engine: The engine's ``repr``, to store in checkpoints.
+        settings: The settings to record in the result.
+        run_segment: The engine's function that trains up to the next checkpoint.
+        save: The checkpoint file, or None to save nothing.
+        every: Samples between checkpoints, or None to save only at the end.
+        state: The checkpoint to resume from, or None for a new run.
 
-    Raises: KeyboardInterrupt after Ctrl-C: with ``save``, once the batches in flight are done and all is saved.
+    Raises:
+        KeyboardInterrupt: After Ctrl-C. With ``save``, the batches in flight finish and a checkpoint is saved first.
     """
     while True:
-        done = 0 if state is None else int(state["samples"])
-        segment = Segment(state, (done // every + 1) * every if every else None)
-        with orderly_end(segment, active=save is not None):
-            run, evaluator = go(segment)
+        samples = 0 if state is None else int(state["samples"])
+        segment = Segment(state, until=(samples // every + 1) * every if every else None)
+        with stop_gracefully_on_sigint(segment, active=save is not None):
+            run, evaluator = run_segment(segment)
+        get_state = partial(collect_state, plan, engine, run, evaluator, segment)
+
+        # Save before evaluating too: evaluation takes time, during which the process could be killed.
         segment.points = [asdict(point) for point in evaluator.points]
-        sound = not any(not_finite(replica.layers) for replica in run.replicas if replica.here)
-        if save is not None and evaluator.complete and sound:  # first: scoring takes time, in which a run can be lost
-            write(save, state_of(plan, engine, run, evaluator, segment))
+        has_diverged = any(not_finite(replica.layers) for replica in run.replicas if replica.here)
+        if save is not None and evaluator.complete and not has_diverged:
+            write(save, get_state())
         evaluator.settle()
         segment.points = [asdict(point) for point in evaluator.points]
-        over = run.budget.spent(segment.seconds) or segment.until is None or run.samples < segment.until
-        if over and not segment.stopped:
-            result = evaluator.result(plan.method, settings)
-            result.state = partial(state_of, plan, engine, run, evaluator, segment)
-            if is_gpu(plan.devices[0]):  # whoever keeps the result is not to keep all that the run had there
-                result.state = partial(dict, result.state())
-            for program in run.trace.programs:
-                program.body = nothing
-            if save is not None and evaluator.complete:
-                write(save, result.state())
-            return result
+
+        is_last = run.budget.spent(segment.seconds) or segment.until is None or run.samples < segment.until
+        if is_last and not segment.stopped:
+            break
+
         assert save is not None
-        state = state_of(plan, engine, run, evaluator, segment)
+        state = get_state()
         if evaluator.complete:
             write(save, state)
         if segment.stopped:
-            raise KeyboardInterrupt(f"saved after {run.samples:,} samples in {save}")
+            raise KeyboardInterrupt(f"Checkpoint saved after {run.samples:,} samples in {save}")
+
+    result = evaluator.result(plan.method, settings)
+    # On GPUs, copy the state now, so that keeping the result does not keep the run's GPU memory allocated.
+    result.state = partial(dict, get_state()) if is_gpu(plan.devices[0]) else get_state
+    for program in run.trace.programs:
+        program.body = _noop  # the original closure keeps views and their weights alive
+    if save is not None and evaluator.complete:
+        write(save, result.state())
+    return result
 
 
-def nothing() -> None:
-    """What is left of a program when its run is over: its body held views, and they the weights."""
+def _noop() -> None:
+    pass
 
 
-def state_of(plan: Plan, engine: str, run: Run, evaluator: Evaluator, segment: Segment) -> dict[str, Any]:
-    """All that the next segment needs, as plain values and tensors."""
+def collect_state(plan: Plan, engine: str, run: Run, evaluator: Evaluator, segment: Segment) -> dict[str, Any]:
+    """Return the checkpoint of a paused or finished run, as plain Python values and tensors."""
     return {
         "what": {**describe_plan(plan), "engine": engine},
         "samples": run.samples,
         "seconds": segment.seconds,
         "memory": numbers_of(run),
         "workers": [random_state(run.random(worker)) for worker in range(run.workers)],
-        "streams": segment.streams,
+        "streams": segment.rng_states,
         "trace": run.trace.save(),
         "points": segment.points,
         "lost": dict(run.lost),
         "ranks": segment.ranks,
-    }  # fmt: skip
+    }
 
 
 @contextmanager
-def orderly_end(segment: Segment, active: bool) -> Iterator[None]:
-    """The first Ctrl-C only marks the segment, whose engine then closes the budget; the second one is as ever."""
+def stop_gracefully_on_sigint(segment: Segment, active: bool) -> Iterator[None]:
+    """Make the first Ctrl-C set ``segment.stopped`` instead of raising. A second Ctrl-C interrupts as usual.
+
+    Has no effect outside the main thread or if ``active`` is False.
+    """
     if not active or threading.current_thread() is not threading.main_thread():
         yield
         return
 
-    def first(number: int, frame: object) -> None:
+    def on_sigint(signum: int, frame: object) -> None:
         segment.stopped = True
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, previous_handler)
 
-    before = signal.signal(signal.SIGINT, first)
+    previous_handler = signal.signal(signal.SIGINT, on_sigint)
     try:
         yield
     finally:
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, previous_handler)

@@ -1,12 +1,14 @@
-"""What another process is sent: anything, with its tensors in shared memory.
+"""Pickling for child processes that passes any number of tensors through shared memory.
 
-Python hands a process about 250 open files, and torch shares each storage as one.  A model can have more, and so has a
-Dataset that keeps its rows as a list of tensors.  So the largest are shared as torch does it, and the rest lie in one.
+PyTorch uses one file descriptor per shared storage, and Python can pass only about 250 to a new process. A deep model,
+or a Dataset that holds a list of tensors, can need more. The largest storages are therefore shared individually, and
+the rest are packed into one buffer.
 """
 
 from __future__ import annotations
 
 import io
+import math
 import pickle
 from collections import OrderedDict
 from collections.abc import Callable
@@ -20,104 +22,117 @@ from torch.storage import TypedStorage, UntypedStorage
 
 from ...memory import ALIGNMENT
 
-LARGEST = 100  # storages that are shared each by itself, and need not be copied for it
+MAX_SEPARATE_STORAGES = 100  # these are shared individually, without a copy into the packed buffer
 
 
-class Parcel:
-    """Something to be sent; ``open()`` there makes it anew.
+class SharedPayload:
+    """A pickled object whose tensors are in shared memory. The receiving process calls `open` to rebuild it.
 
-    Raises: what pickle raises for what cannot be sent.
+    Args:
+        obj: The object to send. If it cannot be pickled, pickle's exception propagates.
     """
 
-    def __init__(self, what: Any) -> None:
+    def __init__(self, obj: Any) -> None:
         file = io.BytesIO()
-        packer = Packer(file)
-        packer.dump(what)
-        self._packed, self._on_gpus = file.getvalue(), packer.on_gpus
-        by_size = sorted(packer.storages.items(), key=lambda item: -item[1].nbytes())
-        self._large, small = dict(by_size[:LARGEST]), by_size[LARGEST:]
-        self._places: dict[int, tuple[int, int]] = {}
-        end = 0
-        for key, storage in small:
-            self._places[key] = end, storage.nbytes()
-            end += -(-storage.nbytes() // ALIGNMENT) * ALIGNMENT
-        self._together = torch.zeros(end, dtype=torch.uint8).share_memory_()
-        for key, storage in small:
-            start, size = self._places[key]
-            self._together[start : start + size] = torch.empty(0, dtype=torch.uint8).set_(storage)
+        pickler = PayloadPickler(file)
+        pickler.dump(obj)
+        self._pickled = file.getvalue()
+        self._gpu_tensors = pickler.gpu_tensors
+
+        storages = pickler.storages
+        largest_first = sorted(storages, key=lambda key: storages[key].nbytes(), reverse=True)
+        self._separate = {key: storages[key] for key in largest_first[:MAX_SEPARATE_STORAGES]}
+
+        self._spans: dict[int, slice] = {}
+        offset = 0
+        for key in largest_first[MAX_SEPARATE_STORAGES:]:
+            size = storages[key].nbytes()
+            self._spans[key] = slice(offset, offset + size)
+            offset += math.ceil(size / ALIGNMENT) * ALIGNMENT
+
+        self._packed = torch.zeros(offset, dtype=torch.uint8).share_memory_()
+        for key, span in self._spans.items():
+            self._packed[span] = torch.empty(0, dtype=torch.uint8).set_(storages[key])
 
     def open(self) -> Any:
-        """What was packed.  Its tensors lie in the memory that all share."""
-        return Opener(io.BytesIO(self._packed), self._find).load()
+        """Unpickle the object. Its tensors share memory across all processes that open the payload."""
+        return PayloadUnpickler(io.BytesIO(self._pickled), self._look_up).load()
 
-    def _find(self, key: int) -> Any:
-        if key in self._on_gpus:
-            return self._on_gpus[key]
-        if key in self._large:
-            return self._large[key]
-        start, size = self._places[key]
-        piece = self._together.numpy()[start : start + size]
-        return torch.frombuffer(piece, dtype=torch.uint8).untyped_storage() if size else UntypedStorage(0)
+    def _look_up(self, key: int) -> Any:
+        if key in self._gpu_tensors:
+            return self._gpu_tensors[key]
+        if key in self._separate:
+            return self._separate[key]
+        buffer = self._packed.numpy()[self._spans[key]]
+        if buffer.size == 0:
+            return UntypedStorage(0)
+        return torch.frombuffer(buffer, dtype=torch.uint8).untyped_storage()
 
 
-def pickled(what: Any) -> bytes:
-    """The same without its tensors.
-
-    Raises: what pickle raises for what cannot be sent.
-    """
+def pickle_without_tensors(obj: Any) -> bytes:
+    """Pickle an object as `SharedPayload` does, but discard the tensor data. Pickle's exceptions propagate."""
     file = io.BytesIO()
-    Packer(file).dump(what)
+    PayloadPickler(file).dump(obj)
     return file.getvalue()
 
 
-class Packer(ForkingPickler):
-    """Leaves storages out, and tensors on GPUs, and remembers them."""
+class PayloadPickler(ForkingPickler):
+    """A pickler that collects CPU storages and GPU tensors instead of serializing them.
+
+    Attributes:
+        storages: The collected CPU storages, by the key that replaces them in the pickle.
+        gpu_tensors: The collected GPU tensors, by the key that replaces them in the pickle.
+    """
 
     def __init__(self, file: io.BytesIO) -> None:
         super().__init__(file, pickle.HIGHEST_PROTOCOL)
-        # Tensors then are pickled as torch saves them, by their storages, and not as it sends them.
-        self.dispatch_table = {k: v for k, v in self.dispatch_table.items() if k not in (Tensor, nn.Parameter)}
+        # Without torch.multiprocessing's reducers, tensors are pickled through their storages, as in torch.save.
+        self.dispatch_table = {
+            cls: reducer for cls, reducer in self.dispatch_table.items() if cls not in (Tensor, nn.Parameter)
+        }
         self.storages: dict[int, UntypedStorage] = {}
-        self.on_gpus: dict[int, Tensor] = {}
+        self.gpu_tensors: dict[int, Tensor] = {}
 
-    def reducer_override(self, thing: Any) -> Any:
-        """torch pickles no module with parametrized weights (weight_norm, spectral_norm, …), whose class is its own."""
-        if isinstance(thing, nn.Module) and is_parametrized(thing):
-            weights = list(thing.parametrizations)  # type: ignore[arg-type]
-            # Its hooks for loading are local functions, and no worker loads anything into it.
-            state = {**thing.__dict__, "_load_state_dict_pre_hooks": OrderedDict()}
-            return _parametrized, (type(thing).__bases__[0], weights), state
+    def reducer_override(self, obj: Any) -> Any:
+        """Pickle parametrized modules (``weight_norm``, ``spectral_norm``), whose generated classes refuse pickling."""
+        if isinstance(obj, nn.Module) and is_parametrized(obj):
+            original_class = type(obj).__bases__[0]
+            names = list(obj.parametrizations)  # type: ignore[arg-type]
+            # The load hooks are local functions, which cannot be pickled. Workers never load a state dict.
+            state = {**obj.__dict__, "_load_state_dict_pre_hooks": OrderedDict()}
+            return _rebuild_parametrized, (original_class, names), state
         return NotImplemented
 
-    def persistent_id(self, thing: Any) -> tuple[int, torch.dtype | None] | None:
-        """What stands in the place of such a thing."""
-        if isinstance(thing, Tensor) and thing.device.type not in ("cpu", "meta"):
-            self.on_gpus[id(thing)] = thing
-            return id(thing), None
-        if isinstance(thing, TypedStorage):
-            self.storages[thing._untyped_storage._cdata] = thing._untyped_storage
-            return thing._untyped_storage._cdata, thing.dtype
+    def persistent_id(self, obj: Any) -> tuple[int, torch.dtype | None] | None:
+        """Replace a storage with ``(key, dtype)`` and a GPU tensor with ``(key, None)`` in the pickle."""
+        if isinstance(obj, Tensor) and obj.device.type not in ("cpu", "meta"):
+            self.gpu_tensors[id(obj)] = obj
+            return id(obj), None
+        if isinstance(obj, TypedStorage):
+            storage = obj._untyped_storage
+            self.storages[storage._cdata] = storage
+            return storage._cdata, obj.dtype
         return None
 
 
-def _parametrized(kind: type[nn.Module], weights: list[str]) -> nn.Module:
-    """An empty module of this kind, with properties for the weights that are computed from others."""
-    module = kind.__new__(kind)
+def _rebuild_parametrized(cls: type[nn.Module], names: list[str]) -> nn.Module:
+    """Create an uninitialized module of class ``cls`` with a property for each parametrized tensor in ``names``."""
+    module = cls.__new__(cls)
     _inject_new_class(module)
-    for name in weights:
+    for name in names:
         _inject_property(module, name)
     return module
 
 
-class Opener(pickle.Unpickler):
-    """Puts them back."""
+class PayloadUnpickler(pickle.Unpickler):
+    """An unpickler that reinserts the storages and GPU tensors that `PayloadPickler` replaced with keys."""
 
-    def __init__(self, file: io.BytesIO, find: Callable[[int], Any]) -> None:
+    def __init__(self, file: io.BytesIO, look_up: Callable[[int], Any]) -> None:
         super().__init__(file)
-        self._find = find
+        self._look_up = look_up
 
-    def persistent_load(self, which: tuple[int, torch.dtype | None]) -> Any:
-        """See `Packer.persistent_id`."""
-        key, dtype = which
-        found = self._find(key)
-        return found if dtype is None else TypedStorage(wrap_storage=found, dtype=dtype, _internal=True)
+    def persistent_load(self, persistent_id: tuple[int, torch.dtype | None]) -> Any:
+        """Return the storage or GPU tensor that an ID from `PayloadPickler.persistent_id` refers to."""
+        key, dtype = persistent_id
+        obj = self._look_up(key)
+        return obj if dtype is None else TypedStorage(wrap_storage=obj, dtype=dtype, _internal=True)

@@ -1,4 +1,4 @@
-"""What it takes to start another process and send it something: a system that can, importable code, shared memory."""
+"""Prerequisites for starting worker processes: a supported platform, importable code and enough shared memory."""
 
 from __future__ import annotations
 
@@ -15,26 +15,31 @@ import torch.multiprocessing as mp
 
 from ...errors import ArgumentError
 from ...plan import Plan
-from .shared_payload import pickled
+from .shared_payload import pickle_without_tensors
 
-UNGUARDED = (
-    ". It imports this script, to find the classes and functions that are defined in it. If the script begins to train "
-    'when it is imported, put that part below: if __name__ == "__main__":'
+IMPORT_HINT = "Move it to a separate file and import it from there (in a notebook, use %%writefile my_task.py)."
+MAIN_GUARD_HINT = (
+    "Each worker imports your script to find the classes and functions defined in it. If the script starts training "
+    'on import, guard that code with: if __name__ == "__main__":'
 )
-EXPANDABLE = (
-    ". PYTORCH_CUDA_ALLOC_CONF asks for expandable_segments, and many containers do not let another process open GPU "
-    "memory of that kind: start without this setting"
+EXPANDABLE_SEGMENTS_HINT = (
+    "PYTORCH_CUDA_ALLOC_CONF enables expandable_segments, and many containers do not let processes share such GPU "
+    "memory. Restart without this setting"
 )
 
 
 def check_system(instead: str) -> None:
-    """Refuse several processes on Windows, which has neither the locks nor the sockets that they need."""
+    """Reject multi-process training on Windows, which lacks the file locks and sockets that it needs.
+
+    Args:
+        instead: An alternative to suggest in the error message, such as "use engine='threads'".
+    """
     if find_spec("fcntl") is None:
-        raise ArgumentError(f"several processes need Linux or macOS: here {instead}, or run Python in WSL")
+        raise ArgumentError(f"Multi-process training needs Linux or macOS. Run Python in WSL, or {instead}.")
 
 
-def context_of(start: str) -> Any:
-    """What makes processes, by its name in multiprocessing; a forkserver imports torch once, for all that it copies."""
+def get_context(start: str) -> Any:
+    """Return the multiprocessing context for a start method. A forkserver preloads PyTorch for all its children."""
     context = mp.get_context(start)
     if start == "forkserver":
         context.set_forkserver_preload(["minilayup.runtime.engines.worker"])
@@ -42,48 +47,75 @@ def context_of(start: str) -> Any:
 
 
 def check_sendable(plan: Plan) -> bool:
-    """Refuse what another process cannot make: objects whose class or function it cannot import.
+    """Check that worker processes can unpickle every user-supplied part of a training plan.
 
-    Returns: whether something is from the running script, which workers then must import.
+    Returns:
+        Whether any part is defined in the running script, which workers must then import.
+
+    Raises:
+        ArgumentError: If a part cannot be pickled or is defined in a notebook.
     """
-    parts = {"the model": plan.model, "the loss": plan.task.loss, "the method": plan.method, "the rule": plan.rule,
-             "the schedule": plan.schedule}  # fmt: skip
+    parts = {
+        "the model": plan.model,
+        "the loss": plan.task.loss,
+        "the method": plan.method,
+        "the optimizer": plan.rule,
+        "the schedule": plan.schedule,
+    }
     if plan.task.train.is_dataset:
-        parts["the data"] = plan.task.train
-    return any([check_importable(name, part) for name, part in parts.items()])
+        parts["the dataset"] = plan.task.train
+    defined_in_main = [check_importable(name, part) for name, part in parts.items()]
+    return any(defined_in_main)
 
 
 def check_importable(name: str, part: Any) -> bool:
-    """Refuse one thing that another process cannot make.  Returns: whether it is from the running script."""
-    away = "put it into a file of its own and import it from there (in a notebook: %%writefile my_task.py)"
+    """Check that another process can unpickle an object.
+
+    Args:
+        name: The object's description in error messages, such as "the model".
+        part: The object.
+
+    Returns:
+        Whether the object refers to the running script, which the other process must then import.
+
+    Raises:
+        ArgumentError: If the object cannot be pickled or is defined in a notebook.
+    """
+    subject = name.capitalize()
     try:
-        text = pickled(part)
+        pickled = pickle_without_tensors(part)
     except Exception as error:
-        raise ArgumentError(f"{name} cannot be sent to another process ({error}): {away}") from None
-    if b"__main__" not in text:
+        raise ArgumentError(f"{subject} cannot be sent to another process ({error}). {IMPORT_HINT}") from None
+
+    if b"__main__" not in pickled:
         return False
     if not hasattr(sys.modules["__main__"], "__file__"):
-        raise ArgumentError(f"{name} is defined in the notebook, from where no worker can import it: {away}")
+        raise ArgumentError(
+            f"{subject} is defined in the notebook, so worker processes cannot import it. {IMPORT_HINT}"
+        )
     return True
 
 
 @contextmanager
-def sharing_memory(instead: str) -> Iterator[None]:
-    """Say what to do where tensors do not fit into shared memory; docker gives 64 MB of it, unless told otherwise."""
+def explain_shared_memory_errors(instead: str) -> Iterator[None]:
+    """Turn a failure to allocate shared memory into an `ArgumentError` with a fix. Docker's default is only 64 MB.
+
+    Args:
+        instead: An alternative to suggest in the error message, such as "use engine='threads'".
+    """
     try:
         yield
     except RuntimeError as error:
-        if "/torch_" not in str(error):  # so begins the name of each piece of it that torch asks for
+        if "/torch_" not in str(error):  # the prefix of PyTorch's shared-memory files
             raise
         raise ArgumentError(
-            "there is too little shared memory. In a container give it more (docker: --shm-size=1g), or "
-            f"{instead} ({error})"
+            f"Not enough shared memory ({error}). Raise the container's limit (in Docker: --shm-size=1g), or {instead}."
         ) from None
 
 
 @contextmanager
-def main_hidden(hidden: bool) -> Iterator[None]:
-    """Workers import the running script anew, unless there is none: a script need not guard itself then."""
+def hide_main_module(hidden: bool) -> Iterator[None]:
+    """Keep new processes from importing the running script if ``hidden``, so that it needs no ``__main__`` guard."""
     main = sys.modules["__main__"]
     try:
         if hidden:
@@ -93,8 +125,19 @@ def main_hidden(hidden: bool) -> Iterator[None]:
         sys.modules["__main__"] = main
 
 
-def suspects(own_main: bool) -> str:
-    """What may have ended a process before it has begun, to be added to what is said of it."""
-    told = [os.environ.get(name, "") for name in ("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF")]
-    expandable = torch.cuda.is_initialized() and "expandable_segments:true" in " ".join(told).lower()
-    return EXPANDABLE * expandable + UNGUARDED * own_main
+def suggest_startup_fixes(imports_main: bool) -> str:
+    """Return hints on why a worker process may have died during startup, to append to an error message.
+
+    Args:
+        imports_main: Whether the worker had to import the running script.
+
+    Returns:
+        The applicable hints, each preceded by ". ", or an empty string.
+    """
+    hints = []
+    allocator_config = " ".join(os.environ.get(name, "") for name in ("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF"))
+    if torch.cuda.is_initialized() and "expandable_segments:true" in allocator_config.lower():
+        hints.append(EXPANDABLE_SEGMENTS_HINT)
+    if imports_main:
+        hints.append(MAIN_GUARD_HINT)
+    return "".join(f". {hint}" for hint in hints)

@@ -1,4 +1,4 @@
-"""A run that goes on, as seen from outside."""
+"""The handle that `minilayup.train` passes to its ``watch=`` callback."""
 
 from __future__ import annotations
 
@@ -9,31 +9,37 @@ from ..results.evaluate import Evaluator
 
 
 class Watch:
-    """A run that goes on, as seen from outside: how far it is, and a way to end it."""
+    """A handle for monitoring a training run in progress and stopping it early."""
 
     def __init__(self, run: Run, evaluator: Evaluator) -> None:
-        self._run, self._evaluator, self._before = run, evaluator, (0.0, 0)
+        self._run = run
+        self._evaluator = evaluator
+        self._reported_loss = 0.0
+        self._reported_batches = 0
 
     @property
     def samples(self) -> int:
-        """Trained so far."""
+        """The number of samples trained on so far."""
         return self._run.samples
 
     @property
     def seconds(self) -> float:
-        """The clock's, since the run began."""
+        """The time since the run started, in wall-clock or virtual seconds depending on the engine."""
         return self._run.clock.now()
 
     def loss(self) -> float | None:
-        """Mean training loss of the batches since this was last asked; None if there was none."""
-        total, batches = self._evaluator.trained()
-        new, self._before = (total - self._before[0], batches - self._before[1]), (total, batches)
-        return new[0] / new[1] if new[1] else None
+        """Return the mean training loss since the previous call, or None if there are no new batches."""
+        total_loss, total_batches = self._evaluator.trained()
+        new_loss = total_loss - self._reported_loss
+        new_batches = total_batches - self._reported_batches
+        self._reported_loss = total_loss
+        self._reported_batches = total_batches
+        return new_loss / new_batches if new_batches else None
 
     def staleness(self) -> Counter[int]:
-        """How many writes had which staleness so far."""
+        """Return a histogram that maps each staleness to its number of layer updates so far."""
         return self._run.trace.staleness()
 
     def stop(self) -> None:
-        """End the run in good order: no more batches are begun, and `train` returns what there is."""
+        """Stop the run gracefully. No new batch starts, and `minilayup.train` returns the result so far."""
         self._run.budget.close()

@@ -1,4 +1,8 @@
-"""The process of one worker: the same run, put together over the same memory, and this worker's programs."""
+"""A worker process of the process engine. It rebuilds the run over shared memory and runs one worker's threads.
+
+The worker sends `Ready` through its pipe, receives the common clock origin, trains, and sends `Finished` or `Failed`.
+Any further message from the parent stops training.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,9 @@ import shutil
 import signal
 import socket
 import traceback
+from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NoReturn
@@ -25,128 +31,184 @@ from ...memory import SharedMemory
 from ...plan import Plan
 from ...run import Diverged
 from ...threads import ProgramError
-from ..comm.collectives import GroupMeeting, Meeting
-from ..comm.pending import backend
+from ..comm.collectives import Collectives, ProcessGroupCollectives
+from ..comm.pending import choose_backend
 from ..results.snapshot import Snapshot
 from .assembly import Assembly
-from .process_state import begin_as_in, seeded
-from .shared_payload import Parcel
+from .process_state import inherit_environment, seeded
+from .shared_payload import SharedPayload
 
 
-def main(
-    environment: dict[str, str],
-    rank: int,
-    parcel: Parcel,
-    blocks: dict[str, Tensor],
-    folder: str,
-    pipe: Connection,
-    left: dict[str, Any],
-) -> None:
-    """Entry of the process: say "ready", wait for the common start, run, and say what became of it.
+@dataclass(frozen=True)
+class WorkerConfig:
+    """The startup arguments of a worker process.
 
-    environment: the parent's variables, which files that are imported when the parcel is opened may look at.
+    Attributes:
+        rank: The worker's index.
+        environment: The parent's environment variables.
+        payload: The pickled `Plan`.
+        blocks: The shared memory that holds the run's state, as one uint8 tensor per device.
+        folder: Temporary directory for the lock file, the process group's store and weight snapshots.
+        until: Total sample count at which to pause for a checkpoint, or None to use up the budget.
+        torch_rng_state: The PyTorch RNG state to resume from, or None in a new run.
+        peer_rng_state: The state of the RNG that selects this worker's peers.
     """
-    begin_as_in(environment)
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the parent's; it tells us
+
+    rank: int
+    environment: dict[str, str]
+    payload: SharedPayload
+    blocks: dict[str, Tensor]
+    folder: Path
+    until: int | None
+    torch_rng_state: bytes | None
+    peer_rng_state: tuple[Any, ...]
+
+
+class Ready:
+    """A worker's message to the parent process that it is ready to train."""
+
+
+@dataclass(frozen=True)
+class Finished:
+    """A worker's message to the parent process after training.
+
+    Attributes:
+        seconds: The clock time at which the worker's last thread ended.
+        traces: Each thread's exported trace, keyed by thread index.
+        torch_rng_state: The final PyTorch RNG state. Unlike a tensor, bytes can be received after the sender exits.
+        peer_rng_state: The final state of the RNG that selects the worker's peers.
+    """
+
+    seconds: float
+    traces: dict[int, Any]
+    torch_rng_state: bytes
+    peer_rng_state: tuple[Any, ...]
+
+
+@dataclass(frozen=True)
+class Failed:
+    """A worker's message to the parent process after an exception.
+
+    Attributes:
+        message: The error message to show.
+        cause: The original exception, or None if it cannot be pickled.
+        traceback: The formatted traceback of the original exception.
+    """
+
+    message: str
+    cause: BaseException | None
+    traceback: str
+
+
+def main(config: WorkerConfig, pipe: Connection) -> None:
+    """Run a worker process and report its outcome to the parent through ``pipe``."""
+    inherit_environment(config.environment)  # first, because unpickling the plan imports modules that may read it
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C and stops the workers
     torch.set_num_threads(1)
     try:
-        _train_and_tell(rank, parcel, blocks, Path(folder), pipe, left)
-    except OSError:  # nobody hears us
-        _end_as_orphan(Path(folder))
+        _train_and_report(config, pipe)
+    except OSError:  # the pipe to the parent is broken
+        _exit_as_orphan(config.folder)
     finally:
         pipe.close()
-        # What a process has open of another one's GPU memory and does not close stays there until that one ends, too.
-        blocks.clear()
+        # CUDA IPC memory that a worker does not release stays allocated until the parent exits.
+        config.blocks.clear()
         gc.collect()
         if torch.distributed.is_available() and torch.distributed.is_initialized():
-            # Without an orderly farewell: a peer may be gone, and then it would wait for it.
-            os._exit(0)
+            os._exit(0)  # skip the process group's teardown, which would wait for dead peers
 
 
-def _train_and_tell(
-    rank: int, parcel: Parcel, blocks: dict[str, Tensor], folder: Path, pipe: Connection, left: dict[str, Any]
-) -> None:
+def _train_and_report(config: WorkerConfig, pipe: Connection) -> None:
     try:
-        plan: Plan = parcel.open()
-        with seeded(plan.seed * 1_000_003 + rank):
-            pipe.send(("done", _train(rank, plan, blocks, folder, pipe, left)))
+        plan: Plan = config.payload.open()
+        with seeded(plan.seed * 1_000_003 + config.rank):
+            pipe.send(_train(plan, config, pipe))
     except BaseException as error:
         cause = error.__cause__ if isinstance(error, ProgramError) and error.__cause__ else error
-        where = "".join(traceback.format_exception(cause))
-        text = str(error) if isinstance(error, (ProgramError, Diverged)) else repr(error)
-        pipe.send(("failed", text, _sendable(cause), where))
+        report = Failed(
+            message=str(error) if isinstance(error, (ProgramError, Diverged)) else repr(error),
+            cause=_copy_if_picklable(cause),
+            traceback="".join(traceback.format_exception(cause)),
+        )
+        pipe.send(report)
 
 
-def _train(
-    rank: int, plan: Plan, blocks: dict[str, Tensor], folder: Path, pipe: Connection, left: dict[str, Any]
-) -> dict[str, object]:
+def _train(plan: Plan, config: WorkerConfig, pipe: Connection) -> Finished:
+    rank = config.rank
     clock = RealClock()
-    memory = SharedMemory(blocks, str(folder / "lock"), fresh=False)
+    memory = SharedMemory(config.blocks, str(config.folder / "lock"), fresh=False)
     if plan.method.synchronous:
-        _join_group(rank, plan, folder)
-    meeting = GroupMeeting if plan.method.synchronous else Meeting
-    whole = Assembly(plan, clock, memory, left["until"], meeting=meeting)
-    run, evaluator = whole.run, whole.evaluator
+        _init_process_group(rank, plan, config.folder)
+    collectives = ProcessGroupCollectives if plan.method.synchronous else Collectives
 
-    def to_file(snapshot: Snapshot) -> None:
-        partial = folder / f"{snapshot.samples}-{rank}.part"
-        torch.save(vars(snapshot), partial)
-        partial.rename(folder / f"{snapshot.samples:015}-{rank}.snapshot")
+    assembly = Assembly(plan, clock, memory, config.until, meeting=collectives)
+    assembly.evaluator.keep = partial(_save_snapshot, config.folder, rank)
+    run = assembly.run
+    programs = [program for program in assembly.programs() if program.worker % run.workers == rank]
+    if config.torch_rng_state is not None:
+        clock.stream = torch.frombuffer(bytearray(config.torch_rng_state), dtype=torch.uint8)
+    run.random(rank).setstate(config.peer_rng_state)
 
-    evaluator.keep = to_file
-    programs = [p for p in whole.programs() if p.worker % plan.method.workers == rank]
-    if left["stream"] is not None:
-        clock.stream = torch.frombuffer(bytearray(left["stream"]), dtype=torch.uint8)
-    run.random(rank).setstate(left["worker"])
-    pipe.send(("ready",))
-    clock.start_at(pipe.recv())
-
-    def tick() -> None:
+    def on_tick() -> None:
         try:
             if pipe.poll():
                 pipe.recv()
                 clock.stop()
         except (EOFError, OSError):
-            _end_as_orphan(folder)
+            _exit_as_orphan(config.folder)
 
-    clock.run(programs, tick)
-    recorded = {p.index: run.trace.export(p.index) for p in programs}
+    pipe.send(Ready())
+    clock.start_at(pipe.recv())
+    clock.run(programs, on_tick)
+
     assert clock.stream is not None
-    # As bytes: a tensor would be fetched from this process, which will be gone.
-    left = {"stream": clock.stream.numpy().tobytes(), "worker": run.random(rank).getstate()}
-    return {"ended": clock.ended, "recorded": recorded, **left}
+    return Finished(
+        seconds=clock.ended,
+        traces={program.index: run.trace.export(program.index) for program in programs},
+        torch_rng_state=clock.stream.numpy().tobytes(),
+        peer_rng_state=run.random(rank).getstate(),
+    )
 
 
-def _end_as_orphan(folder: Path) -> NoReturn:
-    """The parent is gone: nobody is left to tidy up but the workers.  The first of them moves the folder away, so that
-    no program can write another snapshot into it while it is removed."""
-    moved = folder.with_name(f"{folder.name}-left")
+def _save_snapshot(folder: Path, rank: int, snapshot: Snapshot) -> None:
+    """Save a weight snapshot atomically, for the parent process to evaluate."""
+    temporary = folder / f"{snapshot.samples}-{rank}.part"
+    torch.save(vars(snapshot), temporary)
+    temporary.rename(folder / f"{snapshot.samples:015}-{rank}.snapshot")
+
+
+def _exit_as_orphan(folder: Path) -> NoReturn:
+    """Delete the run's temporary directory and exit, after the parent process has died."""
+    # Rename it first, so that no thread can save another snapshot into it during the removal.
+    renamed = folder.with_name(f"{folder.name}-orphaned")
     with contextlib.suppress(OSError):
-        folder.rename(moved)
-        shutil.rmtree(moved, ignore_errors=True)
+        folder.rename(renamed)
+        shutil.rmtree(renamed, ignore_errors=True)
     os._exit(1)
 
 
-def _join_group(rank: int, plan: Plan, folder: Path) -> None:
-    """One ``torch.distributed`` group of all workers of this machine."""
+def _init_process_group(rank: int, plan: Plan, folder: Path) -> None:
+    """Join the ``torch.distributed`` process group of all workers on this node."""
     loopback = [name for _, name in socket.if_nameindex() if name in ("lo", "lo0")]
     if loopback:
         os.environ.setdefault("GLOO_SOCKET_IFNAME", loopback[0])
-    devices = {plan.devices[w % len(plan.devices)] for w in range(plan.method.workers)}
-    store = FileStore(str(folder / "store"), plan.method.workers)
+
+    workers = plan.method.workers
+    devices = [plan.devices[worker % len(plan.devices)] for worker in range(workers)]
     torch.distributed.init_process_group(
-        backend(plan.devices[0], a_gpu_each=len(devices) == plan.method.workers),
-        store=store,
+        choose_backend(devices[0], one_gpu_per_rank=len(set(devices)) == workers),
+        store=FileStore(str(folder / "store"), workers),
         rank=rank,
-        world_size=plan.method.workers,
+        world_size=workers,
         timeout=timedelta(minutes=10),
     )
-    if plan.method.needs_processes:  # what the first of these imports, for seconds, is not to count as training
-        DistributedDataParallel(torch.nn.Linear(1, 1).to(plan.devices[rank % len(plan.devices)]))
+    if plan.method.needs_processes:
+        # The first DDP instance spends seconds on imports, which must not count as training time.
+        DistributedDataParallel(torch.nn.Linear(1, 1).to(devices[rank]))
 
 
-def _sendable(error: BaseException) -> BaseException | None:
-    """The exception itself, if it survives the way to the parent."""
+def _copy_if_picklable(error: BaseException) -> BaseException | None:
+    """Return a copy of an exception, or None if it does not survive pickling."""
     try:
         copy = pickle.loads(pickle.dumps(error))
     except Exception:

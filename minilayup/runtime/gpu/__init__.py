@@ -1,1 +1,1 @@
-"""What passes and puts need on a GPU: streams, number formats, memory formats."""
+"""GPU support: CUDA streams, mixed precision and memory formats."""

@@ -1,4 +1,4 @@
-"""Number formats and memory formats: what products are computed in, and how pictures lie in memory."""
+"""Mixed precision (autocast) and the channels-last memory format."""
 
 from __future__ import annotations
 
@@ -11,49 +11,63 @@ from torch import Tensor, nn
 
 from ...data.batches import map_tensors
 
-NUMBERS = {"bfloat16": torch.bfloat16}  # what autocast computes in; float16 would need its loss scaled
+AUTOCAST_DTYPES = {"bfloat16": torch.bfloat16}  # float16 is missing because it would need loss scaling
 
 Loss = Callable[[nn.Module, Any], Tensor]
 
 
-def in_formats(loss: Loss, device: torch.device, autocast: str | None, channels_last: bool) -> Loss:
-    """The same loss, computed in a number format and on pictures in a memory format.
+def apply_formats(loss: Loss, device: torch.device, autocast: str | None, channels_last: bool) -> Loss:
+    """Wrap a loss function to use autocast, channels-last inputs, or both.
 
     Args:
-        autocast: None, or the name in `NUMBERS` of the number format that products are computed in.
-        channels_last: whether pictures lie in memory pixel by pixel, all channels of one together.
+        loss: A function from a module and a batch to a scalar loss.
+        device: The device that computes the loss.
+        autocast: A dtype name from `AUTOCAST_DTYPES`, or None for no autocast.
+        channels_last: Whether to convert image batches to ``torch.channels_last``.
     """
     if autocast is None and not channels_last:
         return loss
 
-    def formatted(module: nn.Module, data: Any) -> Tensor:
+    def compute_loss(module: nn.Module, data: Any) -> Tensor:
         with autocasting(device, autocast):
-            return loss(module, map_tensors(pixel_by_pixel, data) if channels_last else data)
+            if channels_last:
+                data = map_tensors(to_channels_last, data)
+            return loss(module, data)
 
-    return formatted
+    return compute_loss
 
 
 def autocasting(device: torch.device, autocast: str | None) -> AbstractContextManager[object]:
-    """Inside, products are computed in the number format with this name; None: in that of the weights."""
-    return nullcontext() if autocast is None else torch.autocast(device.type, dtype=NUMBERS[autocast])
+    """Return a ``torch.autocast`` context for the dtype named ``autocast``, or a no-op context if it is None."""
+    if autocast is None:
+        return nullcontext()
+    return torch.autocast(device.type, dtype=AUTOCAST_DTYPES[autocast])
 
 
 def backward_weights(weights: str, autocast: str | None, parameters: Iterable[Tensor]) -> str:
-    """Which weights a backward pass really uses, where "live" ones are asked for.
+    """Return which version of the weights the backward pass actually uses.
 
-    Autocast makes a copy of each weight in the forward pass, and the backward pass computes with it: the weights are as
-    good as stashed.  Weights that have autocast's number format already are not copied, and stay live.
+    Autocast copies each weight in the forward pass, and the backward pass uses that copy, which amounts to weight
+    stashing. Weights that already have the autocast dtype are not copied and stay live.
+
+    Args:
+        weights: The requested version: "live" (the latest weights) or "stashed" (those of the forward pass).
+        autocast: A dtype name from `AUTOCAST_DTYPES`, or None for no autocast.
+        parameters: The model's parameters.
+
+    Returns:
+        "stashed (autocast)" if autocast overrides a request for live weights, otherwise ``weights``.
     """
-    if weights == "live" and autocast is not None and any(p.dtype != NUMBERS[autocast] for p in parameters):
+    if weights == "live" and autocast is not None and any(p.dtype != AUTOCAST_DTYPES[autocast] for p in parameters):
         return "stashed (autocast)"
     return weights
 
 
-def model_pixel_by_pixel(model: nn.Module) -> nn.Module:
-    """The model with the weights of its convolutions in torch.channels_last; a `Replica` keeps their strides."""
+def model_to_channels_last(model: nn.Module) -> nn.Module:
+    """Convert a model's convolution weights to ``torch.channels_last`` in place. Replicas preserve the strides."""
     return model.to(memory_format=torch.channels_last)
 
 
-def pixel_by_pixel(tensor: Tensor) -> Tensor:
-    """The same pictures [B, C, H, W] in torch.channels_last; anything else as it is."""
+def to_channels_last(tensor: Tensor) -> Tensor:
+    """Convert an image batch of shape [B, C, H, W] to ``torch.channels_last``. Return other tensors unchanged."""
     return tensor.contiguous(memory_format=torch.channels_last) if tensor.dim() == 4 else tensor

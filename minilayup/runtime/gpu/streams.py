@@ -1,18 +1,17 @@
-"""What is computed after what, on GPUs.
+"""Ordering of GPU work with CUDA streams.
 
-On a GPU work is only *launched*: it is put at the end of a stream, a queue of which the GPU takes what it can, and the
-program goes on at once.  Work of one stream is done in order; between streams there is no order unless one waits for
-the other, and such a wait stops no program.  Four rules keep ours in order, and everything else may overlap:
+A thread only *launches* GPU work: it appends a kernel to a stream and continues immediately. Kernels on one stream run
+in order. Different streams are unordered unless one waits for the other, and such a wait does not block the host.
+Four rules order the work of a run, and everything else may overlap:
 
-1. Each program has a stream of its own (`on_stream`).  It ends when the GPU has done all that it has launched.
-2. Each view has one, too (`minilayup.runtime.gpu.view.GPUView`): a pass begins after what its program has launched before, and
-   what the program launches next comes after the pass.
-3. What one program hands to another (`Handed`) is used when it is computed, on the device where it is used.
-4. Puts are launched on `SideStreams` of their worker, behind what it has launched so far; its next batch waits for
-   them.
+1. Each thread has its own stream (`bind_to_stream`). The thread exits only after its GPU work has completed.
+2. Each view also has its own stream (`minilayup.runtime.gpu.view.GPUView`). A forward or backward pass runs after its
+   thread's earlier work and before its thread's later work.
+3. Tensors passed between threads (`TensorHandoff`) are used only after they are computed, on the consumer's device.
+4. Gossip sends run on the worker's `SideStreams`, after its earlier work. The worker's next batch waits for them.
 
-The rules are those of https://docs.pytorch.org/docs/stable/notes/cuda.html ("CUDA streams", "Stream semantics of
-backward passes").  On the CPU nothing here does anything.
+The rules follow https://docs.pytorch.org/docs/stable/notes/cuda.html ("CUDA streams", "Stream semantics of backward
+passes"). On the CPU, none of this synchronization takes place.
 """
 
 from __future__ import annotations
@@ -30,137 +29,164 @@ from torch import Tensor
 
 
 def is_gpu(device: torch.device) -> bool:
-    """Whether work on this device is launched on streams."""
+    """Return whether a device runs its work on streams, as CUDA does. Apple's "mps" does not count."""
     return device.type not in ("cpu", "mps", "meta")
 
 
-def torch_of(device: torch.device) -> Any:
-    """The part of torch that has a kind of GPU's streams and events, such as ``torch.cuda``."""
+def get_device_module(device: torch.device) -> Any:
+    """Return the PyTorch module that provides a device's streams and events, such as ``torch.cuda``."""
     return torch.get_device_module(device)
 
 
-def name_of(device: str) -> str:
-    """What torch calls the card, such as "NVIDIA H200"."""
-    return str(torch_of(torch.device(device)).get_device_name(device))
+def get_device_name(device: str) -> str:
+    """Return a GPU's product name, such as "NVIDIA H200"."""
+    return str(get_device_module(torch.device(device)).get_device_name(device))
+
+
+def _get_current_stream(device: torch.device) -> Any:
+    return torch.get_device_module(device).current_stream(device)
+
+
+def _create_stream(device: torch.device) -> torch.Stream:
+    return get_device_module(device).Stream(device)  # type: ignore[no-any-return]
 
 
 @cache
-def _stream(device: torch.device, number: int) -> torch.Stream:
-    """The same streams for each run: a GPU's freed memory is used anew on its own stream only, and its libraries keep a
-    workspace for each."""
-    return torch_of(device).Stream(device)  # type: ignore[no-any-return]
+def _get_cached_stream(device: torch.device, index: int) -> torch.Stream:
+    """Return a CUDA stream that successive runs reuse.
+
+    New streams would waste memory: freed GPU memory is reused only on the stream that allocated it, and GPU libraries
+    keep a workspace per stream.
+    """
+    return _create_stream(device)
 
 
 class Streams:
-    """Deals out the streams of one run: each is the caller's alone, until the next run begins."""
+    """An allocator of CUDA streams for one run. Each stream belongs to its caller until the next run reuses it."""
 
     def __init__(self) -> None:
-        self._numbers = itertools.count()
+        self._indices = itertools.count()
 
     def new(self, device: torch.device) -> torch.Stream:
-        """One more stream on a device."""
-        return _stream(device, next(self._numbers))
+        """Return a CUDA stream on ``device`` that this run has not used yet."""
+        return _get_cached_stream(device, next(self._indices))
 
 
-def on_stream(body: Callable[[], None], stream: torch.Stream, devices: Sequence[torch.device]) -> Callable[[], None]:
-    """A program's body, with a stream for what it launches outside of passes.  It returns when the GPUs are done."""
+def bind_to_stream(
+    body: Callable[[], None], stream: torch.Stream, devices: Sequence[torch.device]
+) -> Callable[[], None]:
+    """Wrap a thread's function so that it launches GPU work on ``stream`` and synchronizes ``devices`` at the end."""
 
-    def inside() -> None:
-        gpu = torch_of(stream.device)
-        stream.wait_stream(gpu.current_stream(stream.device))  # the weights and data are made there
-        with gpu.stream(stream):
+    def run_on_stream() -> None:
+        stream.wait_stream(_get_current_stream(stream.device))  # the weights and data were created on that stream
+        with get_device_module(stream.device).stream(stream):
             body()
         synchronize(devices)
 
-    return inside
+    return run_on_stream
 
 
-class Handed:
-    """Tensors (or None) that one program hands to others, who only read them."""
+class TensorHandoff:
+    """Read-only tensors passed from one thread to others, with CUDA events that mark when they are computed.
+
+    Args:
+        tensors: Tensors produced on the caller's current streams. Entries may be None.
+    """
 
     def __init__(self, tensors: Sequence[Tensor | None]) -> None:
         self._tensors = tensors
-        devices = dict.fromkeys(t.device for t in tensors if t is not None)
-        self._computed = {d: torch_of(d).current_stream(d).record_event() for d in devices if is_gpu(d)}
+        devices = dict.fromkeys(tensor.device for tensor in tensors if tensor is not None)
+        self._events = {device: _get_current_stream(device).record_event() for device in devices if is_gpu(device)}
 
     def take(self, device: torch.device | None) -> list[Any]:
-        """The same tensors on a device (None: where they are), for work that the caller launches from now on."""
-        for where, computed in self._computed.items():
-            for place in dict.fromkeys((where, device or where)):  # a copy is launched where it comes from
-                torch_of(place).current_stream(place).wait_event(computed)
-        return [None if t is None else _taken(t, device or t.device) for t in self._tensors]
+        """Return the tensors, safe to use on the caller's current CUDA stream.
+
+        Args:
+            device: The device to move them to, or None to leave them where they are.
+        """
+        for source, event in self._events.items():
+            # A copy between devices is launched on the source device, so both sides must wait.
+            _get_current_stream(source).wait_event(event)
+            if device is not None and device != source:
+                _get_current_stream(device).wait_event(event)
+        return [None if tensor is None else _borrow(tensor, device or tensor.device) for tensor in self._tensors]
 
 
-def _taken(tensor: Tensor, device: torch.device) -> Tensor:
-    if is_gpu(tensor.device):  # its memory must not be used anew before the taker is done with it
-        tensor.record_stream(torch_of(tensor.device).current_stream(tensor.device))
+def _borrow(tensor: Tensor, device: torch.device) -> Tensor:
+    """Move a tensor to ``device``, and prevent reuse of its memory while the caller's CUDA stream needs it."""
+    if is_gpu(tensor.device):
+        tensor.record_stream(_get_current_stream(tensor.device))
     return tensor.to(device)
 
 
 class SideStreams:
-    """The streams that each worker's puts are launched on, one for each GPU they touch.
+    """The CUDA streams that gossip sends run on, one per worker and GPU. They have no effect on the CPU.
 
-    Usage: ``with sides(worker, mine.device, theirs.device): merge``.  On the CPU it does nothing.
+    Example::
+
+        with side_streams(worker, sender.device, receiver.device):
+            ...  # merge a layer
 
     Args:
-        streams: deals them out; None: they are new.
-        in_order: all workers share them, and one puts at a time: merges are computed in the order in which their masses
-            were counted.  A worker's next batch then waits also for what others have put before it.
+        streams: The run's stream allocator, or None to create new streams.
+        in_order: Whether all workers share the side streams and send one at a time, so that merges run in the order in
+            which their push-sum weights were counted. A worker's next batch then also waits for others' earlier sends.
     """
 
     def __init__(self, streams: Streams | None = None, in_order: bool = False) -> None:
-        self._new = streams.new if streams is not None else lambda device: torch_of(device).Stream(device)
-        self._sides: dict[int, dict[torch.device, torch.Stream]] = {}
+        self._new_stream = _create_stream if streams is None else streams.new
+        self._by_worker: dict[int, dict[torch.device, torch.Stream]] = {}
         self._in_order = in_order
-        self._turn: AbstractContextManager[Any] = threading.RLock() if in_order else nullcontext()
+        self._lock: AbstractContextManager[Any] = threading.RLock() if in_order else nullcontext()
 
     def __call__(self, worker: int, *devices: torch.device) -> AbstractContextManager[object]:
-        """Inside, work on these devices is launched on the worker's side streams; it is computed when what the caller
-        has launched before is done.  Who copies from one device to the other does so on both side streams."""
+        """Return a context that launches work for ``devices`` on a worker's side streams.
+
+        That work runs after the caller's earlier work. A copy between two devices uses the side streams of both.
+        """
         if not is_gpu(devices[0]):
             return nullcontext()
-        return self._aside(worker, filter(is_gpu, dict.fromkeys(devices)))  # a replica elsewhere is on "meta"
+        return self._activate(worker, filter(is_gpu, dict.fromkeys(devices)))  # remote replicas are on "meta"
 
     @contextmanager
-    def _aside(self, worker: int, devices: Iterable[torch.device]) -> Iterator[None]:
-        with ExitStack() as stack:
-            stack.enter_context(self._turn)
-            streams = self._sides.setdefault(0 if self._in_order else worker, {})
+    def _activate(self, worker: int, devices: Iterable[torch.device]) -> Iterator[None]:
+        with self._lock, ExitStack() as stack:
+            streams = self._by_worker.setdefault(0 if self._in_order else worker, {})
             for device in devices:
-                side = streams.get(device) or streams.setdefault(device, self._new(device))
-                side.wait_stream(torch_of(device).current_stream(device))
-                stack.enter_context(torch_of(device).stream(side))
+                stream = streams.get(device) or streams.setdefault(device, self._new_stream(device))
+                stream.wait_stream(_get_current_stream(device))
+                stack.enter_context(get_device_module(device).stream(stream))
             yield
 
     def of(self, worker: int) -> list[torch.Stream]:
-        """The worker's side streams, for `wait_for`."""
-        return list(self._sides.get(0 if self._in_order else worker, {}).values())
+        """Return the CUDA streams that a worker's sends run on, to pass to `wait_for`."""
+        streams = self._by_worker.get(0 if self._in_order else worker, {})
+        return list(streams.values())
 
 
 def wait_for(streams: Iterable[torch.Stream], device: torch.device) -> None:
-    """What the caller launches on a device from now on is computed after what these streams have now."""
+    """Make the current CUDA stream of ``device`` wait for the work queued on ``streams``, without blocking the host."""
     for stream in streams:
-        torch_of(device).current_stream(device).wait_stream(stream)
+        _get_current_stream(device).wait_stream(stream)
 
 
-def when_computed(device: torch.device) -> Callable[[], object]:
-    """Waits, when it is called, for what the caller has launched until now on the device's current stream."""
+def record_completion(device: torch.device) -> Callable[[], object]:
+    """Return a function that blocks until the work now queued on the device's current CUDA stream has completed."""
     if not is_gpu(device):
         return lambda: None
-    return torch_of(device).current_stream(device).record_event().synchronize  # type: ignore[no-any-return]
+    return _get_current_stream(device).record_event().synchronize  # type: ignore[no-any-return]
 
 
 def synchronize(devices: Iterable[torch.device]) -> None:
-    """Wait until everything that was launched on these devices is computed, puts included."""
+    """Block until all GPU work on ``devices`` has completed, including gossip sends."""
     for device in dict.fromkeys(devices):
         if is_gpu(device):
-            torch_of(device).synchronize(device)
+            get_device_module(device).synchronize(device)
 
 
-def give_back(devices: Iterable[torch.device]) -> None:
-    """Free what finished runs have held on GPUs, also for other programs: torch keeps it, and runs are cycles of
-    objects, which live until somebody looks for them."""
-    gpus = [device for device in dict.fromkeys(devices) if is_gpu(device)]
+def release_gpu_memory(devices: Iterable[torch.device]) -> None:
+    """Free the GPU memory of finished runs and empty PyTorch's cache, so that other processes can use it."""
+    gpus = [device for device in devices if is_gpu(device)]
     if gpus:
-        gc.collect()
-        torch_of(gpus[0]).empty_cache()
+        gc.collect()  # runs contain reference cycles
+        get_device_module(gpus[0]).empty_cache()

@@ -1,4 +1,4 @@
-"""A view on a GPU, where a pass is not computed but launched, see `minilayup.runtime.gpu.streams`."""
+"""Views that launch their passes asynchronously on a GPU. `minilayup.runtime.gpu.streams` has the ordering rules."""
 
 from __future__ import annotations
 
@@ -15,124 +15,135 @@ from torch import Tensor
 from ...budget import Batch
 from ...data.batches import map_tensors
 from ...view import View
-from .streams import SideStreams, Streams, synchronize, torch_of, wait_for, when_computed
+from .streams import SideStreams, Streams, get_device_module, record_completion, synchronize, wait_for
 
 __all__ = ["GPU", "GPUView", "Launches", "SideStreams", "synchronize"]
 
 
 class Launches:
-    """Batches whose loss nobody has looked at yet, for each program of a run.
+    """Per-thread queues of launched batches whose losses have not been read from the GPU yet.
 
-    Whoever reads a loss waits for the GPU.  So a program asks for that of its last batch when it has launched the next
-    one, which the GPU has to compute meanwhile.
+    Reading a loss blocks the host. To keep the GPU busy, a thread reads a batch's loss only after it has launched the
+    next batch.
     """
 
     def __init__(self) -> None:
-        self._launched: dict[int, deque[tuple[GPUView, Batch, Callable[[], float]]]] = defaultdict(deque)
+        self._pending: dict[int, deque[tuple[GPUView, Batch, Callable[[], float]]]] = defaultdict(deque)
 
     def add(self, view: GPUView, batch: Batch, loss: Callable[[], float]) -> None:
-        """Both passes of a batch are launched.  ``loss`` waits for them."""
-        own = self._launched[view.program.index]
-        own.append((view, batch, loss))
-        if len(own) > 1:
-            self._ask(own)
+        """Queue a batch that was launched on the GPU, and report the loss of the thread's previous batch.
+
+        Args:
+            view: The view that launched the forward and backward passes.
+            batch: The launched batch.
+            loss: A function that waits for both passes and returns the loss.
+        """
+        thread_index = view.program.index
+        pending = self._pending[thread_index]
+        pending.append((view, batch, loss))
+        if len(pending) > 1:
+            self._report_oldest(thread_index)
 
     def finish(self, program: int) -> None:
-        """A program has had its last batch: ask for the losses that are left."""
-        while own := self._launched[program]:
-            self._ask(own)
+        """Read and report the remaining losses of the thread with index ``program``, after its last batch."""
+        while self._pending[program]:
+            self._report_oldest(program)
 
-    def _ask(self, launched: deque[tuple[GPUView, Batch, Callable[[], float]]]) -> None:
-        view, batch, loss = launched.popleft()
-        view.observer.known(view, batch, loss())
+    def _report_oldest(self, thread_index: int) -> None:
+        view, batch, read_loss = self._pending[thread_index].popleft()
+        view.observer.known(view, batch, read_loss())
 
 
-class OnGPUs:
-    """What a run has on its GPUs.
-
-    Attributes:
-        streams: deals out streams.
-        launches: batches whose loss is not known yet.
-        sides: where the workers' puts are launched; a batch begins when those of the last one are done.
+class GPUState:
+    """The CUDA streams and pending losses that all views of a run share.
 
     Args:
-        in_order: whether puts are to be computed in the order in which they are launched.
+        in_order: Whether gossip sends must run in the order in which they were launched.
+
+    Attributes:
+        streams: The stream allocator.
+        launches: Batches whose losses have not been read yet.
+        side_streams: The streams for gossip sends. A batch starts after the previous batch's sends have completed.
     """
 
     def __init__(self, in_order: bool = False) -> None:
-        self.streams, self.launches = Streams(), Launches()
-        self.sides = SideStreams(self.streams, in_order)
+        self.streams = Streams()
+        self.launches = Launches()
+        self.side_streams = SideStreams(self.streams, in_order)
 
 
 class GPUView(View):
-    """A view with a stream of its own.
+    """A `View` that runs its forward and backward passes on its own CUDA stream.
 
     Args:
-        shared: with the other views of the run.  The others are those of `View`.
+        shared: The state shared with the run's other views.
+        *args: Passed to `View`.
+        **kwargs: Passed to `View`.
     """
 
-    def __init__(self, shared: OnGPUs, *arguments: Any) -> None:
-        super().__init__(*arguments)
+    def __init__(self, shared: GPUState, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
         self.device = self.replica.device
-        self._torch, self._shared = torch_of(self.device), shared
         self.stream = shared.streams.new(self.device)
+        self._device_module = get_device_module(self.device)
+        self._shared = shared
 
     @contextmanager
     def computing(self) -> Iterator[None]:
-        """Inside, a pass is launched: after what the program has launched, and before what it launches next."""
-        program = self._torch.current_stream(self.device)
-        self.stream.wait_stream(program)
-        # Each operation of a backward pass runs on its forward operation's stream, the hooks too; but only in the
-        # context of the stream where backward() is called may its gradients be used without waiting for them.
-        # Otherwise all backward passes are launched by one thread of autograd's for each GPU, one after the other.
-        with self._torch.stream(self.stream), torch.autograd.set_multithreading_enabled(False):
+        """Launch the enclosed work on the view's CUDA stream, ordered between the thread's earlier and later work."""
+        thread_stream = self._device_module.current_stream(self.device)
+        self.stream.wait_stream(thread_stream)
+        # Backward operations and hooks run on their forward operation's stream, but gradients are safe to use without
+        # synchronization only in the stream context that called backward(). With multithreading enabled, a single
+        # autograd thread per GPU would launch all backward passes one after another.
+        with self._device_module.stream(self.stream), torch.autograd.set_multithreading_enabled(False):
             yield
-        program.wait_stream(self.stream)
+        thread_stream.wait_stream(self.stream)
 
     def wrap(self, kind: Callable[..., Callable[[Any], Tensor]]) -> None:
-        with self.computing():  # DDP keeps the nodes that add up gradients, which belong to a stream
+        with self.computing():  # DDP keeps the AccumulateGrad nodes, which are tied to the stream that created them
             super().wrap(kind)
 
     def forward(self, batch: Batch) -> Tensor:
         with self.computing():
-            wait_for(self._shared.sides.of(self.replica.worker), self.device)
-            return super().forward(replace(batch, data=map_tensors(self._here, batch.data)))
+            wait_for(self._shared.side_streams.of(self.replica.worker), self.device)
+            return super().forward(replace(batch, data=map_tensors(self._to_device, batch.data)))
 
     def backward(self, loss: Any) -> None:
         with self.computing():
             super().backward(loss)
 
-    def _here(self, tensor: Tensor) -> Tensor:
-        tensor = tensor.to(self.device)
-        tensor.record_stream(self.stream)  # its memory must not be used anew before we are done with it
-        return tensor
-
     def know(self, batch: Batch) -> None:
-        """Nobody knows the loss yet: see `_written`."""
-
-    def _written(self) -> None:
-        assert self.batch is not None
-        self._shared.launches.add(self, self.batch, self._number())
-        super()._written()
-
-    def _number(self) -> Callable[[], float]:
-        """The batch's loss, for when somebody asks."""
-        # Copied into pinned memory, so that nobody waits before asking: the next batch can be launched meanwhile.
-        copies = [torch.empty_like(part, device="cpu", pin_memory=True) for part in self._losses]
-        for copy, part in zip(copies, self._losses):
-            copy.copy_(part, non_blocking=True)
-        there = when_computed(self.device)
-
-        def known() -> float:
-            there()
-            return sum(copy.item() for copy in copies) / len(copies)
-
-        return known
+        """Skip reporting the loss, because reading it now would block on the GPU. `Launches` reports it later."""
 
     def seconds(self) -> float:
-        """When the stream is done, on the clock on the wall: the processor's time says nothing about the GPU's."""
+        """Wait for the view's CUDA stream and return the wall-clock time. CPU time would not reflect GPU work."""
         self.stream.synchronize()
         return time.perf_counter()
 
+    def _to_device(self, tensor: Tensor) -> Tensor:
+        tensor = tensor.to(self.device)
+        tensor.record_stream(self.stream)  # the allocator must not reuse the memory while this stream needs it
+        return tensor
 
-GPU = GPUView  # its name in notebooks that were handed out
+    def _written(self) -> None:
+        assert self.batch is not None
+        self._shared.launches.add(self, self.batch, self._copy_loss_to_host())
+        super()._written()
+
+    def _copy_loss_to_host(self) -> Callable[[], float]:
+        """Start copying the batch's loss from the GPU, and return a function that waits for the value."""
+        # A copy to pinned memory does not block, so the thread can launch the next batch in the meantime.
+        copies = [torch.empty_like(loss, device="cpu", pin_memory=True) for loss in self._losses]
+        for copy, loss in zip(copies, self._losses):
+            copy.copy_(loss, non_blocking=True)
+        wait_for_copies = record_completion(self.device)
+
+        def read_loss() -> float:
+            wait_for_copies()
+            return sum(copy.item() for copy in copies) / len(copies)
+
+        return read_loss
+
+
+GPU = GPUView  # the name that notebooks of earlier releases use

@@ -1,0 +1,244 @@
+"""Supervision of worker processes: startup, failure detection and shutdown."""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import suppress
+from multiprocessing.connection import Connection, wait
+from multiprocessing.process import BaseProcess
+from pathlib import Path
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor
+
+from ...clocks import RealClock
+from ...errors import WorkerLost
+from ...gossip import write_off
+from ...run import Diverged, Run
+from ...threads import ProgramError
+from ..results.evaluate import Evaluator
+from ..results.snapshot import Snapshot
+from . import worker
+from .segments import Segment
+from .shared_payload import SharedPayload
+from .spawning import suggest_startup_fixes
+
+STARTUP_TIMEOUT = 120.0  # minimum seconds to wait for workers; importing PyTorch from a cold disk is slow
+EXIT_TIMEOUT = 2.0  # seconds that a worker gets to exit before it is killed
+PEER_FAILURE_TIMEOUT = 1.0  # seconds to look for a dead peer after a synchronous worker has raised an exception
+PATIENCE_HINT = (
+    "if it was only slow, for example while compiling or filling a cache in its first step, raise the timeout with "
+    "engine=lu.Processes(patience=...)"
+)
+
+
+class WorkerPool:
+    """The worker processes of one run, supervised by the parent process.
+
+    Args:
+        run: The parent's instance of the run, built over the shared memory.
+        evaluator: Evaluates the weight snapshots that workers save.
+        folder: Temporary directory shared with the workers.
+        patience: Seconds without a heartbeat after which a worker is considered hung.
+        imports_main: Whether workers import the user's script. Used to explain startup failures.
+
+    Attributes:
+        active: Ranks that have neither finished nor been lost.
+        rng_states: The final PyTorch RNG state of each finished worker, keyed by ``str(rank)``.
+    """
+
+    def __init__(self, run: Run, evaluator: Evaluator, folder: Path, patience: float, imports_main: bool) -> None:
+        self.active: set[int] = set()
+        self.rng_states: dict[str, Any] = {}
+        self._run = run
+        self._evaluator = evaluator
+        self._folder = folder
+        self._patience = patience
+        self._imports_main = imports_main
+        self._processes: dict[int, BaseProcess] = {}
+        self._pipes: dict[int, Connection] = {}
+        self._ready: set[int] = set()
+        self._is_training = False
+
+    def start_processes(
+        self, context: Any, payload: SharedPayload, blocks: dict[str, Tensor], segment: Segment
+    ) -> None:
+        """Start a process for every worker that was not lost earlier in the run.
+
+        Args:
+            context: The multiprocessing context.
+            payload: The pickled `Plan`.
+            blocks: The shared memory that holds the run's state, as one uint8 tensor per device.
+            segment: The RNG states to resume from and the sample count to stop at.
+        """
+        for rank in range(self._run.workers):
+            if rank in self._run.lost:
+                continue
+            rng_state = segment.rng_states.get(str(rank))
+            config = worker.WorkerConfig(
+                rank=rank,
+                environment=dict(os.environ),
+                payload=payload,
+                blocks=blocks,
+                folder=self._folder,
+                until=segment.until,
+                torch_rng_state=None if rng_state is None else bytes(rng_state),
+                peer_rng_state=self._run.random(rank).getstate(),
+            )
+            parent_pipe, child_pipe = context.Pipe()
+            process = context.Process(target=worker.main, args=(config, child_pipe), name=f"minilayup-{rank}")
+            process.start()
+            child_pipe.close()
+
+            self._processes[rank] = process
+            self._pipes[rank] = parent_pipe
+            self.active.add(rank)
+
+    def start_training(self, seconds: float) -> None:
+        """Wait until all workers are ready, then start them together with their clocks set to ``seconds``."""
+        timeout = max(STARTUP_TIMEOUT, self._patience)
+        deadline = time.perf_counter() + timeout
+        while self.active - self._ready:
+            self.poll()
+            if time.perf_counter() > deadline:
+                raise WorkerLost(
+                    f"Workers {sorted(self.active - self._ready)} did not start within {timeout:g} s. "
+                    "To wait longer, pass engine=lu.Processes(patience=...)."
+                )
+        self._is_training = True
+
+        run = self._run
+        assert isinstance(run.clock, RealClock)
+        origin = time.perf_counter() - seconds
+        run.clock.continue_at(0.0)  # the origin already accounts for the time before the checkpoint
+        run.clock.start_at(origin)
+        for program in run.trace.programs:
+            run.seen[program.index] = seconds
+        for rank in sorted(self.active):
+            self._send(rank, origin)
+
+    def poll(self) -> None:
+        """Wait briefly for worker messages, detect dead or hung workers, and collect new weight snapshots."""
+        ranks = {self._pipes[rank]: rank for rank in self.active}
+        for pipe in wait(list(ranks), timeout=0.05):
+            assert isinstance(pipe, Connection)
+            self._receive(ranks[pipe])
+        if self._is_training:
+            self._check_heartbeats()
+        self.collect_snapshots()
+
+    def collect_snapshots(self) -> None:
+        """Pass the weight snapshots that workers have saved to the evaluator, and delete their files."""
+        for path in sorted(self._folder.glob("*.snapshot")):
+            snapshot = Snapshot(**torch.load(path, weights_only=True))
+            path.unlink()
+            self._evaluator.evaluate(snapshot)
+
+    def shutdown(self) -> None:
+        """Stop and join all worker processes, killing those that do not exit in time."""
+        for rank in self.active:
+            self._send(rank, "stop")
+
+        deadline = time.perf_counter() + EXIT_TIMEOUT
+        for process in self._processes.values():
+            remaining = max(0.0, deadline - time.perf_counter())
+            process.join(remaining if self.active else None)
+            if process.exitcode is None:
+                process.kill()
+                process.join()
+        for pipe in self._pipes.values():
+            pipe.close()
+
+    def _send(self, rank: int, message: object) -> None:
+        with suppress(OSError):  # `poll` detects dead workers
+            self._pipes[rank].send(message)
+
+    def _receive(self, rank: int) -> None:
+        try:
+            message = self._pipes[rank].recv()
+        except (EOFError, OSError):
+            self._processes[rank].join(EXIT_TIMEOUT)
+            self._mark_lost(rank, _describe_exit(self._processes[rank].exitcode))
+            return
+
+        if isinstance(message, worker.Ready):
+            self._ready.add(rank)
+        elif isinstance(message, worker.Finished):
+            self._on_finished(rank, message)
+        else:
+            self._on_failed(rank, message)
+
+    def _on_finished(self, rank: int, report: worker.Finished) -> None:
+        run = self._run
+        self.active.discard(rank)
+        for thread_index, trace in report.traces.items():
+            run.trace.absorb(thread_index, trace)
+        run.clock.ended = max(run.clock.ended, report.seconds)
+        run.random(rank).setstate(report.peer_rng_state)
+        self.rng_states[str(rank)] = list(report.torch_rng_state)
+
+    def _on_failed(self, rank: int, report: worker.Failed) -> NoReturn:
+        """Raise a worker's exception in the parent, or `WorkerLost` if a dead peer made its collective fail."""
+        if self._run.synchronous:
+            deadline = time.perf_counter() + PEER_FAILURE_TIMEOUT
+            while time.perf_counter() < deadline:
+                for peer in self.active - {rank}:
+                    exit_code = self._processes[peer].exitcode
+                    if exit_code:  # a worker that reports its outcome, even an exception, exits with 0
+                        self._mark_lost(peer, _describe_exit(exit_code))
+                time.sleep(0.02)
+
+        cause = report.cause
+        if isinstance(cause, Diverged):
+            raise cause
+        if cause is None:
+            cause = RuntimeError(f"Traceback of the worker process:\n{report.traceback}")
+        raise ProgramError(report.message) from cause
+
+    def _mark_lost(self, rank: int, reason: str) -> None:
+        """Remove a dead worker from the run, and raise `WorkerLost` if training cannot continue without it."""
+        run = self._run
+        self.active.discard(rank)
+        run.gone[rank] = 1
+        survivors = [peer for peer, is_lost in enumerate(run.gone) if not is_lost]
+        mass = write_off(run.transport.exchange.ledger, 1, survivors)
+        run.lost[rank] = reason
+        if len(run.replicas) > 1:
+            run.lost[rank] += f"; its push-sum weight, {mass:.3g} per layer, is written off"
+
+        description = f"Worker {rank} (process {self._processes[rank].pid}) {reason}"
+        if rank not in self._ready:
+            raise WorkerLost(f"{description} during startup{suggest_startup_fixes(self._imports_main)}")
+        if run.synchronous:
+            raise WorkerLost(f"{description}. A synchronous method cannot continue without it.")
+
+    def _check_heartbeats(self) -> None:
+        """Kill the worker with the oldest heartbeat if that heartbeat has timed out."""
+        now = self._run.clock.now()
+        silence = {rank: now - self._get_last_heartbeat(rank) for rank in self.active}
+        if not silence or max(silence.values()) <= self._patience:
+            return
+
+        symptom = f"no heartbeat for {self._patience:g} s ({PATIENCE_HINT})"
+        suspects = [rank for rank in silence if silence[rank] > self._patience / 2]
+        if self._run.plan.method.needs_processes and len(suspects) > 1:
+            # DDP blocks every worker before its forward pass, so the hung one cannot be identified.
+            raise WorkerLost(f"One of the workers {suspects} is hung and sent {symptom}.")
+
+        hung_rank = max(silence, key=lambda rank: silence[rank])
+        self._processes[hung_rank].kill()
+        self._processes[hung_rank].join()
+        self._mark_lost(hung_rank, f"sent {symptom}")
+
+    def _get_last_heartbeat(self, rank: int) -> float:
+        """Return the clock time of the latest heartbeat from any thread of a worker."""
+        run = self._run
+        return max(run.seen[p.index] for p in run.trace.programs if p.worker % run.workers == rank)
+
+
+def _describe_exit(exit_code: int | None) -> str:
+    if exit_code is not None and exit_code < 0:
+        return f"was killed by signal {-exit_code}"
+    return f"exited unexpectedly (exit code {exit_code})"
