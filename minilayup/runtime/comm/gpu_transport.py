@@ -8,11 +8,11 @@ from ...gossip import Exchange, Message
 from ...memory import Memory
 from ...replica import Replica
 from ...threads import Clock
-from ...transport import Link, LinkedPuts
+from ...transport import Link, LinkTransport
 from ..gpu.streams import SideStreams
 
 
-class GPUTransport(LinkedPuts):
+class GPUTransport(LinkTransport):
     """A gossip transport for replicas that may be on one or several GPUs.
 
     Args:

@@ -9,13 +9,12 @@ from typing import Any
 import torch
 
 from ...budget import Budget
-from ...gossip import Puts
 from ...memory import Memory
 from ...plan import Plan
 from ...replica import Replica, trainable
 from ...run import Run
 from ...threads import Clock, Program
-from ...transport import LinkedPuts
+from ...transport import LinkTransport, Transport
 from ...view import Observer, View
 from ..comm.collectives import Collectives
 from ..comm.gpu_transport import GPUTransport
@@ -33,7 +32,7 @@ MakeObserver = Callable[[Run, Evaluator, list[float]], Observer]
 
 def make_real_observer(run: Run, evaluator: Evaluator, slowdowns: list[float]) -> Observer:
     """Create the observer for a run in wall-clock time, given each thread's slowdown factor."""
-    return RealObserver(run.clock, run.trace, slowdowns, evaluator.note)
+    return RealObserver(run.clock, run.trace, slowdowns, evaluator.record_loss)
 
 
 class Assembly:
@@ -63,7 +62,7 @@ class Assembly:
         devices: Sequence[torch.device] | None = None,
         budget: Callable[..., Budget] = Budget,
         meeting: Callable[..., Collectives] = Collectives,
-        transport: Callable[..., Puts] | None = None,
+        transport: Callable[..., Transport] | None = None,
         evaluator: Callable[..., Evaluator] = Evaluator,
     ) -> None:
         if memory is None:
@@ -72,7 +71,7 @@ class Assembly:
         self._gpu_state = GPUState(in_order=plan.method.exchange_rule().in_order)
 
         segment_budget = budget(plan.samples, plan.seconds, plan.target, plan.batch_size, memory)
-        segment_budget.until = until
+        segment_budget.segment_end = until
         layer_names = [name for name, *_ in trainable(plan.model, plan.layers)]
 
         run_class = TracedRun if plan.trace else Run
@@ -100,7 +99,7 @@ class Assembly:
 
         # The observer must exist before the method creates views, so this list is filled in afterward.
         slowdowns = [1.0] * plan.method.threads
-        run.watched_by(observer(run, self.evaluator, slowdowns), self.evaluator.crossed)
+        run.set_observer(observer(run, self.evaluator, slowdowns), self.evaluator.snapshot_if_due)
         programs = plan.method.programs(run)
         run.trace.programs = programs
         check_slow(plan.slow, {key for program in programs for key in (program.worker, program.group)})
@@ -115,7 +114,7 @@ class Assembly:
                 program.body = bind_to_stream(body, self._gpu_state.streams.new(device), plan.devices)
         return programs
 
-    def _choose_transport(self, clock: Clock, custom: Callable[..., Puts] | None) -> Callable[..., Puts]:
+    def _choose_transport(self, clock: Clock, custom: Callable[..., Transport] | None) -> Callable[..., Transport]:
         """Return a factory for the engine's ``custom`` gossip transport, or for the simplest one that fits the plan."""
         plan = self._plan
         if custom is not None:
@@ -123,8 +122,8 @@ class Assembly:
         if any(map(is_gpu, plan.devices)):
             return partial(GPUTransport, clock, self._gpu_state.side_streams, plan.link)
         if plan.link is not None:
-            return partial(LinkedPuts, clock, plan.link)
-        return Puts
+            return partial(LinkTransport, clock, plan.link)
+        return Transport
 
     def _run_and_report_losses(self, body: Callable[[], None], thread_index: int) -> None:
         """Run a thread's function, then report the losses that it has not yet read from the GPU."""

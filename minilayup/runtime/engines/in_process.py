@@ -18,7 +18,7 @@ from ...view import Observer
 from ..checkpoint.file import random_state, set_random_state
 from ..gpu.streams import synchronize
 from ..results.evaluate import Evaluator
-from ..results.observers import VirtualObserver, source
+from ..results.observers import VirtualObserver, make_jitter_rng
 from .assembly import Assembly
 from .costs import count_flops, layer_costs
 from .progress import progress_bar
@@ -76,12 +76,12 @@ def run_in_threads(
     assembly = Assembly(plan, clock, until=segment.until)
     programs = assembly.programs()
     segment.begin(assembly.run, assembly.evaluator)
-    clock.stream = segment.rng_states.get("process")
+    clock.rng_state = segment.rng_states.get("process")
 
-    _run_programs(assembly, programs, progress, watch, segment)
+    _run_programs(plan, assembly, programs, progress, watch, segment)
 
     segment.seconds = clock.ended
-    segment.rng_states = {"process": clock.stream}
+    segment.rng_states = {"process": clock.rng_state}
     return assembly.run, assembly.evaluator
 
 
@@ -91,30 +91,35 @@ def _run_virtual(
     """Train one segment on the virtual clock, where each thread has its own PyTorch and jitter RNG states."""
     clock = VirtualClock()
     assembly = Assembly(plan, clock, until=segment.until)
-    jitter_rngs = [source(index, plan.seed) for index in range(plan.method.threads)]
-    programs = assembly.programs(partial(_make_virtual_observer, engine, jitter_rngs))
+    jitter_rngs = [make_jitter_rng(index, plan.seed) for index in range(plan.method.threads)]
+    programs = assembly.programs(partial(_make_virtual_observer, plan, engine, jitter_rngs))
     segment.begin(assembly.run, assembly.evaluator)
     saved = segment.rng_states
     for program, torch_state, jitter_state in zip(programs, saved.get("programs", []), saved.get("jitter", [])):
-        program.stream = torch_state
+        program.rng_state = torch_state
         set_random_state(jitter_rngs[program.index], jitter_state)
 
-    _run_programs(assembly, programs, progress, watch, segment)
+    _run_programs(plan, assembly, programs, progress, watch, segment)
 
     segment.seconds = clock.now()
     segment.rng_states = {
-        "programs": [program.stream for program in programs],
+        "programs": [program.rng_state for program in programs],
         "jitter": [random_state(rng) for rng in jitter_rngs],
     }
     return assembly.run, assembly.evaluator
 
 
 def _make_virtual_observer(
-    engine: Virtual, jitter_rngs: list[random.Random], run: Run, evaluator: Evaluator, slowdowns: list[float]
+    plan: Plan,
+    engine: Virtual,
+    jitter_rngs: list[random.Random],
+    run: Run,
+    evaluator: Evaluator,
+    slowdowns: list[float],
 ) -> Observer:
     """Create the observer that advances the virtual clock by each layer's cost."""
-    layers = run.plan.layers
-    data = run.task.batch(torch.arange(run.plan.batch_size), run.device(0), run.seed, 0)
+    layers = plan.layers
+    data = run.task.batch(torch.arange(plan.batch_size), run.device(0), run.seed, 0)
     costs = layer_costs(
         engine.cost, run.task, run.model, data, layers, forward=engine.forward, backward=engine.backward
     )
@@ -124,19 +129,20 @@ def _make_virtual_observer(
         return flops.forward + flops.backward
 
     return VirtualObserver(
-        run.clock,
-        run.trace,
-        slowdowns,
-        evaluator.note,
-        costs,
-        engine.jitter,
-        engine.per,
-        jitter_rngs,
-        count_batch_flops,
+        clock=run.clock,
+        trace=run.trace,
+        slow=slowdowns,
+        check=evaluator.record_loss,
+        costs=costs,
+        jitter=engine.jitter,
+        per=engine.per,
+        randoms=jitter_rngs,
+        operations=count_batch_flops,
     )
 
 
 def _run_programs(
+    plan: Plan,
     assembly: Assembly,
     programs: list[Program],
     progress: bool,
@@ -145,7 +151,7 @@ def _run_programs(
 ) -> None:
     """Run the training threads to completion while the calling thread reports progress and handles Ctrl-C."""
     run = assembly.run
-    bar = progress_bar(run.budget.samples, "samples", run.plan.method.name, progress)
+    bar = progress_bar(run.budget.samples, "samples", plan.method.name, progress)
     handle = Watch(run, assembly.evaluator)
 
     def on_tick() -> None:
@@ -157,7 +163,7 @@ def _run_programs(
 
     try:
         run.clock.run(programs, on_tick)
-        synchronize(run.plan.devices)  # messages still in flight were merged after the threads synchronized
+        synchronize(plan.devices)  # messages still in flight were merged after the threads synchronized
         on_tick()
     except ProgramError as error:
         if isinstance(error.__cause__, Diverged):

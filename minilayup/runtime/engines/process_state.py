@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import numpy as np
 import torch
 
-from ...threads import STREAMS, as_before
+from ...threads import RNG_LOCK, preserve_torch_state
 from ..gpu.streams import is_gpu
 
 
@@ -24,7 +24,7 @@ def seeded(seed: int, devices: Iterable[torch.device] = ()) -> Iterator[None]:
         devices: Devices whose RNG states are restored in addition to the CPU's.
     """
     with preserve_global_state(devices):
-        with STREAMS:
+        with RNG_LOCK:
             torch.manual_seed(seed)
             random.seed(seed)
             np.random.seed(seed % 2**32)
@@ -38,14 +38,14 @@ def preserve_global_state(devices: Iterable[torch.device] = ()) -> Iterator[None
     Args:
         devices: Devices whose RNG states are restored in addition to the CPU's.
     """
-    with STREAMS:
+    with RNG_LOCK:
         python_state = random.getstate()
         numpy_state = np.random.get_state()
     try:
-        with as_before([device for device in dict.fromkeys(devices) if is_gpu(device)]):
+        with preserve_torch_state([device for device in dict.fromkeys(devices) if is_gpu(device)]):
             yield
     finally:
-        with STREAMS:
+        with RNG_LOCK:
             random.setstate(python_state)
             np.random.set_state(numpy_state)
 

@@ -112,8 +112,8 @@ def run_in_processes(
             pool.shutdown()
         pool.collect_snapshots()
 
-    if len(run.lost) == plan.method.workers:
-        reasons = " ".join(f"Worker {rank} {reason}." for rank, reason in run.lost.items())
+    if len(run.failures) == plan.method.workers:
+        reasons = " ".join(f"Worker {rank} {reason}." for rank, reason in run.failures.items())
         raise WorkerLost(f"All workers were lost. {reasons}")
     segment.rng_states = pool.rng_states
     segment.seconds = run.clock.ended

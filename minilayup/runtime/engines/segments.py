@@ -17,11 +17,11 @@ from typing import Any
 
 from ...plan import Plan
 from ...run import Run
-from ..checkpoint.buffers import numbers_of, put_back
-from ..checkpoint.config import describe_plan
+from ..checkpoint.buffers import load_buffers, save_buffers
+from ..checkpoint.config import serialize_plan
 from ..checkpoint.file import random_state, set_random_state, write
 from ..gpu.streams import is_gpu
-from ..results.evaluate import Evaluator, not_finite
+from ..results.evaluate import Evaluator, find_non_finite_layers
 from ..results.result import Point, Result
 
 
@@ -51,16 +51,16 @@ class Segment:
         """Load the checkpoint into a newly assembled run. Without one, snapshot the initial weights for evaluation."""
         state = self.state
         if state is None:
-            evaluator.take()
+            evaluator.take_snapshot()
             return
 
-        put_back(run, state["memory"])
+        load_buffers(run, state["memory"])
         run.budget.reopen()
         run.trace.load(state["trace"])
         for worker, rng_state in enumerate(state["workers"]):
             set_random_state(run.random(worker), rng_state)
         evaluator.points = [_load_point(fields) for fields in state["points"]]
-        run.lost.update(state["lost"])
+        run.failures.update(state["lost"])
 
         self.rng_states = dict(state["streams"])
         self.seconds = state["seconds"]
@@ -104,13 +104,13 @@ def run_segments(
 
         # Save before evaluating too: evaluation takes time, during which the process could be killed.
         segment.points = [asdict(point) for point in evaluator.points]
-        has_diverged = any(not_finite(replica.layers) for replica in run.replicas if replica.here)
+        has_diverged = any(find_non_finite_layers(replica.layers) for replica in run.replicas if replica.is_local)
         if save is not None and evaluator.complete and not has_diverged:
             write(save, get_state())
-        evaluator.settle()
+        evaluator.evaluate_pending()
         segment.points = [asdict(point) for point in evaluator.points]
 
-        is_last = run.budget.spent(segment.seconds) or segment.until is None or run.samples < segment.until
+        is_last = run.budget.is_run_finished(segment.seconds) or segment.until is None or run.samples < segment.until
         if is_last and not segment.stopped:
             break
 
@@ -138,15 +138,15 @@ def _noop() -> None:
 def collect_state(plan: Plan, engine: str, run: Run, evaluator: Evaluator, segment: Segment) -> dict[str, Any]:
     """Return the checkpoint of a paused or finished run, as plain Python values and tensors."""
     return {
-        "what": {**describe_plan(plan), "engine": engine},
+        "what": {**serialize_plan(plan), "engine": engine},
         "samples": run.samples,
         "seconds": segment.seconds,
-        "memory": numbers_of(run),
+        "memory": save_buffers(run),
         "workers": [random_state(run.random(worker)) for worker in range(run.workers)],
         "streams": segment.rng_states,
         "trace": run.trace.save(),
         "points": segment.points,
-        "lost": dict(run.lost),
+        "lost": dict(run.failures),
         "ranks": segment.ranks,
     }
 

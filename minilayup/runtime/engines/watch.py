@@ -29,7 +29,7 @@ class Watch:
 
     def loss(self) -> float | None:
         """Return the mean training loss since the previous call, or None if there are no new batches."""
-        total_loss, total_batches = self._evaluator.trained()
+        total_loss, total_batches = self._evaluator.loss_totals()
         new_loss = total_loss - self._reported_loss
         new_batches = total_batches - self._reported_batches
         self._reported_loss = total_loss

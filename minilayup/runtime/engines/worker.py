@@ -146,7 +146,7 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection) -> Finished:
     run = assembly.run
     programs = [program for program in assembly.programs() if program.worker % run.workers == rank]
     if config.torch_rng_state is not None:
-        clock.stream = torch.frombuffer(bytearray(config.torch_rng_state), dtype=torch.uint8)
+        clock.rng_state = torch.frombuffer(bytearray(config.torch_rng_state), dtype=torch.uint8)
     run.random(rank).setstate(config.peer_rng_state)
 
     def on_tick() -> None:
@@ -161,11 +161,11 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection) -> Finished:
     clock.start_at(pipe.recv())
     clock.run(programs, on_tick)
 
-    assert clock.stream is not None
+    assert clock.rng_state is not None
     return Finished(
         seconds=clock.ended,
         traces={program.index: run.trace.export(program.index) for program in programs},
-        torch_rng_state=clock.stream.numpy().tobytes(),
+        torch_rng_state=clock.rng_state.numpy().tobytes(),
         peer_rng_state=run.random(rank).getstate(),
     )
 

@@ -74,7 +74,7 @@ class WorkerPool:
             segment: The RNG states to resume from and the sample count to stop at.
         """
         for rank in range(self._run.workers):
-            if rank in self._run.lost:
+            if rank in self._run.failures:
                 continue
             rng_state = segment.rng_states.get(str(rank))
             config = worker.WorkerConfig(
@@ -115,7 +115,7 @@ class WorkerPool:
         run.clock.continue_at(0.0)  # the origin already accounts for the time before the checkpoint
         run.clock.start_at(origin)
         for program in run.trace.programs:
-            run.seen[program.index] = seconds
+            run.heartbeats[program.index] = seconds
         for rank in sorted(self.active):
             self._send(rank, origin)
 
@@ -201,12 +201,12 @@ class WorkerPool:
         """Remove a dead worker from the run, and raise `WorkerLost` if training cannot continue without it."""
         run = self._run
         self.active.discard(rank)
-        run.gone[rank] = 1
-        survivors = [peer for peer, is_lost in enumerate(run.gone) if not is_lost]
+        run.is_lost[rank] = 1
+        survivors = [peer for peer, is_lost in enumerate(run.is_lost) if not is_lost]
         mass = write_off(run.transport.exchange.ledger, 1, survivors)
-        run.lost[rank] = reason
+        run.failures[rank] = reason
         if len(run.replicas) > 1:
-            run.lost[rank] += f"; its push-sum weight, {mass:.3g} per layer, is written off"
+            run.failures[rank] += f"; its push-sum weight, {mass:.3g} per layer, is written off"
 
         description = f"Worker {rank} (process {self._processes[rank].pid}) {reason}"
         if rank not in self._ready:
@@ -235,7 +235,7 @@ class WorkerPool:
     def _get_last_heartbeat(self, rank: int) -> float:
         """Return the clock time of the latest heartbeat from any thread of a worker."""
         run = self._run
-        return max(run.seen[p.index] for p in run.trace.programs if p.worker % run.workers == rank)
+        return max(run.heartbeats[p.index] for p in run.trace.programs if p.worker % run.workers == rank)
 
 
 def _describe_exit(exit_code: int | None) -> str:

@@ -51,7 +51,7 @@ class Launches:
 
     def _report_oldest(self, thread_index: int) -> None:
         view, batch, read_loss = self._pending[thread_index].popleft()
-        view.observer.known(view, batch, read_loss())
+        view.observer.on_loss(view, batch, read_loss())
 
 
 class GPUState:
@@ -113,7 +113,7 @@ class GPUView(View):
         with self.computing():
             super().backward(loss)
 
-    def know(self, batch: Batch) -> None:
+    def report_loss(self, batch: Batch) -> None:
         """Skip reporting the loss, because reading it now would block on the GPU. `Launches` reports it later."""
 
     def seconds(self) -> float:
@@ -126,10 +126,10 @@ class GPUView(View):
         tensor.record_stream(self.stream)  # the allocator must not reuse the memory while this stream needs it
         return tensor
 
-    def _written(self) -> None:
+    def _finish_batch(self) -> None:
         assert self.batch is not None
         self._shared.launches.add(self, self.batch, self._copy_loss_to_host())
-        super()._written()
+        super()._finish_batch()
 
     def _copy_loss_to_host(self) -> Callable[[], float]:
         """Start copying the batch's loss from the GPU, and return a function that waits for the value."""
