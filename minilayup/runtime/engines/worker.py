@@ -105,6 +105,7 @@ def main(config: WorkerConfig, pipe: Connection) -> None:
     inherit_environment(config.environment)  # first, because unpickling the plan imports modules that may read it
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C and stops the workers
     torch.set_num_threads(1)
+    gc.freeze()  # the collection below need not scan the modules that are already imported
     try:
         _train_and_report(config, pipe)
     except OSError:  # the pipe to the parent is broken
