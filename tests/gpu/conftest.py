@@ -1,81 +1,96 @@
-"""What the tests here share: they are skipped where there is no GPU, and print a table of what they found."""
+"""Fixtures for the GPU tests, which are skipped without a GPU and end with a table of measurements."""
 
+import gc
 from pathlib import Path
 
 import pytest
 import torch
-from gpus import KIND, PRETENDED, gpu
+from forked import start_forkserver
+from gpus import DEVICE_TYPE, IS_SIMULATED, gpu
 
 from minilayup.memory import Memory
 
 HERE = Path(__file__).parent
-FOUND = pytest.StashKey[list]()
+MEASUREMENTS = pytest.StashKey[list]()
 
 
 def pytest_configure(config):
-    config.stash[FOUND] = []
+    config.stash[MEASUREMENTS] = []
 
 
 def pytest_collection_modifyitems(items):
-    if KIND is not None:
+    if DEVICE_TYPE is not None:
         return
     built = f"torch {torch.__version__} is built for CUDA {torch.version.cuda}" if torch.version.cuda else "a CPU build"
-    reason = f"no GPU on this machine ({built}); make test-gpu pretends that there are two"
+    reason = f"no GPU on this machine ({built}); make test-gpu simulates two"
     for item in items:
         if HERE in item.path.parents:
             item.add_marker(pytest.mark.skip(reason=reason))
 
 
+@pytest.fixture(scope="module", autouse=True)
+def fast_runs():
+    start_forkserver()
+    gc.freeze()  # otherwise each GPU run scans all imported modules for garbage
+    yield
+    gc.unfreeze()
+
+
 @pytest.fixture
 def device():
-    """The GPU that is tested."""
-    return f"{KIND}:0"
+    """The name of the GPU under test."""
+    return f"{DEVICE_TYPE}:0"
 
 
 @pytest.fixture
-def exact():
-    """Convolutions in float32 proper, for comparisons with the CPU; products are by default."""
+def no_tf32():
+    """Deterministic convolutions without TF32, for comparisons with the CPU. Matrix products avoid TF32 by default."""
     with torch.backends.cudnn.flags(enabled=True, deterministic=True, allow_tf32=False):
         yield
 
 
 @pytest.fixture
-def watched(monkeypatch):
-    """Two functions: what a pretend GPU has found out of order since the test began, and how often the host has waited.
+def races(monkeypatch):
+    """A function that returns the counts of races and memory hazards that the simulated GPU has found in this test.
 
-    What a run keeps in its `Memory` (weights, momentum, BatchNorm's statistics) is called "weights": programs may read
-    and write that in any order.  All else may not.
+    Tensors in a run's `Memory` (weights, momentum, BatchNorm statistics) are tagged "weights". Threads may race on
+    those by design, but on nothing else.
     """
-    make = Memory._tensor
+    allocate = Memory._tensor
 
-    def tagged(self, shape, dtype, device):
-        piece = make(self, shape, dtype, device)
-        if piece.device.type == KIND:
-            gpu.tag(piece, "weights")
-        return piece
+    def allocate_tagged(self, shape, dtype, device):
+        tensor = allocate(self, shape, dtype, device)
+        if tensor.device.type == DEVICE_TYPE:
+            gpu.tag(tensor, "weights")
+        return tensor
 
-    monkeypatch.setattr(Memory, "_tensor", tagged)
+    def get_races():
+        report = gpu.found()
+        hazards = {f"memory: {description}": count for description, count in report["hazards"].items()}
+        return {**report["races"], **hazards}
+
+    monkeypatch.setattr(Memory, "_tensor", allocate_tagged)
     gpu.watch(True)
-    yield lambda: {**gpu.found()["races"], **{f"memory: {k}": n for k, n in gpu.found()["hazards"].items()}}
+    yield get_races
     gpu.watch(False)
 
 
 @pytest.fixture
 def note(request):
-    """note(what, value): one more row of the table."""
-    return lambda what, value: request.config.stash[FOUND].append((what, value))
+    """A function ``note(label, value)`` that adds a row to the table of measurements."""
+    return lambda label, value: request.config.stash[MEASUREMENTS].append((label, value))
 
 
 def pytest_terminal_summary(terminalreporter, config):
-    rows = config.stash[FOUND]
+    rows = config.stash[MEASUREMENTS]
     if not rows:
         return
-    name = "no GPU" if KIND is None else gpu.get_device_name(0)
+    name = "no GPU" if DEVICE_TYPE is None else gpu.get_device_name(0)
     terminalreporter.section(f"{name}, torch {torch.__version__}")
-    width = max(len(what) for what, _ in rows)
-    for what, value in rows:
-        terminalreporter.write_line(f"{what:<{width}}  {value}")
+    width = max(len(label) for label, _ in rows)
+    for label, value in rows:
+        terminalreporter.write_line(f"{label:<{width}}  {value}")
 
 
-if PRETENDED:
+if IS_SIMULATED:
     gpu.watch(False)

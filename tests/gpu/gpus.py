@@ -1,4 +1,4 @@
-"""The GPUs that are tested: real ones where there are, or pretended ones (tests/pretend_gpu), and a small task."""
+"""The GPUs under test, real or simulated (tests/pretend_gpu), and the tasks and methods that the tests share."""
 
 from functools import partial
 
@@ -8,18 +8,26 @@ import torch
 import minilayup as lu
 from minilayup.runtime.gpu.streams import is_gpu
 
-FOUND = torch.accelerator.current_accelerator(check_available=True)
-KIND = FOUND.type if FOUND is not None and is_gpu(FOUND) else None
-gpu = torch.get_device_module(KIND or "cuda")
-PRETENDED = KIND == "pretend"
-ONE, TWO = [f"{KIND}:0"], [f"{KIND}:0", f"{KIND}:1"]
+ACCELERATOR = torch.accelerator.current_accelerator(check_available=True)
+DEVICE_TYPE = ACCELERATOR.type if ACCELERATOR is not None and is_gpu(ACCELERATOR) else None
+gpu = torch.get_device_module(DEVICE_TYPE or "cuda")
+IS_SIMULATED = DEVICE_TYPE == "pretend"
+ONE_GPU = [f"{DEVICE_TYPE}:0"]
+TWO_GPUS = [f"{DEVICE_TYPE}:0", f"{DEVICE_TYPE}:1"]
 
-real = pytest.mark.skipif(PRETENDED, reason="a pretend GPU computes at once, and on the CPU")
-pretended = pytest.mark.skipif(not PRETENDED, reason="only a pretend GPU can tell what is in order: make test-gpu")
-two_gpus = pytest.mark.skipif(KIND is None or gpu.device_count() < 2, reason="needs two GPUs")
+real_only = pytest.mark.skipif(IS_SIMULATED, reason="a simulated GPU computes synchronously on the CPU")
+simulated_only = pytest.mark.skipif(not IS_SIMULATED, reason="needs the simulated GPU's detectors: make test-gpu")
+two_gpus = pytest.mark.skipif(DEVICE_TYPE is None or gpu.device_count() < 2, reason="needs two GPUs")
+
+FORKSERVER = lu.Processes(start="forkserver")  # starts faster than "spawn", the default on GPUs
+PROCESSES = FORKSERVER if IS_SIMULATED else "processes"
+engines = pytest.mark.parametrize("engine", ["threads", PROCESSES], ids=["threads", "processes"])
+placements = pytest.mark.parametrize(
+    "devices", [ONE_GPU, pytest.param(TWO_GPUS, marks=two_gpus)], ids=["one GPU", "two GPUs"]
+)
 
 OPTIONS = {"samples": 960, "batch_size": 16, "evaluate_every": 480, "progress": False}
-LEARNING = {**OPTIONS, "lr": 0.2}  # each method here then scores about 0.8 on the small task, where guessing scores 0.3
+LEARNING = {**OPTIONS, "lr": 0.2}  # every method reaches about 0.8 accuracy on the small task; chance is 0.3
 
 METHODS = [
     lu.SGD(),
@@ -44,12 +52,14 @@ METHODS = [
     lu.FeedbackAlignment(),
 ]
 
-# Those that can have a process for each worker.
-RANKED = {
+# Methods that support one process per worker.
+MULTIPROCESS_METHODS = {
     "SyncSGD": lu.SyncSGD(2),
     "DDP": lu.DDP(2),
-    **{f"LayUp {rule}": lu.LayUp(2, exchange=rule, probability=1.0)
-       for rule in ("average", "push-sum", "relaxed", "increment", "cumulative")},
+    **{
+        f"LayUp {rule}": lu.LayUp(2, exchange=rule, probability=1.0)
+        for rule in ("average", "push-sum", "relaxed", "increment", "cumulative")
+    },
     "LocalSGD": lu.LocalSGD(2, 4),
     "GoSGD": lu.GoSGD(2, 0.5),
     "SlowMo": lu.SlowMo(2, 4),
@@ -59,28 +69,28 @@ RANKED = {
     "SGP": lu.SGP(2),
     "SGP, late": lu.SGP(2, late=2),
     "CO2": lu.CO2(2, 4),
-}  # fmt: skip
+}
 
 
-def small_task(width=16, normed=True):
-    """Something that a small perceptron learns at once, with BatchNorm for its buffers."""
-    random = torch.Generator().manual_seed(0)
-    x = torch.randn(512, width, generator=random)
-    rows = x, (x @ torch.randn(width, 3, generator=random)).argmax(1)
-    made = partial(model, width, normed)
-    return lu.Task(made, rows, rows, lu.tasks.classification_loss, lu.tasks.classification_accuracy)
+def small_task(width=16, batch_norm=True):
+    """Create a task that a small MLP learns quickly. BatchNorm gives the model buffers."""
+    generator = torch.Generator().manual_seed(0)
+    x = torch.randn(512, width, generator=generator)
+    data = x, (x @ torch.randn(width, 3, generator=generator)).argmax(1)
+    factory = partial(make_model, width, batch_norm)
+    return lu.Task(factory, data, data, lu.tasks.classification_loss, lu.tasks.classification_accuracy)
 
 
-def model(width, normed):
-    norm = torch.nn.BatchNorm1d(16) if normed else torch.nn.Identity()
+def make_model(width, batch_norm):
+    norm = torch.nn.BatchNorm1d(16) if batch_norm else torch.nn.Identity()
     return torch.nn.Sequential(torch.nn.Linear(width, 16), norm, torch.nn.ReLU(), torch.nn.Linear(16, 3))
 
 
-def weights(result):
-    """All numbers of a result's model, on the CPU."""
+def flatten_state(result):
+    """Return a result's parameters and buffers as one float64 vector on the CPU."""
     return torch.cat([value.double().flatten().cpu() for value in result.model.state_dict().values()])
 
 
-def devices_of(method, where):
-    """As many of the devices as the method has replicas."""
-    return where[: method.replicas]
+def limit_devices(method, devices):
+    """Return at most one device per replica of the method."""
+    return devices[: method.replicas]

@@ -1,83 +1,104 @@
-"""GPUs with a process for each worker, and with a rank for each: the CPU's numbers, and nothing left."""
+"""The process and torchrun engines on GPUs: agreement with the CPU, and no leaked memory."""
 
 import pytest
 import torch
-from gpus import LEARNING, ONE, OPTIONS, RANKED, TWO, gpu, pretended, small_task, two_gpus
+from gpus import (
+    FORKSERVER,
+    IS_SIMULATED,
+    LEARNING,
+    MULTIPROCESS_METHODS,
+    ONE_GPU,
+    OPTIONS,
+    engines,
+    gpu,
+    placements,
+    simulated_only,
+    small_task,
+)
 from ranks import outcome
 from torch import nn
+from torch.nn.utils import parameters_to_vector
 
 import minilayup as lu
-from minilayup.runtime.gpu.streams import give_back
-
-places = pytest.mark.parametrize("where", [ONE, pytest.param(TWO, marks=two_gpus)], ids=["one GPU", "two GPUs"])
+from minilayup.runtime.gpu.streams import release_gpu_memory
 
 
-QUICK = lu.Processes(start="forkserver")  # copies of a process that has imported torch
+def skip_unsupported_ddp(name, devices):
+    if name == "DDP" and len(devices) == 1 and IS_SIMULATED:
+        pytest.skip("processes that share a GPU use Gloo, which does not support simulated GPUs")
 
 
-def slope(module, batch):
-    """A loss whose gradient is the same wherever one stands: 1 for each weight."""
+def linear_loss(module, batch):
+    """Return a loss whose gradient is 1 for every weight."""
     return sum(p.sum() for p in module.parameters()) + 0 * batch.sum()
 
 
-@places
-@pytest.mark.parametrize("engine", ["threads", "processes"])
-def test_layups_mean_model_is_that_of_the_cpu(where, engine):
-    """The pair average keeps the sum of the replicas, so down a slope the mean model is where its steps lead, whatever
-    the order of threads and exchanges.  But two may write the same layer at the same moment, and up to a tenth of the
-    steps be lost that way; `test_methods` has the same bits, where nobody does."""
-    x, lr = torch.randn(64, 4), 0.01
-    task = lu.Task(nn.Linear(4, 3), x, x, slope)
+@placements
+@engines
+def test_layup_averaged_model_matches_the_cpu(devices, engine):
+    """With a constant gradient, the averaged model does not depend on the order of updates and exchanges.
+
+    This holds because pair averaging preserves the sum of the replicas. Simultaneous writes to a layer may still lose
+    up to a tenth of the steps. `test_methods` checks bitwise equality without such races.
+    """
+    x = torch.randn(64, 4)
+    lr = 0.01
+    task = lu.Task(nn.Linear(4, 3), x, x, linear_loss)
     options = {"samples": 400, "batch_size": 4, "rule": lu.rules.SGD(lr), "engine": engine, "progress": False}
-    for devices in (where, ["cpu"]):
-        run = lu.train(task, lu.LayUp(4, probability=1.0), devices=devices, **options)
-        way = torch.cat(
-            [(p.detach().cpu() - q).flatten() for p, q in zip(run.model.parameters(), task.model().parameters())]
-        )
-        assert run.updates == 100 and run.merges > 100
-        assert torch.allclose(way, torch.full((15,), -lr * 100 / 4), atol=0.1 * lr * 100 / 4)
+    for placement in (devices, ["cpu"]):
+        result = lu.train(task, lu.LayUp(4, probability=1.0), devices=placement, **options)
+        final = parameters_to_vector(result.model.parameters()).cpu()
+        displacement = final - parameters_to_vector(task.model().parameters())
+        assert result.updates == 100
+        assert result.merges > 100
+        assert torch.allclose(displacement, torch.full((15,), -lr * 100 / 4), atol=0.1 * lr * 100 / 4)
 
 
-@places
-@pytest.mark.parametrize("name", RANKED)
-def test_every_method_with_a_process_for_each_worker(name, where):
-    if name == "DDP" and len(where) == 1 and gpu.__name__ == "torch.pretend":
-        pytest.skip("two processes on one GPU talk through gloo, which does not know pretend GPUs")
-    method = RANKED[name]
+@placements
+@pytest.mark.parametrize("name", MULTIPROCESS_METHODS)
+def test_methods_learn_on_the_process_engine_and_free_gpu_memory(name, devices):
+    skip_unsupported_ddp(name, devices)
+    method = MULTIPROCESS_METHODS[name]
     if name in ("LayUp push-sum", "LayUp relaxed"):
-        with pytest.raises(lu.ArgumentError, match="between processes nothing puts the merges on a GPU in that order"):
-            lu.train(small_task(), method, engine=QUICK, devices=where, **OPTIONS)
+        with pytest.raises(lu.ArgumentError, match=r"engine='processes' on GPUs.*order"):
+            lu.train(small_task(), method, engine=FORKSERVER, devices=devices, **OPTIONS)
         return
+
     before = gpu.memory_allocated(0)
-    run = lu.train(small_task(), method, engine=QUICK, devices=where, **LEARNING)
-    assert run.samples == 960 and run.score > 0.4 and run.lost_workers == {}
-    del run
-    give_back([torch.device(ONE[0])])
+    result = lu.train(small_task(), method, engine=FORKSERVER, devices=devices, **LEARNING)
+    assert result.samples == 960
+    assert result.score > 0.4
+    assert result.lost_workers == {}
+
+    del result
+    release_gpu_memory([torch.device(ONE_GPU[0])])
     assert gpu.memory_allocated(0) <= before
 
 
-@pretended
-def test_workers_let_go_of_the_gpus_memory():
-    """CUDA keeps what a process had open and did not close for as long as the process lives that made it."""
+@simulated_only
+def test_workers_release_cuda_ipc_memory():
+    """CUDA IPC memory that a worker does not release stays allocated until the allocating process exits."""
     for method in (lu.LayUp(2), lu.SyncSGD(2)):
-        lu.train(small_task(), method, engine="processes", devices=ONE, **OPTIONS)
+        lu.train(small_task(), method, engine="processes", devices=ONE_GPU, **OPTIONS)
     assert gpu.never_closed() == 0
 
 
-@places
-@pytest.mark.parametrize("name", RANKED)
-def test_every_method_with_torchrun(name, where):
-    if name == "DDP" and len(where) == 1 and gpu.__name__ == "torch.pretend":
-        pytest.skip("two processes on one GPU talk through gloo, which does not know pretend GPUs")
-    ranks = outcome(2, name, where, script="gpu_rank")
+@placements
+@pytest.mark.parametrize("name", MULTIPROCESS_METHODS)
+def test_methods_learn_under_torchrun(name, devices):
+    skip_unsupported_ddp(name, devices)
+    ranks = outcome(2, name, devices, script="gpu_rank")
     assert [rank["code"] for rank in ranks] == [0, 0], ranks[0]["stderr"] + ranks[1]["stderr"]
     assert all(rank["on a GPU"] and rank["samples"] >= 960 and rank["score"] > 0.4 for rank in ranks)
-    assert ranks[0]["weights"] == ranks[1]["weights"] and (ranks[0]["merges"] > 0 or "LayUp" not in name)
-    assert "AccumulateGrad" not in ranks[0]["stderr"]  # torch warns where gradients are added up on another stream
+    assert ranks[0]["weights"] == ranks[1]["weights"]
+    assert ranks[0]["merges"] > 0 or "LayUp" not in name
+    assert "AccumulateGrad" not in ranks[0]["stderr"]  # PyTorch warns if gradients accumulate on another stream
 
 
-@places
-def test_a_loop_of_ones_own_gossips_between_gpus(where):
-    ranks = outcome(2, "lu.layup", where, script="gpu_rank")
+@placements
+def test_custom_loop_gossips_between_gpus(devices):
+    ranks = outcome(2, "lu.layup", devices, script="gpu_rank")
     assert [rank["code"] for rank in ranks] == [0, 0], ranks[0]["stderr"] + ranks[1]["stderr"]
-    assert ranks[0]["weights"] == ranks[1]["weights"] and ranks[0]["loss"] < 1.0 and ranks[0]["on a GPU"]
+    assert ranks[0]["weights"] == ranks[1]["weights"]
+    assert ranks[0]["loss"] < 1.0
+    assert ranks[0]["on a GPU"]

@@ -1,63 +1,81 @@
-"""Every method on one GPU and on two: the CPU's numbers, and nothing out of order."""
+"""Every GPU-capable method on one and two GPUs: agreement with the CPU, and no unintended races."""
 
 from importlib import import_module
 
 import pytest
 import torch
-from gpus import LEARNING, METHODS, ONE, OPTIONS, TWO, devices_of, pretended, small_task, weights
+from gpus import (
+    LEARNING,
+    METHODS,
+    ONE_GPU,
+    OPTIONS,
+    flatten_state,
+    limit_devices,
+    placements,
+    simulated_only,
+    small_task,
+)
 
 import minilayup as lu
 from minilayup.runtime.engines.devices import check_devices
 
-engine = import_module("minilayup.train")  # minilayup.train is the function
+train_module = import_module("minilayup.train")  # the attribute minilayup.train is the function
 
-places = pytest.mark.parametrize("where", [ONE, TWO], ids=["one GPU", "two GPUs"])
 methods = pytest.mark.parametrize("method", METHODS, ids=str)
 
 
-@pretended
-@places
+@simulated_only
+@placements
 @methods
-def test_the_numbers_are_those_of_the_cpu(monkeypatch, method, where):
-    """On the virtual clock, which a pretend GPU can follow: it computes at once.  The same bits."""
-    monkeypatch.setattr(engine, "check_devices", lambda devices, virtual, *more: check_devices(devices, False, *more))
+def test_method_matches_the_cpu_bit_for_bit(monkeypatch, method, devices):
+    """A simulated GPU computes synchronously, so it can result on the deterministic virtual clock."""
+
+    def allow_virtual_clock(names, virtual, *args, **kwargs):
+        return check_devices(names, False, *args, **kwargs)
+
+    monkeypatch.setattr(train_module, "check_devices", allow_virtual_clock)
     task = small_task()
-    ours, theirs = (
-        lu.train(task, method, devices=devices, engine="virtual", rule=lu.rules.SGD(0.05, momentum=0.9), **OPTIONS)
-        for devices in (devices_of(method, where), ["cpu"])
-    )
-    assert torch.equal(weights(ours), weights(theirs))
-    assert [point.score for point in ours.points] == [point.score for point in theirs.points]
-    assert (ours.updates, ours.merges, ours.bytes_put) == (theirs.updates, theirs.merges, theirs.bytes_put)
+    options = {**OPTIONS, "engine": "virtual", "rule": lu.rules.SGD(0.05, momentum=0.9)}
+    on_gpu = lu.train(task, method, devices=limit_devices(method, devices), **options)
+    on_cpu = lu.train(task, method, devices=["cpu"], **options)
+
+    assert torch.equal(flatten_state(on_gpu), flatten_state(on_cpu))
+    assert [point.score for point in on_gpu.points] == [point.score for point in on_cpu.points]
+    assert on_gpu.updates == on_cpu.updates
+    assert on_gpu.merges == on_cpu.merges
+    assert on_gpu.bytes_put == on_cpu.bytes_put
 
 
-@pretended
-@places
+@simulated_only
+@placements
 @methods
-def test_only_weights_are_used_in_any_order(watched, method, where):
-    run = lu.train(small_task(), method, devices=devices_of(method, where), **LEARNING)
-    assert run.samples >= 960 and run.score > 0.4
-    assert {what: count for what, count in watched().items() if not what.startswith("weights")} == {}
+def test_threads_race_only_on_weights(races, method, devices):
+    result = lu.train(small_task(), method, devices=limit_devices(method, devices), **LEARNING)
+    assert result.samples >= 960
+    assert result.score > 0.4
+    assert {race: count for race, count in races().items() if not race.startswith("weights")} == {}
 
 
-@pretended
-@places
+@simulated_only
+@placements
 @methods
-def test_the_final_model_is_read_when_all_is_computed(watched, method, where):
-    """On the default stream, on which no program of a run computes."""
-    lu.train(small_task(), method, devices=devices_of(method, where), **{**OPTIONS, "evaluate_every": 10**6})
-    assert {what: count for what, count in watched().items() if "the default stream" in what} == {}
+def test_final_model_is_read_after_all_gpu_work(races, method, devices):
+    """The final model is read on the default stream, which no training thread uses."""
+    lu.train(small_task(), method, devices=limit_devices(method, devices), **{**OPTIONS, "evaluate_every": 10**6})
+    assert {race: count for race, count in races().items() if "the default stream" in race} == {}
 
 
 @pytest.mark.parametrize("method", [lu.Pipeline(2), lu.BLL(2)], ids=str)
-def test_a_model_in_blocks_is_refused(method):
-    with pytest.raises(lu.ArgumentError, match="a model in blocks is trained on the CPU"):
-        lu.train(small_task(), method, devices=ONE, **OPTIONS)
+def test_blockwise_methods_reject_gpus(method):
+    with pytest.raises(lu.ArgumentError, match="only on the CPU"):
+        lu.train(small_task(), method, devices=ONE_GPU, **OPTIONS)
 
 
-@pretended
-@places
-def test_synchronous_workers_are_evaluated_between_two_rounds(watched, where):
-    task = small_task(normed=False)  # BatchNorm's statistics are written in the next forward pass
-    run = lu.train(task, lu.SyncSGD(2), devices=where, **{**OPTIONS, "evaluate_every": 32})
-    assert watched() == {} and len(run.points) == 31 and all(point.drift == 0 for point in run.points)
+@simulated_only
+@placements
+def test_synchronous_workers_are_evaluated_between_rounds(races, devices):
+    task = small_task(batch_norm=False)  # the next forward pass would update BatchNorm statistics
+    result = lu.train(task, lu.SyncSGD(2), devices=devices, **{**OPTIONS, "evaluate_every": 32})
+    assert races() == {}
+    assert len(result.points) == 31
+    assert all(point.drift == 0 for point in result.points)

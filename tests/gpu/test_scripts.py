@@ -1,33 +1,35 @@
-"""What could crash the interpreter, in processes of their own."""
+"""GPU scenarios that could crash the interpreter and therefore need subprocesses."""
 
 import json
 import subprocess
 import sys
 from pathlib import Path
 
-from gpus import PRETENDED
+from gpus import IS_SIMULATED
 
 HERE = Path(__file__).parent
-BATCHES = 400 if PRETENDED else 2000
+BATCHES = 400 if IS_SIMULATED else 2000
 
 
-def run(script, *arguments):
-    """What the script prints, as JSON."""
+def run_script(script, *arguments):
+    """Run a script and parse its last line of output as JSON."""
     command = [sys.executable, str(HERE / script), *map(str, arguments)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout.splitlines()[-1])
+    process = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert process.returncode == 0, process.stderr
+    return json.loads(process.stdout.splitlines()[-1])
 
 
-def test_every_gradient_is_written_exactly_once(device, note):
-    for name, found in run("counts.py", device, BATCHES).items():
-        note(f"4 threads, {name}: updates, writes of each layer, samples/s",
-             f"{found['updates']}, {found['writes']}, {found['samples/s']:,.0f}")  # fmt: skip
-        assert found["samples"] == found["updates"] == BATCHES
-        assert set(found["writes"]) == {BATCHES}
+def test_every_gradient_is_applied_exactly_once(device, note):
+    for name, outcome in run_script("counts.py", device, BATCHES).items():
+        note(
+            f"4 threads, {name}: updates, updates per layer, samples/s",
+            f"{outcome['updates']}, {outcome['writes']}, {outcome['samples/s']:,.0f}",
+        )
+        assert outcome["samples"] == outcome["updates"] == BATCHES
+        assert set(outcome["writes"]) == {BATCHES}
 
 
-def test_two_processes_write_to_one_tensor(device, note):
-    found = run("ipc.py", device)
-    note("CUDA IPC: values that two processes left in one tensor", found["rows"])
-    assert found == {"rows": [[1000.0], [1000.0]], "same": True}
+def test_two_processes_share_a_tensor_through_cuda_ipc(device, note):
+    outcome = run_script("ipc.py", device)
+    note("CUDA IPC: values that two processes left in one tensor", outcome["rows"])
+    assert outcome == {"rows": [[1000.0], [1000.0]], "same": True}

@@ -1,84 +1,122 @@
-"""One run in processes in which something goes wrong: what came of it, and what is left."""
+"""Fault injection for the process engine: train with one fault and report the outcome and any leaked resources."""
 
-import glob
 import json
-import multiprocessing
+import multiprocessing.util
 import os
 import signal
 import tempfile
 import threading
 import time
 from functools import partial
+from pathlib import Path
+from unittest import mock
 
 import fault_task
 
 import minilayup as lu
 
+WORKERS = 3
+PHASE_SAMPLES = 50 * 64  # trained before an external fault, and again after a worker is lost
+EXCHANGE_RULES = ("average", "push-sum", "relaxed", "increment", "cumulative")
 METHODS = {
-    "hogwild": lu.Hogwild(3),
-    "sync-sgd": lu.SyncSGD(3),
-    "ddp": lu.DDP(3),
-    **{rule: lu.LayUp(3, exchange=rule) for rule in ("average", "push-sum", "relaxed", "increment", "cumulative")},
+    "hogwild": lu.Hogwild(WORKERS),
+    "sync-sgd": lu.SyncSGD(WORKERS),
+    "ddp": lu.DDP(WORKERS),
+    **{rule: lu.LayUp(WORKERS, exchange=rule) for rule in EXCHANGE_RULES},
 }
 
 
+class FaultInjector:
+    """A ``watch=`` callback that injects an external fault, and stops the run once the survivors have made progress."""
+
+    def __init__(self, fault):
+        self._pending_fault = fault
+        self._stop_at = None
+
+    def __call__(self, watch):
+        workers = [child for child in multiprocessing.active_children() if child.name.startswith("minilayup-")]
+        if self._pending_fault and watch.samples >= PHASE_SAMPLES:
+            self._inject(watch, workers)
+            self._pending_fault = None
+
+        if self._stop_at is None and len(workers) < WORKERS:
+            self._stop_at = watch.samples + PHASE_SAMPLES
+        if self._stop_at is not None and watch.samples >= self._stop_at:
+            watch.stop()
+
+    def _inject(self, watch, workers):
+        match self._pending_fault:
+            case "stop":
+                watch.stop()
+            case "sigint":
+                os.killpg(os.getpid(), signal.SIGINT)  # the process group that `main` created
+            case "kill":
+                next(process for process in workers if process.name == "minilayup-1").kill()
+            case "killall":
+                for process in workers:
+                    process.kill()
+
+
 def main(method, fault):
-    """Entry for a process of its own, which Ctrl-C is to reach with its workers, as from a terminal."""
+    """Print `run`'s outcome from a new process group, so that Ctrl-C also reaches the workers, as in a terminal."""
     os.setpgid(0, 0)
-    multiprocessing.set_start_method("fork", force=True)  # the default of an ordinary process: some locks depend on it
+    multiprocessing.set_start_method("fork", force=True)  # an ordinary process's default, on which some locks depend
     print(json.dumps(run(method, fault)))
 
 
-def run(method, fault="", at=None):
-    """A run of a second as a dict.
+def run(method, fault, worker=None):
+    """Train with a fault, and return the result's counters or the error as a dict that also lists "leaked" resources.
 
-    fault: "kill" (of worker 1), "killall", "stop", "sigint"; or, with a worker in ``at``, one of its loss's.
+    Args:
+        method: A key of `METHODS`.
+        fault: "kill" (worker 1), "killall", "stop" or "sigint". With ``worker``, see `fault_task.fail_in_worker`.
+        worker: The worker whose loss function fails.
     """
-    happened = []
+    # A private temporary directory hides concurrent tests. The directory of multiprocessing must outlive it.
+    multiprocessing.util.get_temp_dir()
+    with tempfile.TemporaryDirectory() as folder, mock.patch.object(tempfile, "tempdir", folder):
+        before = list_resources()
+        outcome = _train(method, fault, worker)
+        return {**outcome, "leaked": find_leaks(before)}
 
-    def watch(run):
-        if happened or run.seconds < 0.3 or at is not None:
-            return
-        happened.append(fault)
-        if fault == "stop":
-            run.stop()
-        elif fault == "sigint":
-            os.killpg(0, signal.SIGINT)
-        for process in multiprocessing.active_children():
-            if fault == "killall" or (fault == "kill" and process.name == "minilayup-1"):
-                os.kill(process.pid, signal.SIGKILL)
 
+def _train(method, fault, worker):
     task = fault_task.task()
-    if at is not None:
-        task.loss = partial(fault_task.loss_with_a_fault, fault, at)
-    before = there()
-    said = {}
+    if worker is not None:
+        task.loss = partial(fault_task.fail_in_worker, fault, worker)
     try:
-        run = lu.train(
+        result = lu.train(
             task,
             METHODS[method],
-            seconds=1.0,
-            engine=lu.Processes(patience=2.0),
-            watch=watch,
+            seconds=1.0 if fault == "hang" else 600.0,
+            engine=lu.Processes(patience=2.0) if fault == "hang" else "processes",
+            watch=FaultInjector(fault if worker is None else None),
             progress=False,
             evaluate_every=10**9,
         )
-        said = {"lost": run.lost_workers, "samples": run.samples, "updates": run.updates, "masses": run.masses}
-        said["drift"] = run.points[-1].drift
-    except BaseException as error:
-        said = {"error": type(error).__name__, "text": str(error), "cause": type(error.__cause__).__name__}
-    left, deadline = there() - before, time.monotonic() + 20
-    while left and time.monotonic() < deadline:  # what ends by itself is another test's, on another core
-        left &= there()
-    said["left"] = sorted(left)
-    return said
+    except (Exception, KeyboardInterrupt) as error:
+        return {"error": type(error).__name__, "text": str(error), "cause": type(error.__cause__).__name__}
+    return {"lost": result.lost_workers, "samples": result.samples, "updates": result.updates, "masses": result.masses}
 
 
-def there():
-    """What a run could leave: processes, shared memory, folders, threads."""
+def list_resources():
+    """Return the resources that a run could leak: processes, shared memory, temporary directories and threads."""
     return {
-        *(process.name for process in multiprocessing.active_children()),
-        *os.listdir("/dev/shm"),
-        *glob.glob(os.path.join(tempfile.gettempdir(), "minilayup-*")),
-        *(thread.name for thread in threading.enumerate()),
+        *(f"process {process.name}" for process in multiprocessing.active_children()),
+        *(f"shared memory {name}" for name in os.listdir("/dev/shm")),
+        *(f"directory {path}" for path in Path(tempfile.gettempdir()).glob("minilayup-*")),
+        *(f"thread {thread.name}" for thread in threading.enumerate()),
     }
+
+
+def find_leaks(before):
+    """Return the resources that have appeared since the listing ``before`` and stay.
+
+    Resources that disappear within 20 seconds belong to a concurrent test.
+    """
+    leaked = list_resources() - before
+    deadline = time.monotonic() + 20
+    while leaked and time.monotonic() < deadline:
+        time.sleep(0.02)
+        leaked &= list_resources()
+    return sorted(leaked)

@@ -1,4 +1,4 @@
-"""A task for the fault tests, and losses that fail: workers import them from here."""
+"""A small task and faulty loss functions for the fault tests, in a module that worker processes can import."""
 
 import os
 import signal
@@ -12,12 +12,12 @@ import minilayup as lu
 
 
 def loss(module, batch):
-    """Cross-entropy."""
+    """Return the cross-entropy of a batch."""
     return F.cross_entropy(module(batch[0]), batch[1])
 
 
-def loss_with_a_fault(fault, worker, module, batch):
-    """Cross-entropy; in the process of one worker, what ``fault`` says."""
+def fail_in_worker(fault, worker, module, batch):
+    """Return the cross-entropy, but trigger ``fault`` in the process of one worker."""
     if current_process().name == f"minilayup-{worker}":
         match fault:
             case "hang":
@@ -33,10 +33,11 @@ def loss_with_a_fault(fault, worker, module, batch):
     return loss(module, batch)
 
 
-def failing(fault, module, batch):
-    """Cross-entropy; with an "exception" or a "nan" once in a while (of the batches, which are shuffled)."""
-    value = F.cross_entropy(module(batch[0]), batch[1])
-    if float(batch[0][0, 0]) < 1.5:
+def fail_on_some_batches(fault, module, batch):
+    """Return the cross-entropy, but trigger an "exception" or a "nan" in the few batches that start with an outlier."""
+    inputs, _ = batch
+    value = loss(module, batch)
+    if float(inputs[0, 0]) < 1.5:
         return value
     if fault == "exception":
         raise KeyError("oh")
@@ -44,9 +45,10 @@ def failing(fault, module, batch):
 
 
 def task(width=32):
-    """Random rows in five classes, for a model with BatchNorm."""
-    noise = torch.Generator().manual_seed(0)
-    x, y = torch.randn(2000, 20, generator=noise), torch.randint(5, (2000,), generator=noise)
+    """Create a task with random samples in five classes and a model with BatchNorm."""
+    generator = torch.Generator().manual_seed(0)
+    x = torch.randn(2000, 20, generator=generator)
+    y = torch.randint(5, (2000,), generator=generator)
     model = torch.nn.Sequential(
         torch.nn.Linear(20, width), torch.nn.BatchNorm1d(width), torch.nn.ReLU(), torch.nn.Linear(width, 5)
     )

@@ -1,6 +1,7 @@
-"""Scripts in processes that are copied from one which has imported torch: that saves seconds for each."""
+"""Subprocesses forked from a server that has already imported PyTorch, which saves seconds per process."""
 
 import importlib
+import multiprocessing.forkserver
 import os
 import signal
 import subprocess
@@ -10,64 +11,79 @@ from pathlib import Path
 
 import torch
 
-from minilayup.runtime.engines.spawning import context_of
+from minilayup.runtime.engines.spawning import get_context
+
+
+def start_forkserver():
+    """Start the forkserver, unless it is running, and preload what each DDP worker would spend seconds importing."""
+    multiprocessing.forkserver.set_forkserver_preload(["minilayup.runtime.engines.worker", "torch._dynamo"])
+    multiprocessing.forkserver.ensure_running()
 
 
 class Forked:
-    """A script's ``main(*arguments)`` in a process of its own; used like a ``subprocess.Popen`` with pipes.
+    """A function call in a separate process, with the interface of a ``subprocess.Popen`` that captures its output.
 
     Args:
-        module: the script's name, without .py; it lies beside this file.
-        environment: what is set in the process beside what it has.
-        entry: another function than ``main``.
+        module: Importable name of the module that defines the function.
+        arguments: Positional arguments of the function.
+        environment: Additional environment variables.
+        entry: Name of the function.
     """
 
     def __init__(self, module, arguments, environment, entry="main"):
-        context = context_of("forkserver")
         self._folder = tempfile.TemporaryDirectory(prefix="forked-")
-        self._said = [Path(self._folder.name) / name for name in ("out", "err")]
-        self._process = context.Process(target=run, args=(module, entry, arguments, environment, self._said))
+        self._stdout = Path(self._folder.name) / "out"
+        self._stderr = Path(self._folder.name) / "err"
+
+        start_forkserver()
+        self._process = get_context("forkserver").Process(
+            target=_run, args=(module, entry, arguments, environment, [self._stdout, self._stderr])
+        )
         self._process.start()
         self.pid = self._process.pid
 
     @property
     def returncode(self):
-        """The exit code, negative for a signal; None while the process runs."""
+        """The exit code, which is negative after a signal and None while the process runs."""
         return self._process.exitcode
 
     def communicate(self, timeout):
-        """Wait for the end; standard output and standard error."""
+        """Wait up to ``timeout`` seconds for the process to exit, and return its stdout and stderr."""
         self._process.join(timeout)
         if self.returncode is None:
             raise subprocess.TimeoutExpired(self._process.name, timeout)
-        return [path.read_text(encoding="utf-8") if path.exists() else "" for path in self._said]
+        return [_read(self._stdout), _read(self._stderr)]
 
     def wait_for(self, text):
-        """Wait until it has printed something."""
-        while self.returncode is None and not (self._said[0].exists() and text in self._said[0].read_text()):
+        """Wait until the process has printed ``text`` or exited."""
+        while self.returncode is None and text not in _read(self._stdout):
             self._process.join(0.01)
 
     def send_signal(self, number):
-        """Send a signal."""
+        """Send a signal to the process."""
         os.kill(self.pid, number)
 
     def kill(self):
-        """End it, if it has not ended."""
+        """Kill the process if it is still running."""
         self._process.kill()
 
     def wait(self):
-        """Wait for the end."""
+        """Wait for the process to exit, and delete its captured output."""
         self._process.join()
         self._folder.cleanup()
 
 
-def run(module, entry, arguments, environment, said):
-    """Entry of the process."""
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # who starts things in the background may ignore it
+def _read(path):
+    return path.read_text(encoding="utf-8") if path.exists() else ""
+
+
+def _run(module, entry, arguments, environment, output_paths):
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job may have inherited an ignored SIGINT
     os.environ.update(environment)
-    torch.set_num_threads(int(environment.get("OMP_NUM_THREADS", 1)))  # torch has read the variable before
-    for stream, path in zip((sys.stdout, sys.stderr), said):
+    torch.set_num_threads(int(environment.get("OMP_NUM_THREADS", 1)))  # PyTorch has already read the variable
+    for stream, path in zip((sys.stdout, sys.stderr), output_paths):
         stream.flush()
         os.dup2(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), stream.fileno())
+
     getattr(importlib.import_module(module), entry)(*arguments)
     sys.stdout.flush()

@@ -1,28 +1,35 @@
-"""make soak: runs that start and stop in a row, with random faults; afterwards nothing of them may be left.
+"""Soak test: start and stop many runs with random faults, and check that they leak no resources.
 
-python tests/soak.py [runs of each engine] [seed]
+Usage: ``make soak``, or ``python tests/support/soak.py [runs per engine] [seed]``.
 """
 
 import gc
-import glob
 import multiprocessing.util
 import os
 import random
 import signal
 import sys
 import tempfile
-import threading
 import time
 from collections import Counter
 from functools import partial
 
 import fault_task
+from fault_run import list_resources
 
 import minilayup as lu
 
 METHODS = [
-    *(lu.SGD(), lu.SyncSGD(2), lu.Hogwild(2), lu.PDASGD(1, 1), lu.LayUp(2), lu.LayUp(2, exchange="push-sum")),
-    *(lu.GoSGD(2, 0.5), lu.CO2(2, steps=4), lu.SGP(2, late=2), lu.LAPSGD(2, trainers=1, steps=4)),
+    lu.SGD(),
+    lu.SyncSGD(2),
+    lu.Hogwild(2),
+    lu.PDASGD(1, 1),
+    lu.LayUp(2),
+    lu.LayUp(2, exchange="push-sum"),
+    lu.GoSGD(2, 0.5),
+    lu.CO2(2, steps=4),
+    lu.SGP(2, late=2),
+    lu.LAPSGD(2, trainers=1, steps=4),
 ]
 FAULTS = {
     "threads": ["none", "stop", "exception", "sigint", "nan"],
@@ -31,67 +38,72 @@ FAULTS = {
 }
 
 
-def left_over():
-    """What a run may leave: shared memory, folders, threads, processes, open files."""
-    return {
-        "shared memory": sorted(os.listdir("/dev/shm")),
-        "folders": sorted(glob.glob(os.path.join(tempfile.gettempdir(), "minilayup-*"))),
-        "threads": [t.name for t in threading.enumerate() if t is not threading.main_thread()],
-        "processes": [p.name for p in multiprocessing.active_children()],
-    }
+def run_once(engine, fault, rng):
+    """Train a random method with a fault, and return "finished" or the name of the exception."""
+    method = rng.choice(METHODS)
+    # Long runs are needed only so that a fault strikes in the middle of training.
+    samples = rng.choice([64, 640, 6_400] if fault == "none" else [64, 6_400, 64_000])
+    has_interrupted = False
 
-
-def one(engine, fault, source):
-    """One run; returns how it ended."""
-    method = source.choice(METHODS)
-    sent = []
-
-    def watch(run):
-        if run.seconds < 0.02:
+    def inject_fault(watch):
+        nonlocal has_interrupted
+        if watch.seconds < 0.02:
             return
         if fault == "stop":
-            run.stop()
-        elif fault == "sigint" and not sent:
-            sent.append(True)
+            watch.stop()
+        elif fault == "sigint" and not has_interrupted:
+            has_interrupted = True
             os.kill(os.getpid(), signal.SIGINT)
-        for process in multiprocessing.active_children():
-            if fault == "kill" and process.name.endswith("-0"):
-                os.kill(process.pid, signal.SIGKILL)
+        elif fault == "kill":
+            for process in multiprocessing.active_children():
+                if process.name == "minilayup-0":
+                    process.kill()
 
     task = fault_task.task()
     if fault in ("exception", "nan"):
-        task.loss = partial(fault_task.failing, fault)
+        task.loss = partial(fault_task.fail_on_some_batches, fault)
     try:
-        lu.train(task, method, samples=source.choice([64, 6_400, 64_000]), engine=engine, watch=watch, progress=False)
-        return "end"
+        lu.train(task, method, samples=samples, engine=engine, watch=inject_fault, progress=False)
     except (Exception, KeyboardInterrupt) as error:
         return type(error).__name__
+    return "finished"
+
+
+def count_open_files():
+    gc.collect()  # runs contain reference cycles
+    return len(os.listdir("/proc/self/fd"))
 
 
 def main(runs=200, seed=0):
-    source, ends = random.Random(seed), Counter()
     for engine in FAULTS:
-        one(engine, "none", random.Random(0))  # what the first run imports and opens for good
-    before, files = left_over(), len(os.listdir("/proc/self/fd"))
+        run_once(engine, "none", random.Random(0))  # a first run imports modules and opens files permanently
+    resources = list_resources()
+    open_files = count_open_files()
+    gc.freeze()  # otherwise each run of the process engine scans all imported modules for garbage
+
+    rng = random.Random(seed)
+    outcomes = Counter()
     for engine, faults in FAULTS.items():
         start = time.perf_counter()
-        for run in range(runs):
-            fault = source.choice(faults)
-            ends[engine, fault, one(engine, fault, source)] += 1
-            after = left_over()
-            assert after == before, f"run {run} of {engine} with fault {fault} left {after}"
+        for index in range(runs):
+            fault = rng.choice(faults)
+            outcomes[engine, fault, run_once(engine, fault, rng)] += 1
+            changed = list_resources() ^ resources
+            assert not changed, f"Run {index} on {engine} with fault {fault} leaked or removed {changed}."
         print(f"{engine}: {runs} runs in {time.perf_counter() - start:.0f} s")
-    gc.collect()  # a run is a cycle of objects
-    grown = len(os.listdir("/proc/self/fd")) - files
-    assert grown < 20, f"{grown} files are still open"
-    for (engine, fault, end), count in sorted(ends.items()):
-        print(f"  {engine:<10} {fault:<10} -> {end:<18} {count}")
-    unexpected = {end for _, fault, end in ends if fault == "none"} - {"end"}
-    assert not unexpected, unexpected
+
+    leaked_files = count_open_files() - open_files
+    assert leaked_files < 20, f"{leaked_files} files are still open."
+
+    for (engine, fault, outcome), count in sorted(outcomes.items()):
+        print(f"  {engine:<10} {fault:<10} -> {outcome:<18} {count}")
+    unexpected = {outcome for _, fault, outcome in outcomes if fault == "none"} - {"finished"}
+    assert not unexpected, f"Runs without a fault raised {unexpected}."
 
 
 if __name__ == "__main__":
+    # A private temporary directory hides unrelated runs. The directory of multiprocessing must outlive it.
+    multiprocessing.util.get_temp_dir()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-        multiprocessing.util.get_temp_dir()  # its own, which it removes last of all: elsewhere
-        tempfile.tempdir = folder  # somebody else's runs have their folders where they would be
+        tempfile.tempdir = folder
         main(*map(int, sys.argv[1:]))

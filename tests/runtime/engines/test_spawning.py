@@ -1,0 +1,106 @@
+"""Starting worker processes from scripts and notebooks, and the errors for unmet prerequisites."""
+
+import subprocess
+import sys
+from types import ModuleType
+
+import fault_task
+import pytest
+import torch
+
+import minilayup as lu
+from minilayup.errors import ArgumentError
+from minilayup.runtime.engines.spawning import suggest_startup_fixes
+
+LIBRARY_MODEL_SCRIPT = """
+import minilayup as lu
+
+print(lu.train(lu.tasks.quadratic(), lu.LayUp(2), samples=640, engine="processes").samples)
+"""
+
+CUSTOM_MODEL_SCRIPT = """
+import torch
+import minilayup as lu
+
+class Net(torch.nn.Linear):
+    pass
+
+if __name__ == "__main__":
+    data = (torch.randn(64, 5), torch.randint(3, (64,)))
+    task = lu.Task(lambda: Net(5, 3), data, data, lu.tasks.classification_loss)
+    print(lu.train(task, lu.LayUp(2), samples=64, batch_size=8, engine="processes", progress=False).samples)
+"""
+
+
+def train_in_processes(task):
+    return lu.train(task, lu.LayUp(2), samples=80, batch_size=8, engine="processes", progress=False)
+
+
+def run_script(source, folder):
+    """Run a script in a new interpreter and return its last line of output, with stderr following stdout."""
+    (folder / "script.py").write_text(source, encoding="utf-8")
+    process = subprocess.run([sys.executable, "script.py"], cwd=folder, capture_output=True, text=True, timeout=100)
+    return (process.stdout + process.stderr).splitlines()[-1]
+
+
+@pytest.mark.slow
+def test_script_with_a_library_model_needs_no_main_guard(tmp_path):
+    assert run_script(LIBRARY_MODEL_SCRIPT, tmp_path) == "640"
+
+
+@pytest.mark.slow
+def test_model_defined_in_a_guarded_script_trains(tmp_path):
+    assert run_script(CUSTOM_MODEL_SCRIPT, tmp_path) == "64"
+
+
+@pytest.mark.slow
+def test_model_defined_in_an_unguarded_script_suggests_a_main_guard(tmp_path):
+    source = CUSTOM_MODEL_SCRIPT.replace('__name__ == "__main__"', "True").replace("LayUp", "SyncSGD")
+    last_line = run_script(source, tmp_path)
+    assert "WorkerLost" in last_line
+    assert 'if __name__ == "__main__":' in last_line
+
+
+def test_model_defined_in_a_notebook_is_rejected(monkeypatch):
+    notebook = ModuleType("__main__")  # like a kernel's main module, it has no __file__
+    monkeypatch.setitem(sys.modules, "__main__", notebook)
+    with pytest.raises(ArgumentError, match=r"model is defined in the notebook.*%%writefile"):
+        exec(CUSTOM_MODEL_SCRIPT, vars(notebook))
+
+
+def test_unpicklable_loss_is_rejected():
+    task = fault_task.task()
+    task.loss = lambda module, batch: module(batch[0]).square().mean()
+    with pytest.raises(ArgumentError, match=r"loss cannot be sent.*separate file"):
+        train_in_processes(task)
+
+
+def test_windows_error_suggests_an_alternative(monkeypatch):
+    monkeypatch.setitem(sys.modules, "fcntl", None)
+    with pytest.raises(ArgumentError, match=r"Linux or macOS.*engine='threads'"):
+        train_in_processes(fault_task.task())
+    with pytest.raises(ArgumentError, match=r"Linux or macOS.*lu\.layerwise"):
+        lu.launch(torch.sum, 2)
+
+
+def test_data_that_exceeds_shared_memory_gets_an_explanation(monkeypatch):
+    share = torch.UntypedStorage._share_fd_cpu_
+
+    def share_with_limit(storage):
+        if storage.nbytes() > 50_000:  # the weights fit, but the dataset does not
+            raise RuntimeError("unable to allocate shared memory(shm) for file </torch_1_2_3>: No space left on device")
+        return share(storage)
+
+    monkeypatch.setattr(torch.UntypedStorage, "_share_fd_cpu_", share_with_limit)
+    with pytest.raises(ArgumentError, match=r"shared memory.*--shm-size=1g.*engine='threads'"):
+        train_in_processes(fault_task.task())
+    with pytest.raises(ArgumentError, match=r"shared memory.*--shm-size=1g.*load the data inside"):
+        lu.launch(torch.sum, 2, torch.zeros(20_000))
+
+
+def test_expandable_segments_hint_appears_only_with_cuda(monkeypatch):
+    monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", "max_split_size_mb:64,expandable_segments:True")
+    assert suggest_startup_fixes(imports_main=False) == ""
+
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+    assert "expandable_segments" in suggest_startup_fixes(imports_main=False)
