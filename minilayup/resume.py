@@ -19,7 +19,7 @@ from .runtime.checkpoint.file import read
 from .runtime.engines.devices import check_devices
 from .runtime.engines.in_process import Virtual
 from .runtime.engines.watch import Watch
-from .runtime.gpu.formats import model_pixel_by_pixel
+from .runtime.gpu.formats import model_to_channels_last
 from .runtime.results.result import Result
 from .runtime.results.serialization import machine_info
 from .task import Task
@@ -97,7 +97,7 @@ def resume(
     plan = deserialize_plan(
         config,
         task=task,
-        model=model_pixel_by_pixel(model) if config["channels_last"] else model,
+        model=model_to_channels_last(model) if config["channels_last"] else model,
         devices=torch_devices,
         samples=samples,
         seconds=seconds,

@@ -18,14 +18,14 @@ from .plan import Plan
 from .rules import Rule, Schedule
 from .runtime.checkpoint.config import summarize_plan
 from .runtime.engines.devices import check_devices
-from .runtime.engines.in_process import Threads, Virtual, run_here
+from .runtime.engines.in_process import Threads, Virtual, run_in_threads
 from .runtime.engines.preflight import check_formats, check_model
 from .runtime.engines.process_state import seeded
 from .runtime.engines.processes import Processes, run_in_processes
 from .runtime.engines.segments import run_segments
 from .runtime.engines.watch import Watch
-from .runtime.gpu.formats import backward_weights, model_pixel_by_pixel
-from .runtime.gpu.streams import give_back
+from .runtime.gpu.formats import backward_weights, model_to_channels_last
+from .runtime.gpu.streams import release_gpu_memory
 from .runtime.multinode.engine import Torchrun, run_on_hosts
 from .runtime.results.result import Result
 from .runtime.results.serialization import machine_info
@@ -142,7 +142,7 @@ def train(
     plan = Plan(
         task=task,
         method=method,
-        model=model_pixel_by_pixel(model) if channels_last else model,
+        model=model_to_channels_last(model) if channels_last else model,
         rule=rule,
         schedule=schedule,
         samples=samples,
@@ -219,10 +219,10 @@ def run_plan(
             if isinstance(engine, Processes):
                 run_segment = partial(run_in_processes, plan, engine, progress, watch)
             else:
-                run_segment = partial(run_here, plan, engine, progress, watch)
+                run_segment = partial(run_in_threads, plan, engine, progress, watch)
             result = run_segments(plan, repr(engine), settings, run_segment, path, save_every, state)
 
-    give_back(plan.devices)
+    release_gpu_memory(plan.devices)
     return result
 
 

@@ -499,7 +499,7 @@ def test_transformers_style_outputs_are_handled():
 def test_progress_is_printed_as_lines_without_a_terminal(monkeypatch, capsys):
     now = [0.0]
     monkeypatch.setattr(progress, "time", SimpleNamespace(perf_counter=lambda: now[0]))
-    bar = progress.bar(1000, "samples", "LayUp")
+    bar = progress.progress_bar(1000, "samples", "LayUp")
     for seconds in range(0, 601, 10):
         now[0] = float(seconds)
         bar.update(10)
@@ -508,4 +508,4 @@ def test_progress_is_printed_as_lines_without_a_terminal(monkeypatch, capsys):
     lines = capsys.readouterr().err.splitlines()
     assert lines[0] == "LayUp: 40 of 1,000 samples after 30 s, about 720 s left"
     assert 10 < len(lines) < 20
-    assert progress.bar(1000, "samples", "LayUp", show=False).disable
+    assert progress.progress_bar(1000, "samples", "LayUp", show=False).disable

@@ -21,9 +21,9 @@ from ...data.batches import describe_batch, tensors, to_device
 from ...errors import ArgumentError, check_type, choose, number, positive_int
 from ...rules import Rule
 from ...task import Task
-from ..gpu.formats import NUMBERS, autocasting
+from ..gpu.formats import AUTOCAST_DTYPES, autocasting
 from ..results.score import call_metric, device_of, eval_mode, score_batch, split_indices
-from .process_state import undisturbed
+from .process_state import preserve_global_state
 
 
 def check_rule(rule: Any) -> None:
@@ -72,7 +72,7 @@ def check_seeds(seeds: int | Sequence[int]) -> tuple[int, ...]:
 def check_formats(autocast: str | None, channels_last: bool) -> None:
     """Check that ``autocast`` is None or names a supported dtype, and that ``channels_last`` is a boolean."""
     if autocast is not None:
-        choose("autocast", autocast, NUMBERS)
+        choose("autocast", autocast, AUTOCAST_DTYPES)
     check_type("channels_last", channels_last, bool, "True or False")
 
 
@@ -309,7 +309,7 @@ def _trial_call(description: str, batch: Any, device: torch.device) -> Iterator[
     The exception is annotated rather than wrapped, because its traceback points to the user's code.
     """
     try:
-        with undisturbed([device]):
+        with preserve_global_state([device]):
             yield
     except Exception as error:
         if hasattr(error, "add_note"):  # Python 3.11 and later.
