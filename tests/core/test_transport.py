@@ -1,0 +1,25 @@
+"""Accounting of delivered messages."""
+
+import random
+
+import pytest
+from minilayup.threads import Program
+
+from minilayup.transport import Link
+from tests.core.gossip_simulation import GossipSimulation
+
+
+@pytest.mark.parametrize("link", [None, Link(latency=0.1)])
+@pytest.mark.parametrize(
+    "exchange, sides", [("average", 2), ("push-sum", 1), ("relaxed", 1), ("increment", 1), ("inbox", 1)]
+)
+def test_merge_increments_version_and_counters(exchange, sides, link):
+    gossip = GossipSimulation(exchange, 2, link=link)
+    sender, receiver = gossip.replicas
+    gossip.clock.run([Program(0, lambda: gossip.transport.put(sender, receiver, 1, 0, random.Random(0)))])
+    assert [layer.version for layer in receiver.layers] == [0, int(exchange != "inbox")]
+    gossip.transport.take(receiver, 0)
+    assert [layer.version for layer in receiver.layers] == [0, 1]
+    assert [layer.version for layer in sender.layers] == [0, sides - 1]
+    assert sum(gossip.transport.merges) == sides
+    assert sum(gossip.transport.bytes) == sides * sender.layers[1].flat.nbytes

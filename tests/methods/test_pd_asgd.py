@@ -1,0 +1,30 @@
+"""Staleness from decoupled forward and backward passes."""
+
+import torch
+
+import minilayup as lu
+from minilayup.rules import SGD
+from tests.core.reference import (
+    BATCH,
+    SEED,
+    STEPS,
+    make_task,
+    reference_weights,
+)
+
+
+def test_two_views_cause_staleness_of_one():
+    """With a second view, the next batch reads the weights before the current batch has updated them."""
+    task = make_task("mlp")
+    result = lu.train(
+        task,
+        lu.PDASGD(1, 1, slack=0),
+        samples=STEPS * BATCH,
+        batch_size=BATCH,
+        rule=SGD(0.1),
+        seed=SEED,
+        engine=lu.Virtual(jitter=0),
+        progress=False,
+    )
+    assert result.trace.max_staleness() == 1
+    assert not torch.equal(result.model.state_dict()["1.weight"], reference_weights("mlp", "plain")["1.weight"])
