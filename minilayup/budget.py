@@ -191,7 +191,3 @@ class RankBudget(Budget):
         """Add batches that another rank has taken to the total."""
         with self._lock:
             self._taken[0] += batches
-
-
-# Class-level defaults, which the aliases of renamed instance attributes require.
-Budget.segment_end = None  # type: ignore

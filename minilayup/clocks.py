@@ -262,7 +262,3 @@ class VirtualClock(Clock):
                 if waiting:
                     return waiting.popleft()
         return None
-
-
-# Class-level defaults, which the aliases of renamed instance attributes require.
-RealClock.rng_state = None  # type: ignore

@@ -183,7 +183,3 @@ class FileLock:
 
     def __del__(self) -> None:
         os.close(self._file)
-
-
-# Class-level defaults, which the aliases of renamed instance attributes require.
-Memory.buffers = None  # type: ignore

@@ -230,7 +230,3 @@ class Replica:
     def buffers(self) -> list[Tensor]:
         """Return the module's buffers and frozen parameters, which all views of this replica share."""
         return non_trainable_tensors(self.module)
-
-
-# Class-level defaults, which the aliases of renamed instance attributes require.
-Replica.layer_spec = None  # type: ignore

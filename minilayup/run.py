@@ -39,7 +39,10 @@ class Diverged(RuntimeError):
 
 @dataclass(frozen=True, match_args=False)  # Makes the fields read-only, so that a frozen dataclass conforms.
 class RunConfig(Protocol):
-    """The fields of `minilayup.plan.Plan` that a run reads. Plans and methods depend on `Run`, not the reverse."""
+    """The fields of `minilayup.plan.Plan` that a run and its method read.
+
+    This is a protocol because `Plan` depends on `Method`, which depends on `Run`.
+    """
 
     method: Any
     task: Task
@@ -50,7 +53,9 @@ class RunConfig(Protocol):
     layers: str | list[str]
     seed: int
     shuffle: bool
+    batch_size: int
     micro_batches: int
+    autocast: str | None
 
 
 class Run:
@@ -145,7 +150,7 @@ class Run:
     # Replicas, views and method state
 
     def replica(self, worker: int = 0) -> Replica:
-        """Create a worker's replica and its optimizer state. All replicas start from the same weights."""
+        """Create a worker's replica, with the run's initial weights and a new optimizer state. Call in worker order."""
         model = copy.deepcopy(self.model)
         replica = Replica(
             model, worker, writers=self.writers, layers=self.layers, device=self.device(worker), memory=self.memory
@@ -407,12 +412,3 @@ class Run:
             self._samples[0] += batches * self.budget.batch_size
             self._updates[0] += 1
         self.on_progress()
-
-
-# Class-level defaults, which the aliases of renamed instance attributes require.
-Run.on_progress = None  # type: ignore
-Run.collectives = None  # type: ignore
-Run.counter_lock = None  # type: ignore
-Run.is_lost = None  # type: ignore
-Run.failures = None  # type: ignore
-Run.heartbeats = None  # type: ignore

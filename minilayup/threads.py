@@ -294,8 +294,3 @@ class Clock:
             self._on_program_end()
         if self._alive == 0:
             self._done.set()
-
-
-# Class-level defaults, which the aliases of renamed instance attributes require.
-Program.rng_state = None  # type: ignore
-Clock.thread_local = None  # type: ignore

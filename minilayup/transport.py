@@ -182,7 +182,3 @@ class LinkTransport(Transport):
         assert self.link is not None
         drop = self.exchange.returned if self.link.lost == "returned" else self.exchange.lost
         drop(mine.worker, theirs.worker, mine.layers[layer], message)
-
-
-# Class-level defaults, which the aliases of renamed instance attributes require.
-LinkTransport._delivery_writer = None  # type: ignore

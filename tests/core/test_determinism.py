@@ -89,11 +89,17 @@ def print_fingerprints():
     print(json.dumps({name: fingerprint(name) for name in CASES}))
 
 
-def test_run_repeats_in_the_same_process():
-    expected = {name: expected_fingerprint(name) for name in CASES}
+QUICK_CASES = ["sync", "hogwild, layer", "pd", "layup, average", "layup, push-sum"]
+
+
+@pytest.mark.parametrize(
+    "names", [pytest.param(QUICK_CASES, id="main methods"), pytest.param(list(CASES), id="all", marks=pytest.mark.slow)]
+)
+def test_run_repeats_in_the_same_process(names):
+    expected = {name: expected_fingerprint(name) for name in names}
     torch.manual_seed(99)  # The global RNG state must not matter.
     torch.rand(7)
-    assert {name: fingerprint(name) for name in reversed(CASES)} == expected
+    assert {name: fingerprint(name) for name in reversed(names)} == expected
 
 
 @pytest.mark.slow

@@ -86,7 +86,7 @@ def test_conservation_holds_on_every_topology(exchange, graph, link, seed, sends
 
 
 @pytest.mark.parametrize("link", [slow_case("immediate"), slow_case("latency"), "loss, returned"])
-@pytest.mark.parametrize("graph", GRAPHS)
+@pytest.mark.parametrize("graph", [name if name in ("complete", "ring") else slow_case(name) for name in GRAPHS])
 @pytest.mark.parametrize("exchange", ["average", "push-sum", "relaxed"])
 def test_gossip_without_updates_reaches_consensus(exchange, graph, link):
     gossip = GossipSimulation(exchange, 5, GRAPHS[graph], LINKS[link])

@@ -15,9 +15,9 @@ import minilayup as lu
 from minilayup import one_page, one_page_bll, one_page_pd_asgd
 from minilayup.data import Stream
 from minilayup.methods.blockwise.bll import feedback_layer
-from minilayup.methods.blockwise.partition import cut
+from minilayup.methods.blockwise.partition import partition_model
 from minilayup.runtime.engines.process_state import seeded
-from tests.core.common import run_isolated
+from tests.core.common import run_isolated, slow_case
 
 ROOT = Path(__file__).parents[2]
 LR = 0.05
@@ -132,7 +132,7 @@ def train_with_library(task, method, slow):
 
 
 @pytest.mark.parametrize("slow", [{}, {0: 4.0}], ids=["equal", "straggler"])
-@pytest.mark.parametrize("workers", [1, 2, 4])
+@pytest.mark.parametrize("workers", [1, 2, slow_case(4)])
 def test_layup_script_matches_library(task, workers, slow, monkeypatch):
     clock = lu.VirtualClock()
     monkeypatch.setattr(one_page, "ThreadPoolExecutor", make_pool_type(clock))
@@ -143,7 +143,7 @@ def test_layup_script_matches_library(task, workers, slow, monkeypatch):
 
 
 @pytest.mark.parametrize("slow", [{}, {0: 4.0}], ids=["equal", "straggler"])
-@pytest.mark.parametrize(("forwards", "backwards"), [(1, 1), (1, 2), (2, 3)])
+@pytest.mark.parametrize(("forwards", "backwards"), [slow_case(1, 1), (1, 2), slow_case(2, 3)])
 def test_pd_asgd_script_matches_library(task, forwards, backwards, slow, monkeypatch):
     clock = lu.VirtualClock()
     model = make_model(task)
@@ -162,7 +162,7 @@ def test_bll_script_matches_library(task, blocks):
     """The script runs on real threads here, because its result does not depend on their interleaving."""
     model = make_model(task)
     feedback = []
-    parts = [block.of(model) for block in cut(model, blocks)]
+    parts = [block.extract(model) for block in partition_model(model, blocks)]
     for k, part in enumerate(parts[:-1]):
         with seeded(k):
             feedback.append(feedback_layer(10, part[-2].out_features))

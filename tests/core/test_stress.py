@@ -84,7 +84,7 @@ def test_shared_replica_applies_every_gradient_once(name, batches):
     assert counts["after"] < counts["before"]
 
 
-@pytest.mark.parametrize("name, batches", [slow_case("layup", 2_000), ("layup, by layer, over a link", 1_000)])
+@pytest.mark.parametrize("name, batches", [slow_case("layup", 2_000), slow_case("layup, by layer, over a link", 1_000)])
 def test_replicas_apply_every_gradient_and_merge_once(name, batches):
     counts = run_case(name, batches)
     assert counts["updates"] == sum(counts["by replica"]) == batches

@@ -34,7 +34,7 @@ def test_single_worker_matches_torch_optim(rule, method, engine):
 @pytest.mark.parametrize(
     "method, engine",
     [
-        (method, engine) if method in ("layup", "pd-stashed") else slow_case(method, engine)
+        (method, engine) if (method, engine) == ("layup", "threads") else slow_case(method, engine)
         for method, engine in METHODS_AND_ENGINES
     ],
 )
