@@ -1,71 +1,78 @@
-# minilayup's daily commands. All they need is Python 3.10 or newer: the first one makes its own environment in .venv.
+# Requires Python 3.10 or later. Each target installs what it needs into .venv.
 #
-#   make race PYTHON=python3.12     PYTHON is the interpreter that .venv is made with
-#   make test ARGS="-k hooks -x"    ARGS is handed on
+#   make race PYTHON=python3.12     PYTHON is the interpreter that creates .venv
+#   make test ARGS="-k hooks -x"    ARGS is passed to the command
 
 PYTHON ?= python3
 ARGS   ?=
 
-VENV := .venv
-PY   := $(VENV)/bin/python
+VENV     := .venv
+PY       := $(VENV)/bin/python
+PARALLEL := --numprocesses auto --maxprocesses 4 --dist worksteal
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
+# The tests start many interpreters, each of which would otherwise compile the package again.
+unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help race lab test test-gpu test-browser test-grading test-hosts soak lint figures site results bench clean environment
+.PHONY: help race lab test test-all test-slow test-gpu test-browser test-grading test-hosts soak
+.PHONY: lint figures site results bench clean environment
 .NOTPARALLEL:
 
-help: ## this list
+help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' Makefile
 
-race: $(VENV)/.run ## the methods side by side on real data: a table and report.html
+race: $(VENV)/.run ## compare the methods with and without a straggler, and write a report
 	@echo "Loading PyTorch ..."
 	@$(PY) -m minilayup race $(ARGS)
 
-lab: $(VENV)/.lab ## the notebooks, in JupyterLab
+lab: $(VENV)/.lab ## open the lessons in JupyterLab
 	@$(PY) -m minilayup lab $(ARGS)
 
-test: $(VENV)/.dev ## the tests
-	@$(PY) -m pytest --numprocesses auto --maxprocesses 4 --dist worksteal $(ARGS)
+test: $(VENV)/.dev ## run the quick test suite (under 5 minutes on two cores)
+	@$(PY) -m pytest $(PARALLEL) -m "not (slow or browser or grading or hosts)" --ignore tests/gpu $(ARGS)
 
-test-gpu: $(VENV)/.dev ## the tests for GPUs, on two pretended ones; needs g++ (on real ones: pytest tests/gpu)
-	@pretended=$$($(PY) tests/pretend_gpu/build.py) \
-	  && PYTHONPATH=$$pretended $(PY) -m pytest --numprocesses auto --maxprocesses 4 --dist worksteal -rs tests/gpu $(ARGS)
+test-all: test-slow test-gpu test-browser test-grading test-hosts soak ## run everything that make test leaves out
 
-test-browser: $(VENV)/.browser ## the notebooks in a real JupyterLab; needs Chromium (on Debian: apt install chromium)
+test-slow: $(VENV)/.dev ## run the tests marked slow
+	@$(PY) -m pytest $(PARALLEL) -m slow --ignore tests/gpu $(ARGS)
+
+test-gpu: $(VENV)/.dev ## test on two simulated GPUs; needs g++ (on real GPUs: pytest tests/gpu)
+	@backend=$$($(PY) tests/pretend_gpu/build.py) && PYTHONPATH=$$backend $(PY) -m pytest $(PARALLEL) -rs tests/gpu $(ARGS)
+
+test-browser: $(VENV)/.browser ## test the notebooks in JupyterLab; needs Chromium (Debian: apt install chromium)
 	@$(PY) -m pytest -m browser -rs tests/course/browser $(ARGS)
 
-test-grading: $(VENV)/.dev ## the grader, on notebooks of all lessons
-	@$(PY) -m pytest -m grading --numprocesses auto --maxprocesses 2 --dist worksteal -rs tests/course/grading $(ARGS)
+test-grading: $(VENV)/.dev ## test the grader on submissions for every lesson
+	@$(PY) -m pytest $(PARALLEL) --maxprocesses 2 -m grading -rs tests/course/grading $(ARGS)
 
-test-hosts: $(VENV)/.dev ## torchrun on three hosts; needs Linux, root and ip (on Debian: apt install iproute2)
+test-hosts: $(VENV)/.dev ## test torchrun on three hosts; needs Linux, root and ip (Debian: apt install iproute2)
 	@$(PY) -m pytest -m hosts -rs tests/runtime/multinode $(ARGS)
 
-soak: $(VENV)/.dev ## runs that start and stop in a row, with random faults: nothing may be left (a few minutes)
+soak: $(VENV)/.dev ## repeat runs with random faults and check for leaks
 	@$(PY) tests/support/soak.py $(ARGS)
 	@$(PY) tests/support/soak_ranks.py
 
-lint: $(VENV)/.dev ## style, layout and types
+lint: $(VENV)/.dev ## check style, formatting and types
 	$(PY) -m ruff check
 	$(PY) -m ruff format --check
 	$(PY) -m mypy
 
-figures: $(VENV)/.lab ## each lesson's static picture, and the stored numbers in its prose
+figures: $(VENV)/.lab ## update each lesson's static image and the measurements quoted in its text
 	@$(PY) bench/figures.py
 
-site: $(VENV)/.run ## the lessons as web pages, in site/: to read and to play with, without a kernel
+site: $(VENV)/.run ## build the lessons as interactive web pages in site/
 	@$(PY) -m minilayup course site site $(ARGS)
 
-results: $(VENV)/.lab ## measure again what the lessons say (about an hour)
+results: $(VENV)/.lab ## repeat the measurements that the lessons quote (about an hour)
 	@for lesson in bench/lessons/lesson_*.py; do $(PY) $$lesson || exit 1; done
 
-bench: $(VENV)/.run ## the performance figures
+bench: $(VENV)/.run ## run the benchmarks
 	@$(PY) -m minilayup bench $(ARGS)
 
-clean: ## remove what the tools leave behind; the environment stays (rm -r .venv removes it)
+clean: ## remove build output and caches, but not .venv
 	rm -rf build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -path ./$(VENV) -prune -o -type d -name __pycache__ -exec rm -rf {} +
 
-# One stamp for each set of packages, written when its installation is complete and out of date when pyproject.toml
-# changes. A larger set contains the smaller ones.
+# One stamp file per set of packages, written after a complete installation. Each set includes the previous ones.
 $(VENV)/.run: pyproject.toml
 	$(call install,.)
 	@touch $(VENV)/.run
@@ -82,35 +89,35 @@ $(VENV)/.browser: pyproject.toml
 	$(call install,.[browser])
 	@touch $(VENV)/.run $(VENV)/.lab $(VENV)/.dev $(VENV)/.browser
 
-# pip takes a package for installed even if it was stopped in the middle of it. So .unfinished stands in the environment
-# while pip works, and an environment in which it still stands is made anew.
+# pip treats a partially installed package as installed. The file .unfinished marks an interrupted installation, so that
+# the next call recreates the environment.
 define install
-	@$(whole) || $(MAKE) --no-print-directory environment
+	@$(is_complete) || $(MAKE) --no-print-directory environment
 	@touch $(VENV)/.unfinished
-	@echo "Installing minilayup and what it needs into $(VENV). The first time takes minutes: PyTorch is large."
-	@trap 'echo; echo "Interrupted. The same command begins again; what pip has fetched as a whole is kept."; exit 130' INT; \
-	  { $(PY) -m pip install -e "$(1)"; echo "ended $$?"; } 2>&1 | tee $(VENV)/pip.log | $(listen) \
-	  || { echo; cat $(VENV)/pip.log; echo "The installation failed; pip says why above."; exit 1; }
+	@echo "Installing minilayup and its dependencies into $(VENV). The first time takes minutes because PyTorch is large."
+	@trap 'echo; echo "Interrupted. Run the same command to retry; completed downloads are cached."; exit 130' INT; \
+	  { $(PY) -m pip install -e "$(1)"; echo "ended $$?"; } 2>&1 | tee $(VENV)/pip.log | $(show_progress) \
+	  || { echo; cat $(VENV)/pip.log; echo "The installation failed. See the pip output above."; exit 1; }
 	@rm $(VENV)/.unfinished
 endef
 
-# Of what pip says, a dot for each package, files of 100 MB and more, and the unpacking. Its last line is how it has ended.
-define listen
+# Condense pip's output to a dot per package and the downloads of 100 MB or more. The last input line has its exit code.
+define show_progress
 while read -r word rest; do case "$$word $$rest" in \
   "ended "*) exit $$rest ;; \
   "Collecting "*) printf . ;; \
   Downloading*\([0-9][0-9][0-9]*MB\)) file=$${rest##*/}; printf ' %s ' "$${file%%-*} ($${rest##*\(}" ;; \
-  "Installing collected"*) printf '\nUnpacking all of it: a minute or two.\n' ;; \
+  "Installing collected"*) printf '\nUnpacking the packages. This takes a minute or two.\n' ;; \
 esac; done
 endef
 
-# The last thing that making an environment writes is pip's list of its own files.
-whole = [ ! -e $(VENV)/.unfinished ] \
+# pip's own file list is the last file written when an environment is created.
+is_complete = [ ! -e $(VENV)/.unfinished ] \
   && $(PY) -c "import sys, importlib.metadata as m; sys.exit(not m.files('pip'))" 2>/dev/null
 
 environment:
 	@$(PYTHON) -c "import sys; sys.exit(sys.version_info < (3, 10))" 2>/dev/null \
-	  || { echo "minilayup needs Python 3.10 or newer, and '$(PYTHON)' is not. Name one: make race PYTHON=python3.12"; exit 1; }
+	  || { echo "minilayup needs Python 3.10 or newer, and '$(PYTHON)' is not. Select another interpreter: make race PYTHON=python3.12"; exit 1; }
 	@$(PYTHON) -c "import venv, ensurepip" 2>/dev/null \
-	  || { echo "'$(PYTHON)' has no venv module to make an environment with. On Debian: apt install python3-venv"; exit 1; }
+	  || { echo "'$(PYTHON)' has no venv module. On Debian: apt install python3-venv"; exit 1; }
 	@$(PYTHON) -m venv --clear $(VENV)

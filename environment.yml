@@ -1,8 +1,8 @@
 # conda env create -f environment.yml && conda activate minilayup
 #
-# What pyproject.toml asks for at run time and in its extra "lab"; tests/test_environment.py keeps the two in step.
-# To change minilayup as well: pip install -e ".[dev]" in the activated environment.
-# On a machine with an NVIDIA driver conda picks the CUDA build of pytorch; to insist, add the line - pytorch-gpu
+# The runtime and "lab" dependencies of pyproject.toml. tests/project/test_environment.py checks that they match.
+# For development, run pip install -e ".[dev]" in the activated environment.
+# On a machine with an NVIDIA driver conda picks the CUDA build of pytorch; to override that, add the line - pytorch-gpu
 # (or - pytorch-cpu).
 name: minilayup
 channels:

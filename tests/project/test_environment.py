@@ -1,4 +1,4 @@
-"""environment.yml and pyproject.toml ask for the same packages, and what is installed satisfies both."""
+"""environment.yml and pyproject.toml require the same packages, and the installed versions satisfy both."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CONDA_ONLY = {"python", "pip"}
 
 
 def bounds(lines: list[str]) -> dict[str, SpecifierSet]:
-    """Package name to allowed versions. "minilayup[lab]", an extra that takes in another, is not a package to find."""
+    """Map package names to allowed versions, skipping references to the project's own extras."""
     needs = [Requirement(line) for line in lines]
     return {need.name: need.specifier for need in needs if need.name != PROJECT["name"]}
 
@@ -37,17 +37,23 @@ DEV = bounds(PROJECT["optional-dependencies"]["dev"])
 IN_CONDA = bounds([line for line in CONDA["dependencies"] if isinstance(line, str)])
 
 
+def test_wheel_includes_every_subpackage() -> None:
+    packaged = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["setuptools"]["packages"]
+    found = {".".join(path.parent.relative_to(ROOT).parts) for path in ROOT.glob("minilayup/**/*.py")}
+    assert set(packaged) == found | {"minilayup._data", "minilayup._notebooks"}
+
+
 def test_conda_forge_is_the_only_channel() -> None:
     assert CONDA["name"] == "minilayup"
     assert CONDA["channels"] == ["conda-forge"]
 
 
-def test_conda_asks_for_what_pyproject_asks_for() -> None:
+def test_conda_requirements_match_pyproject() -> None:
     wanted = {CONDA_NAMES.get(name, name): versions for name, versions in (RUN | LAB).items()}
     assert {name: versions for name, versions in IN_CONDA.items() if name not in CONDA_ONLY} == wanted
 
 
-def test_conda_takes_the_same_python() -> None:
+def test_conda_requires_the_same_python() -> None:
     assert IN_CONDA["python"] == SpecifierSet(PROJECT["requires-python"])
 
 
@@ -60,7 +66,7 @@ def test_this_python_is_new_enough() -> None:
 
 
 @pytest.mark.parametrize("name", [*RUN, *LAB, *DEV])
-def test_what_is_installed_satisfies_the_bounds(name: str) -> None:
+def test_installed_version_satisfies_the_bounds(name: str) -> None:
     try:
         installed = importlib.metadata.version(name)
     except importlib.metadata.PackageNotFoundError:

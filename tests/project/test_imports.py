@@ -1,52 +1,79 @@
-"""Imports run one way: the order is the last paragraph of "Read in this order" in CONTRIBUTING.md."""
+"""The package has no import cycles, its layers depend in one direction, and importing it stays light."""
 
 import ast
-import re
+import subprocess
+import sys
+from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
-PACKAGE = ROOT / "minilayup"
-FILES = {".".join(path.relative_to(PACKAGE).with_suffix("").parts): path for path in PACKAGE.rglob("*.py")}
+from minilayup._compat.modules import MOVED_MODULES
+
+PACKAGE = Path(__file__).parents[2] / "minilayup"
+FILES = {
+    ".".join(path.relative_to(PACKAGE).with_suffix("").parts).removesuffix(".__init__"): path
+    for path in PACKAGE.rglob("*.py")
+}
+
+# At run time, a module imports only from its own entry and from earlier ones. The longest matching entry applies.
+DEPENDENCY_ORDER = """
+    errors schedules memory queues data models task tasks
+    threads clocks budget replica hooks rules topology gossip transport view run
+    runtime.gpu runtime.comm methods plan
+    runtime.checkpoint runtime.results runtime.engines runtime.multinode
+    validation train resume runtime
+    experiments course course.grading experiments.benchmarks commands cli
+    _compat one_page one_page_pd_asgd one_page_bll __init__ __main__
+""".split()
 
 
-def imports(name: str) -> set[str]:
-    """The files that a file imports from, also inside of functions; not what it imports for types alone."""
-    tree = ast.parse(FILES[name].read_text(encoding="utf-8"))
-    for_types = [
-        node for node in ast.walk(tree) if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
-    ]
-    passed_over = {id(inside) for node in for_types for inside in ast.walk(node)}
+@cache
+def imports(name, include_types):
+    """Return the package's modules that a module imports, including inside functions."""
     found = set()
-    for node in ast.walk(tree):
-        if isinstance(node, ast.ImportFrom) and node.level and id(node) not in passed_over:
-            folder = [*name.split(".")[: -node.level], *filter(None, [node.module])]
+    nodes = [ast.parse(FILES[name].read_text(encoding="utf-8"))]
+    for node in nodes:
+        if isinstance(node, ast.ImportFrom) and node.level:
+            base = [*FILES[name].relative_to(PACKAGE).parts[: -node.level], *filter(None, [node.module])]
             for alias in node.names:
-                module = ".".join([*folder, alias.name])
-                found.add(module if module in FILES else ".".join(folder))
+                submodule = ".".join([*base, alias.name])
+                found.add(submodule if submodule in FILES else ".".join(base) or "__init__")
+        elif include_types or not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"):
+            nodes += ast.iter_child_nodes(node)
     return found
 
 
-GRAPH = {name: imports(name) for name in FILES if not name.endswith("__init__")}
+def position(name):
+    if name.startswith("_compat.figures"):  # course.figures still exports the retired figures.
+        name = "course"
+    entries = [entry for entry in DEPENDENCY_ORDER if f"{name}.".startswith(f"{entry}.")]
+    assert entries, f"Add {name} to DEPENDENCY_ORDER."
+    return DEPENDENCY_ORDER.index(max(entries, key=len))
 
 
-def test_no_file_imports_itself_by_a_detour() -> None:
-    assert GRAPH["view"] >= {"hooks", "replica", "threads"} and GRAPH["methods.layup"] >= {
-        "run",
-        "view",
-        "methods.base",
-    }
-    list(TopologicalSorter(GRAPH).static_order())  # raises with the circle, if there is one
+def test_no_import_cycles_even_for_types():
+    graph = {name: imports(name, include_types=True) for name in FILES}
+    assert graph["view"] >= {"hooks", "replica", "threads"}
+    assert graph["methods.layup"] >= {"run", "view", "methods.base"}
+    TopologicalSorter(graph).prepare()  # Raises CycleError, which lists the cycle.
 
 
-def test_each_file_imports_from_its_own_room_and_those_before_it() -> None:
-    told = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8").split("Imports run one way")[1].split("\n\n")[0]
-    order = re.findall(r"`(\w+)(?:\.py|/)`", told)
-    assert {name.split(".")[0] for name in GRAPH} == set(order)
-    wrong = [
+def test_imports_follow_dependency_order():
+    violations = [
         f"{name} imports {other}"
-        for name, others in GRAPH.items()
-        for other in others
-        if order.index(other.split(".")[0]) > order.index(name.split(".")[0])
+        for name in FILES
+        for other in imports(name, include_types=False)
+        if position(other) > position(name)
     ]
-    assert wrong == []
+    assert violations == []
+
+
+def test_no_module_is_shadowed_by_an_old_path():
+    assert not set(MOVED_MODULES) & set(FILES)
+
+
+def test_import_loads_neither_course_nor_zeromq():
+    code = "import sys, minilayup; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert "minilayup.run" in loaded
+    assert [name for name in loaded if name.startswith(("zmq", "minilayup.course", "minilayup._compat.figures"))] == []

@@ -1,4 +1,4 @@
-"""What `make race` says while it installs: what takes long, and pip's own words only if pip fails."""
+"""`make race` shows condensed installation progress, and pip's full output only on failure."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ esac
 
 @pytest.mark.skipif(shutil.which("make") is None, reason="needs make")
 @pytest.mark.parametrize("status", [0, 1])
-def test_pip_is_heard_only_if_it_fails(status: int, tmp_path: Path) -> None:
+def test_pip_output_is_shown_only_on_failure(status: int, tmp_path: Path) -> None:
     python = tmp_path / "bin" / "python"
     python.parent.mkdir()
     python.write_text(PYTHON.format(status=status))
     python.chmod(0o755)
-    # These tests may themselves be started by make, which would tell this one how to speak.
-    alone = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "MFLAGS"))}
+    # An outer make would pass on flags that change the inner one's output.
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "MFLAGS"))}
     command = ["make", "race", f"VENV={tmp_path}"]
-    done = subprocess.run(command, cwd=ROOT, env=alone, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60)
     lines = done.stdout.splitlines()
     assert lines[0].startswith("Installing minilayup") and "The first time takes minutes" in lines[0]
-    assert lines[1:3] == [". torch (823.1 MB) ", "Unpacking all of it: a minute or two."]
+    assert lines[1:3] == [". torch (823.1 MB) ", "Unpacking the packages. This takes a minute or two."]
     if status == 0:
         assert lines[3:] == ["Loading PyTorch ...", "the race"] and done.stderr == "" and done.returncode == 0
     else:
         assert lines[3:5] == ["", "Collecting torch"] and "WARNING: of pip" in lines
-        assert lines[-1] == "The installation failed; pip says why above."
+        assert lines[-1] == "The installation failed. See the pip output above."
         assert done.returncode != 0 and "the race" not in lines
