@@ -23,7 +23,7 @@ from .transport import Link, Transport
 from .view import Observer, View
 
 if TYPE_CHECKING:  # The engine supplies the collectives and the trace.
-    from .runtime.comm.collectives import MaybeTensor, Meeting, Steps
+    from .runtime.comm.collectives import Collectives, MaybeTensor, Steps
     from .runtime.comm.pending import Reduction
     from .runtime.comm.push import Push
     from .runtime.results.trace import Trace
@@ -103,7 +103,7 @@ class Run:
         memory: Memory,
         trace: Trace,
         devices: Sequence[torch.device],
-        meeting: Callable[[int, Memory], Meeting],
+        meeting: Callable[[int, Memory], Collectives],
         transport: Callable[..., Transport] = Transport,
         view: Callable[..., View] = View,
     ) -> None:
@@ -240,7 +240,7 @@ class Run:
             for k in range(count):
                 step_start = first + k * self.workers  # Index of worker 0's batch in this step.
                 yield self._load_batch(worker, step_start + worker, step_start * batch_size, left=count - 1 - k)
-            if self.identical and self.collectives.ends_round():
+            if self.identical and self.collectives.finish_round():
                 self._count_update(self.workers)
         self.collectives.leave()
 
@@ -389,7 +389,7 @@ class Run:
             view.replica.count_batch()
         else:
             self._count_update(1, view.replica)
-            self.collectives.written()
+            self.collectives.on_batch_done()
 
     def add_remote_progress(self, worker: int, samples: int, updates: int, batches: int) -> None:
         """Add a remote rank's sample and update counts to the totals.

@@ -4,7 +4,6 @@ import random
 from functools import partial
 
 import torch
-from minilayup.threads import Program
 from torch import nn
 
 from minilayup.clocks import VirtualClock
@@ -12,6 +11,7 @@ from minilayup.gossip import EXCHANGES
 from minilayup.memory import Memory
 from minilayup.replica import Replica
 from minilayup.runtime.comm.inbox import Inbox
+from minilayup.threads import Program
 from minilayup.topology import choose_peer, peers_of
 from minilayup.transport import LinkTransport
 

@@ -9,10 +9,10 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from minilayup.threads import Program
 
 from minilayup.clocks import RealClock
 from minilayup.gossip import EXCHANGES, GRAIN, Average, PushSum
+from minilayup.threads import Program
 from minilayup.topology import TOPOLOGIES, choose_peer
 from minilayup.transport import Link
 from tests.core.common import run_isolated, slow_case

@@ -3,8 +3,8 @@
 import random
 
 import pytest
-from minilayup.threads import Program
 
+from minilayup.threads import Program
 from minilayup.transport import Link
 from tests.core.gossip_simulation import GossipSimulation
 
