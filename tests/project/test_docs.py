@@ -1,44 +1,112 @@
-"""Every Python snippet of the README runs as it stands, in one go; one that begins with a file's name is that file."""
+"""The documentation's examples run, and its commands, links and quoted results are valid."""
 
 import re
+import shlex
 from pathlib import Path
 
 import matplotlib
 import pytest
+from typer.testing import CliRunner
 
-README = Path(__file__).parents[2] / "README.md"
+import minilayup as lu
+from minilayup.cli import app
+from tests.compat.api_snapshot import commands
+
+ROOT = Path(__file__).parents[2]
+PAGES = ["README.md", "CONTRIBUTING.md", *(f"docs/{path.name}" for path in sorted(ROOT.glob("docs/*.md")))]
+EXPECTED_OUTPUT = {
+    "README.md": "LayUp() on Fashion-MNIST subset, cnn: test accuracy",
+    "docs/training.md": "Hogwild() on my task: test accuracy",
+    "docs/experiments.md": "SyncSGD()",
+}
+QUICK_PAGES = {"README.md", "docs/architecture.md"}
 
 
-def test_every_snippet_runs(
-    capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def read(page):
+    return (ROOT / page).read_text(encoding="utf-8")
+
+
+def code_blocks(page, language):
+    return re.findall(rf"```{language}\n(.*?)```", read(page), flags=re.DOTALL)
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        pytest.param(page, marks=[] if page in QUICK_PAGES else pytest.mark.slow)
+        for page in PAGES
+        if code_blocks(page, "python")
+    ],
+)
+def test_python_examples_run(page, capsys, tmp_path, monkeypatch):
+    """The blocks of a page share a namespace. A block that starts with a file name is written to that file."""
     matplotlib.use("Agg")
-    monkeypatch.chdir(tmp_path)  # one of them saves a run
+    monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
-    snippets = re.findall(r"```python\n(.*?)```", README.read_text(encoding="utf-8"), flags=re.DOTALL)
-    assert len(snippets) >= 2
-    names: dict[str, object] = {}
-    for snippet in snippets:
-        if file := re.match(r"# (\w+\.py)\n", snippet):
-            (tmp_path / file[1]).write_text(snippet, encoding="utf-8")
-            continue
-        exec(compile(snippet, "README.md", "exec"), names)
-    out = capsys.readouterr().out
-    assert "LayUp() on Fashion-MNIST subset, cnn: test accuracy" in out and "SyncSGD()" in out
-    assert "Hogwild() on mine: test accuracy" in out
-    assert "diverged" not in out
+    namespace = {"__name__": "__main__"}
+    for block in code_blocks(page, "python"):
+        if file_name := re.match(r"# (\w+\.py)\n", block):
+            (tmp_path / file_name[1]).write_text(block, encoding="utf-8")
+        else:
+            exec(compile(block, page, "exec"), namespace)
+        result = namespace.get("result")
+        if isinstance(result, lu.Result) and result.unit != "s":
+            assert result.score > 0.3  # Chance is 0.1.
+    output = capsys.readouterr().out
+    assert EXPECTED_OUTPUT.get(page, "") in output
+    assert "diverged" not in output
 
 
-def test_every_command_it_names_exists() -> None:
-    from minilayup.cli import app
+@pytest.mark.slow
+def test_cli_examples_run(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for line in "".join(code_blocks("docs/cli.md", "sh")).splitlines():
+        outcome = CliRunner().invoke(app, shlex.split(line)[1:])
+        assert outcome.exit_code == 0, outcome.output
+    assert (tmp_path / "run.pt").exists()
 
-    commands = {command.callback.__name__ for command in app.registered_commands if command.callback}
-    commands |= {group.name for group in app.registered_groups if group.name}
-    named = set(re.findall(r"^minilayup (\w+)", README.read_text(encoding="utf-8"), flags=re.MULTILINE))
-    assert named and named <= commands
+
+@pytest.mark.parametrize("page", PAGES)
+def test_commands_flags_and_make_targets_exist(page):
+    known = commands()
+    code = "\n".join([*code_blocks(page, "sh"), *re.findall(r"`([^`\n]+)`", read(page))])
+    for command, rest in re.findall(r"(?<!from )(?<!import )\b(minilayup (?:course )?[a-z]+)([^#\n]*)", code):
+        assert set(re.findall(r"--[a-z-]+", rest)) <= {"--help", *known[command]}, command
+    for target in re.findall(r"\bmake ([a-z-]+)", code):
+        assert f"\n{target}:" in read("Makefile")
 
 
-def test_every_file_has_its_place_in_the_order_of_reading() -> None:
-    root = README.parent
-    table = (root / "CONTRIBUTING.md").read_text(encoding="utf-8")
-    assert [p.name for p in (root / "minilayup").glob("[a-z]*.py") if f"`{p.name}`" not in table] == []
+def test_cli_page_lists_every_command():
+    listed = set(re.findall(r"^\| `(minilayup [a-z ]+)`", read("docs/cli.md"), flags=re.MULTILINE))
+    assert listed == set(commands()) - {"minilayup", "minilayup course"}
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_links_and_anchors_exist(page):
+    text = re.sub(r"`[^`\n]+`", "", read(page))
+    for link in re.findall(r'(?:\]\(|(?:href|src|srcset)=")(?!http)([^)"]+)', text):
+        path, _, anchor = link.partition("#")
+        target = (ROOT / page).parent / path if path else ROOT / page
+        assert target.exists(), link
+        if anchor:
+            headings = re.findall(r"^#+ (.+)", read(target), flags=re.MULTILINE)
+            assert anchor in [re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings], link
+
+
+def test_readme_links_every_page():
+    assert [page for page in PAGES[1:] if f"]({page})" not in read("README.md")] == []
+
+
+def test_architecture_page_lists_every_module_and_subpackage():
+    names = [path.name for path in ROOT.glob("minilayup/[a-z]*.py")]
+    names += [f"{path.parent.name}/" for path in ROOT.glob("minilayup/*/__init__.py")]
+    assert [name for name in names if f"`{name}`" not in read("docs/architecture.md")] == []
+
+
+def test_readme_results_match_stored_results():
+    number = r"[\d,]+ ± \d+"
+    quoted = [re.findall(number, line) for line in read("README.md").splitlines() if "±" in line]
+    for column, method in enumerate(["SyncSGD", "DiLoCo", "Hogwild!", "LayUp"]):
+        row = re.search(rf"^{method}  .*", read("data/results/baselines.md"), flags=re.MULTILINE)[0]
+        equal, straggler, _, _, non_iid_straggler, _ = re.findall(number, row)
+        assert [cells[column] for cells in quoted] == [equal, straggler, non_iid_straggler]
