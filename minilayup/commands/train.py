@@ -52,7 +52,8 @@ def train(
         float | None, typer.Option(help="Stop after this many seconds (simulated seconds with --engine virtual).")
     ] = None,
     target: Annotated[
-        float | None, typer.Option(help="Stop at this test accuracy, such as 0.85 (test loss if the task has none).")
+        float | None,
+        typer.Option(help="Stop at this test accuracy, such as 0.85, or test loss for tasks without accuracy."),
     ] = None,
     batch_size: Annotated[int, typer.Option(help="Samples per batch on each worker.")] = 64,
     lr: Annotated[float, typer.Option(help="Learning rate of the SGD optimizer.")] = 0.05,

@@ -15,7 +15,7 @@ from ..rules import SGD, Rule, Schedule
 from ..run import Diverged
 from ..runtime.engines.devices import check_devices
 from ..runtime.engines.preflight import check_seeds, check_slow
-from ..runtime.engines.progress import bar
+from ..runtime.engines.progress import progress_bar
 from ..task import Task
 from ..train import Engine
 from ..transport import Link
@@ -111,7 +111,7 @@ def compare(
     comparison.results.update({name: [] for name in by_name})
 
     total_runs = len(by_name) * (len(grid) * len(tuning_seeds) + len(run_seeds))
-    run_bar = bar(total_runs, "runs", comparison.title, progress)
+    run_bar = progress_bar(total_runs, "runs", comparison.title, progress)
     try:
         if grid:
             comparison.tried = tune(

@@ -15,7 +15,7 @@ import torch
 
 from ..errors import ArgumentError, choose
 from ..runtime.engines.costs import Flops, count_flops
-from ..runtime.gpu.streams import is_gpu, name_of
+from ..runtime.gpu.streams import get_device_name, is_gpu
 from ..runtime.results.result import Result
 from ..runtime.results.serialization import machine_info
 from ..task import Task
@@ -148,7 +148,7 @@ def utilisation(result: Result, task: Task, peak: Peak | None = None) -> Utilisa
 
     if peak is None and is_gpu(torch.device(devices[0])):
         number_format = result.settings["autocast"] or ("tensorfloat32" if is_tf32_enabled(flops) else "float32")
-        peaks = [stated_peak(name_of(device), number_format) for device in sorted(set(devices))]
+        peaks = [stated_peak(get_device_name(device), number_format) for device in sorted(set(devices))]
         peak = Peak(rate=sum(gpu.rate for gpu in peaks), source=" + ".join(gpu.source for gpu in peaks))
     elif peak is None:
         peak = measured_peak(threads=min(result.threads, machine_info()["cores"]))

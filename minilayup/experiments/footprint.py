@@ -26,7 +26,7 @@ from ..methods.base import Method
 from ..replica import Layer, trainable
 from ..run import Run
 from ..runtime.engines.in_process import Virtual
-from ..runtime.gpu.streams import torch_of
+from ..runtime.gpu.streams import get_device_module
 from ..task import Task
 from ..train import train
 from ..view import View
@@ -275,7 +275,7 @@ def allocated(task: Task, method: Method, devices: list[str], **options: Any) ->
         devices: The GPUs to train on.
         **options: Arguments for `minilayup.train`.
     """
-    gpu = torch_of(torch.device(devices[0]))
+    gpu = get_device_module(torch.device(devices[0]))
     gpu.init()  # `reset_peak_memory_stats` rejects devices until the backend is initialized.
     for device in set(devices):
         gpu.reset_peak_memory_stats(device)

@@ -10,7 +10,7 @@ from multiprocessing import active_children, get_all_start_methods, parent_proce
 from threading import Thread
 from typing import Any
 
-from ..runtime.engines.spawning import context_of, main_hidden
+from ..runtime.engines.spawning import get_context, hide_main_module
 
 
 def cores() -> list[int]:
@@ -35,7 +35,7 @@ def map_in_processes(work: Callable[[Any], Any], jobs: Sequence[Any]) -> Iterato
     if not jobs:
         return
 
-    context = context_of("forkserver" if "forkserver" in get_all_start_methods() else "spawn")
+    context = get_context("forkserver" if "forkserver" in get_all_start_methods() else "spawn")
     pool_cores = cores()[: len(jobs)]
     free_cores = context.SimpleQueue()
     for core in pool_cores:
@@ -44,7 +44,7 @@ def map_in_processes(work: Callable[[Any], Any], jobs: Sequence[Any]) -> Iterato
     unrelated_processes = set(active_children())
     pool = ProcessPoolExecutor(len(pool_cores), mp_context=context, initializer=init_process, initargs=(free_cores,))
     try:
-        with main_hidden(True):
+        with hide_main_module(True):
             indices = {pool.submit(work, job): index for index, job in enumerate(jobs)}
         for future in iter_completed(indices):
             yield indices[future], future.result()

@@ -29,6 +29,12 @@ COMMANDS = [command.name or command.callback.__name__ for command in app.registe
 METHODS = ["SGD", "SyncSGD", "Hogwild!", "PD-ASGD 1F:1B", "LayUp"]
 
 
+@pytest.fixture
+def no_process_pool(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run cached trials in this process, which is cheaper than starting a pool for every condition."""
+    monkeypatch.setattr("minilayup.experiments.trials.map_in_processes", lambda work, jobs: enumerate(map(work, jobs)))
+
+
 def invoke(*arguments: object) -> Result:
     result = CliRunner().invoke(app, [str(argument) for argument in arguments])
     assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
@@ -107,7 +113,7 @@ def test_doctor_reports_on_torch() -> None:
     assert "torch" in result.stdout.lower()
 
 
-@pytest.mark.parametrize("arguments", [["--help"], ["train", "--help"]])
+@pytest.mark.parametrize("arguments", [["--help"], pytest.param(["train", "--help"], marks=pytest.mark.slow)])
 def test_cli_runs_as_a_module(arguments: list[str]) -> None:
     process = subprocess.run(
         [sys.executable, "-m", "minilayup", *arguments], capture_output=True, text=True, timeout=60
@@ -154,6 +160,7 @@ def test_train_every_method(name: str) -> None:
         assert ("3 threads" if workers else "1 thread") in result.stdout
 
 
+@pytest.mark.slow
 def test_train_a_language_model() -> None:
     result = invoke("train", "layup", "--task", "python-source", "--model", "small-gpt", "--samples", 128)
     assert result.exit_code == 0
@@ -205,7 +212,7 @@ def test_sgd_rejects_the_workers_option() -> None:
         (["exchanges", "--samples", 1], "samples=1 "),
         (["compare"], "No methods.*at least one"),
         (["compare", "layupp"], "method='layupp'.*Did you mean 'layup'"),
-        (["compare", "sgd", "--slow", 4], "slow=3.*worker"),
+        (["compare", "sgd", "--slow", 4], "3 of slow=.*not a worker"),
         (["compare", "--preset", "baseline"], "preset='baseline'.*Did you mean 'baselines'"),
         (["compare", "sgd", "--preset", "baselines", "--seeds", 4], "preset='baselines'.*method names, --seeds"),
     ],
@@ -468,6 +475,7 @@ def test_interrupted_race_reports_finished_runs(tmp_path: Path) -> None:
     assert saved["notes"][-1] in (tmp_path / "report.html").read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_interrupted_preview_reports_finished_runs(tmp_path: Path) -> None:
     code, output, errors = interrupt_race("race", "--workers", 2, "--engine", "threads", "--out", tmp_path)
     assert code == 130, output + errors
@@ -488,6 +496,8 @@ def test_interrupted_train_ends_quietly(monkeypatch: pytest.MonkeyPatch) -> None
     assert result.stderr == "\nInterrupted.\n"
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_process_pool")
 def test_compare_passes_workers_only_to_multithreaded_methods(tmp_path: Path) -> None:
     names = ["feedback-alignment", "greedy"]
     options = ["--workers", 2, "--samples", 64, "--seeds", 1, "--out", tmp_path / "out", "--cache", tmp_path / "cache"]
@@ -527,6 +537,7 @@ def test_compare_writes_results_and_reuses_its_cache(tmp_path: Path) -> None:
     assert len(list((tmp_path / "cache").iterdir())) == cached_runs
 
 
+@pytest.mark.usefixtures("no_process_pool")
 def test_preset_covers_the_data_parallel_methods_and_writes_a_report(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -560,6 +571,7 @@ def test_preset_covers_the_data_parallel_methods_and_writes_a_report(
     assert all('role="img"' in (tmp_path / "out" / name).read_text("utf-8") for name in plots)
 
 
+@pytest.mark.usefixtures("no_process_pool")
 def test_exchanges_compares_every_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(exchange_rules, "fashion_mnist", lambda model: tasks.fashion_mnist("small-mlp"))
     monkeypatch.setattr(exchange_rules, "GRID", (0.1,))

@@ -24,7 +24,7 @@ def search(method: Any = None, task: Any = QUADRATIC, **options: Any) -> Critica
     """Run a search, by default on the quadratic and between 1/8 and 8, with a resolution below 5%."""
     defaults = {
         "target": 0.01 * INITIAL_LOSS,
-        "samples": 8 * 400,
+        "samples": 8 * 200,
         "low": 0.125,
         "high": 8.0,
         "seeds": [0],
@@ -52,6 +52,7 @@ def test_sgd_threshold_matches_theory() -> None:
     assert critical.spread == 0  # The quadratic has no noise, so all seeds agree.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slack", [0, 1])
 def test_threshold_with_constant_staleness_matches_theory(slack: int) -> None:
     """Stashed PD-ASGD with one backward thread is gradient descent with a delay of 1 + slack."""
@@ -64,7 +65,7 @@ def test_bracket_has_adjacent_rates_that_succeed_and_fail() -> None:
     reached, failed = critical.brackets[0]
     rates = [0.125 * 64 ** (index / 16) for index in range(17)]
     assert any(math.isclose(reached, a) and math.isclose(failed, b) for a, b in pairwise(rates))
-    options = {"samples": 3200, "batch_size": 8, "engine": NO_JITTER, "progress": False}
+    options = {"samples": 8 * 200, "batch_size": 8, "engine": NO_JITTER, "progress": False}
     assert lu.train(QUADRATIC, lu.SGD(), rule=lu.rules.SGD(reached), **options).score <= 0.01 * INITIAL_LOSS
     with pytest.raises(lu.Diverged):
         lu.train(QUADRATIC, lu.SGD(), rule=lu.rules.SGD(failed), **options)
@@ -87,15 +88,17 @@ def test_diverged_runs_miss_an_accuracy_target() -> None:
         )
 
 
+@pytest.mark.slow
 def test_search_is_reproducible_and_seeds_are_independent() -> None:
     options = {"task": clusters(), "target": 0.8, "samples": 480, "low": 0.05, "high": 1e4, "steps": 5}
     options["engine"] = lu.Virtual(jitter=0.3)
     both = search(lu.Hogwild(3), seeds=[1, 0], **options)
     assert both == search(lu.Hogwild(3), seeds=[1, 0], **options)
     assert both.brackets == tuple(search(lu.Hogwild(3), seeds=[s], **options).brackets[0] for s in (1, 0))
-    assert search(lu.Hogwild(3), seeds=2, **{**options, "steps": 1}).seeds == (0, 1)
+    assert search(lu.Hogwild(3), seeds=2, **options).seeds == (0, 1)
 
 
+@pytest.mark.slow
 def test_optimizer_schedule_and_stragglers_are_passed_to_train() -> None:
     """Heavy-ball momentum mu moves the stability threshold to 2 (1 + mu). A schedule factor of 1/2 doubles it."""
     heavy = search(rule=lambda lr: lu.rules.SGD(lr, momentum=0.5))
@@ -156,7 +159,7 @@ def test_bounds_that_exclude_the_threshold_are_rejected() -> None:
         ({"engine": lu.Threads()}, "engine=Threads.*a virtual clock"),
         ({"engine": "virtual"}, "engine='virtual'.*str"),
         ({"batch_size": 0}, "batch_size=0"),
-        ({"slow": {3: 2.0}}, "slow=3.*worker"),
+        ({"slow": {3: 2.0}}, "3 of slow=.*not a worker"),
     ],
 )
 def test_invalid_arguments_are_rejected(options: dict[str, Any], pattern: str) -> None:

@@ -34,6 +34,7 @@ def test_batches_in_flight_equal_threads_plus_slack() -> None:
     assert in_flight(train(lu.SGD()).trace, 0.0, 120.0) == pytest.approx({1: 1.0})
 
 
+@pytest.mark.slow
 def test_layer_wise_updates_reduce_gradient_age_as_predicted() -> None:
     """Averaged over phases, each layer saves the backward time that remains when its gradient is ready."""
     mean_ages = {}

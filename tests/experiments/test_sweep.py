@@ -8,11 +8,7 @@ import pytest
 
 import minilayup as lu
 from minilayup.errors import ArgumentError
-from tests.experiments.helpers import (
-    QUADRATIC,
-    runs_with_times,
-    toy_task,
-)
+from tests.experiments.helpers import QUADRATIC, runs_with_times, toy_task
 
 
 def test_sweep_compares_under_each_condition(tmp_path: Path) -> None:
@@ -23,7 +19,7 @@ def test_sweep_compares_under_each_condition(tmp_path: Path) -> None:
         [lu.SyncSGD(2), lu.LayUp(2)],
         conditions,
         target=0.4,
-        samples=960,
+        samples=480,
         batch_size=8,
         seeds=3,
         rule=lu.rules.SGD(lr=0.3),

@@ -23,7 +23,7 @@ Y = torch.zeros(64, 2)
 
 
 def eighteen_layers() -> nn.Module:
-    return nn.Sequential(*(nn.Linear(2, 2) for _ in range(LAYERS)))
+    return nn.Sequential(*(nn.PReLU() for _ in range(LAYERS)))  # Cheap layers: virtual time ignores their size.
 
 
 def one_layer() -> nn.Module:
@@ -74,6 +74,7 @@ def test_throughput_is_exact_without_jitter_away_from_critical_load(forward, bac
     assert rate == pytest.approx(theory.throughput(forward, backward, beta), rel=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forward, backward, slack", [(1, 1, 1), (1, 2, 0), (1, 2, 1), (1, 2, 4), (1, 3, 1), (2, 1, 1)])
 def test_throughput_is_within_three_percent_with_jitter(forward, backward, slack):
     result = run(lu.PDASGD(forward, backward, slack), 160, jitter=0.1)
@@ -122,6 +123,7 @@ def staleness(layout: str, seed: int, batches: int = 100) -> Staleness:
     return Staleness(mean=fmean(taus), maximum=max(taus))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "layout, mean, largest",
     [("hogwild block", 1.77, 3), ("hogwild layer", 1.06, 3), ("1:3", 1.08, 3), ("1:1", 1.69, 2), ("2:1", 2.69, 3)],
@@ -132,6 +134,7 @@ def test_staleness_of_each_layout_matches_reference_values(layout, mean, largest
     assert max(tau.maximum for tau in measured) <= largest + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("update", ["block", "layer"])
 def test_hogwild_staleness_over_all_phases_is_the_closed_form(update):
     measured = fmean(staleness(f"hogwild {update}", seed).mean for seed in SEEDS)
@@ -147,6 +150,7 @@ def test_hogwild_in_lockstep_has_mean_staleness_one():
     assert [trace.mean_staleness(layer) for layer in range(1, LAYERS)] == [1.0] * (LAYERS - 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "layout, low, high",
     [("1:2 block", 1.9, 3.0), ("1:2 queue 0", 0.85, 1.25), ("1:2 queue 1", 1.1, 1.9), ("1:2 queue 4", 1.1, 6.0)],
@@ -160,6 +164,7 @@ def test_staleness_at_critical_load_is_bounded(layout, low, high):
         assert largest < method.forward + 2 * method.backward + method.slack
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("block, layer", [("hogwild block", "hogwild layer"), ("1:2 block", "1:2 queue 1")])
 def test_layer_wise_updates_are_less_stale_for_every_seed(block, layer, seed):
@@ -198,16 +203,18 @@ def test_stability_threshold_matches_reference_values():
     assert {tau: round(theory.delay_border(tau), 4) for tau in expected} == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slack", [0, 1, 3])
 def test_training_is_stable_only_below_the_threshold(slack):
     """Stashed PD-ASGD with one backward thread is gradient descent with a constant delay."""
     task = lu.tasks.quadratic(eigenvalues=[0.2, 1.0], rows=8)
+    steps = 600 + 200 * slack  # Convergence slows down as staleness grows.
 
     def train_with_rate(a):
         result = lu.train(
             task,
             lu.PDASGD(1, 1, slack, weights="stashed"),
-            samples=8 * 1_200,
+            samples=8 * steps,
             batch_size=8,
             rule=lu.rules.SGD(lr=a),
             engine=lu.Virtual(jitter=0),

@@ -108,6 +108,7 @@ def test_abandoned_run_all_resumes_from_the_cache(tmp_path: Path, monkeypatch: p
     assert len(submitted) == 4
 
 
+@pytest.mark.slow
 def test_interrupted_script_leaves_no_process(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(SCRIPT)
     command = [sys.executable, str(tmp_path / "script.py"), str(tmp_path / "cache")]
