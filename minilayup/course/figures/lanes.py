@@ -26,7 +26,7 @@ from ...methods import Hogwild, Method
 from ...queues import Queue
 from ...run import Run
 from ...runtime.engines.in_process import Threads, Virtual
-from ...runtime.gpu.streams import name_of, torch_of
+from ...runtime.gpu.streams import get_device_module, get_device_name
 from ...runtime.gpu.view import GPUView
 from ...runtime.results.observers import Recorder
 from ...runtime.results.trace import Trace
@@ -49,7 +49,7 @@ HAS_AFFINITY = hasattr(os, "sched_setaffinity")  # False on macOS and Windows.
 def banner(device: str) -> str:
     """Return a notice that tells the reader whether the timeline shows a GPU or CPU threads."""
     if device != "cpu":
-        return f"ON A GPU, {name_of(device)}: threads launch, streams compute."
+        return f"ON A GPU, {get_device_name(device)}: threads launch, streams compute."
     if HAS_AFFINITY:
         return "NO GPU HERE: you see CPU threads, and one core of the CPU stands for the GPU."
     return "NO GPU HERE: you see CPU threads, on ALL cores. This system cannot give them one."
@@ -168,7 +168,7 @@ class PassTimer:
     def _mark(self, view: View, kind: str) -> None:
         if isinstance(view, GPUView) and view.batch is not None:
             stream = view.stream
-            event = torch_of(stream.device).Event(enable_timing=True)
+            event = get_device_module(stream.device).Event(enable_timing=True)
             event.record(stream)
             self._markers.setdefault(stream, []).append(_Marker(view.program.index, kind, view.batch.index, event))
 
@@ -177,7 +177,7 @@ class PassTimer:
         passes = []
         streams = sorted(self._markers, key=lambda stream: self._markers[stream][0].thread)
         for k, stream in enumerate(streams):
-            last = torch_of(stream.device).Event(enable_timing=True)
+            last = get_device_module(stream.device).Event(enable_timing=True)
             last.record(stream)
             last.synchronize()
             now = self._clock.now()
@@ -297,7 +297,7 @@ def measure(task: Task, device: str, tries: int = 3, batches: int = 80, batch_si
 
     cores = "one core, real threads" if HAS_AFFINITY else "all cores, real threads"
     return {
-        "name": cores if device == "cpu" else f"{device}, {name_of(device)}",
+        "name": cores if device == "cpu" else f"{device}, {get_device_name(device)}",
         "banner": banner(device),
         "loads": {load: {str(n): _merge_recordings(recordings[load, n]) for n in WORKERS} for load in LOADS},
     }
