@@ -69,7 +69,7 @@ def test_notebook_runs_with_default_and_custom_model(tmp_path):
                 run_cell(client, cell)
             assert "2 workers on c" in code["settings"].outputs[0].text
             plot, table = (output.data["text/html"] for output in code["results"].outputs)
-            assert f'role="img" aria-label="my model, 2,000 samples, all equal. {metric.capitalize()} against' in plot
+            assert f'role="img" aria-label="my model, 2,000 samples, no straggler. Test {metric} against' in plot
             assert all(name in table for name in ("one worker", "synchronous SGD", "Hogwild!", "LayUp", metric))
             rows = list(csv.DictReader((tmp_path / "runs" / "my_race.csv").open()))
             assert len(rows) == 4
