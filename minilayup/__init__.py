@@ -1,4 +1,4 @@
-"""minilayup: asynchronous SGD that can be touched, from one step of sync SGD to layer-wise gossip (LayUp).
+"""Asynchronous SGD for PyTorch, from synchronous data parallelism to layer-wise gossip (LayUp).
 
 >>> import minilayup as lu
 >>> run = lu.train(lu.tasks.fashion_mnist(model="cnn"), lu.LayUp(workers=2), seconds=20)
@@ -8,9 +8,10 @@
 # ruff: noqa: E402
 from ._compat import importer as _importer
 
-_importer.install()
+_importer.install()  # The hook adds the names of earlier releases to each module as it is imported.
 
 from . import methods, models, rules, tasks
+from ._compat import adapters as _adapters
 from .clocks import RealClock, VirtualClock
 from .errors import ArgumentError, WorkerLost
 from .experiments import theory
@@ -35,12 +36,43 @@ from .train import train
 from .transport import Link
 
 __version__ = "0.1.0"
-_importer.register_loaded_modules()
 
 __all__ = [
-    *methods.__all__, "ArgumentError", "Comparison", "Deadlock", "Diverged", "Link", "Point", "Processes", "Program",
-    "ProgramError", "RealClock", "Result", "Run", "Stop", "Sweep",
-    "Table", "Task", "Threads", "Torchrun", "Virtual",
-    "VirtualClock", "WorkerLost", "compare", "gpus", "launch", "layerwise", "layup", "models", "resume", "rules",
-    "sweep", "tasks", "theory", "train",
-]  # fmt: skip
+    *methods.__all__,
+    "ArgumentError",
+    "Comparison",
+    "Deadlock",
+    "Diverged",
+    "Link",
+    "Point",
+    "Processes",
+    "Program",
+    "ProgramError",
+    "RealClock",
+    "Result",
+    "Run",
+    "Stop",
+    "Sweep",
+    "Table",
+    "Task",
+    "Threads",
+    "Torchrun",
+    "Virtual",
+    "VirtualClock",
+    "WorkerLost",
+    "compare",
+    "gpus",
+    "launch",
+    "layerwise",
+    "layup",
+    "models",
+    "resume",
+    "rules",
+    "sweep",
+    "tasks",
+    "theory",
+    "train",
+]
+
+_adapters.install()
+_importer.register_loaded_modules()

@@ -23,7 +23,8 @@ PREFIX = "minilayup."
 def install() -> None:
     """Register the import hook. It must precede Python's own, which would load a moved package's files twice."""
     sys.meta_path.insert(0, Finder())
-    add_old_names(sys.modules["minilayup"])
+    for name in ("minilayup", __name__):  # These were loaded before the hook.
+        add_old_names(sys.modules[name])
 
 
 def register_loaded_modules() -> None:

@@ -57,7 +57,7 @@ MOVED_MODULES = {
     "data.rows": "data.samples",
     "data.sets": "data.datasets",
     "datasets": "data.datasets",
-    "device": "runtime.gpu.view",
+    "device": "_compat.device",
     "doctor": "commands.doctor",
     "engine": "train",
     "engines": "runtime.engines",

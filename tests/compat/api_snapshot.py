@@ -6,6 +6,7 @@ The snapshot is computed from the release's own code and documents, and written 
 * ``public``: every exported name and every name that a document, docstring or notebook refers to, with its signature
   and members. A reference to a module includes everything the module defines. Classes that occur in the annotations of
   these names are included without their constructors, because users receive their instances from the library.
+* ``referenced_members``: the class members that these texts refer to, including private ones.
 * ``commands``: every command with its arguments and flags.
 """
 
@@ -179,6 +180,13 @@ def take_snapshot(root):
     values = {f"{path}:{name}": getattr(import_module(path), name) for path, name in pairs}
     public = {key: describe(value) for key, value in values.items()}
 
+    referenced_members = {}
+    for reference in sorted(dotted):
+        owner, _, member = reference.rpartition(".")
+        key = ":".join(owner.rsplit(".", 1))
+        if inspect.isclass(values.get(key)) and hasattr(values[key], member):
+            referenced_members.setdefault(key, []).append(member)
+
     visited = list(values.values())
     for value in visited:
         for cls in annotated_classes(value):
@@ -188,6 +196,7 @@ def take_snapshot(root):
     return {
         "modules": {name: defined_names(module, constants=False) for name, module in modules.items()},
         "public": public,
+        "referenced_members": referenced_members,
         "commands": commands(),
     }
 

@@ -1,7 +1,6 @@
-"""Runs as a release saved them, and what each became when that release went on with it.
+"""Write a release's checkpoint fixtures: ``python tests/compat/make_checkpoints.py tests/compat/checkpoints/COMMIT``.
 
-``python tests/saved_runs.py FOLDER`` makes them with the minilayup that is imported. A folder of `tests/saved_runs/`
-bears the commit that made it and is never made again: `test_saved_runs.py` holds every later version to it.
+Run this once, with that release's code. Never regenerate a folder: test_checkpoints.py compares later versions with it.
 """
 
 import shutil
@@ -24,20 +23,23 @@ METHODS = {
     "diloco": lu.DiLoCo(2, 4),
     "sgp": lu.SGP(2),
     "co2": lu.CO2(2, 4),
+    "bll": lu.BLL(2),
+    "pipeline": lu.Pipeline(2),
 }
 
 
 def task() -> lu.Task:
-    """512 random rows in three classes, for a small MLP."""
-    draw = torch.Generator().manual_seed(0)
-    x = torch.randn(512, 16, generator=draw)
-    y = (x @ torch.randn(16, 3, generator=draw)).argmax(1)
-    loss, score = lu.tasks.classification_loss, lu.tasks.classification_accuracy
+    """Create a task with 512 random samples in three classes and a small MLP."""
+    generator = torch.Generator().manual_seed(0)
+    x = torch.randn(512, 16, generator=generator)
+    y = (x @ torch.randn(16, 3, generator=generator)).argmax(1)
+    loss = lu.tasks.classification_loss
+    score = lu.tasks.classification_accuracy
     return lu.Task(partial(lu.models.mlp, 16, 1, 16, 3), (x, y), (x, y), loss, score, name="fixture")
 
 
-def gone_on(saved: Path) -> dict[str, object]:
-    """What the saved run becomes with twice its samples; a copy goes on, the file itself stays as it is."""
+def resume_copy(saved: Path) -> dict[str, object]:
+    """Resume a copy of a checkpoint up to twice its samples, and return the final weights and counters."""
     with TemporaryDirectory() as folder:
         run = lu.resume(shutil.copy(saved, folder), samples=1_920, task=task(), progress=False)
     weights = torch.nn.utils.parameters_to_vector(run.model.parameters()).detach()
@@ -45,15 +47,16 @@ def gone_on(saved: Path) -> dict[str, object]:
 
 
 def make(folder: Path) -> None:
-    """Save half of a run with each method, and in `gone_on.pt` what each becomes."""
+    """Write a checkpoint for each method, and the results of resuming them to expected.pt."""
     folder.mkdir(parents=True)
-    became = {}
+    expected = {}
     for name, method in METHODS.items():
         rule = lu.rules.AdamW(lr=0.01) if name == "hogwild" else lu.rules.SGD(lr=0.05, momentum=0.9)
-        saved, how = folder / f"{name}.pt", {"engine": "virtual", "slow": {0: 2.0}, "progress": False}
-        lu.train(task(), method, samples=960, batch_size=32, rule=rule, save=saved, **how)
-        became[name] = gone_on(saved)
-    torch.save(became, folder / "gone_on.pt")
+        saved = folder / f"{name}.pt"
+        options = {"engine": "virtual", "slow": {0: 2.0}, "progress": False}
+        lu.train(task(), method, samples=960, batch_size=32, rule=rule, save=saved, **options)
+        expected[name] = resume_copy(saved)
+    torch.save(expected, folder / "expected.pt")
 
 
 if __name__ == "__main__":

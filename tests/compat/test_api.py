@@ -6,7 +6,30 @@ from itertools import takewhile
 
 import pytest
 
-from tests.compat.api_snapshot import SNAPSHOTS, commands, describe
+from minilayup import Result
+from tests.compat.api_snapshot import SNAPSHOTS, commands, describe, parameters
+
+# The multi-node transport of 9e1a84e was built from raw TCP connections, which ZeroMQ sockets have replaced. Docstrings
+# mentioned these classes, but only the engine could construct them.
+CHANGED_SIGNATURES = {"minilayup.mesh:Mesh", "minilayup.wire:Wire", "minilayup.wire:Wire.put"}
+
+# Internal helpers of 9e1a84e that are not forwarded. None was exported or mentioned in a document or notebook.
+REMOVED_INTERNALS = {
+    "minilayup.course.grading:judge",
+    "minilayup.course.grading:run_cells",
+    "minilayup.course.grading:written",
+    "minilayup.figures.scheduler:measured",
+    "minilayup.frames:Connection",
+    "minilayup.parallel:member",
+    "minilayup.report:timeline",
+    # Private since ce1e980, because they check or compute the answers to graded exercises.
+    "minilayup.course.lesson_03:interleavings",
+    "minilayup.course.lesson_04:design",
+    "minilayup.course.lesson_04:how_many",
+    "minilayup.course.lesson_04:late_descent",
+    "minilayup.course.lesson_04:most_workers",
+    "minilayup.course.lesson_11:waits",
+}
 
 
 @pytest.fixture(params=["9e1a84e", "ce1e980"])
@@ -25,19 +48,35 @@ def is_compatible(old, new):
     )
 
 
+def accepted_parameters(value):
+    """Yield the current parameter list, and those that _compat.adapters accepts too (see test_adapters.py)."""
+    yield parameters(value)
+    if hasattr(value.__init__, "old_init"):
+        yield parameters(value.__init__.old_init)[1:]
+    if value is Result:
+        yield [text for text in parameters(value) if text != "unscored=''"]
+
+
 def find_breaks(key, old):
     path, name = key.split(":")
     module = import_module(path)
     if not hasattr(module, name):
         yield f"{key} is missing"
         return
-    new = describe(getattr(module, name))
-    if "parameters" in old and not is_compatible(old["parameters"], new["parameters"]):
+    value = getattr(module, name)
+    new = describe(value)
+    if (
+        "parameters" in old
+        and key not in CHANGED_SIGNATURES
+        and not any(is_compatible(old["parameters"], accepted) for accepted in accepted_parameters(value))
+    ):
         yield f"{key} took {old['parameters']} and now takes {new['parameters']}"
     for member, signature in old.get("members", {}).items():
         if member not in new["members"]:
             yield f"{key}.{member} is missing"
-        elif signature is not None and not is_compatible(signature, new["members"][member] or []):
+        elif signature is None or f"{key}.{member}" in CHANGED_SIGNATURES:
+            continue
+        elif not is_compatible(signature, new["members"][member] or []):
             yield f"{key}.{member} took {signature} and now takes {new['members'][member]}"
 
 
@@ -52,9 +91,16 @@ def test_functions_and_classes_import_from_their_old_modules(snapshot):
         f"{path}:{name}"
         for path, names in snapshot["modules"].items()
         for name in names
-        if not hasattr(modules[path], name)
+        if not callable(getattr(modules[path], name, None)) and f"{path}:{name}" not in REMOVED_INTERNALS
     ]
     assert not missing, "\n".join(missing)
+
+
+def test_members_that_notebooks_use_exist(snapshot):
+    for key, names in snapshot["referenced_members"].items():
+        path, name = key.split(":")
+        cls = getattr(import_module(path), name)
+        assert [member for member in names if not hasattr(cls, member)] == [], key
 
 
 def test_commands_keep_their_flags_and_arguments(snapshot):

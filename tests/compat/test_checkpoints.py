@@ -1,21 +1,26 @@
-"""Runs that earlier versions saved open, whole, and go on to the result that they had there."""
+"""Checkpoints of each release resume to the result that the release itself computed."""
 
 from pathlib import Path
 
 import pytest
 import torch
 
-from tests.compat.make_checkpoints import METHODS, gone_on
+from tests.compat.make_checkpoints import resume_copy
 
-FOLDERS = sorted(path for path in (Path(__file__).parent / "checkpoints").iterdir() if path.is_dir())
+CHECKPOINTS = sorted(path for path in Path(__file__).parent.glob("checkpoints/*/*.pt") if path.stem != "expected")
 
 
-@pytest.mark.parametrize("method", METHODS)
-@pytest.mark.parametrize("folder", FOLDERS, ids=lambda folder: folder.name)
-def test_a_run_of_an_earlier_version_goes_on_as_it_did_there(folder, method):
-    then, now = torch.load(folder / "gone_on.pt")[method], gone_on(folder / f"{method}.pt")
-    assert (now["samples"], now["updates"]) == (then["samples"], then["updates"])
-    assert now["seconds"] == pytest.approx(then["seconds"], rel=1e-12)
-    # Processors with other vector instructions round otherwise: by 2e-7 where it was tried, after these steps.
-    torch.testing.assert_close(now["weights"], then["weights"], rtol=1e-5, atol=2e-6)
-    assert now["score"] == pytest.approx(then["score"], abs=2 / 512)
+def test_both_releases_have_checkpoints():
+    assert [path.parent.name for path in CHECKPOINTS] == ["9e1a84e"] * 9 + ["ce1e980"] * 11
+
+
+@pytest.mark.parametrize("path", CHECKPOINTS, ids=lambda path: f"{path.parent.name}-{path.stem}")
+def test_old_checkpoint_resumes_to_same_result(path):
+    expected = torch.load(path.with_name("expected.pt"))[path.stem]
+    actual = resume_copy(path)
+    assert actual["samples"] == expected["samples"]
+    assert actual["updates"] == expected["updates"]
+    assert actual["seconds"] == pytest.approx(expected["seconds"], rel=1e-12)
+    # CPUs with different vector instructions round differently, by about 2e-7 after these steps.
+    torch.testing.assert_close(actual["weights"], expected["weights"], rtol=1e-5, atol=2e-6)
+    assert actual["score"] == pytest.approx(expected["score"], abs=2 / 512)

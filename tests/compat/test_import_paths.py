@@ -1,5 +1,6 @@
-"""Programs written for an earlier layout of the package find everything at its old address."""
+"""Old import paths and names resolve to the current objects."""
 
+import pickle
 import subprocess
 import sys
 from importlib import import_module
@@ -7,64 +8,77 @@ from importlib import import_module
 import pytest
 
 import minilayup as lu
+from minilayup._compat.importer import add_old_members
 from minilayup._compat.modules import MOVED_MODULES
-
-MOVED = {f"minilayup.{a}": f"minilayup.{b}" for a, b in MOVED_MODULES.items()}
-
-# All modules that stood directly in minilayup/ at commit 9e1a84e, which is the first release that is to stay usable.
-FIRST = """
-augment baselines bench bench_accuracy bench_hosts bench_memory bench_processes bias budget checkpoint cli clocks
-compare comparison costs critical data datasets device doctor engine errors evaluate exchanges flops footprint frames
-gather gossip group hooks hosts inbox launch measure measured meeting memory mesh models network observe own_layup
-own_loop parallel pending picture plan preflight process processes progress push queues race recipe rendezvous replica
-report result resume rules run segments significance sweep table tasks theory threads topology trace transport trials
-view watch wire worker""".split()
-
-# What its README, docs and notebooks take from them.
-TAKEN = {
-    "bench": "batches_of in_a_program make_run ratios thread_seconds",
-    "bias": "gradient_bias",
-    "costs": "measure",
-    "critical": "critical_rate",
-    "data": "load_fashion_mnist",
-    "device": "GPU",
-    "doctor": "findings report",
-    "flops": "measured_peak utilisation",
-    "footprint": "Saved allocated footprint gradient_memory live_activations",
-    "hooks": "Gradients",
-    "measure": "ages",
-    "picture": "COLOURS DASHES MARKERS STYLE canvas render",
-    "report": "curves",
-    "table": "Table",
-    "theory": "delay_border delayed_descent hogwild_staleness progress_shares speed_up",
-    "view": "View",
-}
+from minilayup._compat.names import MOVED_NAMES, RENAMED_MEMBERS
+from tests.compat.api_snapshot import members
 
 
-@pytest.mark.parametrize("name", FIRST)
-def test_every_old_module_is_the_one_that_is_used_today(name: str) -> None:
-    old = import_module(f"minilayup.{name}")
-    assert old is import_module(MOVED.get(f"minilayup.{name}", f"minilayup.{name}"))
-    assert old is sys.modules[f"minilayup.{name}"]
-    assert all(hasattr(old, taken) for taken in TAKEN.get(name, "").split())
+def test_old_path_imports_the_current_module():
+    for old, new in MOVED_MODULES.items():
+        module = import_module(f"minilayup.{old}")
+        assert module is import_module(f"minilayup.{new}")
+        assert module is sys.modules[f"minilayup.{old}"]
+        assert module.__spec__.name == f"minilayup.{new}"
 
 
-def test_old_modules_are_found_without_an_import_and_public_functions_stay() -> None:
+def test_every_old_name_has_a_target():
+    for path, names in MOVED_NAMES.items():
+        module = import_module(f"minilayup.{path}")
+        assert [name for name in names if not hasattr(module, name)] == [], path
+    for path, classes in RENAMED_MEMBERS.items():
+        for name, renamed in classes.items():
+            cls = getattr(import_module(f"minilayup.{path}"), name)
+            assert set(renamed.values()) <= {*members(cls), *dir(cls)}, name
+
+
+def test_old_paths_resolve_as_attributes_and_do_not_shadow_functions():
     code = f"""
+from importlib import import_module
+from operator import attrgetter
 import minilayup as lu
-public = {{name: getattr(lu, name) for name in lu.__all__}}
-for old in {[old for old in MOVED if old.count(".") == 1]}:
-    assert getattr(lu, old.split(".")[1])  # a public function, or else the module
-import minilayup.launch, minilayup.compare, minilayup.sweep, minilayup.engine, minilayup.bench_hosts
+exported = {{name: getattr(lu, name) for name in lu.__all__}}
+import minilayup.figures.race_in_small, minilayup.cli
+for old in {list(MOVED_MODULES)}:
+    assert attrgetter(old)(lu)
+    import_module("minilayup." + old)
 from minilayup import bench, costs, device
-assert all(getattr(lu, name) is value for name, value in public.items())
+assert all(getattr(lu, name) is value for name, value in exported.items())
 """
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, done.stderr
+    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=120)
+    assert process.returncode == 0, process.stderr
 
 
-def test_a_name_that_never_was_is_refused_as_python_does() -> None:
+def test_pickle_with_old_path_loads():
+    assert pickle.loads(b"cminilayup.methods.diloco\nDiLoCo\n.") is lu.DiLoCo
+
+
+def test_unknown_name_raises_the_usual_errors():
     with pytest.raises(AttributeError, match="module 'minilayup' has no attribute 'gossips'"):
         lu.gossips  # noqa: B018
     with pytest.raises(ModuleNotFoundError, match=r"No module named 'minilayup\.gossips'"):
         import_module("minilayup.gossips")
+
+
+def test_renamed_members_can_be_read_written_and_overridden():
+    class Base:
+        def __init__(self):
+            self.count = 1
+
+        def compute(self):
+            return self.count
+
+    add_old_members(Base, {"old_count": "count", "old_compute": "compute"})
+
+    class Current(Base):
+        def compute(self):
+            return super().compute() + 10
+
+    class Old(Current):
+        def old_compute(self):
+            return super().old_compute() + 100
+
+    instance = Old()
+    instance.old_count += 1
+    assert instance.count == 2
+    assert instance.compute() == instance.old_compute() == 112

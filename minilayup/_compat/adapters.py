@@ -1,0 +1,278 @@
+"""Constructors and members of release 9e1a84e that a rename cannot provide, implemented on the current classes."""
+
+from __future__ import annotations
+
+import inspect
+import random
+from collections.abc import Callable, Sequence
+from functools import wraps
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from ..budget import Batch, Budget
+from ..gossip import Exchange
+from ..memory import Memory
+from ..methods.base import Method
+from ..plan import Plan
+from ..replica import Replica
+from ..rules import Rule, Schedule
+from ..run import Run
+from ..runtime.comm.collectives import Collectives
+from ..runtime.gpu.formats import Loss, apply_formats
+from ..runtime.gpu.streams import SideStreams, wait_for
+from ..runtime.results.evaluate import Evaluator
+from ..runtime.results.observers import RealObserver, TracedRun, VirtualObserver
+from ..runtime.results.result import Result
+from ..runtime.results.score import score
+from ..runtime.results.trace import Trace
+from ..task import Task
+from ..threads import Clock
+from ..transport import Link, LinkTransport
+from ..view import Observer, View
+from .device import GPU, Place, place
+
+ViewCallback = Callable[[View], None]
+
+
+class ComputedAttribute:
+    """A computed attribute that, unlike a property, an instance may overwrite with a value of its own."""
+
+    def __init__(self, compute: Callable[[Any], Any]) -> None:
+        self._compute = compute
+
+    def __get__(self, instance: Any, owner: type | None = None) -> Any:
+        return self if instance is None else self._compute(instance)
+
+
+class InProcess(LinkTransport):
+    """`LinkTransport` with the argument order and names of release 9e1a84e."""
+
+    def __init__(
+        self, clock: Clock, exchange: Exchange, link: Link | None, writers: int, memory: Memory | None = None
+    ) -> None:
+        super().__init__(clock, link, exchange, writers, Memory() if memory is None else memory)
+
+    def put(self, mine: Replica, theirs: Replica, layer: int, writer: int, source: random.Random) -> None:
+        super().put(mine, theirs, layer, writer, source)
+
+
+def test_score(model: nn.Module, task: Task, chunk: int = 500) -> float:
+    """Return the test accuracy, or the test loss if the task has no accuracy, in batches of about ``chunk`` samples."""
+    return score(model, task, chunk)
+
+
+def install() -> None:
+    """Add the old constructors and members to the current classes."""
+    overload_constructor(Run, init_run, argument="task", expected=Task)
+    overload_constructor(View, init_view, argument="observer", expected=Observer)
+    overload_constructor(RealObserver, init_real_observer, argument="done", expected=Callable)
+    overload_constructor(VirtualObserver, init_virtual_observer, argument="done", expected=Callable)
+    accept_positional_state(Result)
+
+    members = {
+        (View, "read"): ComputedAttribute(lambda view: view.observer_state.read),
+        (View, "since"): ComputedAttribute(lambda view: view.observer_state.since),
+        (View, "value"): ComputedAttribute(get_loss),
+        (View, "place"): ComputedAttribute(get_place),
+        (Evaluator, "note"): note,
+        (Replica, "bring"): bring,
+    }
+    for (cls, name), member in members.items():
+        setattr(cls, name, member)
+
+
+def overload_constructor(cls: Any, old_init: Callable[..., None], argument: str, expected: Any) -> None:
+    """Route a constructor call to ``old_init`` if it fits that signature and ``argument`` has the expected type."""
+    current_init = cls.__init__
+    old_signature = inspect.signature(old_init)
+
+    def is_old_call(*args: Any, **kwargs: Any) -> bool:
+        try:
+            return isinstance(old_signature.bind(*args, **kwargs).arguments[argument], expected)
+        except TypeError:  # The arguments do not fit the old signature.
+            return False
+
+    @wraps(current_init)
+    def init(*args: Any, **kwargs: Any) -> None:
+        (old_init if is_old_call(*args, **kwargs) else current_init)(*args, **kwargs)
+
+    cls.__init__ = init
+    cls.__init__.old_init = old_init
+
+
+def accept_positional_state(cls: Any) -> None:
+    """Let `Result` take ``state`` at its old position, which now belongs to the string ``unscored``."""
+    current_init = cls.__init__
+
+    @wraps(current_init)
+    def init(self: Any, *args: Any, **kwargs: Any) -> None:
+        current_init(self, *args, **kwargs)
+        if not isinstance(self.unscored, str):
+            vars(self).update(state=self.unscored, unscored="")
+
+    cls.__init__ = init
+
+
+def init_run(
+    self: Run,
+    task: Task,
+    method: Method,
+    model: nn.Module,
+    clock: Clock,
+    budget: Budget,
+    rule: Rule,
+    schedule: Schedule,
+    trace: Trace,
+    *,
+    link: Link | None = None,
+    seed: int = 0,
+    shuffle: bool = True,
+    micro_batches: int = 1,
+    layers: str | list[str] = "module",
+    devices: Sequence[torch.device] = (torch.device("cpu"),),
+    autocast: str | None = None,
+    channels_last: bool = False,
+    memory: Memory | None = None,
+    meeting: Callable[..., Collectives] = Collectives,
+    transport: Callable[..., InProcess] = InProcess,
+) -> None:
+    """Initialize a `Run` from separate arguments instead of a `Plan`."""
+    plan = Plan(
+        task=task,
+        method=method,
+        model=model,
+        rule=rule,
+        schedule=schedule,
+        samples=budget.samples,
+        seconds=budget.seconds,
+        target=budget.target,
+        batch_size=budget.batch_size,
+        devices=list(devices),
+        seed=seed,
+        shuffle=shuffle,
+        slow={},
+        link=link,
+        trace=trace.on,
+        every=budget.batch_size,  # Only engines read this; here the caller creates the evaluator.
+        micro_batches=micro_batches,
+        layers=layers,
+        autocast=autocast,
+        channels_last=channels_last,
+    )
+
+    def make_view(replica: Replica, loss: Loss, on_layer: Any, done: Any, observer: Observer, *options: Any) -> View:
+        loss = apply_formats(loss, replica.device, autocast, channels_last)
+        return View(replica, loss, on_layer, getattr(observer, "done", done), observer, *options)
+
+    if trace.on and type(self) is Run:  # Run itself used to record its updates and sends.
+        self.__class__ = TracedRun
+    Run.__init__(
+        self,
+        plan=plan,
+        clock=clock,
+        budget=budget,
+        memory=Memory() if memory is None else memory,
+        trace=trace,
+        devices=devices,
+        meeting=lambda workers, memory: meeting(clock=clock, workers=workers, link=link, memory=memory),
+        transport=lambda exchange, writers, memory: transport(clock, exchange, link, writers, memory),
+        view=make_view,
+    )
+
+
+def init_view(
+    self: View,
+    replica: Replica,
+    loss: Loss,
+    on_layer: Callable[..., None],
+    observer: Observer,
+    update: str = "layer",
+    weights: str = "live",
+    micro_batches: int = 1,
+    autocast: str | None = None,
+    channels_last: bool = False,
+    sides: SideStreams | None = None,
+) -> None:
+    """Initialize a `View` that applies precision and memory format itself and reports batches to ``observer.done``."""
+    View.__init__(
+        self,
+        replica,
+        apply_formats(loss, replica.device, autocast, channels_last),
+        on_layer,
+        done=getattr(observer, "done", lambda view: None),
+        observer=observer,
+        update=update,
+        weights=weights,
+        micro_batches=micro_batches,
+    )
+    vars(self)["place"] = place(replica.device, autocast, channels_last)
+    if sides is not None:
+        self.module.register_forward_pre_hook(lambda *_: wait_for(sides.of(replica.worker), replica.device))
+
+
+def init_real_observer(
+    self: Any, clock: Clock, trace: Trace, slow: Sequence[float], check: ViewCallback, done: ViewCallback
+) -> None:
+    """Initialize a `RealObserver` with callbacks that receive only the view."""
+    RealObserver.__init__(self, clock, trace, slow, lambda view, batch, loss: check(view))
+    self.done = done
+
+
+def init_virtual_observer(
+    self: Any,
+    clock: Clock,
+    trace: Trace,
+    slow: Sequence[float],
+    check: ViewCallback,
+    done: ViewCallback,
+    costs: dict[str, list[float]],
+    jitter: float,
+    per: str,
+    randoms: Sequence[random.Random],
+) -> None:
+    """Initialize a `VirtualObserver` with callbacks that receive only the view."""
+    VirtualObserver.__init__(
+        self,
+        clock,
+        trace,
+        slow,
+        lambda view, batch, loss: check(view),
+        costs=costs,
+        jitter=jitter,
+        per=per,
+        randoms=randoms,
+    )
+    self.done = done
+
+
+def get_loss(view: View) -> float:
+    """Return the loss of a view's current batch."""
+    return sum(loss.item() for loss in view._losses) / view.micro_batches
+
+
+def get_place(view: Any) -> Place:
+    """Describe a view's device, CUDA stream, precision and memory format as a `Place`."""
+    run = getattr(view._on_done, "__self__", None)  # A view has no other reference to the run that created it.
+    plan: Any = getattr(run, "plan", None)
+    found = (
+        place(view.replica.device) if plan is None else place(view.replica.device, plan.autocast, plan.channels_last)
+    )
+    if isinstance(found, GPU):
+        found.stream = getattr(view, "stream", found.stream)
+    return found
+
+
+def note(self: Evaluator, view: View, batch: Batch | None = None, loss: float | None = None) -> None:
+    """Record a training loss, by default that of the view's current batch."""
+    batch = view.batch if batch is None else batch
+    assert batch is not None
+    self.record_loss(view, batch, get_loss(view) if loss is None else loss)
+
+
+def bring(self: Replica, module: nn.Module, flats: list[Tensor], buffers: list[Tensor | None]) -> None:
+    """Fill a remote rank's placeholder replica with a copy of its weights."""
+    from ..runtime.multinode.gather import materialize_replica  # Loads ZeroMQ.
+
+    materialize_replica(self, module, flats, buffers)

@@ -1,0 +1,55 @@
+"""The notebooks of each release run on the current library.
+
+notebooks/COMMIT.json holds their code cells. ``python tests/compat/test_notebooks.py COMMIT`` writes it.
+"""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+FOLDER = Path(__file__).with_name("notebooks")
+NOTEBOOKS = {
+    f"{path.stem}-{name}": cells
+    for path in sorted(FOLDER.glob("*.json"))
+    for name, cells in json.loads(path.read_text(encoding="utf-8")).items()
+}
+
+
+def run_cells(name, folder):
+    from IPython.core.interactiveshell import InteractiveShell
+
+    os.chdir(folder)
+    shell = InteractiveShell.instance()
+    shell.display_formatter.active_types = shell.display_formatter.format_types
+    for cell in NOTEBOOKS[name]:
+        shell.run_cell(cell).raise_error()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", NOTEBOOKS)
+def test_released_notebook_runs(name, tmp_path):
+    from forked import Forked
+
+    environment = {"MINILAYUP_FAST": "1", "MPLBACKEND": "agg", "IPYTHONDIR": str(tmp_path)}
+    process = Forked(__name__, [name, tmp_path], environment, entry="run_cells")
+    try:
+        output = "".join(process.communicate(timeout=280))
+    finally:
+        process.kill()
+        process.wait()
+    assert process.returncode == 0, output
+    assert "Traceback" not in output
+
+
+if __name__ == "__main__":
+    commit = sys.argv[1]
+    notebooks = {}
+    for file in subprocess.check_output(["git", "ls-tree", "--name-only", commit, "notebooks/"], text=True).split():
+        if file.endswith(".ipynb"):
+            cells = json.loads(subprocess.check_output(["git", "show", f"{commit}:{file}"]))["cells"]
+            notebooks[Path(file).stem] = ["".join(cell["source"]) for cell in cells if cell["cell_type"] == "code"]
+    (FOLDER / f"{commit}.json").write_text(json.dumps(notebooks, indent=1) + "\n", encoding="utf-8")
