@@ -21,7 +21,7 @@ from minilayup.cli import app
 from minilayup.errors import ArgumentError
 from minilayup.experiments import baselines, exchange_rules
 from minilayup.experiments.findings import TOO_FEW_SEEDS, describe_comparison, list_findings
-from minilayup.experiments.race import preview, runner
+from minilayup.experiments.race import preview, report, runner
 from minilayup.methods import BY_NAME
 from tests.experiments.helpers import race_with_times
 
@@ -360,21 +360,21 @@ def test_race_reports_each_finding_once(
     monkeypatch.setattr(preview, "run_preview", run_preview)
     monkeypatch.setattr(runner, "sweep", lambda *args, into, **kwargs: into.comparisons.update(full_race.comparisons))
     for plot in ("curves", "plot_timelines", "plot_staleness"):
-        monkeypatch.setattr(f"minilayup.experiments.race.report.{plot}", lambda runs: "")
+        monkeypatch.setattr(report, plot, lambda runs: "")
 
     result = invoke("race", "--engine", "virtual", "--out", tmp_path)
 
     assert result.exit_code == (130 if interrupt_preview else 0)
-    report = (tmp_path / "report.html").read_text(encoding="utf-8")
+    page = (tmp_path / "report.html").read_text(encoding="utf-8")
     for race in [preview_race] if interrupt_preview else [preview_race, full_race]:
         findings = list_findings(race)
         assert len(findings) == 3
         for finding in findings:
             assert result.stdout.count(finding) == 1
-            assert report.count(escape(finding)) == 1
-    assert report.count("Time to 80% test accuracy on Fashion-MNIST, 4 workers") == 1
-    assert escape(describe_comparison(full_race.comparisons["slowed"], caveats=False)) not in report  # No paraphrase.
-    assert "main job" not in result.stdout + report
+            assert page.count(escape(finding)) == 1
+    assert page.count("Time to 80% test accuracy on Fashion-MNIST, 4 workers") == 1
+    assert escape(describe_comparison(full_race.comparisons["slowed"], caveats=False)) not in page  # No paraphrase.
+    assert "main job" not in result.stdout + page
 
 
 def test_report_is_self_contained_and_accessible(small_race: tuple[Path, str]) -> None:

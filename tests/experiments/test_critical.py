@@ -61,11 +61,11 @@ def test_threshold_with_constant_staleness_matches_theory(slack: int) -> None:
 
 
 def test_bracket_has_adjacent_rates_that_succeed_and_fail() -> None:
-    critical = search(steps=4)
+    critical = search(steps=4, samples=3200)
     reached, failed = critical.brackets[0]
     rates = [0.125 * 64 ** (index / 16) for index in range(17)]
     assert any(math.isclose(reached, a) and math.isclose(failed, b) for a, b in pairwise(rates))
-    options = {"samples": 8 * 200, "batch_size": 8, "engine": NO_JITTER, "progress": False}
+    options = {"samples": 3200, "batch_size": 8, "engine": NO_JITTER, "progress": False}
     assert lu.train(QUADRATIC, lu.SGD(), rule=lu.rules.SGD(reached), **options).score <= 0.01 * INITIAL_LOSS
     with pytest.raises(lu.Diverged):
         lu.train(QUADRATIC, lu.SGD(), rule=lu.rules.SGD(failed), **options)
