@@ -39,7 +39,7 @@ test-gpu: $(VENV)/.dev ## test on two simulated GPUs; needs g++ (on real GPUs: p
 	@backend=$$($(PY) tests/pretend_gpu/build.py) && PYTHONPATH=$$backend $(PY) -m pytest $(PARALLEL) -rs tests/gpu $(ARGS)
 
 test-browser: $(VENV)/.browser ## test the notebooks in JupyterLab; needs Chromium (Debian: apt install chromium)
-	@$(PY) -m pytest -m browser -rs tests/course/browser $(ARGS)
+	@$(PY) -m pytest --numprocesses 2 --dist loadgroup -m browser -rs tests/course/browser $(ARGS)
 
 test-grading: $(VENV)/.dev ## test the grader on submissions for every lesson
 	@$(PY) -m pytest $(PARALLEL) --maxprocesses 2 -m grading -rs tests/course/grading $(ARGS)

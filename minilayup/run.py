@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 import random
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -246,6 +247,8 @@ class Run:
 
     def lr(self, batch: Batch) -> float:
         """Return the scheduled learning rate of a batch."""
+        if math.isnan(batch.lr):  # The method constructed this batch itself.
+            return self.rule.lr * self.schedule(batch.samples)
         return batch.lr
 
     def _load_batch(self, worker: int, index: int, samples: int, left: int = 0) -> Batch:
@@ -277,7 +280,7 @@ class Run:
             state: The layer's entry from `own_state`. Defaults to the shared optimizer state.
         """
         assert view.batch is not None
-        self.rule.step(layer, grads, view.batch.lr * scale, state)
+        self.rule.step(layer, grads, self.lr(view.batch) * scale, state)
         layer.writes[view.program.index] += 1
 
     def overwrite(self, layer: Layer, flat: Tensor) -> None:

@@ -101,7 +101,6 @@ class View:
         self._on_done = done
         self.observer = Observer() if observer is None else observer
 
-        self.weights = weights
         self.stashed = weights == "stashed"
         self._stash = [layer.flat.clone() for layer in self.layers] if self.stashed else []
         self.module, self.leaves = self._copy_module()

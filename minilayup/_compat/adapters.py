@@ -20,7 +20,7 @@ from ..replica import Replica
 from ..rules import Rule, Schedule
 from ..run import Run
 from ..runtime.comm.collectives import Collectives
-from ..runtime.gpu.formats import Loss, apply_formats
+from ..runtime.gpu.formats import Loss, apply_formats, backward_weights
 from ..runtime.gpu.streams import SideStreams, wait_for
 from ..runtime.results.evaluate import Evaluator
 from ..runtime.results.observers import RealObserver, TracedRun, VirtualObserver
@@ -76,6 +76,7 @@ def install() -> None:
         (View, "since"): ComputedAttribute(lambda view: view.observer_state.since),
         (View, "value"): ComputedAttribute(get_loss),
         (View, "place"): ComputedAttribute(get_place),
+        (View, "weights"): ComputedAttribute(get_weights),
         (Evaluator, "note"): note,
         (Replica, "bring"): bring,
     }
@@ -164,7 +165,9 @@ def init_run(
 
     def make_view(replica: Replica, loss: Loss, on_layer: Any, done: Any, observer: Observer, *options: Any) -> View:
         loss = apply_formats(loss, replica.device, autocast, channels_last)
-        return View(replica, loss, on_layer, getattr(observer, "done", done), observer, *options)
+        view = View(replica, loss, on_layer, getattr(observer, "done", done), observer, *options)
+        vars(view)["place"] = place(replica.device, autocast, channels_last)
+        return view
 
     if trace.on and type(self) is Run:  # Run itself used to record its updates and sends.
         self.__class__ = TracedRun
@@ -196,12 +199,13 @@ def init_view(
     sides: SideStreams | None = None,
 ) -> None:
     """Initialize a `View` that applies precision and memory format itself and reports batches to ``observer.done``."""
+    run = find_run(observer)
     View.__init__(
         self,
         replica,
         apply_formats(loss, replica.device, autocast, channels_last),
         on_layer,
-        done=getattr(observer, "done", lambda view: None),
+        done=run.on_batch_done if run else getattr(observer, "done", lambda view: None),
         observer=observer,
         update=update,
         weights=weights,
@@ -252,16 +256,26 @@ def get_loss(view: View) -> float:
     return sum(loss.item() for loss in view._losses) / view.micro_batches
 
 
-def get_place(view: Any) -> Place:
+def find_run(observer: Observer) -> Any:
+    """Return the run of an observer that an engine created, or None. Its loss callback belongs to the evaluator."""
+    evaluator = getattr(getattr(observer, "check", None), "__self__", None)
+    return getattr(evaluator, "run", None)
+
+
+def get_place(view: View) -> Place:
     """Describe a view's device, CUDA stream, precision and memory format as a `Place`."""
-    run = getattr(view._on_done, "__self__", None)  # A view has no other reference to the run that created it.
-    plan: Any = getattr(run, "plan", None)
-    found = (
-        place(view.replica.device) if plan is None else place(view.replica.device, plan.autocast, plan.channels_last)
-    )
+    run = find_run(view.observer)
+    if run is None:
+        return place(view.replica.device)
+    found = place(view.replica.device, run.plan.autocast, run.plan.channels_last)
     if isinstance(found, GPU):
         found.stream = getattr(view, "stream", found.stream)
     return found
+
+
+def get_weights(view: Any) -> str:
+    """Return which weights a view's backward pass uses: "live", "stashed" or "stashed (autocast)"."""
+    return backward_weights("stashed" if view.stashed else "live", view.place._autocast, view.replica.flats)
 
 
 def note(self: Evaluator, view: View, batch: Batch | None = None, loss: float | None = None) -> None:
