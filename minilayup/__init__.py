@@ -1,8 +1,8 @@
 """Asynchronous SGD for PyTorch, from synchronous data parallelism to layer-wise gossip (LayUp).
 
 >>> import minilayup as lu
->>> run = lu.train(lu.tasks.fashion_mnist(model="cnn"), lu.LayUp(workers=2), seconds=20)
->>> print(run.summary())
+>>> result = lu.train(lu.tasks.fashion_mnist(model="cnn"), lu.LayUp(workers=2), seconds=20)
+>>> print(result.summary())
 """
 
 # ruff: noqa: E402

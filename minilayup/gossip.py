@@ -2,10 +2,10 @@
 
 `Average` (LayUp's default), `PushSum` and `Relaxed` send weights. `Increment` and `Cumulative` send optimizer steps.
 
-A rule that conserves a weighted sum of the replicas, with weight p_i for replica i, gives worker i a share of the
-training progress proportional to its throughput times p_i. Pairwise averaging has p_i = 1/n, so fast workers contribute
-more. Push-sum with uniformly drawn peers has p_i proportional to 1/throughput: a straggler accumulates push-sum weight,
-and all workers contribute equally.
+The rule determines how much each worker influences the model. If it conserves sum(p_i * x_i) over the replicas x_i,
+worker i's influence is proportional to its throughput times the coefficient p_i. Pairwise averaging has p_i = 1/n, so
+fast workers have more influence. Under push-sum with uniformly drawn peers, p_i is proportional to 1/throughput, so all
+workers have the same influence.
 
 Rules know nothing about threads, clocks or networks; `minilayup.transport` delivers their messages. To add a rule,
 subclass `Exchange` and register it in `EXCHANGES`.

@@ -46,7 +46,8 @@ class Program:
     A method sets ``worker``, ``body`` and ``group``. The engine and the clock manage the rest.
 
     Attributes:
-        worker: Index of the worker that the thread belongs to.
+        worker: Index of the worker that the thread belongs to, and its key in ``train(slow=...)``. A method with one
+            worker and several threads, such as PD-ASGD, passes the thread's index instead.
         body: Function to run.
         group: Role of the thread, such as "worker", "forward" or "backward".
         index: Position among the threads of the run. Per-thread counters are indexed by it.

@@ -62,9 +62,9 @@ def _build_graph(name: str, workers: int) -> networkx.Graph:
         return graph
     if name == "star":
         return nx.star_graph(workers - 1)
-    if name == "ring" and workers >= 3:
-        return nx.cycle_graph(workers)
-    return nx.complete_graph(workers)
+    if name == "ring":
+        return nx.cycle_graph(workers) if workers >= 3 else nx.complete_graph(workers)
+    raise NotImplementedError(f"Topology {name!r} has no graph. Add it to _build_graph.")
 
 
 def choose_peer(peers: list[int], source: random.Random, rates: list[float] | None = None) -> int:

@@ -18,6 +18,10 @@ from .hooks import Gradients, Grads
 from .replica import Layer, Replica
 from .threads import Program
 
+# Kinds of pass other than "forward" and "backward". Traces store these strings.
+AUXILIARY = "beside"  # An auxiliary computation, such as a local loss.
+INPUT_GRADIENTS = "inputs"  # A backward pass that computes only the gradients of the inputs.
+
 
 class Observer:
     """Callbacks around the passes of a view. This base class does nothing.
@@ -42,8 +46,7 @@ class Observer:
 
         Args:
             view: View that runs the pass.
-            kind: "forward", "backward", "inputs" (a backward pass for input gradients only) or "beside" (an auxiliary
-                computation, such as a local loss).
+            kind: "forward", "backward", `INPUT_GRADIENTS` or `AUXILIARY`.
         """
 
     def on_pass_end(self, view: View, kind: str) -> None:

@@ -21,7 +21,7 @@ class Method(ABC):
         workers: Number of data-parallel workers.
         synchronous: Whether workers wait for each other, so that the run cannot continue if one fails.
         identical: Whether all replicas are equal after each round, which then counts as one update.
-        common_memory: Whether workers read each other's counters, which requires shared memory on one node.
+        common_memory: Whether the method needs memory shared by all workers, and so cannot run across nodes.
         needs_processes: Whether each worker must run in a separate process.
     """
 

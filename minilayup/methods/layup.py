@@ -33,8 +33,11 @@ class LayUp(Method):
     **Known from the abstract**: there is one replica per worker, no server and no barrier. Layer-wise updates are
     exchanged by randomized gossip during the backward pass and applied on arrival, without buffering.
 
-    **Our reconstruction**: everything else, because the rest of the paper was not available. Each open choice is an
-    argument below. Optimizer state stays local to each worker, and one thread trains each replica.
+    **Our reconstruction**: everything else, because the rest of the paper was not available. Two choices are fixed:
+    optimizer state stays local to each worker, and one thread trains each replica. The others are arguments.
+
+    The learning rate is not scaled automatically. One worker's step moves the mean of n replicas by 1/n of its length,
+    so a larger rate than for single-worker SGD is usually best.
 
     The default is pairwise averaging in half of the backward passes. It had the shortest mean time to target in a
     comparison of the exchange rules on the CNN (``minilayup exchanges``; ``data/results/exchanges.json``): on par with

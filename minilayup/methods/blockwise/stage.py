@@ -15,9 +15,8 @@ from ...hooks import Grads
 from ...replica import Layer, Replica
 from ...run import Run
 from ...runtime.gpu.formats import autocasting
-from ...runtime.results.trace import AUXILIARY
 from ...task import Task
-from ...view import View
+from ...view import AUXILIARY, View
 from .partition import Block
 
 

@@ -12,8 +12,8 @@ from torch import Tensor
 from ...budget import Batch
 from ...queues import Queue
 from ...run import Run
-from ...runtime.results.trace import INPUT_GRADIENTS
 from ...threads import Program
+from ...view import INPUT_GRADIENTS
 from .base import BlockwiseMethod
 from .chain import Chain
 from .split_backward import SplitPoint, SplitPointRecorder, WeightGradientPass, backward_to_input

@@ -22,10 +22,10 @@ from ...hooks import Grads
 from ...replica import Layer, trainable
 from ...run import Run
 from ...threads import Clock
-from ...view import Observer, View
+from ...view import AUXILIARY, INPUT_GRADIENTS, Observer, View
 from ..gpu.view import GPUView
 from .auxiliary_cost import AuxiliaryCostMeter
-from .trace import AUXILIARY, INPUT_GRADIENTS, NO_LAYER, Trace
+from .trace import NO_LAYER, Trace
 
 LossCallback = Callable[[View, Batch, float], None]
 

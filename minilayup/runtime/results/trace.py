@@ -14,10 +14,6 @@ from typing import Any, NamedTuple
 
 from ...threads import Program
 
-# Names for the event kinds whose stored strings do not explain themselves. See `Event`.
-AUXILIARY = "beside"
-INPUT_GRADIENTS = "inputs"
-
 NO_LAYER = -1
 
 
