@@ -1,7 +1,7 @@
-"""What this machine has, and what follows from it: `minilayup doctor`.
+"""The hardware and installation checks of `minilayup doctor`.
 
-Each function looks at one thing and returns a `Finding`; `findings` asks them all, `report` lays them out as text. They
-count what this process may use, which in a container or on a shared machine is less than what the machine has.
+Each check returns a `Finding`. `findings` runs all checks and `report` formats the results. The checks count the
+resources available to this process, which can be less than the total in a container or on a shared machine.
 """
 
 from __future__ import annotations
@@ -27,20 +27,24 @@ from ..runtime.engines.devices import gpus
 
 __all__ = ["Finding", "findings", "report"]
 
-# The bounds of pyproject.toml that are worth a sentence; tests/test_doctor.py keeps them in step with it.
+# Version requirements from pyproject.toml. tests/commands/test_doctor.py checks that they match.
 OLDEST_TORCH = "2.13"
 OLDEST_LAB = {"jupyterlab": 4, "ipywidgets": 8}
 BROKEN_IPYKERNEL = ("7.0.0", "7.0.1")
 
-LITTLE_MEMORY = 2 * 2**30  # bytes
-CONTROL_GROUPS = Path("/sys/fs/cgroup")
+LOW_MEMORY = 2 * 2**30  # Bytes.
+CGROUP_ROOT = Path("/sys/fs/cgroup")
 
 
 @dataclass(frozen=True)
 class Finding:
-    """One thing about this machine, and what it means for the reader.
+    """The result of one hardware or installation check.
 
-    `state` is "ok", "note" (it works, and knowing this saves a surprise) or "problem" (something will fail).
+    Attributes:
+        topic: Subject of the check, such as "GPU".
+        state: "ok", "note" (works, with a caveat) or "problem" (something will fail).
+        text: The observation.
+        what_follows: Its consequence, or the recommended fix.
     """
 
     topic: str
@@ -50,131 +54,163 @@ class Finding:
 
 
 def findings() -> list[Finding]:
-    """Look at everything, in the order of the report."""
-    return [python(), cores(), memory(), pytorch(), gpu(), variables(), data(), notebooks(), folder()]
+    """Run all hardware and installation checks, in report order."""
+    return [
+        check_python(),
+        check_cores(),
+        check_memory(),
+        check_pytorch(),
+        check_gpu(),
+        check_environment(),
+        check_data(),
+        check_notebooks(),
+        check_directory(),
+    ]
 
 
 def report(findings: Sequence[Finding]) -> str:
-    """Lay findings out for a terminal: a paragraph each, and a last line that sums up."""
+    """Format findings for a terminal: one paragraph each, followed by the number of problems."""
     paragraphs = []
     for finding in findings:
         margin = f"{finding.state:<9}{finding.topic:<11}"
         lines = textwrap.wrap(f"{finding.text} {finding.what_follows}", 100 - len(margin), break_on_hyphens=False)
         paragraphs.append(margin + f"\n{' ' * len(margin)}".join(lines))
     problems = sum(finding.state == "problem" for finding in findings)
-    return "\n".join([*paragraphs, "", f"{count(problems, 'problem')} found." if problems else "No problems found."])
+    summary = f"{pluralize(problems, 'problem')} found." if problems else "No problems found."
+    return "\n".join([*paragraphs, "", summary])
 
 
-def python() -> Finding:
-    """Which Python this is, and whether its threads take turns."""
+def check_python() -> Finding:
+    """Check the Python version and whether the GIL is enabled."""
     version = f"Python {platform.python_version()}"
-    # Asked now that torch is imported: an imported package can switch the GIL on. Before 3.13 it is always on.
+    # Checked after importing torch, because an import can enable the GIL. Before 3.13 it is always enabled.
     if not getattr(sys, "_is_gil_enabled", lambda: True)():
-        text = f"{version}, free-threaded, and the GIL is off."
-        follows = "The notebooks' figures were measured with the GIL; small models may gain more from threads here."
-        return Finding("Python", "note", text, follows)
+        text = f"{version}, free-threaded, and the GIL is disabled."
+        advice = "The lessons' timings were measured with the GIL; small models may gain more from threads here."
+        return Finding("Python", "note", text, advice)
+
     if sysconfig.get_config_var("Py_GIL_DISABLED"):
-        text = f"{version}, free-threaded, but an imported package has switched the GIL on."
-        return Finding("Python", "note", text, "Threads take turns as usual; PYTHON_GIL=0 keeps it off, at your risk.")
+        text = f"{version}, free-threaded, but an imported package has enabled the GIL."
+        return Finding("Python", "note", text, "Set PYTHON_GIL=0 to keep the GIL disabled, at your own risk.")
+
     text = f"{version}, with the GIL: one thread at a time runs Python."
-    follows = "Threads still overlap inside PyTorch's operations; the smaller the model, the less they gain."
-    return Finding("Python", "ok", text, follows)
+    advice = "PyTorch operations still run in parallel, but small models gain less from threads."
+    return Finding("Python", "ok", text, advice)
 
 
-def cores() -> Finding:
-    """How many threads can really run at the same time."""
-    machine = os.cpu_count() or 1
-    allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else machine
-    # "200000 100000" is 200,000 microseconds out of every 100,000, hence two cores.
-    limits = [int(quota) / int(period) for quota, period in map(str.split, control_files("cpu.max")) if quota != "max"]
-    usable = max(1, int(min([allowed, *limits])))
-    text = f"{count(usable, 'core')}."
-    if usable < machine:
-        text = f"{count(usable, 'core')} of the machine's {machine}: more are not allowed to this process."
+def check_cores() -> Finding:
+    """Check how many CPU cores this process can use."""
+    total = os.cpu_count() or 1
+    allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else total
+    limits = [allowed]
+    for line in read_cgroup_files("cpu.max"):
+        # "200000 100000" grants 200,000 microseconds of CPU time per 100,000, which is two cores.
+        quota, period = line.split()
+        if quota != "max":
+            limits.append(int(quota) // int(period))
+    usable = max(1, min(limits))
+
+    text = f"{pluralize(usable, 'core')}."
+    if usable < total:
+        text = f"{pluralize(usable, 'core')} of the machine's {total} available to this process."
     if usable == 1:
-        follows = "On real threads the workers take turns, so nothing gets faster; the virtual clock shows what would."
-        return Finding("cores", "note", text, follows)
-    follows = f"Races use {4 if usable >= 4 else 2} workers; expect at most {usable} times one thread's samples/s."
-    return Finding("cores", "note" if usable < machine else "ok", text, follows)
+        advice = "Workers cannot run in parallel on one core. Use the virtual clock to simulate the speedup."
+        return Finding("cores", "note", text, advice)
+
+    advice = f"Races use {4 if usable >= 4 else 2} workers. Expect at most {usable}x the throughput of one thread."
+    return Finding("cores", "note" if usable < total else "ok", text, advice)
 
 
-def memory() -> Finding:
-    """How much memory there is for weights and activations."""
-    usable = usable_memory()
+def check_memory() -> Finding:
+    """Check how much memory is available for weights and activations."""
+    usable = read_available_memory()
     if usable is None:
-        text = "How much memory there is cannot be read on this system."
-        return Finding("memory", "note", text, "Each worker needs room for its own copy of the weights.")
-    text = f"{usable / 2**30:.1f} GiB of memory to use."
-    if usable < LITTLE_MEMORY:
-        return Finding("memory", "note", text, "That is little: close other programs, or use fewer workers.")
-    follows = "Each worker takes its own copy of the weights, each batch in flight its own activations."
-    return Finding("memory", "ok", text, follows)
+        text = "The amount of available memory cannot be read on this system."
+        return Finding("memory", "note", text, "Each worker needs memory for a copy of the weights.")
+
+    text = f"{usable / 2**30:.1f} GiB of memory available."
+    if usable < LOW_MEMORY:
+        return Finding("memory", "note", text, "Memory is low. Close other programs or use fewer workers.")
+
+    advice = "Each worker stores a copy of the weights, and each batch in flight stores its activations."
+    return Finding("memory", "ok", text, advice)
 
 
-def pytorch() -> Finding:
-    """Which PyTorch this is, and whether it is one that the tests have passed with."""
-    text = f"PyTorch {torch.__version__}, {count(torch.get_num_threads(), 'thread')} for one operation."
-    if leading_numbers(torch.__version__) < leading_numbers(OLDEST_TORCH):
-        return Finding("PyTorch", "problem", text, f"minilayup is tested with {OLDEST_TORCH} and newer: upgrade torch.")
-    follows = "While a method trains, each of its threads uses one; afterwards the number is set back."
-    return Finding("PyTorch", "ok", text, follows)
+def check_pytorch() -> Finding:
+    """Check that the installed PyTorch version is supported."""
+    text = f"PyTorch {torch.__version__}, {pluralize(torch.get_num_threads(), 'intra-op thread')}."
+    if parse_version(torch.__version__) < parse_version(OLDEST_TORCH):
+        return Finding("PyTorch", "problem", text, f"minilayup is tested with {OLDEST_TORCH} and newer. Upgrade torch.")
+
+    advice = "Each training thread uses one intra-op thread. The setting is restored after training."
+    return Finding("PyTorch", "ok", text, advice)
 
 
-def gpu() -> Finding:
-    """Which accelerators PyTorch can use."""
+def check_gpu() -> Finding:
+    """Check which accelerators PyTorch can use."""
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # PyTorch warns about a driver that does not fit; so does this finding
+        warnings.simplefilter("ignore")  # An incompatible driver is reported below.
         available = torch.cuda.is_available()
-    with warnings.catch_warnings(record=True) as refused:
+    with warnings.catch_warnings(record=True) as device_warnings:
         warnings.simplefilter("always")
         gpus()
     names = [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())] if available else []
-    emulating = dict.fromkeys(name for i, name in enumerate(names) if emulates_bfloat16(i))  # each name once
+    emulating = dict.fromkeys(name for i, name in enumerate(names) if is_bfloat16_emulated(i))
     if torch.backends.mps.is_available():
         names.append("Apple MPS")
-    if refused:
-        return Finding("GPU", "problem", f"{', '.join(names)}.", f"{refused[0].message}.")
+
+    text = ", ".join(names) + "."
+    if device_warnings:
+        return Finding("GPU", "problem", text, str(device_warnings[0].message).removesuffix(".") + ".")
+
     if emulating:
-        follows = f"bfloat16 is emulated on {' and '.join(emulating)}, which is slow: leave autocast out there."
-        return Finding("GPU", "note", f"{', '.join(names)}.", follows)
+        advice = f"bfloat16 is emulated on {' and '.join(emulating)}, which is slow. Do not use autocast there."
+        return Finding("GPU", "note", text, advice)
+
     if names:
-        follows = "Runs use it where you ask for it; the virtual clock works on the CPU only."
-        return Finding("GPU", "ok", f"{', '.join(names)}.", follows)
+        advice = "Pass devices= to train on a GPU. The virtual clock supports only the CPU."
+        return Finding("GPU", "ok", text, advice)
+
     if shutil.which("nvidia-smi"):
         text = "An NVIDIA driver is installed, but PyTorch cannot use a GPU."
-        follows = f"Everything runs on the CPU. PyTorch was built for CUDA {torch.version.cuda}: does the driver fit?"
-        return Finding("GPU", "note", text, follows)
+        advice = f"Everything runs on the CPU. Check that the driver supports PyTorch's CUDA ({torch.version.cuda})."
+        return Finding("GPU", "note", text, advice)
+
     return Finding("GPU", "ok", "No GPU that PyTorch can use.", "Everything runs on the CPU, as the notebooks expect.")
 
 
-def variables() -> Finding:
-    """Environment variables that change how many threads run, or where."""
-    binding = set_variables("OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY")
-    counting = set_variables("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS")
-    text = f"{', '.join(f'{name}={value}' for name, value in (binding | counting).items())}."
-    if binding:
-        follows = f"{' and '.join(binding)} can tie all workers to one core, where they take turns: unset it first."
-        return Finding("variables", "problem", text, follows)
-    if counting:
-        follows = "This limits one operation outside a run; inside, every thread of a method uses one thread anyway."
-        return Finding("variables", "note", text, follows)
-    return Finding("variables", "ok", "No thread settings in the environment.", "Nothing to undo before you measure.")
+def check_environment() -> Finding:
+    """Check for environment variables that set thread counts or CPU affinity."""
+    affinity = read_variables("OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY")
+    thread_counts = read_variables("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS")
+    text = ", ".join(f"{name}={value}" for name, value in (affinity | thread_counts).items()) + "."
+
+    if affinity:
+        advice = f"{' and '.join(affinity)} can pin all workers to one core. Remove the setting before training."
+        return Finding("variables", "problem", text, advice)
+
+    if thread_counts:
+        advice = "This limits intra-op threads only outside training. Each training thread always uses one."
+        return Finding("variables", "note", text, advice)
+
+    return Finding("variables", "ok", "No thread settings in the environment.", "The defaults apply.")
 
 
-def data() -> Finding:
-    """Whether the data set that comes with minilayup is there and whole."""
+def check_data() -> Finding:
+    """Check that the bundled Fashion-MNIST subset is present and intact."""
     try:
         from minilayup.data import load_fashion_mnist
 
         load_fashion_mnist()
-    except Exception as error:  # the doctor reports what is wrong, whatever it is
-        text = f"The Fashion-MNIST that comes with minilayup does not load: {error}"
+    except Exception as error:  # Report any failure instead of crashing.
+        text = f"The bundled Fashion-MNIST subset failed to load: {error}"
         return Finding("data", "problem", text, "The race and most notebooks need it.")
-    return Finding("data", "ok", "Fashion-MNIST is here.", "The race and the notebooks download nothing.")
+
+    return Finding("data", "ok", "Fashion-MNIST is installed.", "The race and the notebooks need no downloads.")
 
 
-def notebooks() -> Finding:
-    """Whether the notebooks open, and their figures move."""
+def check_notebooks() -> Finding:
+    """Check that the installed Jupyter packages support the notebooks and their interactive figures."""
     installed: dict[str, str] = {}
     missing: list[str] = []
     for name in (*OLDEST_LAB, "ipykernel"):
@@ -183,73 +219,81 @@ def notebooks() -> Finding:
         except importlib.metadata.PackageNotFoundError:
             missing.append(name)
     if missing:
-        follows = "Everything except the notebooks works. `pip install jupyterlab ipywidgets` adds them."
-        return Finding("notebooks", "note", f"Not installed: {', '.join(missing)}.", follows)
-    text = f"{', '.join(f'{name} {version}' for name, version in installed.items())}."
+        advice = "Only the notebooks need these packages. Run `pip install jupyterlab ipywidgets`."
+        return Finding("notebooks", "note", f"Not installed: {', '.join(missing)}.", advice)
+
+    text = ", ".join(f"{name} {version}" for name, version in installed.items()) + "."
     if installed["ipykernel"] in BROKEN_IPYKERNEL:
-        follows = "This ipykernel loses what threads display, and live figures stand still: upgrade ipykernel."
-        return Finding("notebooks", "problem", text, follows)
-    old = [name for name, oldest in OLDEST_LAB.items() if leading_numbers(installed[name])[0] < oldest]
-    if old:
-        return Finding("notebooks", "problem", text, f"Too old for the figures: upgrade {' and '.join(old)}.")
+        advice = "This ipykernel version drops output from threads, which freezes live figures. Upgrade ipykernel."
+        return Finding("notebooks", "problem", text, advice)
+
+    outdated = [name for name, oldest in OLDEST_LAB.items() if parse_version(installed[name])[0] < oldest]
+    if outdated:
+        return Finding("notebooks", "problem", text, f"Upgrade {' and '.join(outdated)} to display the figures.")
+
     if hasattr(os, "geteuid") and os.geteuid() == 0:
-        follows = "For root, JupyterLab starts only with `minilayup lab --allow-root`."
-        return Finding("notebooks", "note", text, follows)
-    return Finding("notebooks", "ok", text, "The notebooks open, and their figures move.")
+        advice = "You are running as root. Start JupyterLab with `minilayup lab --allow-root`."
+        return Finding("notebooks", "note", text, advice)
+
+    return Finding("notebooks", "ok", text, "These versions support the notebooks and their interactive figures.")
 
 
-def folder() -> Finding:
-    """Whether a report can be saved in the current folder."""
+def check_directory() -> Finding:
+    """Check that the current directory is writable."""
     try:
         with tempfile.TemporaryFile(dir="."):
             pass
     except OSError as error:
-        text = f"The current folder cannot be written to: {error.strerror}."
-        return Finding("folder", "problem", text, "The race cannot save its report there: change to another folder.")
-    return Finding("folder", "ok", "The current folder can be written to.", "Reports can be saved there.")
+        text = f"The current directory is not writable: {error.strerror}."
+        return Finding("folder", "problem", text, "The race cannot save its report. Change to another directory.")
+
+    return Finding("folder", "ok", "The current directory is writable.", "Reports can be saved there.")
 
 
-def emulates_bfloat16(gpu: int) -> bool:
-    """Whether a GPU computes in bfloat16 only by way of float32: NVIDIA's do before Ampere, such as the T4."""
-    return torch.version.hip is None and torch.cuda.get_device_capability(gpu) < (8, 0)
+def is_bfloat16_emulated(index: int) -> bool:
+    """Return whether a GPU emulates bfloat16 in float32, as NVIDIA GPUs before Ampere (such as the T4) do."""
+    return torch.version.hip is None and torch.cuda.get_device_capability(index) < (8, 0)
 
 
-def usable_memory() -> int | None:
-    """Bytes that are free on the machine (where only the total is known, that), within a container's limit."""
-    limits = [int(limit) for limit in control_files("memory.max") if limit != "max"]
+def read_available_memory() -> int | None:
+    """Return the available memory in bytes, capped by any container limit, or None if it is unknown.
+
+    Systems that do not report available memory fall back to the total.
+    """
+    limits = [int(limit) for limit in read_cgroup_files("memory.max") if limit != "max"]
     try:
         free = re.search(r"^MemAvailable: +(\d+) kB", Path("/proc/meminfo").read_text(), re.MULTILINE)
         if free:
             limits.append(int(free[1]) * 1024)
-    except OSError:  # not Linux
+    except OSError:  # Not Linux.
         names = getattr(os, "sysconf_names", {})
         if "SC_PHYS_PAGES" in names:
             limits.append(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
     return min(limits, default=None)
 
 
-def set_variables(*names: str) -> dict[str, str]:
-    """Those of the environment variables that are set, and not to "false"."""
+def read_variables(*names: str) -> dict[str, str]:
+    """Return the values of the named environment variables, omitting those that are unset, empty or "false"."""
     values = {name: os.environ.get(name, "") for name in names}
     return {name: value for name, value in values.items() if value.lower() not in ("", "false")}
 
 
-def control_files(name: str) -> list[str]:
-    """What the file `name` says in this process's control group and in those around it: a container's limits."""
+def read_cgroup_files(name: str) -> list[str]:
+    """Read the resource limit file ``name`` of this process's cgroup and of its ancestors."""
     try:
-        own = re.search(r"^0::/(.*)$", Path("/proc/self/cgroup").read_text(), re.MULTILINE)
-    except OSError:  # not Linux
+        match = re.search(r"^0::/(.*)$", Path("/proc/self/cgroup").read_text(), re.MULTILINE)
+    except OSError:  # Not Linux.
         return []
-    group = CONTROL_GROUPS / (own[1] if own else "")
-    files = [folder / name for folder in (group, *group.parents) if folder.is_relative_to(CONTROL_GROUPS)]
+    group = CGROUP_ROOT / (match[1] if match else "")
+    files = [path / name for path in (group, *group.parents) if path.is_relative_to(CGROUP_ROOT)]
     return [file.read_text().strip() for file in files if file.is_file()]
 
 
-def leading_numbers(version: str) -> tuple[int, ...]:
-    """The first numbers of a version: (2, 13) for "2.13.0+cpu"."""
+def parse_version(version: str) -> tuple[int, ...]:
+    """Return the major and minor version, such as (2, 13) for "2.13.0+cpu"."""
     return tuple(int(number) for number in re.findall(r"\d+", version)[:2])
 
 
-def count(number: int, noun: str) -> str:
-    """A number with its noun: "1 core", "2 cores"."""
+def pluralize(number: int, noun: str) -> str:
+    """Format a count with its noun, such as "1 core" or "2 cores"."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

@@ -1,4 +1,4 @@
-"""The doctor says in plain words what a machine has: each test pretends one kind of machine."""
+"""Tests of `minilayup doctor` on mocked hardware and installations."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from minilayup.errors import ArgumentError
 
 if sys.version_info >= (3, 11):
     import tomllib
-else:  # pytest brings tomli there
+else:  # pytest depends on tomli on these versions.
     import tomli as tomllib
 
 ROOT = Path(__file__).parents[2]
@@ -28,24 +28,24 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.fixture
 def machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> pytest.MonkeyPatch:
-    """A machine with four free cores, no container limit and no thread settings, whatever the real one is."""
+    """Mock a machine with four available cores, no container limit and no thread settings."""
     monkeypatch.setattr(os, "cpu_count", lambda: 4)
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0, 1, 2, 3}, raising=False)
-    monkeypatch.setattr(doctor, "CONTROL_GROUPS", tmp_path / "cgroup")
+    monkeypatch.setattr(doctor, "CGROUP_ROOT", tmp_path / "cgroup")
     for name in list(os.environ):
         if name.startswith(("OMP_", "MKL_", "OPENBLAS_", "GOMP_")):
             monkeypatch.delenv(name)
     return monkeypatch
 
 
-def limit(file: str, text: str) -> None:
-    """Write a container limit where the doctor looks for it."""
-    doctor.CONTROL_GROUPS.mkdir(exist_ok=True)
-    (doctor.CONTROL_GROUPS / file).write_text(text + "\n")
+def set_cgroup_limit(file: str, text: str) -> None:
+    """Write a resource limit to the mocked cgroup."""
+    doctor.CGROUP_ROOT.mkdir(exist_ok=True)
+    (doctor.CGROUP_ROOT / file).write_text(text + "\n")
 
 
-def install(monkeypatch: pytest.MonkeyPatch, **versions: str) -> None:
-    """Pretend that exactly these packages are installed."""
+def mock_packages(monkeypatch: pytest.MonkeyPatch, **versions: str) -> None:
+    """Mock the installed packages and their versions."""
 
     def version(name: str) -> str:
         if name not in versions:
@@ -55,8 +55,8 @@ def install(monkeypatch: pytest.MonkeyPatch, **versions: str) -> None:
     monkeypatch.setattr(importlib.metadata, "version", version)
 
 
-def provide_data(monkeypatch: pytest.MonkeyPatch, error: Exception | None = None) -> None:
-    """Pretend that the shipped data loads, or fails with `error`."""
+def mock_dataset(monkeypatch: pytest.MonkeyPatch, error: Exception | None = None) -> None:
+    """Mock the bundled dataset so that it loads, or raises ``error``."""
 
     def load_fashion_mnist() -> None:
         if error is not None:
@@ -65,53 +65,57 @@ def provide_data(monkeypatch: pytest.MonkeyPatch, error: Exception | None = None
     monkeypatch.setitem(sys.modules, "minilayup.data", types.SimpleNamespace(load_fashion_mnist=load_fashion_mnist))
 
 
-def test_this_machine_is_described_in_whole_sentences() -> None:
-    found = doctor.findings()
+def test_findings_cover_every_topic() -> None:
+    findings = doctor.findings()
     topics = ["Python", "cores", "memory", "PyTorch", "GPU", "variables", "data", "notebooks", "folder"]
-    assert [finding.topic for finding in found] == topics
-    for finding in found:
+    assert [finding.topic for finding in findings] == topics
+    for finding in findings:
         assert finding.state in ("ok", "note", "problem")
-        assert finding.text and finding.what_follows.endswith(".")
+        assert finding.text
+        assert finding.what_follows.endswith(".")
 
 
-def test_the_report_has_every_finding_fits_a_terminal_and_counts_problems() -> None:
+def test_report_wraps_findings_and_counts_problems() -> None:
     long = "A sentence that does not fit on one line. " * 5
     good = doctor.Finding("cores", "ok", "2 cores.", "Enough.")
     bad = doctor.Finding("data", "problem", long, "What follows.")
     text = doctor.report([good, bad])
     assert "ok       cores      2 cores. Enough." in text
-    assert "problem  data       A sentence" in text and "What follows." in text
+    assert "problem  data       A sentence" in text
+    assert "What follows." in text
     assert max(map(len, text.splitlines())) <= 100
     assert text.endswith("\n1 problem found.")
     assert doctor.report([bad, bad]).endswith("\n2 problems found.")
     assert doctor.report([good]).endswith("\nNo problems found.")
 
 
-def test_all_cores_free(machine: pytest.MonkeyPatch) -> None:
-    found = doctor.cores()
-    assert (found.state, found.text) == ("ok", "4 cores.")
-    assert found.what_follows == "Races use 4 workers; expect at most 4 times one thread's samples/s."
+def test_unrestricted_cores_are_ok(machine: pytest.MonkeyPatch) -> None:
+    finding = doctor.check_cores()
+    assert (finding.state, finding.text) == ("ok", "4 cores.")
+    assert "4 workers" in finding.what_follows
+    assert "at most 4x" in finding.what_follows
 
 
-def test_one_core(machine: pytest.MonkeyPatch) -> None:
+def test_single_core_suggests_virtual_clock(machine: pytest.MonkeyPatch) -> None:
     machine.setattr(os, "cpu_count", lambda: 1)
     machine.setattr(os, "sched_getaffinity", lambda pid: {0}, raising=False)
-    found = doctor.cores()
-    assert (found.state, found.text) == ("note", "1 core.")
-    assert "take turns" in found.what_follows and "virtual clock" in found.what_follows
+    finding = doctor.check_cores()
+    assert (finding.state, finding.text) == ("note", "1 core.")
+    assert "cannot run in parallel" in finding.what_follows
+    assert "virtual clock" in finding.what_follows
 
 
-def test_a_process_tied_to_some_cores(machine: pytest.MonkeyPatch) -> None:
+def test_cpu_affinity_limits_cores(machine: pytest.MonkeyPatch) -> None:
     machine.setattr(os, "sched_getaffinity", lambda pid: {0, 2}, raising=False)
-    found = doctor.cores()
-    assert found.state == "note"
-    assert found.text.startswith("2 cores of the machine's 4")
-    assert "at most 2 times" in found.what_follows
+    finding = doctor.check_cores()
+    assert finding.state == "note"
+    assert finding.text.startswith("2 cores of the machine's 4")
+    assert "at most 2x" in finding.what_follows
 
 
-def test_a_system_that_cannot_tie_processes(machine: pytest.MonkeyPatch) -> None:
+def test_cores_are_counted_without_affinity_support(machine: pytest.MonkeyPatch) -> None:
     machine.delattr(os, "sched_getaffinity")
-    assert doctor.cores().text == "4 cores."
+    assert doctor.check_cores().text == "4 cores."
 
 
 @pytest.mark.parametrize(
@@ -124,144 +128,155 @@ def test_a_system_that_cannot_tie_processes(machine: pytest.MonkeyPatch) -> None
         ("max 100000", "4 cores."),
     ],
 )
-def test_a_container_limit_on_cores(machine: pytest.MonkeyPatch, cpu_max: str, text: str) -> None:
-    limit("cpu.max", cpu_max)
-    assert doctor.cores().text.startswith(text)
+def test_cgroup_quota_limits_cores(machine: pytest.MonkeyPatch, cpu_max: str, text: str) -> None:
+    set_cgroup_limit("cpu.max", cpu_max)
+    assert doctor.check_cores().text.startswith(text)
 
 
-def test_a_container_limit_on_memory(machine: pytest.MonkeyPatch) -> None:
-    limit("memory.max", "max")
-    unlimited = doctor.memory()
+def test_cgroup_limit_caps_memory(machine: pytest.MonkeyPatch) -> None:
+    set_cgroup_limit("memory.max", "max")
+    unlimited = doctor.check_memory()
     assert "GiB of memory" in unlimited.text
-    limit("memory.max", str(2**30))
-    limited = doctor.memory()
-    assert (limited.state, limited.text) == ("note", "1.0 GiB of memory to use.")
+    set_cgroup_limit("memory.max", str(2**30))
+    limited = doctor.check_memory()
+    assert (limited.state, limited.text) == ("note", "1.0 GiB of memory available.")
     assert "fewer workers" in limited.what_follows
 
 
-def test_memory_that_cannot_be_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor, "usable_memory", lambda: None)
-    found = doctor.memory()
-    assert found.state == "note" and "cannot be read" in found.text
+def test_unknown_memory_is_a_note(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(doctor, "read_available_memory", lambda: None)
+    finding = doctor.check_memory()
+    assert finding.state == "note"
+    assert "cannot be read" in finding.text
 
 
-def test_the_gil(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gil_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "_is_gil_enabled", lambda: True, raising=False)
     monkeypatch.setattr(sysconfig, "get_config_var", {"Py_GIL_DISABLED": 0}.get)
-    assert "with the GIL" in doctor.python().text
+    assert "with the GIL" in doctor.check_python().text
     monkeypatch.delattr(sys, "_is_gil_enabled")  # Python 3.12 and older
-    assert "with the GIL" in doctor.python().text
+    assert "with the GIL" in doctor.check_python().text
 
 
-def test_a_free_threaded_python(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_free_threaded_build_reports_gil_state(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sysconfig, "get_config_var", {"Py_GIL_DISABLED": 1}.get)
     monkeypatch.setattr(sys, "_is_gil_enabled", lambda: False, raising=False)
-    found = doctor.python()
-    assert found.state == "note" and found.text.endswith("free-threaded, and the GIL is off.")
+    finding = doctor.check_python()
+    assert finding.state == "note"
+    assert finding.text.endswith("free-threaded, and the GIL is disabled.")
     monkeypatch.setattr(sys, "_is_gil_enabled", lambda: True)
-    found = doctor.python()
-    assert found.state == "note" and "switched the GIL on" in found.text and "PYTHON_GIL=0" in found.what_follows
+    finding = doctor.check_python()
+    assert finding.state == "note"
+    assert "enabled the GIL" in finding.text
+    assert "PYTHON_GIL=0" in finding.what_follows
 
 
 @pytest.mark.parametrize(
     ("version", "state"), [("2.13.0", "ok"), ("2.14.1+cu130", "ok"), ("3.0.0a0", "ok"), ("2.9.1", "problem")]
 )
-def test_the_version_of_pytorch(monkeypatch: pytest.MonkeyPatch, version: str, state: str) -> None:
+def test_old_pytorch_is_a_problem(monkeypatch: pytest.MonkeyPatch, version: str, state: str) -> None:
     monkeypatch.setattr(torch, "__version__", version)
-    found = doctor.pytorch()
-    assert found.state == state and version in found.text
-    assert ("upgrade torch" in found.what_follows) == (state == "problem")
+    finding = doctor.check_pytorch()
+    assert finding.state == state
+    assert version in finding.text
+    assert ("Upgrade torch" in finding.what_follows) == (state == "problem")
 
 
-def test_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_check_reports_driver_and_device_support(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(shutil, "which", lambda name: None)
-    assert doctor.gpu().text == "No GPU that PyTorch can use."
+    assert doctor.check_gpu().text == "No GPU that PyTorch can use."
     monkeypatch.setattr(shutil, "which", lambda name: f"/usr/bin/{name}")
-    found = doctor.gpu()
-    assert found.state == "note" and "cannot use" in found.text
+    finding = doctor.check_gpu()
+    assert finding.state == "note"
+    assert "cannot use" in finding.text
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     monkeypatch.setattr(doctor, "gpus", lambda: ["cuda:0", "cuda:1"])
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda i: f"Card {i}")
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda i: (8, 0))
-    found = doctor.gpu()
-    assert (found.state, found.text) == ("ok", "Card 0, Card 1.")
+    finding = doctor.check_gpu()
+    assert (finding.state, finding.text) == ("ok", "Card 0, Card 1.")
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda i: (7, 5 + i))
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda i: ["Tesla T4", "Card 1"][i])
-    found = doctor.gpu()
-    assert (found.state, found.text) == ("note", "Tesla T4, Card 1.")
-    assert found.what_follows.startswith("bfloat16 is emulated on Tesla T4")
+    finding = doctor.check_gpu()
+    assert (finding.state, finding.text) == ("note", "Tesla T4, Card 1.")
+    assert finding.what_follows.startswith("bfloat16 is emulated on Tesla T4")
     monkeypatch.setattr(doctor, "gpus", lambda: warnings.warn("'cuda:0' has no kernels; 'cpu' can", stacklevel=1))
-    found = doctor.gpu()
-    assert (found.state, found.what_follows) == ("problem", "'cuda:0' has no kernels; 'cpu' can.")
+    finding = doctor.check_gpu()
+    assert (finding.state, finding.what_follows) == ("problem", "'cuda:0' has no kernels; 'cpu' can.")
 
 
-def test_thread_settings_in_the_environment(machine: pytest.MonkeyPatch) -> None:
-    assert doctor.variables().text == "No thread settings in the environment."
+def test_thread_variables_are_reported(machine: pytest.MonkeyPatch) -> None:
+    assert doctor.check_environment().text == "No thread settings in the environment."
     machine.setenv("OMP_PROC_BIND", "false")
-    assert doctor.variables().state == "ok"
+    assert doctor.check_environment().state == "ok"
     machine.setenv("OMP_NUM_THREADS", "1")
-    found = doctor.variables()
-    assert (found.state, found.text) == ("note", "OMP_NUM_THREADS=1.")
-    assert "limits one operation" in found.what_follows
+    finding = doctor.check_environment()
+    assert (finding.state, finding.text) == ("note", "OMP_NUM_THREADS=1.")
+    assert "limits intra-op threads" in finding.what_follows
     machine.setenv("OMP_PROC_BIND", "true")
-    found = doctor.variables()
-    assert (found.state, found.text) == ("problem", "OMP_PROC_BIND=true, OMP_NUM_THREADS=1.")
-    assert "one core" in found.what_follows
+    finding = doctor.check_environment()
+    assert (finding.state, finding.text) == ("problem", "OMP_PROC_BIND=true, OMP_NUM_THREADS=1.")
+    assert "one core" in finding.what_follows
 
 
-def test_the_shipped_data(monkeypatch: pytest.MonkeyPatch) -> None:
-    provide_data(monkeypatch)
-    assert doctor.data().state == "ok"
-    provide_data(monkeypatch, ArgumentError("the file is not there."))
-    found = doctor.data()
-    assert found.state == "problem" and found.text.endswith("does not load: the file is not there.")
+def test_dataset_load_failure_is_a_problem(monkeypatch: pytest.MonkeyPatch) -> None:
+    mock_dataset(monkeypatch)
+    assert doctor.check_data().state == "ok"
+    mock_dataset(monkeypatch, ArgumentError("the file is not there."))
+    finding = doctor.check_data()
+    assert finding.state == "problem"
+    assert finding.text.endswith("failed to load: the file is not there.")
 
 
-def test_notebooks(monkeypatch: pytest.MonkeyPatch) -> None:
-    install(monkeypatch, jupyterlab="4.4.0", ipywidgets="8.1.7", ipykernel="6.29.5")
+def test_supported_jupyter_is_ok_with_a_note_for_root(monkeypatch: pytest.MonkeyPatch) -> None:
+    mock_packages(monkeypatch, jupyterlab="4.4.0", ipywidgets="8.1.7", ipykernel="6.29.5")
     monkeypatch.setattr(os, "geteuid", lambda: 1000, raising=False)
-    found = doctor.notebooks()
-    assert (found.state, found.text) == ("ok", "jupyterlab 4.4.0, ipywidgets 8.1.7, ipykernel 6.29.5.")
+    finding = doctor.check_notebooks()
+    assert (finding.state, finding.text) == ("ok", "jupyterlab 4.4.0, ipywidgets 8.1.7, ipykernel 6.29.5.")
     monkeypatch.setattr(os, "geteuid", lambda: 0)
-    found = doctor.notebooks()
-    assert found.state == "note" and "minilayup lab --allow-root" in found.what_follows
+    finding = doctor.check_notebooks()
+    assert finding.state == "note"
+    assert "minilayup lab --allow-root" in finding.what_follows
 
 
-def test_no_jupyter(monkeypatch: pytest.MonkeyPatch) -> None:
-    install(monkeypatch, ipykernel="6.29.5")
-    found = doctor.notebooks()
-    assert (found.state, found.text) == ("note", "Not installed: jupyterlab, ipywidgets.")
-    assert "`pip install jupyterlab ipywidgets`" in found.what_follows  # also where there is no checkout
+def test_missing_jupyter_suggests_pip_install(monkeypatch: pytest.MonkeyPatch) -> None:
+    mock_packages(monkeypatch, ipykernel="6.29.5")
+    finding = doctor.check_notebooks()
+    assert (finding.state, finding.text) == ("note", "Not installed: jupyterlab, ipywidgets.")
+    assert "`pip install jupyterlab ipywidgets`" in finding.what_follows  # Works without a checkout.
 
 
-def test_a_jupyter_that_does_not_serve(monkeypatch: pytest.MonkeyPatch) -> None:
-    install(monkeypatch, jupyterlab="4.4.0", ipywidgets="8.1.7", ipykernel="7.0.1")
-    found = doctor.notebooks()
-    assert found.state == "problem" and "upgrade ipykernel" in found.what_follows
-    install(monkeypatch, jupyterlab="3.6.1", ipywidgets="7.7.0", ipykernel="6.29.5")
-    found = doctor.notebooks()
-    assert found.state == "problem" and "upgrade jupyterlab and ipywidgets" in found.what_follows
+def test_unsupported_jupyter_is_a_problem(monkeypatch: pytest.MonkeyPatch) -> None:
+    mock_packages(monkeypatch, jupyterlab="4.4.0", ipywidgets="8.1.7", ipykernel="7.0.1")
+    finding = doctor.check_notebooks()
+    assert finding.state == "problem"
+    assert "Upgrade ipykernel" in finding.what_follows
+    mock_packages(monkeypatch, jupyterlab="3.6.1", ipywidgets="7.7.0", ipykernel="6.29.5")
+    finding = doctor.check_notebooks()
+    assert finding.state == "problem"
+    assert "Upgrade jupyterlab and ipywidgets" in finding.what_follows
 
 
-def test_the_current_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_unwritable_directory_is_a_problem(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
-    assert doctor.folder().state == "ok"
+    assert doctor.check_directory().state == "ok"
     assert list(tmp_path.iterdir()) == []
     gone = tmp_path / "gone"
     gone.mkdir()
     monkeypatch.chdir(gone)
     gone.rmdir()
-    found = doctor.folder()
-    assert found.state == "problem" and "cannot be written to" in found.text
+    finding = doctor.check_directory()
+    assert finding.state == "problem"
+    assert "not writable" in finding.text
 
 
-def test_its_bounds_are_those_of_pyproject() -> None:
+def test_version_requirements_match_pyproject() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     lines = project["dependencies"] + project["optional-dependencies"]["lab"]
-    bounds = {need.name: need.specifier for need in map(Requirement, lines)}
+    bounds = {requirement.name: requirement.specifier for requirement in map(Requirement, lines)}
     assert bounds["torch"] == Requirement(f"torch>={doctor.OLDEST_TORCH}").specifier
     for name, oldest in doctor.OLDEST_LAB.items():
         assert bounds[name] == Requirement(f"{name}>={oldest}").specifier

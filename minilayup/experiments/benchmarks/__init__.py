@@ -1,1 +1,1 @@
-"""The performance figures of `minilayup bench`."""
+"""The benchmarks that `minilayup bench` runs."""

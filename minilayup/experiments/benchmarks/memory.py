@@ -1,4 +1,4 @@
-"""The performance figure about memory: how many bytes of gradients exist at once.  Counted, not measured."""
+"""The benchmark of peak gradient memory. It counts tensor bytes instead of querying the allocator."""
 
 from __future__ import annotations
 
@@ -11,28 +11,34 @@ from ...models import gpt
 from ...replica import trainable
 from ...task import Task
 from ..footprint import footprint
-from .timing import Figure, task
+from .timing import BenchmarkResult, make_task
 
-ROWS = 4
+BATCH_SIZE = 4
 
 
-def gradient_memory(pairs: int, tiny: bool = False) -> Figure:
-    """Peak gradient bytes of a layer-wise run over its largest layer; ``what`` tells the cases beside it."""
-    free = task("gpt")
-    free = Task(free.model, free.train, free.test.batch(torch.arange(ROWS)), free.loss)  # how well it does is no matter
-    tied = Task(partial(gpt, tied=True), free.train, free.test, free.loss)
-    largest = max(sum(p.nbytes for p in own) for _, _, own in trainable(free.model()))
-    runs = {
-        "layer-wise": (free, SGD("layer")),
-        "plain loop": (free, SGD("block")),
-        "tied weights": (tied, SGD("layer")),
-        "2 backward threads": (free, PDASGD(1, 2)),
+def measure_gradient_memory(pairs: int, tiny: bool = False) -> BenchmarkResult:
+    """Measure the peak gradient memory of layer-wise updates, relative to the size of the largest layer.
+
+    The result's description gives the same ratio for a plain loop, tied weights and two backward threads.
+    """
+    base = make_task("gpt")
+    test = base.test.batch(torch.arange(BATCH_SIZE))  # The score is irrelevant, so keep evaluation cheap.
+    untied = Task(base.model, base.train, test, base.loss)
+    tied = Task(partial(gpt, tied=True), base.train, test, base.loss)
+    largest_layer = max(sum(p.nbytes for p in parameters) for _, _, parameters in trainable(untied.model()))
+
+    measure = partial(footprint, samples=3 * BATCH_SIZE, batch_size=BATCH_SIZE)
+    layerwise = measure(untied, SGD("layer"))
+    variants = {
+        "plain loop": measure(untied, SGD("block")),
+        "tied weights": measure(tied, SGD("layer")),
+        "2 backward threads": measure(untied, PDASGD(1, 2)),
     }
-    found = {name: footprint(*run, samples=3 * ROWS, batch_size=ROWS) for name, run in runs.items()}
-    beside = "; ".join(f"{name}: {most.gradients / largest:.1f}" for name, most in list(found.items())[1:])
-    share = found["layer-wise"].together / found["plain loop"].together
-    what = (
-        f"peak bytes of gradients, GPT: layer-wise run / its largest layer ({beside}); activations included: "
-        f"{share:.2f} of the plain loop's"
+
+    details = "; ".join(f"{name}: {peak.gradients / largest_layer:.1f}" for name, peak in variants.items())
+    total_ratio = layerwise.together / variants["plain loop"].together
+    description = (
+        f"peak gradient bytes, GPT: layer-wise run / largest layer ({details}); "
+        f"including activations, layer-wise run / plain loop: {total_ratio:.2f}"
     )
-    return Figure.of("gradient-memory", what, [found["layer-wise"].gradients / largest], 1.05)
+    return BenchmarkResult.of("gradient-memory", description, [layerwise.gradients / largest_layer], 1.05)

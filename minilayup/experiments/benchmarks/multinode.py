@@ -1,4 +1,4 @@
-"""The performance figure of runs over several machines: three hosts on this one, which a slow network joins."""
+"""The multi-node benchmark: three simulated nodes on this machine, connected by a slow network."""
 
 from __future__ import annotations
 
@@ -13,14 +13,19 @@ from ...runtime.multinode.rendezvous import Ranks
 from ...task import Task
 from ...train import train
 from .network import Network, NoNetwork
-from .timing import Figure, ratios, task
+from .timing import BenchmarkResult, make_task, ratios
 
-HOSTS, MBITS, ROWS = 3, 200, 64
-BATCHES = {DDP: 120, LayUp: 1200}  # of one run, so that each takes seconds
+NODES = 3
+MBITS = 200
+BATCH_SIZE = 64
+BATCHES = {DDP: 120, LayUp: 1200}  # Per run, chosen so that each run takes a few seconds.
 
 
-def hosts(pairs: int, tiny: bool = False) -> Figure:
-    """LayUp against DDP over a network on which a gradient takes longer than computing it: 1.3 MB of an MLP."""
+def measure_multinode(pairs: int, tiny: bool = False) -> BenchmarkResult:
+    """Measure LayUp's throughput relative to DDP's when communication is the bottleneck.
+
+    Sending the MLP's 1.3 MB gradient takes longer than computing it.
+    """
     command = [
         sys.executable,
         "-m",
@@ -30,40 +35,42 @@ def hosts(pairs: int, tiny: bool = False) -> Figure:
     ]
     try:
         with Network(MBITS) as network:
-            for rank in range(HOSTS):
-                ranks = Ranks(rank, HOSTS, local=0, here=1, address=network.address(0), port=29500)
+            for rank in range(NODES):
+                ranks = Ranks(rank, NODES, local=0, here=1, address=network.address(0), port=29500)
                 network.start(command, {**os.environ, **ranks.environment()})
-            said = network.hosts[0].communicate()[0]
+            output, _ = network.hosts[0].communicate()
     except NoNetwork as error:
-        return Figure.missing("hosts", str(error))
+        return BenchmarkResult.missing("hosts", str(error))
+
     if network.hosts[0].returncode:
-        raise RuntimeError(f"the first of the hosts has failed:\n{said}")
-    what = f"samples/s, {HOSTS} hosts with {MBITS} Mbit/s each, MLP: LayUp / torch DDP on gloo"
-    return Figure.of("hosts", what, json.loads(said.splitlines()[-1]), 2.0, ">=")
+        raise RuntimeError(f"Rank 0 of the multi-node benchmark failed with this output:\n{output}")
+    description = f"samples/s, {NODES} nodes with {MBITS} Mbit/s each, MLP: LayUp / torch DDP on gloo"
+    return BenchmarkResult.of("hosts", description, json.loads(output.splitlines()[-1]), 2.0, ">=")
 
 
-def of_one_rank(pairs: int, tiny: bool) -> list[float]:
-    """What each host does: the same runs in the same order."""
-    made = task("mlp")
-    ddp, layup = (partial(per_sample, made, method, tiny) for method in (DDP(HOSTS), LayUp(HOSTS)))
+def run_rank(pairs: int, tiny: bool) -> list[float]:
+    """Run the benchmark on this rank. All ranks must perform the same runs in the same order."""
+    task = make_task("mlp")
+    ddp = partial(time_per_sample, task, DDP(NODES), tiny)
+    layup = partial(time_per_sample, task, LayUp(NODES), tiny)
     return ratios(ddp, layup, pairs)
 
 
-def per_sample(task: Task, method: Method, tiny: bool) -> float:
-    """Seconds, by the run's own clock, for each sample that all hosts together have trained."""
-    run = train(
+def time_per_sample(task: Task, method: Method, tiny: bool) -> float:
+    """Train and return the seconds per sample, counting the samples of all ranks."""
+    result = train(
         task,
         method,
-        samples=ROWS * (9 if tiny else BATCHES[type(method)]),
-        batch_size=ROWS,
+        samples=BATCH_SIZE * (9 if tiny else BATCHES[type(method)]),
+        batch_size=BATCH_SIZE,
         rule=rules.SGD(lr=0.01),
         engine="torchrun",
         trace=False,
         evaluate_every=10**9,
         progress=False,
     )
-    return 1 / run.samples_per_second
+    return 1 / result.samples_per_second
 
 
 if __name__ == "__main__":
-    sys.stdout.write(json.dumps(of_one_rank(int(sys.argv[1]), sys.argv[2] == "tiny")))
+    sys.stdout.write(json.dumps(run_rank(int(sys.argv[1]), sys.argv[2] == "tiny")))

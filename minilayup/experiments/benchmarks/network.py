@@ -1,9 +1,9 @@
-"""Hosts that share nothing but a network, all on this machine: to try and to time runs over several machines.
+"""A simulated cluster on one machine, for testing and timing multi-node runs.
 
-A host is one command in Linux namespaces of its own, for its processes and its network, as in a container.  A cable (a
-pair of virtual Ethernet devices) leads to a switch (a bridge, in a namespace of its own).  Namespaces end with their
-first process, and that one is killed when this program ends, however it ends.  So nothing is left to be removed, and
-nothing has a name by which two networks at a time could meet.
+Each host runs one command in separate Linux PID and network namespaces, like a container. A veth pair connects it to a
+switch, which is a bridge in another namespace. A namespace ends with its first process, and that process is killed
+when the parent exits for any reason, so no cleanup is needed. The namespaces are anonymous, so concurrent networks
+cannot collide.
 """
 
 from __future__ import annotations
@@ -11,31 +11,32 @@ from __future__ import annotations
 import subprocess
 from collections.abc import Mapping, Sequence
 
-ALONE = ["setpriv", "--pdeathsig", "KILL", "unshare", "--net", "--pid", "--fork", "--mount-proc", "--kill-child"]
-PLUGGED_IN = ["sh", "-c", 'echo && read _ && "$@"', "sh"]  # says that it is there, and waits for its cable
+ISOLATE = ["setpriv", "--pdeathsig", "KILL", "unshare", "--net", "--pid", "--fork", "--mount-proc", "--kill-child"]
+WAIT_FOR_LINK = ["sh", "-c", 'echo && read _ && "$@"', "sh"]  # Signals readiness, then waits for a line on stdin.
 
-Host = subprocess.Popen[str]  # ``kill()`` ends all its processes at once
+Host = subprocess.Popen[str]  # ``kill()`` ends all of the host's processes.
 
 
 class NoNetwork(RuntimeError):
-    """This machine cannot have such a network; the text says why."""
+    """The error raised when this machine cannot create a simulated network."""
 
 
 class Network:
-    """A switch and the hosts on it; host k has the address ``10.0.0.<k + 1>``.
+    """A virtual switch and its hosts. Host k has the address ``10.0.0.<k + 1>``.
 
-    Usage: ``with Network() as network: host = network.start(["hostname"])``; at the end all hosts are killed.
+    Use it as ``with Network() as network: host = network.start(["hostname"])``. All hosts are killed on exit.
 
     Args:
-        mbits: what each cable carries in each direction, in Mbit/s; default: as much as the machine can.
+        mbits: Bandwidth of each link in each direction, in Mbit/s. Unlimited by default.
 
-    Raises: `NoNetwork`: it takes Linux, root, and ``ip`` and ``tc``.
+    Raises:
+        NoNetwork: If Linux, root privileges, ``ip`` or ``tc`` are unavailable.
     """
 
     def __init__(self, mbits: float | None = None) -> None:
         self.hosts: list[Host] = []
         self._mbits = mbits
-        self._switch = _alone(["true"])  # waits for ever
+        self._switch = _start_isolated(["true"])  # Never receives its line, so it keeps the namespace alive.
         try:
             _configure(self._switch, "ip link add switch type bridge", "ip link set switch up")
         except BaseException:
@@ -43,19 +44,21 @@ class Network:
             raise
 
     def start(self, command: Sequence[str], environment: Mapping[str, str] | None = None) -> Host:
-        """Plug in a new host that runs one command; all it says comes out of ``stdout``."""
-        host, number = _alone(command, environment), len(self.hosts)
+        """Run a command on a new host and return its process, with stderr merged into ``stdout``."""
+        host = _start_isolated(command, environment)
+        index = len(self.hosts)
         self.hosts.append(host)
         _configure(
             self._switch,
-            f"ip link add port{number} type veth peer name eth0 netns {host.pid}",
-            f"ip link set port{number} master switch up",
+            f"ip link add port{index} type veth peer name eth0 netns {host.pid}",
+            f"ip link set port{index} master switch up",
         )
         _configure(
-            host, f"ip address add {self.address(number)}/24 dev eth0", "ip link set eth0 up", "ip link set lo up"
+            host, f"ip address add {self.address(index)}/24 dev eth0", "ip link set eth0 up", "ip link set lo up"
         )
         if self._mbits is not None:
-            self.slow_down(number, self._mbits)
+            self.slow_down(index, self._mbits)
+
         assert host.stdin is not None
         host.stdin.write("\n")
         host.stdin.flush()
@@ -63,16 +66,16 @@ class Network:
 
     @staticmethod
     def address(host: int) -> str:
-        """The address of a host, also of one that is still to be started."""
+        """Return the IP address of a host, which need not have started yet."""
         return f"10.0.0.{host + 1}"
 
     def slow_down(self, host: int, mbits: float) -> None:
-        """Let a host's cable carry only so many Mbit/s in each direction."""
+        """Limit a host's link to ``mbits`` Mbit/s in each direction."""
         for end, device in ((self.hosts[host], "eth0"), (self._switch, f"port{host}")):
             _configure(end, f"tc qdisc replace dev {device} root tbf rate {mbits}mbit burst 128kb latency 50ms")
 
     def unplug(self, host: int) -> None:
-        """From now on nothing gets to a host or away from it, and nobody is told."""
+        """Silently drop all further traffic to and from a host."""
         _configure(self._switch, f"ip link set port{host} down")
 
     def close(self) -> None:
@@ -89,29 +92,34 @@ class Network:
         self.close()
 
 
-def _alone(command: Sequence[str], environment: Mapping[str, str] | None = None) -> Host:
-    """A command in namespaces of its own, which waits for a line on its standard input."""
-    pipe, also = subprocess.PIPE, subprocess.STDOUT
+def _start_isolated(command: Sequence[str], environment: Mapping[str, str] | None = None) -> Host:
+    """Start a process in new namespaces. It runs ``command`` after receiving a line on stdin."""
     try:
         process = subprocess.Popen(
-            [*ALONE, *PLUGGED_IN, *command], env=environment, stdin=pipe, stdout=pipe, stderr=also, text=True
+            [*ISOLATE, *WAIT_FOR_LINK, *command],
+            env=environment,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
         )
     except FileNotFoundError as error:
         raise NoNetwork(
-            f"there is no {error.filename}: hosts on one machine are made with Linux's namespaces"
+            f"{error.filename} was not found. Simulated hosts need Linux namespaces and the util-linux tools."
         ) from None
+
     assert process.stdout is not None
-    said = process.stdout.readline()
-    if said != "\n":
+    first_line = process.stdout.readline()
+    if first_line != "\n":
         process.communicate()
-        raise NoNetwork(f"Linux gives this program no namespaces ({said.strip()}): run it as root")
+        raise NoNetwork(f"Cannot create Linux namespaces ({first_line.strip()}). Run as root.")
     return process
 
 
 def _configure(host: Host, *commands: str) -> None:
-    """Run commands in the network of a host."""
+    """Run commands in a host's network namespace."""
     for command in commands:
-        entered = ["nsenter", "--target", str(host.pid), "--net", *command.split()]
-        done = subprocess.run(entered, capture_output=True, text=True)
-        if done.returncode:
-            raise NoNetwork(f"'{command}' failed: {done.stderr.strip()}")
+        arguments = ["nsenter", "--target", str(host.pid), "--net", *command.split()]
+        process = subprocess.run(arguments, capture_output=True, text=True)
+        if process.returncode:
+            raise NoNetwork(f"The network setup command '{command}' failed: {process.stderr.strip()}")

@@ -1,142 +1,167 @@
-"""The performance figures of runs with a process for each worker."""
+"""Throughput benchmarks with one process per worker."""
 
 from __future__ import annotations
 
 import random
 import tempfile
 import time
+from collections.abc import Callable
 from functools import partial
+from multiprocessing.synchronize import Barrier
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import nn
 
 from ... import rules
-from ...clocks import RealClock
-from ...gossip import PushSum, Puts
+from ...gossip import PushSum
 from ...memory import Memory, SharedMemory
 from ...methods import DDP, Hogwild, LayUp, Method
 from ...replica import Replica
-from ...runtime.engines.spawning import context_of
+from ...runtime.engines.spawning import get_context
 from ...task import Task
-from ...threads import Program
 from ...train import train
-from .timing import Figure, Timed, ratios, task
+from ...transport import Transport
+from .timing import BATCH_SIZES, LR, BenchmarkResult, Timed, describe_workers, make_task, ratios, run_in_thread
 
-LR = 0.01
 Pair = tuple[Timed, Timed]
-SIZES = {"mlp": (64, 600), "cnn": (64, 160), "gpt": (8, 120)}  # rows and batches of one run
-ALONE = {"mlp": 0.90, "cnn": 0.97, "gpt": 0.97}
-AGAINST_DDP = {"mlp": 2.5, "cnn": 1.35, "gpt": 1.05}
+
+BATCHES = {"mlp": 600, "cnn": 160, "gpt": 120}  # Per run.
+TINY_BATCHES = 8
+MAX_PAIRS = 5
+
+# Lower bounds on LayUp's relative throughput, by model or by the straggler's slowdown factor.
+NO_EXCHANGE_BOUNDS = {"mlp": 0.90, "cnn": 0.97, "gpt": 0.97}
+DDP_BOUNDS = {"mlp": 2.5, "cnn": 1.35, "gpt": 1.05}
+DDP_STRAGGLER_BOUNDS = {4.0: 2.5, 10.0: 5.5}
 
 
-def seconds(task: Task, model: str, method: Method, tiny: bool, slow: float = 1.0) -> float:
-    """The run's own clock: from when all are ready to when the last has ended."""
-    rows, batches = SIZES[model]
-    samples = rows * (8 if tiny else batches)
-    return train(
+def time_training(task: Task, model: str, method: Method, tiny: bool, slow: float = 1.0) -> float:
+    """Train and return the seconds from when all workers are ready until the last one finishes."""
+    batches = TINY_BATCHES if tiny else BATCHES[model]
+    result = train(
         task,
         method,
-        samples=samples,
-        batch_size=rows,
+        samples=BATCH_SIZES[model] * batches,
+        batch_size=BATCH_SIZES[model],
         rule=rules.SGD(lr=LR),
         engine="processes",
         slow={0: slow},
         trace=False,
         evaluate_every=10**9,
         progress=False,
-    ).seconds
+    )
+    return result.seconds
 
 
-def alone(task: Task, model: str, tiny: bool) -> Pair:
-    """Two that train alone, and two that gossip."""
-    return partial(seconds, task, model, LayUp(2, probability=0.0), tiny), partial(seconds, task, model, LayUp(2), tiny)
+def make_exchange_pair(task: Task, model: str, tiny: bool) -> Pair:
+    """Create the workloads for two LayUp workers without and with gossip."""
+    independent = partial(time_training, task, model, LayUp(2, probability=0.0), tiny)
+    gossiping = partial(time_training, task, model, LayUp(2), tiny)
+    return independent, gossiping
 
 
-def against_ddp(task: Task, model: str, tiny: bool, slow: float = 1.0) -> Pair:
-    """torch's DistributedDataParallel, and LayUp; with worker 0 so many times slower."""
-    return partial(seconds, task, model, DDP(2), tiny, slow), partial(seconds, task, model, LayUp(2), tiny, slow)
+def make_ddp_pair(task: Task, model: str, tiny: bool, slow: float = 1.0) -> Pair:
+    """Create the workloads for DistributedDataParallel and LayUp, with worker 0 slowed down by ``slow``."""
+    ddp = partial(time_training, task, model, DDP(2), tiny, slow)
+    layup = partial(time_training, task, model, LayUp(2), tiny, slow)
+    return ddp, layup
 
 
-def against_itself(task: Task, model: str, tiny: bool, slow: float) -> Pair:
-    """LayUp with equal workers, and with one so many times slower."""
-    return partial(seconds, task, model, LayUp(2), tiny), partial(seconds, task, model, LayUp(2), tiny, slow)
+def make_straggler_pair(task: Task, model: str, tiny: bool, slow: float) -> Pair:
+    """Create the workloads for LayUp without and with a straggler that is ``slow`` times slower."""
+    layup = partial(time_training, task, model, LayUp(2), tiny)
+    return layup, partial(layup, slow=slow)
 
 
-# -- the Hogwild! that PyTorch documents -------------------------------------------------------------------------------
-def recipe(task: Task, model: str, tiny: bool) -> Pair:
-    """The documented recipe (a shared module, in each process an optimizer of its own:
-    https://docs.pytorch.org/docs/stable/notes/multiprocessing.html, "Hogwild"), and ours."""
-    rows, batches = SIZES[model]
-    count = 8 if tiny else batches
+def make_hogwild_pair(task: Task, model: str, tiny: bool) -> Pair:
+    """Create the workloads for PyTorch's Hogwild recipe and minilayup's `Hogwild`.
 
-    def theirs() -> float:
-        context = context_of("forkserver")
+    The recipe shares one module and gives each process an optimizer. See "Hogwild" in
+    https://docs.pytorch.org/docs/stable/notes/multiprocessing.html.
+    """
+    batches = TINY_BATCHES if tiny else BATCHES[model]
+
+    def time_recipe() -> float:
+        context = get_context("forkserver")
         shared = task.model()
         shared.share_memory()
-        ready, go = context.Barrier(3), context.Barrier(3)
-        arguments = (shared, task, rows, count // 2, ready, go)
-        workers = [context.Process(target=recipe_worker, args=(rank, *arguments)) for rank in range(2)]
+        ready = context.Barrier(3)
+        started = context.Barrier(3)
+        target = partial(
+            run_recipe_worker,
+            model=shared,
+            task=task,
+            batch_size=BATCH_SIZES[model],
+            batches=batches // 2,
+            ready=ready,
+            started=started,
+        )
+        workers = [context.Process(target=target, args=(rank,)) for rank in range(2)]
         for worker in workers:
             worker.start()
+
         ready.wait()
         start = time.perf_counter()
-        go.wait()
+        started.wait()
         for worker in workers:
             worker.join()
         return time.perf_counter() - start
 
-    return theirs, partial(seconds, task, model, Hogwild(2), tiny)
+    return time_recipe, partial(time_training, task, model, Hogwild(2), tiny)
 
 
-def recipe_worker(rank: int, model: nn.Module, task: Task, rows: int, batches: int, ready: Any, go: Any) -> None:
-    """One process of the documented recipe."""
+def run_recipe_worker(
+    rank: int, model: nn.Module, task: Task, batch_size: int, batches: int, ready: Barrier, started: Barrier
+) -> None:
+    """Train a shared model in one process of PyTorch's Hogwild recipe."""
     torch.set_num_threads(1)
     optimizer = torch.optim.SGD(model.parameters(), lr=LR)
-    order = torch.Generator().manual_seed(rank)
+    generator = torch.Generator().manual_seed(rank)
     ready.wait()
-    go.wait()
+    started.wait()
+
     for _ in range(batches):
-        index = torch.randint(len(task.train), (rows,), generator=order)
+        indices = torch.randint(len(task.train), (batch_size,), generator=generator)
         optimizer.zero_grad()
-        loss = task.loss(model, task.train.batch(index))
+        loss = task.loss(model, task.train.batch(indices))
         loss.backward()
         optimizer.step()
 
 
-# -- one put -----------------------------------------------------------------------------------------------------------
-def put(tiny: bool) -> Pair:
-    """A ``lerp_`` of a flat tensor, and a push-sum put of a layer of that size, in memory that processes share."""
-    size, count = 256 * 784, 10 if tiny else 2000
-    rule = PushSum()
+def make_send_pair(tiny: bool) -> Pair:
+    """Create the workloads for a bare ``lerp_`` and a push-sum send of the same size, both in shared memory."""
+    repeats = 10 if tiny else 2000
     model = nn.Linear(784, 256, bias=False)
+
+    # Build the replicas in private memory first to find the size of the shared block.
     private = Memory()
     for worker in range(2):
         Replica(model, worker, 3, memory=private)
     block = torch.zeros(private.sizes()["cpu"], dtype=torch.uint8).share_memory_()
     with tempfile.TemporaryDirectory() as folder:
         memory = SharedMemory({"cpu": block}, str(Path(folder) / "lock"), fresh=True)
-    one, two = (Replica(nn.Linear(784, 256, bias=False), worker, 3, memory=memory) for worker in range(2))
-    rule.begin(1, 2, Memory())
-    transport, source = Puts(rule, 3, Memory()), random.Random(0)
-    x, y = torch.zeros(2, size).share_memory_()
+    first = Replica(nn.Linear(784, 256, bias=False), 0, 3, memory=memory)
+    second = Replica(nn.Linear(784, 256, bias=False), 1, 3, memory=memory)
 
-    def merges() -> float:
-        return in_one_thread(clock_of(lambda: x.lerp_(y, 0.5), count))
+    exchange = PushSum()
+    exchange.begin(1, 2, Memory())
+    transport = Transport(exchange, writers=3, memory=Memory())
+    rng = random.Random(0)
+    x, y = torch.zeros(2, model.weight.numel()).share_memory_()
 
-    def puts() -> float:
-        def both() -> None:  # there and back, so that no mass runs out
-            transport.put(one, two, 0, 0, source)
-            transport.put(two, one, 0, 1, source)
+    def send_both_ways() -> None:
+        # Sending in only one direction would exhaust the sender's push-sum weight.
+        transport.put(first, second, 0, 0, rng)
+        transport.put(second, first, 0, 1, rng)
 
-        return in_one_thread(clock_of(both, count // 2))
+    merges = make_cpu_timer(lambda: x.lerp_(y, 0.5), repeats)
+    sends = make_cpu_timer(send_both_ways, repeats // 2)
+    return partial(time_single_threaded, merges), partial(time_single_threaded, sends)
 
-    return merges, puts
 
-
-def clock_of(step: Any, count: int) -> Any:
-    """Processor time of so many steps."""
+def make_cpu_timer(step: Callable[[], object], count: int) -> Timed:
+    """Create a workload that calls ``step`` ``count`` times and returns the thread's CPU seconds."""
 
     def timed() -> float:
         start = time.thread_time()
@@ -147,40 +172,50 @@ def clock_of(step: Any, count: int) -> Any:
     return timed
 
 
-def in_one_thread(timed: Any) -> float:
-    """What is timed, in a program's thread, which computes with one thread."""
-    found: list[float] = []
-    RealClock().run([Program(0, lambda: found.append(timed()))])
-    return found[0]
+def time_single_threaded(timed: Timed) -> float:
+    """Run a workload with one intra-op thread and return its duration in seconds."""
+    return run_in_thread(lambda clock: timed())
 
 
-# -- the figures -------------------------------------------------------------------------------------------------------
-def in_processes(model: str, other: str, pairs: int, tiny: bool = False, slow: float = 1.0) -> Figure:
-    """LayUp with a process a worker, against two that train alone, against DDP, or against its own unslowed run."""
-    made, pairs = task(model), min(pairs, 5)
-    where = f"2 processes{f', one {slow:g} times slower' if slow > 1 else ''}"
+def measure_throughput(model: str, other: str, pairs: int, tiny: bool = False, slow: float = 1.0) -> BenchmarkResult:
+    """Measure the throughput of two LayUp processes relative to a baseline.
+
+    Args:
+        model: "mlp", "cnn" or "gpt".
+        other: The baseline: "alone" (LayUp without gossip), "ddp", or "itself" (LayUp without the straggler).
+        pairs: Number of paired timings, capped at `MAX_PAIRS`.
+        tiny: Use a minimal workload as a smoke test.
+        slow: Slowdown factor of worker 0.
+    """
+    task = make_task(model)
     if other == "alone":
-        found = ratios(*alone(made, model, tiny), pairs)
-        return Figure.of(
-            f"processes-{model}", f"samples/s, {where}: LayUp / without exchange", found, ALONE[model], ">="
-        )
-    if other == "ddp":
-        found = ratios(*against_ddp(made, model, tiny, slow), pairs)
-        bound = {1.0: AGAINST_DDP[model], 4.0: 2.5, 10.0: 5.5}[slow]
+        name = f"processes-{model}"
+        baseline = "LayUp without gossip"
+        workloads = make_exchange_pair(task, model, tiny)
+        bound = NO_EXCHANGE_BOUNDS[model]
+    elif other == "ddp":
         name = f"ddp-{model}" if slow == 1 else f"ddp-slow-{slow:g}"
-        return Figure.of(name, f"samples/s, {where}: LayUp / torch DDP on gloo", found, bound, ">=")
-    found = ratios(*against_itself(made, model, tiny, slow), pairs)
-    what = f"samples/s, {where}: LayUp / the same with equal workers"
-    return Figure.of(f"slow-{slow:g}", what, found, 0.95 * (1 + 1 / slow) / 2, ">=")
+        baseline = "torch DDP on gloo"
+        workloads = make_ddp_pair(task, model, tiny, slow)
+        bound = DDP_BOUNDS[model] if slow == 1 else DDP_STRAGGLER_BOUNDS[slow]
+    else:
+        name = f"slow-{slow:g}"
+        baseline = "LayUp without a straggler"
+        workloads = make_straggler_pair(task, model, tiny, slow)
+        bound = 0.95 * (1 + 1 / slow) / 2  # 95% of the throughput of two workers that never wait.
+
+    values = ratios(*workloads, min(pairs, MAX_PAIRS))
+    return BenchmarkResult.of(name, f"samples/s, {describe_workers(slow)}: LayUp / {baseline}", values, bound, ">=")
 
 
-def hogwild_recipe(pairs: int, tiny: bool = False) -> Figure:
-    """The Hogwild! that PyTorch documents against ours."""
-    found = ratios(*recipe(task("mlp"), "mlp", tiny), min(pairs, 5))
-    return Figure.of("hogwild-recipe", "samples/s, 2 processes, MLP: Hogwild / PyTorch's recipe", found, 1.1, ">=")
+def measure_hogwild(pairs: int, tiny: bool = False) -> BenchmarkResult:
+    """Measure the throughput of `Hogwild` relative to the recipe in PyTorch's documentation."""
+    values = ratios(*make_hogwild_pair(make_task("mlp"), "mlp", tiny), min(pairs, MAX_PAIRS))
+    description = "samples/s, 2 processes, MLP: Hogwild / PyTorch's recipe"
+    return BenchmarkResult.of("hogwild-recipe", description, values, 1.1, ">=")
 
 
-def one_put(pairs: int, tiny: bool = False) -> Figure:
-    """A put against a merge of the same bytes."""
-    found = ratios(*put(tiny), pairs)
-    return Figure.of("put", "bytes/s of processor time: push-sum put / lerp_ of a flat tensor", found, 0.8, ">=")
+def measure_send(pairs: int, tiny: bool = False) -> BenchmarkResult:
+    """Measure the throughput of a push-sum send relative to a bare ``lerp_`` of the same size."""
+    values = ratios(*make_send_pair(tiny), pairs)
+    return BenchmarkResult.of("put", "bytes per CPU second: push-sum send / lerp_ of a flat tensor", values, 0.8, ">=")

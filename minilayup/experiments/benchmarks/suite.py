@@ -1,7 +1,9 @@
-"""The performance figures: each is a ratio of two things timed alternately in one run, on one machine.
+"""The benchmark registry and report, and the benchmarks that need no worker processes.
 
-What one thread computes is timed by its processor time, so that other programs on the machine do not count; what
-several threads do together is timed by the clock on the wall.  Before each figure both sides run once, untimed.
+Most benchmarks report the ratio of two workloads, timed alternately on the same machine after one warm-up run each.
+Single-threaded workloads use CPU time, which excludes other processes. Multi-threaded workloads use wall-clock time.
+
+Every benchmark takes ``pairs``, the number of paired timings, and ``tiny``, which shrinks it to a smoke test.
 """
 
 from __future__ import annotations
@@ -22,45 +24,45 @@ from ...clocks import RealClock, VirtualClock
 from ...course.lesson import LESSONS
 from ...errors import choose, positive_int
 from ...methods import SGD, LayUp, Method
-from ...runtime.results.result import finite, machine
+from ...runtime.results.serialization import machine_info, replace_non_finite
 from ...task import Task
-from ...threads import Clock, Program
-from . import accuracy as bench_accuracy
-from . import memory as bench_memory
-from . import multinode as bench_hosts
-from . import processes as bench_processes
-from .timing import LR, Figure, Timed, go, make_run, ratios, task
+from ...threads import Clock
+from .accuracy import measure_time_to_accuracy
+from .memory import measure_gradient_memory
+from .multinode import measure_multinode
+from .processes import measure_hogwild, measure_send, measure_throughput
+from .timing import BATCH_SIZES, LR, BenchmarkResult, Timed, make_run, make_task, ratios, run_in_thread, time_run
+
+MODELS = tuple(BATCH_SIZES)
+SLOWDOWNS = (4.0, 10.0)
+BATCHES = {"mlp": 40, "cnn": 25, "gpt": 4}  # Per timing of a training loop.
+STEP_BOUNDS = {"mlp": 1.00, "cnn": 1.02, "gpt": 1.02}
+GOSSIP_BOUNDS = {"mlp": 0.90, "cnn": 0.95, "gpt": 0.95}
+CHART_LESSONS = [lesson for lesson in LESSONS if lesson != "12"]  # Lesson 12 has only a browser figure.
 
 
-def in_a_program(measure: Callable[[Clock], list[float]]) -> list[float]:
-    """What ``measure`` finds inside the one program of a real clock, with one thread."""
-    clock, found = RealClock(), list[float]()
-    clock.run([Program(0, lambda: found.extend(measure(clock)))])
-    return found
-
-
-def thread_seconds(step: Callable[[Batch], None], batches: list[Batch]) -> float:
-    """Processor time of the calling thread for a step on each batch."""
+def time_steps(step: Callable[[Batch], None], batches: list[Batch]) -> float:
+    """Call ``step`` on each batch and return the calling thread's CPU time in seconds."""
     start = time.thread_time()
     for batch in batches:
         step(batch)
     return time.thread_time() - start
 
 
-def layer_wise(task: Task, batches: list[Batch], clock: Clock, trace: bool) -> Timed:
-    """The loop of `minilayup.methods.SGD` with update="layer", over given batches."""
-    run = make_run(task, SGD("layer"), len(batches), 1, clock, trace)
+def make_layerwise_loop(task: Task, batches: list[Batch], clock: Clock, trace: bool) -> Timed:
+    """Create a workload that trains on ``batches`` like ``minilayup.SGD(update="layer")``."""
+    run = make_run(task, SGD("layer"), samples=len(batches), rows=1, clock=clock, trace=trace)
     view = run.view(run.replica(), run.write, "layer")
 
     def step(batch: Batch) -> None:
         loss = view.forward(batch)
         view.backward(loss)
 
-    return partial(thread_seconds, step, batches)
+    return partial(time_steps, step, batches)
 
 
-def plain(task: Task, batches: list[Batch]) -> Timed:
-    """The loop everybody writes, with ``torch.optim.SGD``."""
+def make_torch_loop(task: Task, batches: list[Batch]) -> Timed:
+    """Create a workload that trains on ``batches`` in a standard loop with ``torch.optim.SGD``."""
     model = task.model()
     optimizer = torch.optim.SGD(model.parameters(), lr=LR)
 
@@ -70,143 +72,181 @@ def plain(task: Task, batches: list[Batch]) -> Timed:
         loss.backward()
         optimizer.step()
 
-    return partial(thread_seconds, step, batches)
+    return partial(time_steps, step, batches)
 
 
-def batches_of(task: Task, rows: int, count: int) -> list[Batch]:
-    """The first batches of a task's training rows, from the start again when they end."""
-    at = torch.arange(count * rows) % len(task.train)
-    return [Batch(k, k * rows, task.train.batch(own), lr=LR) for k, own in enumerate(at.split(rows))]
+def make_batches(task: Task, rows: int, count: int) -> list[Batch]:
+    """Return the first ``count`` training batches of ``rows`` samples each, wrapping around at the end."""
+    indices = torch.arange(count * rows) % len(task.train)
+    return [Batch(k, k * rows, task.train.batch(chunk), lr=LR) for k, chunk in enumerate(indices.split(rows))]
 
 
-# -- the figures: (pairs, tiny) -> Figure.  tiny: only to see that it works --------------------------------------------
-SIZES = {"mlp": (64, 40, 1.00, 0.90), "cnn": (64, 25, 1.02, 0.95), "gpt": (8, 4, 1.02, 0.95)}  # rows, batches, bounds
+def measure_step(model: str, pairs: int, tiny: bool = False) -> BenchmarkResult:
+    """Measure the CPU time of a layer-wise training step relative to a standard PyTorch step."""
+    task = make_task(model)
+    batches = make_batches(task, BATCH_SIZES[model], 1 if tiny else BATCHES[model])
+
+    def measure(clock: Clock) -> list[float]:
+        return ratios(make_layerwise_loop(task, batches, clock, trace=False), make_torch_loop(task, batches), pairs)
+
+    description = "CPU time: layer-wise step / step with torch.optim.SGD"
+    return BenchmarkResult.of(f"step-{model}", description, run_in_thread(measure), STEP_BOUNDS[model])
 
 
-def step(model: str, pairs: int, tiny: bool = False) -> Figure:
-    """A layer-wise step against the plain loop."""
-    rows, count, bound, _ = SIZES[model]
-    batches = batches_of(made := task(model), rows, 1 if tiny else count)
-    found = in_a_program(lambda clock: ratios(layer_wise(made, batches, clock, False), plain(made, batches), pairs))
-    return Figure.of(f"step-{model}", "processor time: layer-wise step / loop with torch.optim.SGD", found, bound)
+def measure_gossip(model: str, pairs: int, tiny: bool = False) -> BenchmarkResult:
+    """Measure the throughput of two LayUp threads relative to two threads that never communicate."""
+    task = make_task(model)
+    batch_size = BATCH_SIZES[model]
+    batches = 2 if tiny else 8 * BATCHES[model]
+
+    def time_method(method: Method) -> float:
+        return time_run(make_run(task, method, batches * batch_size, batch_size, RealClock()), method)
+
+    values = ratios(partial(time_method, LayUp(2, probability=0.0)), partial(time_method, LayUp(2)), pairs)
+    description = "samples/s, 2 threads: LayUp / LayUp without gossip"
+    return BenchmarkResult.of(f"layup-{model}", description, values, GOSSIP_BOUNDS[model], ">=")
 
 
-def layup(model: str, pairs: int, tiny: bool = False) -> Figure:
-    """Two workers that gossip against two that train alone."""
-    rows, count, _, bound = SIZES[model]
-    made, batches = task(model), 2 if tiny else 8 * count
-
-    def seconds(method: Method) -> float:
-        return go(make_run(made, method, batches * rows, rows, RealClock()), method)
-
-    found = ratios(partial(seconds, LayUp(2, probability=0.0)), partial(seconds, LayUp(2)), pairs)
-    return Figure.of(f"layup-{model}", "samples/s, 2 threads: LayUp / the same without exchange", found, bound, ">=")
+def measure_tracing(pairs: int, tiny: bool = False) -> BenchmarkResult:
+    """Measure the CPU time of a training step with tracing relative to one without."""
+    task = make_task("mlp")
+    batches = make_batches(task, BATCH_SIZES["mlp"], 1 if tiny else BATCHES["mlp"])
+    make_loop = partial(make_layerwise_loop, task, batches)
+    values = run_in_thread(lambda clock: ratios(make_loop(clock, trace=True), make_loop(clock, trace=False), pairs))
+    return BenchmarkResult.of("trace", "CPU time of a layer-wise MLP step: tracing on / off", values, 1.03)
 
 
-def trace(pairs: int, tiny: bool = False) -> Figure:
-    """The trace on against off."""
-    made = task("mlp")
-    side = partial(layer_wise, made, batches_of(made, 64, 1 if tiny else 40))
-    found = in_a_program(lambda clock: ratios(side(clock, True), side(clock, False), pairs))
-    return Figure.of("trace", "processor time of a layer-wise MLP step: trace on / off", found, 1.03)
+def time_layer_event(workers: int, batches: int) -> float:
+    """Return the wall-clock seconds that one layer's forward or backward pass takes on the virtual clock.
+
+    The time includes the computation itself. The model is an MLP with 4 layers of width 64.
+    """
+    method = LayUp(workers)
+    run = make_run(make_task("mlp", width=64), method, samples=batches * 32, rows=32, clock=VirtualClock())
+    seconds = time_run(run, method)
+    return seconds / (run.updates * 2 * len(run.trace.layers))
 
 
-def seconds_per_event(workers: int, batches: int) -> float:
-    """Real seconds that each layer event takes on the virtual clock, numerics included: MLP of 4 layers, width 64."""
-    made, method = task("mlp", 64), LayUp(workers)
-    run = make_run(made, method, batches * 32, 32, VirtualClock())
-    return go(run, method) / (run.updates * 2 * len(run.trace.layers))
-
-
-def virtual_rate(pairs: int, tiny: bool = False) -> Figure:
-    """Layer events a second on the virtual clock: the one absolute figure."""
+def measure_virtual_rate(pairs: int, tiny: bool = False) -> BenchmarkResult:
+    """Measure how many layer events per second the virtual clock simulates on this machine."""
     batches = 4 if tiny else 400
-    found = [1 / seconds_per_event(4, batches) for _ in range(pairs + 1)][1:]
-    return Figure.of("virtual-rate", "layer events/s, 4 virtual workers (absolute: of this machine)", found, 1e4, ">=")
+    time_layer_event(4, batches)  # Warm-up.
+    values = [1 / time_layer_event(4, batches) for _ in range(pairs)]
+    description = "layer events/s, 4 virtual workers (absolute, machine-dependent)"
+    return BenchmarkResult.of("virtual-rate", description, values, 1e4, ">=")
 
 
-def virtual_scale(pairs: int, tiny: bool = False) -> Figure:
-    """What an event costs among many workers against among four."""
-    many, batches = (16, 16) if tiny else (1024, 2048)
-    ours, theirs = partial(seconds_per_event, many, batches), partial(seconds_per_event, 4, batches)
-    found = ratios(ours, theirs, min(pairs, 3))  # a pair takes many seconds
-    return Figure.of("virtual-scale", f"time of a layer event: {many} virtual workers / 4", found, 3.0)
+def measure_virtual_scaling(pairs: int, tiny: bool = False) -> BenchmarkResult:
+    """Measure the cost of a layer event on the virtual clock with 1,024 workers relative to 4."""
+    workers = 16 if tiny else 1024
+    batches = 16 if tiny else 2048
+    many = partial(time_layer_event, workers, batches)
+    few = partial(time_layer_event, 4, batches)
+    values = ratios(many, few, min(pairs, 3))  # Each pair takes many seconds.
+    return BenchmarkResult.of("virtual-scale", f"time per layer event: {workers} virtual workers / 4", values, 3.0)
 
 
-def imports(pairs: int, tiny: bool = False) -> Figure:
-    """``import minilayup`` against ``import torch``, each in a fresh process."""
+def measure_import(pairs: int, tiny: bool = False) -> BenchmarkResult:
+    """Measure the CPU time of ``import minilayup`` relative to ``import torch``, each in a new process."""
 
-    def seconds(module: str) -> float:
+    def time_import(module: str) -> float:
         code = f"import time; start = time.process_time(); import {module}; print(time.process_time() - start)"
         return float(subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout)
 
-    found = ratios(partial(seconds, "minilayup"), partial(seconds, "torch"), pairs)
-    return Figure.of("import", "processor time: import minilayup / import torch", found, 1.10)
+    values = ratios(partial(time_import, "minilayup"), partial(time_import, "torch"), pairs)
+    return BenchmarkResult.of("import", "CPU time: import minilayup / import torch", values, 1.10)
 
 
-def lesson_figure(lesson: str, pairs: int, tiny: bool = False) -> Figure:
-    """From a control to the picture, everything computed anew: absolute, in ms, by processor time."""
-    from ...course.figures import FIGURES as shown_in  # here, because only this figure needs matplotlib
+def measure_redraw(lesson: str, pairs: int, tiny: bool = False) -> BenchmarkResult:
+    """Measure the CPU milliseconds to redraw a lesson's chart after a control changes, with an empty cache."""
+    from ...course.figures import FIGURES  # Only this benchmark needs matplotlib.
 
-    make: Callable[[], Any] = shown_in[lesson]  # each has its own arguments, all optional
-    shown, found = make(), list[float]()
-    name, control = next(iter(shown.controls.items()))
-    for _ in range(1 if tiny else max(1, pairs // 5)):
-        for value in control.samples[: 1 if tiny else None]:
-            shown.forget()
+    make_chart: Callable[[], Any] = FIGURES[lesson]  # The constructors differ, but all their arguments are optional.
+    chart = make_chart()
+    name, control = next(iter(chart.controls.items()))
+    rounds = 1 if tiny else max(1, pairs // 5)
+    values = control.samples[:1] if tiny else control.samples
+
+    milliseconds = []
+    for _ in range(rounds):
+        for value in values:
+            chart.forget()
             start = time.process_time()
-            shown.set(**{name: value})
-            shown.svg()
-            found.append(1e3 * (time.process_time() - start))
-    what = f"ms from control to picture, {type(shown).__name__}{', a virtual run redone' * shown.trains} (absolute)"
-    return Figure.of(f"picture-{lesson}", what, found, 500.0 if shown.trains else 60.0)
+            chart.set(**{name: value})
+            chart.svg()
+            milliseconds.append(1e3 * (time.process_time() - start))
+
+    training = ", including training on the virtual clock" if chart.trains else ""
+    description = f"ms to redraw {type(chart).__name__} after a control changes{training} (absolute)"
+    return BenchmarkResult.of(f"picture-{lesson}", description, milliseconds, 500.0 if chart.trains else 60.0)
 
 
-FIGURES: dict[str, Callable[[int, bool], Figure]] = {
-    **{f"step-{model}": partial(step, model) for model in SIZES},
-    **{f"layup-{model}": partial(layup, model) for model in SIZES},
-    **{f"processes-{model}": partial(bench_processes.in_processes, model, "alone") for model in bench_processes.SIZES},
-    **{f"ddp-{model}": partial(bench_processes.in_processes, model, "ddp") for model in bench_processes.SIZES},
-    **{f"slow-{k}": partial(bench_processes.in_processes, "cnn", "itself", slow=float(k)) for k in (4, 10)},
-    **{f"ddp-slow-{k}": partial(bench_processes.in_processes, "cnn", "ddp", slow=float(k)) for k in (4, 10)},
-    **{f"accuracy-slow-{k}": partial(bench_accuracy.to_accuracy, slow=float(k)) for k in (4, 10)},
-    "accuracy": bench_accuracy.to_accuracy, "gradient-memory": bench_memory.gradient_memory,
-    "hogwild-recipe": bench_processes.hogwild_recipe, "put": bench_processes.one_put, "hosts": bench_hosts.hosts,
-    "trace": trace, "virtual-rate": virtual_rate, "virtual-scale": virtual_scale, "import": imports,
-    **{f"picture-{lesson}": partial(lesson_figure, lesson) for lesson in LESSONS},
-}  # fmt: skip
+BENCHMARKS: dict[str, Callable[[int, bool], BenchmarkResult]] = {
+    **{f"step-{model}": partial(measure_step, model) for model in MODELS},
+    **{f"layup-{model}": partial(measure_gossip, model) for model in MODELS},
+    **{f"processes-{model}": partial(measure_throughput, model, "alone") for model in MODELS},
+    **{f"ddp-{model}": partial(measure_throughput, model, "ddp") for model in MODELS},
+    **{f"slow-{slow:g}": partial(measure_throughput, "cnn", "itself", slow=slow) for slow in SLOWDOWNS},
+    **{f"ddp-slow-{slow:g}": partial(measure_throughput, "cnn", "ddp", slow=slow) for slow in SLOWDOWNS},
+    **{f"accuracy-slow-{slow:g}": partial(measure_time_to_accuracy, slow=slow) for slow in SLOWDOWNS},
+    "accuracy": measure_time_to_accuracy,
+    "gradient-memory": measure_gradient_memory,
+    "hogwild-recipe": measure_hogwild,
+    "put": measure_send,
+    "hosts": measure_multinode,
+    "trace": measure_tracing,
+    "virtual-rate": measure_virtual_rate,
+    "virtual-scale": measure_virtual_scaling,
+    "import": measure_import,
+    **{f"picture-{lesson}": partial(measure_redraw, lesson) for lesson in CHART_LESSONS},
+}
 
 
 def run_all(
     pairs: int = 15, only: str | None = None, progress: Callable[[str], None] = lambda name: None, tiny: bool = False
-) -> list[Figure]:
-    """Measure all figures, or those whose name contains ``only``.
+) -> list[BenchmarkResult]:
+    """Run the benchmarks and return their results.
 
-    ``progress`` is told each figure's name before it is measured; ``tiny`` sizes show only that everything works.
-    Raises: `ArgumentError` when no name contains ``only``.
+    Args:
+        pairs: Number of paired timings per benchmark. Slow benchmarks use fewer.
+        only: Run only the benchmarks whose name contains this text.
+        progress: Called with each benchmark's name before it runs.
+        tiny: Use minimal workloads as a smoke test. The timings are then meaningless.
+
+    Raises:
+        ArgumentError: If ``pairs`` is not a positive integer or no name contains ``only``.
     """
-    figures = []
     positive_int("pairs", pairs)
-    for name in [name for name in FIGURES if only is None or only in name] or [choose("only", only, FIGURES)]:
+    names = [name for name in BENCHMARKS if only is None or only in name]
+    if not names:
+        choose("only", only, BENCHMARKS)  # Raises an error that suggests valid names.
+
+    results = []
+    for name in names:
         progress(name)
-        figures.append(FIGURES[name](pairs, tiny))
-    return figures
+        results.append(BENCHMARKS[name](pairs, tiny))
+    return results
 
 
-def main_table(figures: list[Figure]) -> str:
-    """The figures as lines of text."""
-    lines = [f"{'figure':<14} {'median':>9} {'spread':>9} {'bound':>11}  kept  what"]
-    for f in figures:
-        if f.met is None:
-            lines.append(f"{f.name:<14} {f.what}")
+def main_table(results: list[BenchmarkResult]) -> str:
+    """Format benchmark results as a text table."""
+    lines = [f"{'benchmark':<16} {'median':>9} {'IQR':>9} {'bound':>11}  met  description"]
+    for result in results:
+        if result.met is None:
+            lines.append(f"{result.name:<16} {result.what}")
             continue
-        median, spread, bound = (f"{x:,.0f}" if f.bound >= 1000 else f"{x:.3f}" for x in (f.median, f.spread, f.bound))
-        bound, kept = f"{f.direction} {bound}", "yes" if f.met else "NO"
-        lines.append(f"{f.name:<14} {median:>9} {spread:>9} {bound:>11}  {kept:<4}  {f.what}")
-    return "\n".join([*lines, "Median and interquartile range over pairs timed alternately in one run."])
+
+        spec = ",.0f" if result.bound >= 1000 else ".3f"
+        bound = f"{result.direction} {result.bound:{spec}}"
+        met = "yes" if result.met else "NO"
+        numbers = f"{result.median:>9{spec}} {result.spread:>9{spec}} {bound:>11}"
+        lines.append(f"{result.name:<16} {numbers}  {met:<3}  {result.what}")
+
+    lines.append("Median and interquartile range (IQR) over pairs of workloads timed alternately.")
+    return "\n".join(lines)
 
 
-def as_json(figures: list[Figure]) -> str:
-    """The figures, and the machine they were measured on, as JSON."""
-    rows = [{**asdict(figure), "met": figure.met} for figure in figures]
-    return json.dumps({"figures": finite(rows), "machine": machine()}, indent=1)
+def as_json(results: list[BenchmarkResult]) -> str:
+    """Serialize benchmark results and a description of this machine as JSON."""
+    rows = [{**asdict(result), "met": result.met} for result in results]
+    return json.dumps({"figures": replace_non_finite(rows), "machine": machine_info()}, indent=1)

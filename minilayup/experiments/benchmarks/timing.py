@@ -1,4 +1,4 @@
-"""What the performance figures are made of: pairs timed alternately, their median and bound, tasks, and bare runs."""
+"""Benchmark utilities: paired timing, result summaries, synthetic tasks and runs without evaluation."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import TypeVar
 
 import torch
 
@@ -22,20 +23,26 @@ from ...run import Run
 from ...runtime.engines.assembly import Assembly
 from ...runtime.results.observers import RealObserver, VirtualObserver
 from ...tasks import Task, classification_loss, language_model_loss
-from ...threads import Clock
+from ...threads import Clock, Program
 
 LR = 0.01
+BATCH_SIZES = {"mlp": 64, "cnn": 64, "gpt": 8}
 
-Timed = Callable[[], float]  # runs a piece of work and returns its seconds
+T = TypeVar("T")
+Timed = Callable[[], float]  # Runs a workload and returns its duration in seconds.
 
 
 @dataclass(frozen=True)
-class Figure:
-    """One measured figure.
+class BenchmarkResult:
+    """The result of one benchmark, with the bound that it should meet.
 
     Attributes:
-        median, spread: of the pairs' ratios; the spread is their interquartile range.
-        bound, direction: what the median must keep, "<=" or ">=" it.
+        name: Benchmark name, as matched by ``minilayup bench --only``.
+        what: Description of the measured quantity.
+        median: Median of the measurements, which are usually ratios of paired timings.
+        spread: Interquartile range of the measurements.
+        bound: Limit for the median.
+        direction: "<=" for an upper bound or ">=" for a lower bound.
     """
 
     name: str
@@ -47,65 +54,119 @@ class Figure:
 
     @property
     def met(self) -> bool | None:
-        """Whether the median keeps its bound; None if nothing could be measured."""
+        """True if the median meets the bound, or None if the benchmark could not run."""
         if math.isnan(self.median):
             return None
         return self.median <= self.bound if self.direction == "<=" else self.median >= self.bound
 
     @classmethod
-    def of(cls, name: str, what: str, values: list[float], bound: float, direction: str = "<=") -> Figure:
-        """The figure that these measurements make."""
-        low, median, high = statistics.quantiles(values * 2 if len(values) == 1 else values, n=4, method="inclusive")
-        return cls(name, what, median, high - low, bound, choose("direction", direction, ("<=", ">=")))
+    def of(cls, name: str, what: str, values: list[float], bound: float, direction: str = "<=") -> BenchmarkResult:
+        """Summarize measurements by their median and interquartile range."""
+        choose("direction", direction, ("<=", ">="))
+        if len(values) == 1:
+            values = values * 2  # `quantiles` needs at least two values.
+        low, median, high = statistics.quantiles(values, n=4, method="inclusive")
+        return cls(name, what, median=median, spread=high - low, bound=bound, direction=direction)
 
     @classmethod
-    def missing(cls, name: str, why: str) -> Figure:
-        """A figure that cannot be measured on this machine."""
-        return cls(name, f"not measured: {why}", math.nan, math.nan, math.nan, ">=")
+    def missing(cls, name: str, reason: str) -> BenchmarkResult:
+        """Create the result of a benchmark that cannot run on this machine."""
+        return cls(name, f"not measured: {reason}", median=math.nan, spread=math.nan, bound=math.nan, direction=">=")
 
 
 def ratios(ours: Timed, theirs: Timed, pairs: int) -> list[float]:
-    """ours / theirs, ``pairs`` times; who goes first changes from pair to pair."""
-    ours(), theirs()
-    timed = [{side: side() for side in ((ours, theirs), (theirs, ours))[pair % 2]} for pair in range(pairs)]
-    return [seconds[ours] / seconds[theirs] for seconds in timed]
+    """Time two workloads ``pairs`` times and return the duration ratio ``ours / theirs`` of each pair.
+
+    Both workloads first run once to warm up. Their order alternates between pairs.
+    """
+    ours()
+    theirs()
+
+    values = []
+    for pair in range(pairs):
+        order = (theirs, ours) if pair % 2 else (ours, theirs)
+        seconds = {workload: workload() for workload in order}
+        values.append(seconds[ours] / seconds[theirs])
+    return values
 
 
-def task(model: str, width: int = 256) -> Task:
-    """Random rows for the "mlp" (3 hidden layers), the "cnn" or the "gpt" (64 tokens a row)."""
+def run_in_thread(measure: Callable[[Clock], T]) -> T:
+    """Call ``measure(clock)`` in a thread of a new `RealClock`, which limits PyTorch to one intra-op thread."""
+    clock = RealClock()
+    results: list[T] = []
+    clock.run([Program(0, lambda: results.append(measure(clock)))])
+    return results[0]
+
+
+def describe_workers(slow: float) -> str:
+    """Describe two worker processes, one of which is slowed down by the factor ``slow``."""
+    return "2 processes" if slow == 1 else f"2 processes, one {slow:g}x straggler"
+
+
+def make_task(model: str, width: int = 256) -> Task:
+    """Create a task with random data for "mlp" (3 hidden layers), "cnn" or "gpt" (64 tokens per sample)."""
     torch.manual_seed(0)
     if model == "gpt":
         tokens = (torch.randint(256, (256, 65)),)
         return Task(gpt, tokens, tokens, language_model_loss)
-    rows = torch.randn(1024, 1, 28, 28), torch.randint(10, (1024,))
-    return Task(partial(mlp, width) if model == "mlp" else cnn, rows, rows, classification_loss)
+    samples = torch.randn(1024, 1, 28, 28), torch.randint(10, (1024,))
+    return Task(partial(mlp, width) if model == "mlp" else cnn, samples, samples, classification_loss)
 
 
-# -- runs of the library without evaluation ----------------------------------------------------------------------------
 def make_run(task: Task, method: Method, samples: int, rows: int, clock: Clock, trace: bool = False) -> Run:
-    """A run as `minilayup.train.train` makes it, that takes no snapshots."""
+    """Build a CPU run as `minilayup.train` does, but without evaluation snapshots. ``rows`` is the batch size."""
     plan = Plan(
-        task, method, task.model(), rules.SGD(lr=LR), rules.Constant(), samples, None, None, rows,
-        [torch.device("cpu")], seed=0, shuffle=True, slow={}, link=None, trace=trace, every=samples,
-        micro_batches=1, layers="module", autocast=None, channels_last=False,
-    )  # fmt: skip
-    whole = Assembly(plan, clock)
-    run, layers = whole.run, len(whole.run.trace.layers)
-    around = clock, run.trace, [1.0] * method.threads, whole.evaluator.note
+        task=task,
+        method=method,
+        model=task.model(),
+        rule=rules.SGD(lr=LR),
+        schedule=rules.Constant(),
+        samples=samples,
+        seconds=None,
+        target=None,
+        batch_size=rows,
+        devices=[torch.device("cpu")],
+        seed=0,
+        shuffle=True,
+        slow={},
+        link=None,
+        trace=trace,
+        every=samples,
+        micro_batches=1,
+        layers="module",
+        autocast=None,
+        channels_last=False,
+    )
+    assembly = Assembly(plan, clock)
+    run = assembly.run
+
+    slowdowns = [1.0] * method.threads
+    on_loss = assembly.evaluator.record_loss
     if isinstance(clock, RealClock):
-        run.watched_by(RealObserver(*around))
+        run.set_observer(RealObserver(clock, run.trace, slowdowns, on_loss))
     else:
-        sources = [random.Random(program) for program in range(method.threads)]
-        costs = {"forward": [1.0] * layers, "backward": [2.0] * layers}
-        run.watched_by(VirtualObserver(*around, costs, 0.1, "batch", sources))
+        layers = len(run.trace.layers)
+        observer = VirtualObserver(
+            clock,
+            run.trace,
+            slowdowns,
+            on_loss,
+            costs={"forward": [1.0] * layers, "backward": [2.0] * layers},
+            jitter=0.1,
+            per="batch",
+            randoms=[random.Random(thread) for thread in range(method.threads)],
+        )
+        run.set_observer(observer)
     return run
 
 
-def go(run: Run, method: Method) -> float:
-    """Let the method's programs run to their end; the seconds that took (real ones on both clocks)."""
+def time_run(run: Run, method: Method) -> float:
+    """Run the method's threads to completion and return the wall-clock seconds, even on the virtual clock."""
     programs = method.programs(run)
     for index, program in enumerate(programs):
-        program.index = program.seed = index
-    began = time.perf_counter()
+        program.index = index
+        program.seed = index
+
+    start = time.perf_counter()
     run.clock.run(programs)
-    return run.clock.ended if isinstance(run.clock, RealClock) else time.perf_counter() - began
+    return run.clock.ended if isinstance(run.clock, RealClock) else time.perf_counter() - start

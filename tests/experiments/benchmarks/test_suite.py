@@ -1,4 +1,4 @@
-"""Every performance figure can be measured, and says the right thing about its bound.  No times are judged here."""
+"""Tests that benchmarks run and are reported correctly. No test asserts a timing."""
 
 import json
 import math
@@ -6,32 +6,67 @@ import math
 import pytest
 import torch
 
+from minilayup.course.figures import FIGURES
+from minilayup.course.lesson import LESSONS
 from minilayup.errors import ArgumentError
-from minilayup.experiments.benchmarks import suite as bench
-from minilayup.experiments.benchmarks.suite import Figure
+from minilayup.experiments.benchmarks import suite
+from minilayup.experiments.benchmarks.timing import BenchmarkResult
+
+QUICK = {"step-mlp", "layup-mlp", "gradient-memory", "put", "trace", "virtual-rate", "virtual-scale", "picture-00"}
 
 
-def kinds():
-    """A figure of each kind: others differ in their first argument alone, a model or a lesson, or in a factor.  That of
-    three hosts is tested where these are, in tests/hosts/."""
-    found = {}
-    for name, figure in bench.FIGURES.items():
-        found.setdefault((getattr(figure, "func", figure), getattr(figure, "args", ())[1:]), name)
-    return [name for name in found.values() if name != "hosts"]
+def select_representatives():
+    """Return one name from each group of benchmarks that differ only in model, lesson or slowdown factor.
+
+    The "hosts" benchmark is tested in tests/runtime/multinode.
+    """
+    names = {}
+    for name, benchmark in suite.BENCHMARKS.items():
+        function = getattr(benchmark, "func", benchmark)
+        baseline = getattr(benchmark, "args", ())[1:]
+        names.setdefault((function, baseline), name)
+    return [name for name in names.values() if name != "hosts"]
 
 
-def test_every_kind_of_figure_can_be_measured():
+REPRESENTATIVES = select_representatives()
+
+
+def test_every_benchmark_group_is_represented():
+    assert len(REPRESENTATIVES) >= 14
+    assert QUICK <= set(REPRESENTATIVES)
+
+
+@pytest.mark.parametrize(
+    "name", [name if name in QUICK else pytest.param(name, marks=pytest.mark.slow) for name in REPRESENTATIVES]
+)
+def test_benchmark_runs_and_is_reported(name):
     threads = torch.get_num_threads()
-    figures = [bench.FIGURES[name](1, True) for name in kinds()]
-    assert [f.name for f in figures] == kinds() and len(figures) >= 14
-    for figure in figures:
-        assert math.isfinite(figure.median) and figure.median > 0 and figure.spread == 0
+    result = suite.BENCHMARKS[name](1, tiny=True)
+    assert result.name == name
+    assert math.isfinite(result.median)
+    assert result.median > 0
+    assert result.spread == 0
     assert torch.get_num_threads() == threads
-    table = bench.main_table(figures)
-    assert all(f.name in table and f.what in table for f in figures)
-    stored = json.loads(bench.as_json(figures))
-    assert [row["median"] for row in stored["figures"]] == [f.median for f in figures]
+
+    results = [result, BenchmarkResult.of("second", "a / b", [2.0], 1.0)]
+    table = suite.main_table(results)
+    for row in results:
+        assert row.name in table
+        assert row.what in table
+    stored = json.loads(suite.as_json(results))
+    assert [row["median"] for row in stored["figures"]] == [result.median, 2.0]
     assert "cores" in stored["machine"]
+
+
+def test_redraw_benchmarks_match_lessons_with_a_chart():
+    names = [name for name in suite.BENCHMARKS if name.startswith("picture-")]
+    assert names == [f"picture-{lesson}" for lesson in LESSONS if lesson in FIGURES]
+
+
+@pytest.mark.slow
+def test_every_redraw_benchmark_runs():
+    for result in suite.run_all(pairs=1, only="picture-", tiny=True):
+        assert result.median > 0, result.name
 
 
 @pytest.mark.parametrize(
@@ -45,45 +80,23 @@ def test_every_kind_of_figure_can_be_measured():
         (1.1, ">=", True),
     ],
 )
-def test_a_bound_has_a_direction(median, direction, met):
-    figure = Figure("f", "a / b", median, 0.0, 1.0, direction)
-    assert figure.met is met
-    assert ("yes" if met else "NO") in bench.main_table([figure])
-    assert json.loads(bench.as_json([figure]))["figures"][0]["met"] is met
+def test_bound_is_checked_in_its_direction(median, direction, met):
+    result = BenchmarkResult("f", "a / b", median=median, spread=0.0, bound=1.0, direction=direction)
+    assert result.met is met
+    assert ("yes" if met else "NO") in suite.main_table([result])
+    assert json.loads(suite.as_json([result]))["figures"][0]["met"] is met
 
 
-def test_what_this_machine_cannot_measure_is_said_in_words(monkeypatch):
-    monkeypatch.setenv("PATH", "")  # no tool that makes a network can be found
-    figures = bench.run_all(pairs=1, only="hosts", tiny=True)
-    assert "hosts          not measured: there is no setpriv" in bench.main_table(figures)
-    assert json.loads(bench.as_json(figures))["figures"][0]["median"] is None
+def test_unavailable_benchmark_reports_the_reason(monkeypatch):
+    monkeypatch.setenv("PATH", "")  # Hide the tools that create the network.
+    results = suite.run_all(pairs=1, only="hosts", tiny=True)
+    assert "hosts            not measured: setpriv was not found" in suite.main_table(results)
+    assert json.loads(suite.as_json(results))["figures"][0]["median"] is None
 
 
-def test_median_and_spread():
-    figure = Figure.of("f", "a / b", [5.0, 1.0, 2.0, 4.0, 3.0], 1.0)
-    assert (figure.median, figure.spread) == (3.0, 2.0)
-    with pytest.raises(ArgumentError, match="direction"):
-        Figure.of("f", "a / b", [1.0], 1.0, "<")
-
-
-def test_pairs_alternate():
-    order = []
-
-    def ours():
-        order.append("ours")
-        return 2.0
-
-    def theirs():
-        order.append("theirs")
-        return 4.0
-
-    assert bench.ratios(ours, theirs, 2) == [0.5, 0.5]
-    assert order == ["ours", "theirs", "ours", "theirs", "theirs", "ours"]  # the first two are not timed
-
-
-def test_only_names_figures():
-    assert [f.name for f in bench.run_all(pairs=1, only="step-m", tiny=True)] == ["step-mlp"]
+def test_run_all_filters_by_name_and_validates_arguments():
+    assert [result.name for result in suite.run_all(pairs=1, only="step-m", tiny=True)] == ["step-mlp"]
     with pytest.raises(ArgumentError, match="import"):
-        bench.run_all(pairs=1, only="imprt")
+        suite.run_all(pairs=1, only="imprt")
     with pytest.raises(ArgumentError, match="pairs"):
-        bench.run_all(pairs=0)
+        suite.run_all(pairs=0)

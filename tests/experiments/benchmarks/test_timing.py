@@ -1,0 +1,28 @@
+"""Tests of paired timing and benchmark summaries."""
+
+import pytest
+
+from minilayup.errors import ArgumentError
+from minilayup.experiments.benchmarks.timing import BenchmarkResult, ratios
+
+
+def test_result_has_median_and_interquartile_range():
+    result = BenchmarkResult.of("f", "a / b", [5.0, 1.0, 2.0, 4.0, 3.0], 1.0)
+    assert (result.median, result.spread) == (3.0, 2.0)
+    with pytest.raises(ArgumentError, match="direction"):
+        BenchmarkResult.of("f", "a / b", [1.0], 1.0, "<")
+
+
+def test_ratios_warms_up_and_alternates_order():
+    order = []
+
+    def ours():
+        order.append("ours")
+        return 2.0
+
+    def theirs():
+        order.append("theirs")
+        return 4.0
+
+    assert ratios(ours, theirs, 2) == [0.5, 0.5]
+    assert order == ["ours", "theirs", "ours", "theirs", "theirs", "ours"]  # The first two are the warm-up.
