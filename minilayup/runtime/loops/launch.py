@@ -15,9 +15,16 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from torch.multiprocessing.spawn import ProcessExitedException, start_processes
 
 from ...errors import WorkerLost, positive_int
-from ..engines.process_state import begin_as_in
-from ..engines.shared_payload import Parcel
-from ..engines.spawning import check_importable, check_system, context_of, main_hidden, sharing_memory, suspects
+from ..engines.process_state import inherit_environment
+from ..engines.shared_payload import SharedPayload
+from ..engines.spawning import (
+    check_importable,
+    check_system,
+    explain_shared_memory_errors,
+    get_context,
+    hide_main_module,
+    suggest_startup_fixes,
+)
 
 LOOPBACK = "127.0.0.1"
 
@@ -49,18 +56,18 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
     check_system("use lu.layerwise, which trains in this process")
     positive_int("ranks", ranks)
     needs_main = check_importable("the function", function)
-    context_of(start)  # Configures the process-wide forkserver, which `start_processes` looks up by name.
+    get_context(start)  # Configures the process-wide forkserver, which `start_processes` looks up by name.
     store = TCPStore(LOOPBACK, port=0, is_master=True, wait_for_workers=False)
 
     with tempfile.TemporaryDirectory(prefix="minilayup-") as folder:
         result_paths = [Path(folder) / str(rank) for rank in range(ranks)]
-        with main_hidden(not needs_main), sharing_memory("load the data inside the function"):
+        with hide_main_module(not needs_main), explain_shared_memory_errors("load the data inside the function"):
             run_rank = partial(
                 _run_rank,
                 world_size=ranks,
                 port=store.port,
                 environment=dict(os.environ),
-                payload=Parcel((function, arguments)),
+                payload=SharedPayload((function, arguments)),
                 result_paths=result_paths,
             )
             context = start_processes(run_rank, nprocs=ranks, join=False, start_method=start)
@@ -69,7 +76,7 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
             while not context.join():
                 pass
         except ProcessExitedException as error:
-            raise WorkerLost(f"{error}{suspects(needs_main)}") from None
+            raise WorkerLost(f"{error}{suggest_startup_fixes(needs_main)}") from None
         finally:
             for process in context.processes:
                 process.kill()
@@ -78,12 +85,18 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
 
 
 def _run_rank(
-    rank: int, *, world_size: int, port: int, environment: dict[str, str], payload: Parcel, result_paths: list[Path]
+    rank: int,
+    *,
+    world_size: int,
+    port: int,
+    environment: dict[str, str],
+    payload: SharedPayload,
+    result_paths: list[Path],
 ) -> None:
     """Set up a child process as torchrun would, call the user's function and save its return value."""
     from ..multinode.rendezvous import Ranks  # Deferred because it loads ZeroMQ.
 
-    begin_as_in(environment)
+    inherit_environment(environment)
     function, arguments = payload.open()
     torch.set_num_threads(1)
     numpy.random.seed()  # Every rank inherits the forkserver's NumPy RNG state. Python's `random` reseeds itself.

@@ -136,7 +136,7 @@ class layup(layerwise):
     def _on_forward_start(self) -> None:
         super()._on_forward_start()
         # On a GPU, the previous step's sends must finish reading the layers before this step updates them.
-        wait_for(self._group.transport.sides.of(self.rank), self._replica.device)
+        wait_for(self._group.transport.side_streams.of(self.rank), self._replica.device)
 
     def _update_layer(self, index: int, grads: Grads) -> None:
         super()._update_layer(index, grads)

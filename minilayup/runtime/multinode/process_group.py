@@ -18,8 +18,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ...errors import ArgumentError, WorkerLost
 from ...methods.base import Method
-from ..comm.pending import backend
-from ..gpu.streams import is_gpu, torch_of
+from ..comm.pending import choose_backend
+from ..gpu.streams import get_device_module, is_gpu
 from .mesh import GRACE_SECONDS, Mesh
 from .rendezvous import Ranks, find_local_address
 
@@ -85,7 +85,7 @@ def _check_cpu_backend() -> None:
 def _init_process_group(ranks: Ranks, store: Store, device: torch.device, timeout: float) -> None:
     with _select_gloo_interface(ranks):
         dist.init_process_group(
-            backend(device, _has_one_gpu_per_rank(ranks, store, device)),
+            choose_backend(device, _has_one_gpu_per_rank(ranks, store, device)),
             store=store,
             rank=ranks.rank,
             world_size=ranks.ranks,
@@ -97,7 +97,7 @@ def _has_one_gpu_per_rank(ranks: Ranks, store: Store, device: torch.device) -> b
     """Return whether every rank has a GPU that no other rank uses."""
     if not is_gpu(device):
         return False
-    store.set(f"gpu-{ranks.rank}", str(torch_of(device).get_device_properties(device).uuid))
+    store.set(f"gpu-{ranks.rank}", str(get_device_module(device).get_device_properties(device).uuid))
     uuids = {store.get(f"gpu-{rank}") for rank in range(ranks.ranks)}
     return len(uuids) == ranks.ranks
 

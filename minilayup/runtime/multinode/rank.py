@@ -23,10 +23,10 @@ from ...run import Diverged, Run
 from ...threads import Program, ProgramError
 from ..checkpoint.buffers import save_buffers
 from ..checkpoint.file import random_state
-from ..comm.collectives import Meeting, RankMeeting
+from ..comm.collectives import Collectives, MultiNodeCollectives
 from ..engines.assembly import Assembly
 from ..engines.process_state import seeded
-from ..engines.progress import bar
+from ..engines.progress import progress_bar
 from ..engines.segments import Segment
 from ..engines.watch import Watch
 from .gather import DistributedEvaluator
@@ -135,8 +135,8 @@ class RankRunner:
         clock = RealClock()
         programs = self._set_up(segment, clock)
         self._check_peers()
-        if "process" in segment.streams:
-            clock.rng_state = segment.streams["process"]
+        if "process" in segment.rng_states:
+            clock.rng_state = segment.rng_states["process"]
 
         self.mesh.barrier(self._start_timeout)  # No rank may send a layer before all can receive one.
         clock.start_at(time.perf_counter())
@@ -151,7 +151,7 @@ class RankRunner:
         self.mesh.poll_progress = None
 
         segment.seconds = clock.ended
-        segment.streams = {"process": clock.rng_state}
+        segment.rng_states = {"process": clock.rng_state}
         self._gather(segment)
         return self.run, self.evaluator
 
@@ -174,7 +174,7 @@ class RankRunner:
             until=segment.until,
             devices=devices,
             budget=Budget if synchronous else partial(RankBudget, rank=self.rank, ranks=mesh.ranks),
-            meeting=partial(RankMeeting, self.rank) if synchronous else Meeting,
+            meeting=partial(MultiNodeCollectives, self.rank) if synchronous else Collectives,
             transport=partial(MeshTransport, mesh),
             evaluator=partial(DistributedEvaluator, mesh=mesh),
         )
@@ -201,14 +201,14 @@ class RankRunner:
     def _train(self, segment: Segment, programs: list[Program]) -> None:
         """Run the worker's threads while the calling thread monitors them."""
         run = self.run
-        progress_bar = bar(run.budget.samples, "samples", self.plan.method.name, self._show_progress)
+        bar = progress_bar(run.budget.samples, "samples", self.plan.method.name, self._show_progress)
         watch = Watch(run, self.evaluator)
 
         def on_tick() -> None:
             self._check_mesh()
             if segment.stopped:
                 run.budget.close()
-            progress_bar.update(run.samples - progress_bar.n)
+            bar.update(run.samples - bar.n)
             self._exit_if_blocked_by_lost_peer()
             self._exit_if_hung(programs)
             if self.evaluator.is_leader:
@@ -225,7 +225,7 @@ class RankRunner:
                 raise WorkerLost(self._describe_lost_peers()) from error
             raise
         finally:
-            progress_bar.close()
+            bar.close()
 
     # Progress
 
@@ -363,7 +363,7 @@ class RankRunner:
         rank_state = {  # These keys are part of the checkpoint format.
             "memory": save_buffers(run),
             "trace": run.trace.save(),
-            "streams": segment.streams,
+            "streams": segment.rng_states,
             "heard": [list(counts) for counts in self._peer_counts],
             "workers": [random_state(run.random(worker)) for worker in range(run.workers)],
         }

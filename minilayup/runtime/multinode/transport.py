@@ -16,8 +16,8 @@ from ...gossip import Exchange, Message
 from ...memory import Memory
 from ...replica import Layer, Replica
 from ...threads import Clock
-from ..comm.gpu_transport import GPUPuts
-from ..gpu.streams import Handed, SideStreams, is_gpu, synchronize, when_computed
+from ..comm.gpu_transport import GPUTransport
+from ..gpu.streams import SideStreams, TensorHandoff, is_gpu, record_completion, synchronize
 from .mesh import Mesh
 from .sockets import Frame, FrameType
 
@@ -25,7 +25,7 @@ from .sockets import Frame, FrameType
 MERGE_STREAM_OWNER = -1
 
 
-class MeshTransport(GPUPuts):
+class MeshTransport(GPUTransport):
     """A transport that sends this rank's layers over the network and merges the layers that its peers send.
 
     Args:
@@ -72,7 +72,7 @@ class MeshTransport(GPUPuts):
             writer: Index of the calling thread's counters.
         """
         assert self.replica is not None
-        with self.sides(self.replica.worker, self.replica.device):
+        with self.side_streams(self.replica.worker, self.replica.device):
             self._enqueue_layer(j, self.replica.layers[layer], writer)
 
     def finish(self) -> None:
@@ -112,7 +112,9 @@ class MeshTransport(GPUPuts):
 
         self._unacknowledged[key] = message._replace(flat=buffer)
         self.bytes[writer] += buffer.nbytes
-        frame = Frame(FrameType.LAYER, layer.index, message.mass, as_bytes(buffer), wait_for_data=when_computed(device))
+        frame = Frame(
+            FrameType.LAYER, layer.index, message.mass, as_bytes(buffer), wait_for_data=record_completion(device)
+        )
         self._mesh.send(peer, frame)
         if peer in self._mesh.lost:
             self.drop_peer(peer)
@@ -120,9 +122,9 @@ class MeshTransport(GPUPuts):
     def _on_layer(self, peer: int, frame: Frame) -> None:
         """Merge a peer's layer and acknowledge it, attaching the exchange rule's reply if there is one."""
         layer = self._get_layer(frame)
-        incoming = Handed([as_flat(frame, layer)])
+        incoming = TensorHandoff([as_flat(frame, layer)])
         payload: memoryview | bytes = b""
-        with self.sides(MERGE_STREAM_OWNER, layer.flat.device):
+        with self.side_streams(MERGE_STREAM_OWNER, layer.flat.device):
             (flat,) = incoming.take(layer.flat.device)
             reply = self.exchange.receive(peer, self._mesh.rank, layer, Message(flat, frame.mass))
             self._count_merge(layer, self._delivery_writer)
@@ -135,8 +137,8 @@ class MeshTransport(GPUPuts):
         """Merge the payload of a peer's reply, if any, and allow the layer to be sent to that peer again."""
         if len(frame.data):
             layer = self._get_layer(frame)
-            incoming = Handed([as_flat(frame, layer)])
-            with self.sides(MERGE_STREAM_OWNER, layer.flat.device):
+            incoming = TensorHandoff([as_flat(frame, layer)])
+            with self.side_streams(MERGE_STREAM_OWNER, layer.flat.device):
                 (flat,) = incoming.take(layer.flat.device)
                 self.exchange.settle(self._mesh.rank, peer, layer, Message(flat))
                 self._count_merge(layer, self._delivery_writer)
