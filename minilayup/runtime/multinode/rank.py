@@ -378,7 +378,7 @@ class RankRunner:
             remote_reports = {rank: unpack(payload) for rank, payload in payloads.items() if rank != self.rank}
             for rank, report in sorted(remote_reports.items()):
                 self.evaluator.add_report(rank, report["evaluator"])
-            self._discard_lost_mass()
+            self._write_off_lost_mass()
             self.evaluator.merge(at_end=True)
             segment.ranks = {str(rank): report["state"] for rank, report in remote_reports.items()}
 
@@ -394,8 +394,8 @@ class RankRunner:
         segment.ranks[str(self.rank)] = rank_state
         run.clock.ended = segment.seconds
 
-    def _discard_lost_mass(self) -> None:
-        """Discard the push-sum weight that lost ranks held, and append the amount to their failure reasons."""
+    def _write_off_lost_mass(self) -> None:
+        """Write off the push-sum weight that lost ranks held, and append the amount to their failure reasons."""
         run = self.run
         lost = [worker for worker, is_lost in enumerate(run.is_lost) if is_lost]
         if not lost or run.synchronous:
@@ -406,4 +406,4 @@ class RankRunner:
         subject = "its push-sum weight" if len(lost) == 1 else f"the push-sum weight of ranks {lost}"
         for worker in lost:
             reason, _, _ = run.failures[worker].partition("; ")  # Drop the amount that an earlier segment appended.
-            run.failures[worker] = f"{reason}; {subject} ({mass:.3g} per layer) was discarded"
+            run.failures[worker] = f"{reason}; {subject}, {mass:.3g} per layer, is written off"

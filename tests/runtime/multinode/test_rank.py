@@ -29,7 +29,7 @@ def test_asynchronous_method_survives_a_killed_rank(exchange, rank):
     result = check_agreement(survivors)
     reason = result["lost"][str(rank)]
     assert "disconnected unexpectedly" in reason
-    assert "per layer) was discarded" in reason
+    assert "per layer, is written off" in reason
     assert result["masses"][rank] == [0.0] * 3
     assert result["leader"] == (1 if rank == 0 else 0)
 

@@ -122,7 +122,7 @@ def test_layup_survives_a_lost_host(network, exchange, victim, fault, expected_r
     reason = leader["lost"][str(victim)]
     assert expected_reason in reason
     assert "its push-sum weight" in reason
-    assert "per layer) was discarded" in reason
+    assert "per layer, is written off" in reason
     assert leader["masses"][victim] == [0.0] * 3
     assert follower["masses"] == leader["masses"]
     assert follower["head"] == leader["head"]
