@@ -14,6 +14,7 @@ could use up, so the other ranks cannot finish first. They stop `RECOVERY_STEPS`
 import gc
 import glob
 import hashlib
+import importlib
 import itertools
 import json
 import os
@@ -151,7 +152,12 @@ def print_line(text):
 
 
 def main(method, *arguments):
-    gc.freeze()  # Scanning PyTorch's own objects would hold the GIL and delay heartbeats.
+    # On a loaded machine, DDP's lazy imports or a garbage collection of PyTorch's objects can hold the GIL for longer
+    # than the tests' heartbeat timeout. Rule out both before the heartbeats start.
+    if method == "ddp":
+        importlib.import_module("torch._dynamo")
+    gc.freeze()
+
     options = {name: json.loads(value) for name, value in (argument.split("=", 1) for argument in arguments)}
     rank = int(os.environ["RANK"])
 
