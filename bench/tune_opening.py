@@ -1,32 +1,36 @@
-"""Find the learning rates of the race that the main job opens with: one grid, one rule, and other seeds.
+"""Tune the learning rates of the race preview on one grid, with seeds that the preview does not use.
 
-    python bench/tune_opening.py        (about three minutes on one core; prints what study/opening.py has)
+    python bench/tune_opening.py
 
-The rule: the smallest rate whose time to the target, a geometric mean over the seeds, is within 5% of the best.
+Takes about three minutes on one core and prints the values for minilayup/experiments/race/preview.py. It selects the
+smallest learning rate whose time to target (geometric mean over seeds) is within 5% of the best.
 """
 
 import math
 import statistics
 
 import minilayup as lu
-from minilayup.experiments.race import preview as opening
+from minilayup.experiments.findings import CONDITION_LABELS
+from minilayup.experiments.race import preview
 
 GRID = [0.05, 0.1, 0.2, 0.4]
 SEEDS = [100, 101, 102, 103]
 
 
 def main() -> None:
-    task = lu.tasks.fashion_mnist(opening.MODEL)
-    for name, (method, _) in opening.contestants().items():
-        for condition in opening.TITLES:
+    task = lu.tasks.fashion_mnist(preview.MODEL)
+    for name, (method, _) in preview.contestants().items():
+        for condition in CONDITION_LABELS:
             times = {}
             for lr in GRID:
-                runs = [opening.trial_of(task, method, lr, condition, seed).run() for seed in SEEDS]
-                there = [math.inf if isinstance(run, lu.Diverged) else run.to_target(opening.TARGET) for run in runs]
-                times[lr] = math.exp(statistics.fmean(map(math.log, there)))
+                runs = [preview.make_trial(task, method, lr, condition, seed).run() for seed in SEEDS]
+                durations = [
+                    math.inf if isinstance(run, lu.Diverged) else run.to_target(preview.TARGET) for run in runs
+                ]
+                times[lr] = math.exp(statistics.fmean(map(math.log, durations)))
             rate = min(lr for lr in GRID if times[lr] <= 1.05 * min(times.values()))
-            found = ", ".join(f"{lr:g}: {seconds:.0f}" for lr, seconds in times.items())
-            print(f"{name}, {condition}: {rate:g}  (virtual s at {found})", flush=True)
+            details = ", ".join(f"{lr:g}: {seconds:.0f}" for lr, seconds in times.items())
+            print(f"{name}, {condition}: {rate:g}  (virtual s at {details})", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,13 +1,13 @@
-"""Make `fashion_mnist_subset.npz`, the data that ships with minilayup, from the four original files.
+"""Build `fashion_mnist_subset.npz`, the dataset bundled with minilayup, from the four original files.
 
     python data/make_fashion_mnist.py [folder with the .gz files] [--out FILE]
 
-The folder is Debian's /usr/share/datasets/fashion-mnist (package dataset-fashion-mnist) if none is given;
-torchvision's `FashionMNIST/raw` works too. Of each class the first 1,000 training and the first 200 test pictures are
-taken, in file order, and then shuffled once with a fixed seed. The same files give the same bytes (with the same
-deflate library; another one may pack the same pictures into other bytes, so minilayup checks the contents' hash).
+The default folder is /usr/share/datasets/fashion-mnist, from Debian's dataset-fashion-mnist package. torchvision's
+`FashionMNIST/raw` also works. The script takes the first 1,000 training and 200 test images of each class and shuffles
+them with a fixed seed. The output is reproducible with the same deflate library. Another library may compress
+differently, so minilayup checks the hash of the arrays instead of the file.
 
-Source: Fashion-MNIST, Xiao, Rasul and Vollgraf 2017, arXiv 1708.07747, MIT licence (see FASHION_MNIST_LICENSE).
+Source: Fashion-MNIST, Xiao, Rasul and Vollgraf 2017, arXiv 1708.07747, MIT license (see FASHION_MNIST_LICENSE).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ SEED = 2017
 
 
 def read_idx(path: Path) -> NDArray[np.uint8]:
-    """Read one gzipped idx file of bytes: pictures [N, 28, 28] or labels [N]."""
+    """Read a gzipped IDX file of unsigned bytes: images [N, 28, 28] or labels [N]."""
     raw = gzip.decompress(path.read_bytes())
     if raw[:3] != b"\x00\x00\x08":
         raise SystemExit(f"{path} is not an idx file of unsigned bytes.")
@@ -39,47 +39,53 @@ def read_idx(path: Path) -> NDArray[np.uint8]:
 
 
 def subset(folder: Path) -> dict[str, NDArray[np.uint8]]:
-    """Take the first pictures of each class: train_x [10000, 28, 28], train_y, test_x [2000, 28, 28], test_y."""
+    """Select the first images of each class as train_x [10000, 28, 28], train_y, test_x [2000, 28, 28] and test_y."""
     arrays = {}
     for part, name in (("train", "train"), ("t10k", "test")):
-        x = read_idx(folder / f"{part}-images-idx3-ubyte.gz")
-        y = read_idx(folder / f"{part}-labels-idx1-ubyte.gz")
-        rows = np.concatenate([np.flatnonzero(y == label)[: PER_CLASS[part]] for label in range(10)])
-        # RandomState's stream is frozen by NumPy's promise; Generator's may change between releases.
-        rows = np.random.RandomState(SEED).permutation(rows)
-        arrays[f"{name}_x"], arrays[f"{name}_y"] = x[rows], y[rows]
+        images = read_idx(folder / f"{part}-images-idx3-ubyte.gz")
+        labels = read_idx(folder / f"{part}-labels-idx1-ubyte.gz")
+        indices = np.concatenate([np.flatnonzero(labels == label)[: PER_CLASS[part]] for label in range(10)])
+        # NumPy guarantees that RandomState's output is stable across releases, unlike Generator's.
+        indices = np.random.RandomState(SEED).permutation(indices)
+        arrays[f"{name}_x"] = images[indices]
+        arrays[f"{name}_y"] = labels[indices]
     return arrays
 
 
 def contents_sha256(arrays: dict[str, NDArray[np.uint8]]) -> str:
-    """The hash that `minilayup.data` checks: of the arrays' bytes, in the order of their names."""
+    """Compute the checksum that `minilayup.data` verifies: the SHA-256 of the arrays' bytes, sorted by name."""
     return hashlib.sha256(b"".join(arrays[name].tobytes() for name in sorted(arrays))).hexdigest()
 
 
 def write_npz(path: Path, arrays: dict[str, NDArray[np.uint8]]) -> None:
-    """Write what np.savez_compressed would, without the time of day and the system's name in the zip's headers."""
+    """Write arrays like `np.savez_compressed`, but with a fixed timestamp and system ID in the ZIP headers."""
     with zipfile.ZipFile(path, "w") as archive:
         for name, array in arrays.items():
             entry = zipfile.ZipInfo(f"{name}.npy", date_time=(1980, 1, 1, 0, 0, 0))
-            entry.compress_type, entry.create_system, entry.external_attr = zipfile.ZIP_DEFLATED, 3, 0o644 << 16
+            entry.compress_type = zipfile.ZIP_DEFLATED
+            entry.create_system = 3
+            entry.external_attr = 0o644 << 16
             buffer = io.BytesIO()
             np.lib.format.write_array(buffer, np.ascontiguousarray(array), version=(1, 0))
             archive.writestr(entry, buffer.getvalue(), compresslevel=9)
 
 
 def main() -> None:
-    """Read the folder, write the file, print its size and hashes."""
+    """Build the subset and print its size and checksums."""
     parser = argparse.ArgumentParser(description="Make fashion_mnist_subset.npz from the original files.")
-    parser.add_argument("folder", type=Path, nargs="?", default=DEBIAN, help=f"the four .gz files ({DEBIAN})")
-    parser.add_argument("--out", type=Path, default=OUT, help=f"where to write ({OUT.name} beside this script)")
+    parser.add_argument(
+        "folder", type=Path, nargs="?", default=DEBIAN, help=f"Folder with the four .gz files (default: {DEBIAN})."
+    )
+    parser.add_argument("--out", type=Path, default=OUT, help=f"Output file (default: data/{OUT.name}).")
     arguments = parser.parse_args()
     try:
         arrays = subset(arguments.folder)
     except FileNotFoundError as error:
         raise SystemExit(
             f"{error.filename} is missing. Install Debian's package dataset-fashion-mnist, or download the four files "
-            "listed at https://github.com/zalandoresearch/fashion-mnist and give their folder."
+            "listed at https://github.com/zalandoresearch/fashion-mnist and pass their folder."
         ) from None
+
     write_npz(arguments.out, arrays)
     content = arguments.out.read_bytes()
     print(f"{arguments.out}: {len(content):,} bytes")

@@ -1,7 +1,4 @@
-"""What lesson 09 says of LayUp with one thing changed: when layers are sent, and how long each worker's steps are.
-
-`lesson_09.py` beside this file is the script.
-"""
+"""LayUp ablations for lesson_09.py: when layers are sent, and how each worker's steps are scaled."""
 
 import math
 import statistics
@@ -10,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from store import rounded
+from store import round_floats
 
 import minilayup as lu
 from minilayup.course import small_task
@@ -19,27 +16,27 @@ from minilayup.course.lessons import ballot, lesson_08
 from minilayup.hooks import Grads
 from minilayup.replica import Layer
 from minilayup.run import Diverged, Run
-from minilayup.runtime.results.result import finite
+from minilayup.runtime.results.serialization import replace_non_finite
 from minilayup.threads import Program
 from minilayup.view import View
 
 OPTIONS: dict[str, Any] = {"samples": 12_800, "batch_size": 32, "engine": lu.Virtual(), "evaluate_every": 800}
-SHARES = {"skewed": (0.75, 0.65), "alike": (0.0, 0.7)}  # skew; accuracy whose time is taken
-LAST = 5  # evaluations whose mean is a run's final accuracy
+SHARDINGS = {"skewed": (0.75, 0.65), "alike": (0.0, 0.7)}  # (label skew, target accuracy)
+FINAL_EVALUATIONS = 5  # The final accuracy is the mean of this many evaluations.
 
 RULES = {"average": lu.LayUp(4), "push_sum": lu.LayUp(4, exchange="push-sum", probability=1.0)}
 
-Numbers = dict[str, Any]
+Record = dict[str, Any]
 
 
 @dataclass(frozen=True)
-class Changed(lu.LayUp):
-    """LayUp on a complete graph, with two more options.
+class LayUpVariant(lu.LayUp):
+    """LayUp on a complete graph, with two ablation options.
 
     Args:
-        update: "layer": each layer is written and put as soon as its gradient is there, as in LayUp; "block": all of
-            them when the backward pass is over, last layer first.
-        divided: whether a step is divided by the worker's mass, as in SGP (`minilayup.methods.baselines.sgp`).
+        update: "layer" updates and sends each layer as soon as its gradient is ready, as LayUp does. "block" does so
+            after the backward pass, last layer first.
+        divided: Divide each step by the worker's push-sum weight, as in `minilayup.methods.baselines.sgp`.
     """
 
     update: str = "layer"
@@ -64,102 +61,139 @@ class Changed(lu.LayUp):
         return [Program(i, partial(worker, i)) for i in range(self.workers)]
 
 
-def when(seeds: Sequence[int], rates: Mapping[str, float]) -> Numbers:
-    """Each layer at once against all of them after the backward pass: the same peers, rows and rule.
+def compare_update_timing(seeds: Sequence[int], rates: Mapping[str, float]) -> Record:
+    """Compare layer-wise and block updates with the same peers, samples and optimizer.
 
     Args:
-        rates: the learning rate for each kind of shares.
+        seeds: One seed per pair of runs.
+        rates: Learning rate for each key of `SHARDINGS`.
     """
-    ways = {update: Changed(4, update=update) for update in ("layer", "block")}
-    found: Numbers = {}
-    for shares, factor in (("skewed", 1), ("skewed", 10), ("alike", 1)):
-        skew, target = SHARES[shares]
-        runs = lu.compare(small_task().skewed(skew), ways, rule=lu.rules.SGD(lr=rates[shares]), seeds=seeds,
-                          slow={3: factor} if factor > 1 else {}, trace=False, **OPTIONS)  # fmt: skip
-        times = {way: [run.to_target(target) for run in own] for way, own in runs.results.items()}
+    methods = {update: LayUpVariant(4, update=update) for update in ("layer", "block")}
+    results: Record = {}
+    for sharding, factor in (("skewed", 1), ("skewed", 10), ("alike", 1)):
+        skew, target = SHARDINGS[sharding]
+        comparison = lu.compare(
+            small_task().skewed(skew),
+            methods,
+            rule=lu.rules.SGD(lr=rates[sharding]),
+            seeds=seeds,
+            slow={3: factor} if factor > 1 else {},
+            trace=False,
+            **OPTIONS,
+        )
+        times = {update: [run.to_target(target) for run in runs] for update, runs in comparison.results.items()}
         scores = {
-            way: [statistics.fmean(point.score for point in run.points[-LAST:]) for run in own]
-            for way, own in runs.results.items()
+            update: [statistics.fmean(point.score for point in run.points[-FINAL_EVALUATIONS:]) for run in runs]
+            for update, runs in comparison.results.items()
         }
-        found.setdefault(shares, {})[f"x{factor}"] = rounded(paired(times, scores))
-        print("when", shares, factor, found[shares][f"x{factor}"], flush=True)
-    return found
+        results.setdefault(sharding, {})[f"x{factor}"] = round_floats(paired(times, scores))
+        print("when", sharding, factor, results[sharding][f"x{factor}"], flush=True)
+    return results
 
 
-def paired(times: Mapping[str, list[float]], scores: Mapping[str, list[float]]) -> Numbers:
-    """What the times to a target and the final accuracies of the two ways say, seed by seed.
+def paired(times: Mapping[str, list[float]], scores: Mapping[str, list[float]]) -> Record:
+    """Compare the per-seed times to target and final accuracies of layer-wise and block updates.
 
-    ratio: of the times, after the pass over at once: the geometric mean, and where the true one lies with 95 %
-    confidence.  gain: of accuracy, and half of the width of its interval."""
-    gains = [one - other for one, other in zip(scores["layer"], scores["block"])]
+    "ratio" is the geometric mean of block time / layer-wise time, followed by its 95% confidence interval. "gain" is
+    the mean accuracy gain of layer-wise updates, followed by the half-width of its interval.
+    """
+    gains = [layer - block for layer, block in zip(scores["layer"], scores["block"])]
     return {
         "times": times,
-        "time": {way: statistics.fmean(own) for way, own in times.items()},
-        "ratio": list(interval([other / one for one, other in zip(times["layer"], times["block"])])),
+        "time": {update: statistics.fmean(values) for update, values in times.items()},
+        "ratio": list(interval([block / layer for layer, block in zip(times["layer"], times["block"])])),
         "scores": scores,
         "gain": [statistics.fmean(gains), half_width(statistics.stdev(gains), len(gains))],
     }
 
 
-def whose(seeds: Sequence[int]) -> Numbers:
-    """Skewed shares, worker 3 ten times slower: rules whose steps are longer or shorter than in the lesson's runs, and
-    push-sum whose steps are divided by the mass.  How many steps count, and when 65 % are reached."""
-    ways = {
-        "average": (Changed(4), (0.1, 0.2)),
-        "push_sum": (Changed(4, exchange="push-sum", probability=1.0), (0.1, 0.2)),
-        "divided": (Changed(4, exchange="push-sum", probability=1.0, divided=True), (0.05, 0.1, 0.2)),
+def compare_step_scaling(seeds: Sequence[int]) -> Record:
+    """Measure effective steps and time to 65% accuracy on non-IID shards, with worker 3 as a 10x straggler.
+
+    Pairwise averaging, push-sum and weight-normalized push-sum each run at several learning rates.
+    """
+    variants = {
+        "average": (LayUpVariant(4), (0.1, 0.2)),
+        "push_sum": (LayUpVariant(4, exchange="push-sum", probability=1.0), (0.1, 0.2)),
+        "divided": (LayUpVariant(4, exchange="push-sum", probability=1.0, divided=True), (0.05, 0.1, 0.2)),
     }
-    found: Numbers = {}
-    for name, (method, rates) in ways.items():
-        votes = [ballot.counted(ballot.hold(method, {3: 10}, seed=seed)) for seed in seeds]
-        times = [[arrives(method, lr, seed) for seed in seeds] for lr in rates]
-        found[name] = rounded(finite({
-            "counted": [statistics.fmean(own) for own in zip(*votes)],
-            "rates": list(rates),
-            "times": times,
-            "time": [statistics.median(own) for own in times],
-        }))  # fmt: skip
-        print("whose", name, found[name], flush=True)
-    return found
+    results: Record = {}
+    for name, (method, rates) in variants.items():
+        effective_steps = [ballot.counted(ballot.hold(method, {3: 10}, seed=seed)) for seed in seeds]
+        times = [[time_to_target(method, lr, seed) for seed in seeds] for lr in rates]
+        results[name] = round_floats(
+            replace_non_finite(
+                {
+                    "counted": [statistics.fmean(values) for values in zip(*effective_steps)],
+                    "rates": list(rates),
+                    "times": times,
+                    "time": [statistics.median(values) for values in times],
+                }
+            )
+        )
+        print("whose", name, results[name], flush=True)
+    return results
 
 
-def arrives(method: lu.Method, lr: float, seed: int) -> float:
-    """When a run on skewed shares, worker 3 being ten times slower, reaches 65 %; infinity if it diverges."""
-    skew, target = SHARES["skewed"]
+def time_to_target(method: lu.Method, lr: float, seed: int) -> float:
+    """Return the virtual seconds to 65% accuracy on non-IID shards with a 10x straggler, or infinity on divergence."""
+    skew, target = SHARDINGS["skewed"]
     try:
-        run = lu.train(small_task().skewed(skew), method, rule=lu.rules.SGD(lr=lr), seed=seed, slow={3: 10},
-                       trace=False, progress=False, **OPTIONS)  # fmt: skip
+        run = lu.train(
+            small_task().skewed(skew),
+            method,
+            rule=lu.rules.SGD(lr=lr),
+            seed=seed,
+            slow={3: 10},
+            trace=False,
+            progress=False,
+            **OPTIONS,
+        )
     except Diverged:
         return math.inf
     return run.to_target(target)
 
 
-def vote(seeds: Sequence[int], factor: float = 4.0) -> Numbers:
-    """How many of 100 steps that count are each worker's, worker 3 being slower."""
-    found = {}
+def measure_influence(seeds: Sequence[int], factor: float = 4.0) -> Record:
+    """Measure each worker's percentage of the effective steps, with worker 3 slowed down by ``factor``."""
+    results = {}
     for name, method in RULES.items():
-        votes = [ballot.counted(ballot.hold(method, {3: factor}, seed=seed)) for seed in seeds]
-        found[name] = rounded([100 * sum(own) / sum(map(sum, votes)) for own in zip(*votes)])
-    return found
+        effective_steps = [ballot.counted(ballot.hold(method, {3: factor}, seed=seed)) for seed in seeds]
+        results[name] = round_floats(
+            [100 * sum(counts) / sum(map(sum, effective_steps)) for counts in zip(*effective_steps)]
+        )
+    return results
 
 
-def pull(seeds: Sequence[int]) -> Numbers:
-    """Where a weight settles that worker 0, ten times slower than the three others, wants to be 1, and those 0."""
+def measure_equilibrium(seeds: Sequence[int]) -> Record:
+    """Measure where a weight converges if its optimum is 1 for a 10x straggler and 0 for the other three workers."""
     task = lesson_08.tug_of_war(4)
-    found = {}
+    results = {}
     for name, method in RULES.items():
-        ends = []
+        final_weights = []
         for seed in seeds:
-            run = lu.train(task, method, samples=6_000, batch_size=1, rule=lu.rules.SGD(lr=0.05), engine="virtual",
-                           seed=seed, slow={0: 10}, trace=False, progress=False, evaluate_every=6_000)  # fmt: skip
-            ends.append(next(run.model.parameters()).item())
-        found[name] = rounded({"runs": ends, "mean": statistics.fmean(ends)})
-    return found
+            run = lu.train(
+                task,
+                method,
+                samples=6_000,
+                batch_size=1,
+                rule=lu.rules.SGD(lr=0.05),
+                engine="virtual",
+                seed=seed,
+                slow={0: 10},
+                trace=False,
+                progress=False,
+                evaluate_every=6_000,
+            )
+            final_weights.append(next(run.model.parameters()).item())
+        results[name] = round_floats({"runs": final_weights, "mean": statistics.fmean(final_weights)})
+    return results
 
 
-def everything(quick: bool, rates: Mapping[str, float]) -> Numbers:
-    """All of this, for ``data/results/lesson09.json``.  rates: of the pair average, for each kind of shares."""
-    few, many = ([0], range(2)) if quick else ([0, 1, 2], range(16))
+def run_ablations(quick: bool, rates: Mapping[str, float]) -> Record:
+    """Run all ablations for lesson 09. ``rates`` gives the learning rate of pairwise averaging for each sharding."""
+    few_seeds = [0] if quick else [0, 1, 2]
+    many_seeds = range(2) if quick else range(16)
     about = (
         "LayUp with something changed. vote: of 100 steps that count, how many are each worker's, worker 3 being 4 "
         "times slower. pull: where a weight settles that worker 0, 10 times slower, pulls to 1 and three others to 0. "
@@ -168,6 +202,10 @@ def everything(quick: bool, rates: Mapping[str, float]) -> Numbers:
         "at once (layer), or all after the backward pass (block); see `paired` in bench/lessons/layup_changed.py."
     )
     return {
-        "about": about, "seeds": [len(few), len(many)],
-        "vote": vote(few), "pull": pull(few), "whose": whose(range(1 if quick else 5)), "when": when(many, rates),
-    }  # fmt: skip
+        "about": about,
+        "seeds": [len(few_seeds), len(many_seeds)],
+        "vote": measure_influence(few_seeds),
+        "pull": measure_equilibrium(few_seeds),
+        "whose": compare_step_scaling(range(1 if quick else 5)),
+        "when": compare_update_timing(many_seeds, rates),
+    }

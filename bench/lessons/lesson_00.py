@@ -1,6 +1,9 @@
-"""What lesson 00 says in numbers: work and accuracy with one slow worker, over three seeds, on the virtual clock.
+"""Measure throughput and accuracy with one straggler, over three seeds on the virtual clock.
 
-python bench/lessons/lesson_00.py [--quick]       writes data/results/lesson00.json
+    python bench/lessons/lesson_00.py [--quick]
+
+Writes data/results/lesson00.json.
+``--quick`` writes a reduced run to the current directory (one seed).
 """
 
 from __future__ import annotations
@@ -8,31 +11,43 @@ from __future__ import annotations
 import statistics
 import sys
 
-from store import write
+from store import sample_std, write
 
 import minilayup as lu
 from minilayup._compat.figures.race_in_small import BATCH, METHODS, SECONDS, race_task
-from minilayup.runtime.results.result import machine
+from minilayup.runtime.results.serialization import machine_info
 
 
 def main(quick: bool) -> None:
-    task, seeds = race_task(), range(1 if quick else 3)
-    found: dict[str, dict[str, dict[str, float]]] = {}
+    task = race_task()
+    seeds = range(1 if quick else 3)
+    results: dict[str, dict[str, dict[str, float]]] = {}
     for factor in (1, 4, 10):
         for method in METHODS:
             runs = [
-                lu.train(task, method, seconds=SECONDS - 0.5, batch_size=BATCH, rule=lu.rules.SGD(lr=0.1), seed=seed,
-                         engine=lu.Virtual(jitter=0), slow={0: float(factor)}, trace=False, progress=False)
+                lu.train(
+                    task,
+                    method,
+                    seconds=SECONDS - 0.5,
+                    batch_size=BATCH,
+                    rule=lu.rules.SGD(lr=0.1),
+                    seed=seed,
+                    engine=lu.Virtual(jitter=0),
+                    slow={0: float(factor)},
+                    trace=False,
+                    progress=False,
+                )
                 for seed in seeds
-            ]  # fmt: skip
+            ]
             scores = [run.score for run in runs]
-            equal = found.get("x1", {}).get(method.name, {}).get("samples", runs[0].samples)
-            found.setdefault(f"x{factor}", {})[method.name] = {
+            baseline_samples = results.get("x1", {}).get(method.name, {}).get("samples", runs[0].samples)
+            results.setdefault(f"x{factor}", {})[method.name] = {
                 "samples": runs[0].samples,
-                "kept": runs[0].samples / equal,
+                "kept": runs[0].samples / baseline_samples,
                 "accuracy": statistics.fmean(scores),
-                "spread": statistics.stdev(scores) if len(scores) > 1 else 0.0,
+                "spread": sample_std(scores),
             }
+
     settings = {
         "task": task.name,
         "seconds": SECONDS,
@@ -41,7 +56,7 @@ def main(quick: bool) -> None:
         "seeds": list(seeds),
         "workers": 4,
     }
-    write("00", {"settings": settings, "machine": machine(), **found}, quick)
+    write("00", {"settings": settings, "machine": machine_info(), **results}, quick)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,10 @@
-"""Measure one step of four small models: ``python bench/lessons/lesson_01.py [--quick]`` writes lesson01.json."""
+"""Profile one training step of four small models.
+
+    python bench/lessons/lesson_01.py [--quick]
+
+Writes data/results/lesson01.json.
+``--quick`` writes a reduced run to the current directory.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +21,15 @@ from torch import nn
 from minilayup import models, tasks
 from minilayup.course.figures.measured_step import measure_step
 from minilayup.experiments.footprint import live_activations
-from minilayup.runtime.results.result import machine
+from minilayup.runtime.results.serialization import machine_info
 
 BATCHES = [16, 64, 256]
 CONTEXT = 32
 SEED = 0
 
 
-def max_pool_cnn() -> nn.Sequential:
-    """`models.cnn` with strides of 1, and what they threw away thrown away by max-pooling instead."""
+def make_max_pool_cnn() -> nn.Sequential:
+    """Create a variant of `models.cnn` that downsamples with max pooling instead of strides."""
     return nn.Sequential(
         nn.Conv2d(1, 16, kernel_size=5, padding=2),
         nn.ReLU(),
@@ -39,8 +45,8 @@ def max_pool_cnn() -> nn.Sequential:
     )
 
 
-def fastest(call: Any, repeats: int = 20) -> float:
-    """Milliseconds of the fastest of ``repeats`` calls."""
+def time_fastest(call: Any, repeats: int = 20) -> float:
+    """Return the duration of the fastest of ``repeats`` calls, in milliseconds."""
     best = float("inf")
     for _ in range(repeats):
         start = time.perf_counter()
@@ -49,94 +55,101 @@ def fastest(call: Any, repeats: int = 20) -> float:
     return 1e3 * best
 
 
-def first_pool(batch: int) -> dict[str, float]:
-    """Milliseconds of the first max-pooling alone, forward and backward."""
+def time_first_pool(batch: int) -> dict[str, float]:
+    """Time the forward and backward pass of the first max pooling layer, in milliseconds."""
     x = torch.randn(batch, 16, 28, 28, requires_grad=True)
     y = F.max_pool2d(x, 2)
     grad = torch.ones_like(y)
-    forward = fastest(lambda: F.max_pool2d(x, 2))
-    backward = fastest(lambda: torch.autograd.grad(y, x, grad, retain_graph=True))
+    forward = time_fastest(lambda: F.max_pool2d(x, 2))
+    backward = time_fastest(lambda: torch.autograd.grad(y, x, grad, retain_graph=True))
     return {"forward_ms": round(forward, 3), "backward_ms": round(backward, 3)}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="one round of two repeats, batches of 16 only; to try it")
-    given = parser.parse_args()
+    parser.add_argument("--quick", action="store_true", help="Smoke test: one round of two repeats at batch size 16.")
+    args = parser.parse_args()
     torch.set_num_threads(1)
     torch.manual_seed(SEED)
-    passes, repeats = (1, 2) if given.quick else (12, 10)
+    passes = 1 if args.quick else 12
+    repeats = 2 if args.quick else 10
 
-    pictures = tasks.fashion_mnist("mlp")
+    images = tasks.fashion_mnist("mlp")
     tokens = torch.randint(256, (max(BATCHES), CONTEXT + 1))
     blocks = [f"blocks.{k}" for k in range(4)]
 
-    def of(make: Any) -> tasks.Task:
-        return tasks.Task(make, pictures.train, pictures.test, tasks.classification_loss)
+    def make_image_task(make_model: Any) -> tasks.Task:
+        return tasks.Task(make_model, images.train, images.test, tasks.classification_loss)
 
     language = tasks.Task(partial(models.gpt, context=CONTEXT), tokens, tokens, tasks.language_model_loss)
-    kinds: dict[str, tuple[str, tasks.Task, str | list[str]]] = {
-        "mlp": ("MLP", of(models.mlp), "module"),
-        "pool": ("CNN, max-pool", of(max_pool_cnn), "module"),
-        "cnn": ("CNN, strided", of(models.cnn), "module"),
+    cases: dict[str, tuple[str, tasks.Task, str | list[str]]] = {
+        "mlp": ("MLP", make_image_task(models.mlp), "module"),
+        "pool": ("CNN, max-pool", make_image_task(make_max_pool_cnn), "module"),
+        "cnn": ("CNN, strided", make_image_task(models.cnn), "module"),
         "gpt": ("GPT", language, blocks),
     }
-    found: dict[str, Any] = {
-        "machine": machine(),
+    results: dict[str, Any] = {
+        "machine": machine_info(),
         "settings": {
             "threads": 1,
             "passes": passes,
-            "kept": -(-passes // 2),
+            "kept": (passes + 1) // 2,
             "repeats": repeats,
             "context": CONTEXT,
             "seed": SEED,
             "spread": "lowest and highest β of the faster half of the passes",
         },
     }
-    taken: dict[tuple[str, int], list[dict[str, Any]]] = {}
-    for _ in range(passes):  # over all models in turn, so that a noisy minute does not fall on one of them alone
-        for key, (name, task, layers) in kinds.items():
-            for batch in BATCHES[: 1 if given.quick else None]:
+    profiles: dict[tuple[str, int], list[dict[str, Any]]] = {}
+    for _ in range(passes):  # Interleave the models so that background load affects all of them.
+        for key, (name, task, layers) in cases.items():
+            for batch in BATCHES[: 1 if args.quick else None]:
                 step = measure_step(task, batch, name, layers, rounds=1, repeats=repeats)
-                taken.setdefault((key, batch), []).append(step)
+                profiles.setdefault((key, batch), []).append(step)
                 print(name, batch, "β", step["beta"], "counted", step["counted"], flush=True)
+
     steps = []
-    for (key, batch), several in taken.items():
-        # As in measure_step: the faster half counts, the others were disturbed; the middle β of these is shown.
-        kept = sorted(several, key=lambda step: float(step["update"][0][1]))[: -(-passes // 2)]
+    for (key, batch), repetitions in profiles.items():
+        # As in measure_step, discard the slower half as noisy, then report the step with the median β.
+        kept = sorted(repetitions, key=lambda step: float(step["update"][0][1]))[: (passes + 1) // 2]
         kept.sort(key=lambda step: float(step["beta"]))
         step = kept[len(kept) // 2]
-        step["beta_low"], step["beta_high"] = kept[0]["beta"], kept[-1]["beta"]
+        step["beta_low"] = kept[0]["beta"]
+        step["beta_high"] = kept[-1]["beta"]
         steps.append(step)
-        if batch == 64 or given.quick:
-            found[key] = summary(step)
-    model = pictures.model()
-    batches = {size: pictures.train.batch(torch.arange(size)) for size in BATCHES}
-    peaks = {size: live_activations(pictures, model, batch).peak for size, batch in batches.items()}
-    found["mlp"] |= {
+        if batch == 64 or args.quick:
+            results[key] = summarize_step(step)
+
+    model = images.model()
+    batches = {size: images.train.batch(torch.arange(size)) for size in BATCHES}
+    peaks = {size: live_activations(images, model, batch).peak for size, batch in batches.items()}
+    results["mlp"] |= {
         "weights_bytes": sum(4 * p.numel() for p in model.parameters()),
         "peak_bytes_16": peaks[16],
         "peak_bytes_256": peaks[256],
     }
-    found["pool"]["first"] = first_pool(64)
-    found["steps"] = steps
-    write("01", found, given.quick)
+    results["pool"]["first"] = time_first_pool(64)
+    results["steps"] = steps
+    write("01", results, args.quick)
 
 
-def summary(step: dict[str, Any]) -> dict[str, Any]:
-    """The numbers of one step that the prose says."""
-    sizes, ms = step["live"]["bytes"], step["live"]["ms"]
-    begin, end = (f(edge for span in step["backward"] for edge in span) for f in (min, max))
-    half = [size for size, at in zip(sizes, ms) if at <= (begin + end) / 2][-1]
-    whole = max(e for _, e in step["update"])
+def summarize_step(step: dict[str, Any]) -> dict[str, Any]:
+    """Extract the values that the lesson quotes from a step's profile."""
+    sizes = step["live"]["bytes"]
+    ms = step["live"]["ms"]
+    edges = [edge for span in step["backward"] for edge in span]
+    begin = min(edges)
+    end = max(edges)
+    midpoint_bytes = [size for size, timestamp in zip(sizes, ms) if timestamp <= (begin + end) / 2][-1]
+    step_end = max(e for _, e in step["update"])
     return {
         **{key: step[key] for key in ("beta", "beta_low", "beta_high", "counted")},
         "forward_ms": round(max(e for _, e in step["forward"]), 3),
         "backward_ms": round(end - begin, 3),
-        "update_ms": round(whole - end, 3),
+        "update_ms": round(step_end - end, 3),
         "peak_bytes": max(sizes),
         "peak_mb": max(sizes) / 1e6,
-        "freed_half_way": round(1 - half / max(sizes), 3),
+        "freed_half_way": round(1 - midpoint_bytes / max(sizes), 3),
     }
 
 

@@ -1,8 +1,11 @@
-"""Measure what lesson 05 says about layer-wise writing: bits, gradient memory, time of a step, staleness and age.
+"""Measure layer-wise updates: bitwise equality, gradient memory, step time, staleness and weight age.
 
     python bench/lessons/lesson_05.py [--quick]
 
-Writes data/results/lesson05.json.  About a minute of processor time.  Layers are counted from the input side.
+Writes data/results/lesson05.json in about one minute of CPU time.
+``--quick`` writes a reduced run to the current directory.
+
+Layers are numbered from the input side.
 """
 
 from __future__ import annotations
@@ -15,238 +18,284 @@ from functools import partial
 from typing import Any
 
 import torch
-from store import rounded, write
+from store import round_floats, write
 from torch import Tensor, nn
 
 import minilayup as lu
 from minilayup import models, tasks, theory
-from minilayup.experiments.benchmarks import suite as bench
+from minilayup.experiments.benchmarks import suite, timing
 from minilayup.experiments.footprint import gradient_memory
 from minilayup.experiments.measure import ages
 from minilayup.methods import SGD, Hogwild, Method
 from minilayup.runtime.engines.process_state import seeded
-from minilayup.runtime.results.result import machine
+from minilayup.runtime.results.serialization import machine_info
 
 UPDATES = ("block", "layer")
-BITS_BATCHES, LAYERS, JITTER = 20, 8, 0.3
+BITS_BATCHES = 20
+LAYERS = 8
+JITTER = 0.3
 ENGINE = lu.Virtual(forward=1.0, backward=2.0, jitter=JITTER)
 RULE = lu.rules.SGD(lr=0.05, momentum=0.9, weight_decay=1e-4)
 
 
-def over(values: Sequence[float]) -> dict[str, Any]:
-    """Mean and standard deviation."""
-    return {"mean": rounded(statistics.fmean(values)), "sd": rounded(statistics.stdev(values))}
+def summarize(values: Sequence[float]) -> dict[str, Any]:
+    """Return the rounded mean and standard deviation."""
+    return {"mean": round_floats(statistics.fmean(values)), "sd": round_floats(statistics.stdev(values))}
 
 
-def random_task(kind: str) -> lu.Task:
-    """Random rows for one of the four models."""
-    made = bench.task(kind.removesuffix("_tied"))
-    if kind == "gpt_tied":
-        made = lu.Task(partial(models.gpt, tied=True), made.train, made.test, tasks.language_model_loss)
-    return made
+def make_random_task(model: str) -> lu.Task:
+    """Create a task with random data for "mlp", "cnn", "gpt" or "gpt_tied"."""
+    task = timing.make_task(model.removesuffix("_tied"))
+    if model == "gpt_tied":
+        task = lu.Task(partial(models.gpt, tied=True), task.train, task.test, tasks.language_model_loss)
+    return task
 
 
-# -- bits, memory, order -----------------------------------------------------------------------------------------------
-def bits_equal(task: lu.Task, update: str, rows: int) -> bool:
-    """Whether some steps of minilayup leave the weights that a plain loop with torch.optim.SGD leaves."""
-    run = lu.train(task, SGD(update), samples=BITS_BATCHES * rows, batch_size=rows, rule=RULE, shuffle=False,
-                   evaluate_every=10**9, progress=False)  # fmt: skip
+def is_bitwise_equal(task: lu.Task, update: str, batch_size: int) -> bool:
+    """Return whether minilayup and a plain loop with `torch.optim.SGD` produce identical weights."""
+    run = lu.train(
+        task,
+        SGD(update),
+        samples=BITS_BATCHES * batch_size,
+        batch_size=batch_size,
+        rule=RULE,
+        shuffle=False,
+        evaluate_every=10**9,
+        progress=False,
+    )
     with seeded(0):
         model = task.model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9, weight_decay=1e-4)
-    for batch in bench.batches_of(task, rows, BITS_BATCHES):
+    for batch in suite.make_batches(task, batch_size, BITS_BATCHES):
         optimizer.zero_grad()
         task.loss(model, batch.data).backward()
         optimizer.step()
     return all(torch.equal(a, b) for a, b in zip(run.model.parameters(), model.parameters(), strict=True))
 
 
-def memory(task: lu.Task) -> dict[str, Any]:
-    """Peak bytes of finished gradients, counted at each hook; the largest layer, and when the last one is ready."""
+def measure_memory(task: lu.Task) -> dict[str, Any]:
+    """Measure the peak bytes of completed gradients, and find the largest layer and the first and last to be ready."""
     batch = task.train.batch(torch.arange(4))
-    peaks, order = {}, []
+    peaks = {}
+    order = []
     for update in UPDATES:
         model = task.model()
         peaks[update], events = gradient_memory(model, task.loss(model, batch), update)
-        order = [name for name, what, _ in events if what == "ready"]
-    sizes = {name: sum(p.nbytes for p in own) for name, _, own in lu.replica.trainable(task.model())}
+        order = [name for name, event, _ in events if event == "ready"]
+
+    sizes = {name: sum(p.nbytes for p in parameters) for name, _, parameters in lu.replica.trainable(task.model())}
     return {
         **peaks,
-        **{f"{update}_kb": rounded(peak / 1000) for update, peak in peaks.items()},
-        "ratio": rounded(peaks["block"] / peaks["layer"]),
+        **{f"{update}_kb": round_floats(peak / 1000) for update, peak in peaks.items()},
+        "ratio": round_floats(peaks["block"] / peaks["layer"]),
         "largest": max(sizes, key=lambda name: sizes[name]),
-        "largest_share": rounded(max(sizes.values()) / sum(sizes.values())),
+        "largest_share": round_floats(max(sizes.values()) / sum(sizes.values())),
         "layers": len(sizes),
         "first_ready": order[0],
         "last_ready": order[-1],
     }
 
 
-def tied_inside(task: lu.Task) -> dict[str, Any]:
-    """Peak bytes with layer-wise writing if the tied weight's unfinished gradient counts too, from its first part on.
+def measure_tied_memory(task: lu.Task) -> dict[str, Any]:
+    """Measure peak gradient bytes under layer-wise updates, including the tied weight's partial gradient.
 
-    Each use of the weight makes an alias of its own, whose hook tells when that use's part of the gradient arrives.
+    Each use of the weight goes through a separate alias, whose hook fires when that part of the gradient arrives.
     """
     model = task.model()
-    inside = alive = peak = parts = 0
+    partial_bytes = 0
+    live_bytes = 0
+    peak = 0
+    parts = 0
     weight = model.tokens.weight
 
-    def part(_: Tensor) -> None:
-        nonlocal inside, peak, parts
+    def on_partial_gradient(_: Tensor) -> None:
+        nonlocal partial_bytes, peak, parts
         parts += 1
-        inside = weight.nbytes if parts == 1 else 0  # at the second part the gradient is finished: .grad takes over
-        peak = max(peak, inside + alive)
+        partial_bytes = weight.nbytes if parts == 1 else 0  # After the second part, the bytes count as .grad.
+        peak = max(peak, partial_bytes + live_bytes)
 
-    def arrived(parameter: Tensor) -> None:
-        nonlocal alive, peak
-        alive += parameter.grad.nbytes
-        peak = max(peak, inside + alive)
+    def on_gradient(parameter: Tensor) -> None:
+        nonlocal live_bytes, peak
+        live_bytes += parameter.grad.nbytes
+        peak = max(peak, partial_bytes + live_bytes)
 
-    layers = [own for _, _, own in lu.replica.trainable(model)]
-    missing = [len(own) for own in layers]
+    layers = [parameters for _, _, parameters in lu.replica.trainable(model)]
+    missing = [len(parameters) for parameters in layers]
 
-    def written(index: int, _: Tensor) -> None:
-        nonlocal alive
+    def release_if_complete(index: int, _: Tensor) -> None:
+        nonlocal live_bytes
         missing[index] -= 1
         if missing[index] == 0:
-            alive -= sum(p.grad.nbytes for p in layers[index])
+            live_bytes -= sum(p.grad.nbytes for p in layers[index])
 
-    for index, own in enumerate(layers):
-        for parameter in own:
-            parameter.register_post_accumulate_grad_hook(arrived)
-            parameter.register_post_accumulate_grad_hook(partial(written, index))
+    for index, parameters in enumerate(layers):
+        for parameter in parameters:
+            parameter.register_post_accumulate_grad_hook(on_gradient)
+            parameter.register_post_accumulate_grad_hook(partial(release_if_complete, index))
 
-    def alias() -> Tensor:
-        made = weight.view_as(weight)
-        made.register_hook(part)
-        return made
+    def make_alias() -> Tensor:
+        alias = weight.view_as(weight)
+        alias.register_hook(on_partial_gradient)
+        return alias
 
-    model.head.forward = lambda x: nn.functional.linear(x, alias())
-    model.tokens.forward = lambda tokens: nn.functional.embedding(tokens, alias())
+    model.head.forward = lambda x: nn.functional.linear(x, make_alias())
+    model.tokens.forward = lambda tokens: nn.functional.embedding(tokens, make_alias())
     task.loss(model, task.train.batch(torch.arange(4))).backward()
-    assert parts == 2 and alive == 0
-    return {"bytes": peak, "kb": rounded(peak / 1000), "weight_kb": rounded(weight.nbytes / 1000)}
+    assert parts == 2
+    assert live_bytes == 0
+    return {"bytes": peak, "kb": round_floats(peak / 1000), "weight_kb": round_floats(weight.nbytes / 1000)}
 
 
-# -- time --------------------------------------------------------------------------------------------------------------
-def step_ratio(task: lu.Task, rows: int, count: int, pairs: int) -> dict[str, Any]:
-    """Processor time of steps with layer-wise writing over that with block writing, one worker, timed alternately."""
-    batches = bench.batches_of(task, rows, count)
+def measure_step_ratio(task: lu.Task, batch_size: int, count: int, pairs: int) -> dict[str, Any]:
+    """Measure one worker's CPU time with layer-wise updates relative to block updates, timed alternately."""
+    batches = suite.make_batches(task, batch_size, count)
 
-    def side(update: str, clock: Any) -> bench.Timed:
-        run = bench.make_run(task, SGD(update), len(batches), 1, clock)
+    def make_loop(update: str, clock: Any) -> timing.Timed:
+        run = timing.make_run(task, SGD(update), len(batches), 1, clock)
         view = run.view(run.replica(), run.write, update)
 
         def step(batch: Any) -> None:
             loss = view.forward(batch)
             view.backward(loss)
 
-        return partial(bench.thread_seconds, step, batches)
+        return partial(suite.time_steps, step, batches)
 
-    found = bench.in_a_program(lambda clock: bench.ratios(side("layer", clock), side("block", clock), pairs))
-    low, median, high = (rounded(value) for value in statistics.quantiles(found, n=4, method="inclusive"))
-    return {"median": median, "low": low, "high": high, "pairs": pairs, "batches": count, "rows": rows}
+    ratios = timing.run_in_thread(
+        lambda clock: timing.ratios(make_loop("layer", clock), make_loop("block", clock), pairs)
+    )
+    low, median, high = (round_floats(value) for value in statistics.quantiles(ratios, n=4, method="inclusive"))
+    return {"median": median, "low": low, "high": high, "pairs": pairs, "batches": count, "rows": batch_size}
 
 
-def arrivals(repeats: int) -> dict[str, Any]:
-    """Shares of a backward pass after which each of 8 equal layers has its gradient, last layer first: medians."""
+def measure_arrivals(repeats: int) -> dict[str, Any]:
+    """Measure the median fraction of the backward pass at which each of 8 equal layers is ready, last layer first."""
     torch.manual_seed(0)
     model = nn.Sequential(*(nn.Sequential(nn.Linear(256, 256), nn.ReLU()) for _ in range(LAYERS)))
-    x, marks, found = torch.randn(256, 256), [], []
+    x = torch.randn(256, 256)
+    timestamps = []
+    results = []
     for linear in (block[0] for block in model):
-        linear.weight.register_post_accumulate_grad_hook(lambda _: marks.append(time.thread_time()))
+        linear.weight.register_post_accumulate_grad_hook(lambda _: timestamps.append(time.thread_time()))
+
     for _ in range(repeats):
         model.zero_grad()
         loss = model(x).square().mean()
-        marks.clear()
+        timestamps.clear()
         start = time.thread_time()
         loss.backward()
         end = time.thread_time()
-        found.append([(mark - start) / (end - start) for mark in marks])
-    shares = [rounded(statistics.median(column)) for column in zip(*found)]
-    means = [statistics.fmean(row) for row in found]
+        results.append([(timestamp - start) / (end - start) for timestamp in timestamps])
+
+    shares = [round_floats(statistics.median(column)) for column in zip(*results)]
+    means = [statistics.fmean(row) for row in results]
     return {
-        "shares": shares, "mean": rounded(statistics.median(means)), "sd": rounded(statistics.stdev(means)),
-        "equal": rounded((LAYERS + 1) / (2 * LAYERS)), "repeats": repeats,
-    }  # fmt: skip
+        "shares": shares,
+        "mean": round_floats(statistics.median(means)),
+        "sd": round_floats(statistics.stdev(means)),
+        "equal": round_floats((LAYERS + 1) / (2 * LAYERS)),
+        "repeats": repeats,
+    }
 
 
-# -- staleness and age, on the virtual clock ---------------------------------------------------------------------------
-def clockwork(method: Method, batches: int, seed: int) -> lu.Result:
-    """A run for its events alone, over a perceptron of 8 layers: they do not depend on the weights."""
-    x, y = torch.zeros(64, 8), torch.zeros(64, dtype=torch.long)
+def record_events(method: Method, batches: int, seed: int) -> lu.Result:
+    """Train a tiny 8-layer MLP only for its trace, which does not depend on the weights."""
+    x = torch.zeros(64, 8)
+    y = torch.zeros(64, dtype=torch.long)
     task = lu.Task(lambda: models.mlp(4, LAYERS - 1, 8, 2), (x, y), (x, y), tasks.classification_loss)
-    return lu.train(task, method, samples=batches, batch_size=1, rule=lu.rules.SGD(lr=1e-6), engine=ENGINE, seed=seed,
-                    evaluate_every=10**9, progress=False)  # fmt: skip
+    return lu.train(
+        task,
+        method,
+        samples=batches,
+        batch_size=1,
+        rule=lu.rules.SGD(lr=1e-6),
+        engine=ENGINE,
+        seed=seed,
+        evaluate_every=10**9,
+        progress=False,
+    )
 
 
-def staleness(workers: int, batches: int, seeds: Sequence[int]) -> dict[str, Any]:
-    """Mean staleness by layer and over all, with the closed form."""
-    found: dict[str, Any] = {"workers": workers, "batches": batches}
+def measure_staleness(workers: int, batches: int, seeds: Sequence[int]) -> dict[str, Any]:
+    """Measure mean staleness per layer and overall, and add the theoretical prediction."""
+    results: dict[str, Any] = {"workers": workers, "batches": batches}
     for update in UPDATES:
         rows = []
         for seed in seeds:
-            writes = [event for event in clockwork(Hogwild(workers, update), batches, seed).trace.events("write")
-                      if event.batch >= batches // 5]  # fmt: skip
-            rows.append([statistics.fmean(e.staleness for e in writes if e.layer == k) for k in range(LAYERS)])
-        means = over([statistics.fmean(row) for row in rows])
-        theirs = theory.hogwild_staleness(workers, LAYERS, update)
-        found[update] = {**means, "theory": rounded(theirs), "layers": [over(column) for column in zip(*rows)]}
-    less = [1 - b / a for a, b in [(found["block"]["mean"], found["layer"]["mean"])]]
-    return {
-        **found,
-        "less": rounded(less[0]),
-        "theory_less": rounded(1 - found["layer"]["theory"] / found["block"]["theory"]),
-    }
-
-
-def age(batches: int, seeds: Sequence[int]) -> dict[str, Any]:
-    """Mean age by layer, two threads; saved: block minus layer-wise, with the spread of the seeds' differences."""
-    rows = {
-        update: [
-            [
-                statistics.fmean(layer)
-                for layer in ages(clockwork(Hogwild(2, update), batches, seed).trace, batches // 5)
+            writes = [
+                event
+                for event in record_events(Hogwild(workers, update), batches, seed).trace.events("write")
+                if event.batch >= batches // 5
             ]
-            for seed in seeds
-        ]
-        for update in UPDATES
+            rows.append([statistics.fmean(e.staleness for e in writes if e.layer == k) for k in range(LAYERS)])
+        means = summarize([statistics.fmean(row) for row in rows])
+        predicted = theory.hogwild_staleness(workers, LAYERS, update)
+        results[update] = {
+            **means,
+            "theory": round_floats(predicted),
+            "layers": [summarize(column) for column in zip(*rows)],
+        }
+
+    reduction = 1 - results["layer"]["mean"] / results["block"]["mean"]
+    return {
+        **results,
+        "less": round_floats(reduction),
+        "theory_less": round_floats(1 - results["layer"]["theory"] / results["block"]["theory"]),
     }
+
+
+def measure_age(batches: int, seeds: Sequence[int]) -> dict[str, Any]:
+    """Measure mean weight age per layer with two threads. "saved" summarizes block minus layer-wise age per seed."""
+    rows: dict[str, list[list[float]]] = {update: [] for update in UPDATES}
+    for update in UPDATES:
+        for seed in seeds:
+            trace = record_events(Hogwild(2, update), batches, seed).trace
+            rows[update].append([statistics.fmean(layer) for layer in ages(trace, batches // 5)])
+
     saved = [[b - w for b, w in zip(*pair)] for pair in zip(rows["block"], rows["layer"])]
     return {
         "batches": batches,
-        **{f"{update}_mean": over([statistics.fmean(row) for row in rows[update]]) for update in UPDATES},
-        **{update: [over(column) for column in zip(*rows[update])] for update in UPDATES},
-        "saved": [over(column) for column in zip(*saved)],
-        "left": [rounded(2 * k / LAYERS) for k in range(LAYERS)],
+        **{f"{update}_mean": summarize([statistics.fmean(row) for row in rows[update]]) for update in UPDATES},
+        **{update: [summarize(column) for column in zip(*rows[update])] for update in UPDATES},
+        "saved": [summarize(column) for column in zip(*saved)],
+        "left": [round_floats(2 * k / LAYERS) for k in range(LAYERS)],
     }
 
 
 def main(quick: bool) -> None:
+    """Run all measurements and save them."""
     torch.set_num_threads(1)
     seeds = range(2 if quick else 5)
-    kinds = {"mlp": (64, 40), "cnn": (64, 25), "gpt": (8, 4), "gpt_tied": (8, 4)}
-    found: dict[str, Any] = {
-        "machine": machine(),
+    batch_sizes = {"mlp": 64, "cnn": 64, "gpt": 8, "gpt_tied": 8}
+    timed_batches = {"mlp": 40, "cnn": 25, "gpt": 4}
+    results: dict[str, Any] = {
+        "machine": machine_info(),
         "settings": {
-            "threads": 1, "seeds": list(seeds), "clock": repr(ENGINE), "layers": LAYERS, "bits_batches": BITS_BATCHES,
-            "bits_rule": repr(RULE), "spread": "sd over seeds; low and high: quartiles over pairs",
+            "threads": 1,
+            "seeds": list(seeds),
+            "clock": repr(ENGINE),
+            "layers": LAYERS,
+            "bits_batches": BITS_BATCHES,
+            "bits_rule": repr(RULE),
+            "spread": "sd over seeds; low and high: quartiles over pairs",
         },
-    }  # fmt: skip
-    made = {kind: random_task(kind) for kind in kinds}
-    found["bits_equal"] = {
-        kind: {update: bits_equal(task, update, min(kinds[kind][0], 8)) for update in UPDATES}
-        for kind, task in made.items()
     }
-    found["memory"] = {kind: memory(task) for kind, task in made.items()}
-    found["memory"]["gpt_tied"]["inside"] = tied_inside(made["gpt_tied"])
+    model_tasks = {model: make_random_task(model) for model in batch_sizes}
+    results["bits_equal"] = {
+        model: {update: is_bitwise_equal(task, update, min(batch_sizes[model], 8)) for update in UPDATES}
+        for model, task in model_tasks.items()
+    }
+    results["memory"] = {model: measure_memory(task) for model, task in model_tasks.items()}
+    results["memory"]["gpt_tied"]["inside"] = measure_tied_memory(model_tasks["gpt_tied"])
     pairs = 3 if quick else 31
-    found["step"] = {kind: step_ratio(made[kind], *kinds[kind], pairs) for kind in ("mlp", "cnn", "gpt")}
-    found["arrivals"] = arrivals(10 if quick else 200)
+    results["step"] = {
+        model: measure_step_ratio(model_tasks[model], batch_sizes[model], timed_batches[model], pairs)
+        for model in ("mlp", "cnn", "gpt")
+    }
+    results["arrivals"] = measure_arrivals(10 if quick else 200)
     batches = 200 if quick else 2_000
-    found["staleness"] = staleness(4, batches, seeds)
-    found["age"] = age(batches, seeds)
-    write("05", found, quick)
+    results["staleness"] = measure_staleness(4, batches, seeds)
+    results["age"] = measure_age(batches, seeds)
+    write("05", results, quick)
 
 
 if __name__ == "__main__":

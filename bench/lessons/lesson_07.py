@@ -1,7 +1,9 @@
-"""What lesson 07 says in numbers: the two-by-two ablation at 3 and 12 threads, on the virtual clock.
+"""Run the 2x2 ablation of PD-ASGD with 3 and 12 threads on the virtual clock.
 
-python bench/lessons/lesson_07.py          (about 6 minutes on one core; writes data/results/lesson07.json)
-python bench/lessons/lesson_07.py --quick  (a minute: one seed, fewer bisections; writes into the current folder)
+    python bench/lessons/lesson_07.py [--quick]
+
+Writes data/results/lesson07.json in about 6 minutes on one core.
+``--quick`` writes a reduced run to the current directory (one minute, one seed, fewer bisection steps).
 """
 
 import sys
@@ -15,8 +17,9 @@ from minilayup.course import small_task
 
 def main(quick: bool) -> None:
     torch.set_num_threads(1)
-    seeds, steps = ([0], 4) if quick else (list(range(8)), 7)
-    write("07", rates.lesson07(small_task(), seeds, steps), quick)
+    seeds = [0] if quick else list(range(8))
+    steps = 4 if quick else 7
+    write("07", rates.run_ablation(small_task(), seeds, steps), quick)
 
 
 if __name__ == "__main__":

@@ -1,9 +1,11 @@
-"""What lesson 10 says about workers that share a device, and, where there is a GPU, what it shows of one.
+"""Record timelines, throughput and memory of workers that share a device.
 
-python bench/lessons/lesson_10.py          (two minutes; writes data/results/lesson10.json)
-python bench/lessons/lesson_10.py --quick  (a few seconds; writes into the current folder)
+    python bench/lessons/lesson_10.py [--quick]
 
-On a machine with a GPU it also writes data/results/lesson10_gpu.json, which the lesson's figure then offers.
+Writes data/results/lesson10.json in about two minutes.
+``--quick`` writes a reduced run to the current directory (a few seconds).
+
+If a GPU is available, the script also writes data/results/lesson10_gpu.json, which the lesson's figure then offers.
 """
 
 from __future__ import annotations
@@ -13,49 +15,50 @@ import sys
 from typing import Any
 
 import torch
-from store import rounded, write
+from store import round_floats, write
 
 import minilayup as lu
 from minilayup.course.figures import lanes
 from minilayup.experiments.footprint import footprint
-from minilayup.runtime.results.result import machine
+from minilayup.runtime.results.serialization import machine_info
 
-VIRTUAL = "NO GPU HERE: CPU threads on the virtual clock, where a device takes one batch at a time."
+VIRTUAL_BANNER = "NO GPU HERE: CPU threads on the virtual clock, where a device takes one batch at a time."
 BATCH = 64
 
 
-def on_the_virtual_clock(devices: int) -> dict[str, Any]:
-    """The recordings that the figure shows first; the same bits each time."""
+def record_virtual(devices: int) -> dict[str, Any]:
+    """Record the deterministic timelines that the figure shows by default."""
     loads = {
         load: {str(workers): lanes.virtual(devices, load, workers) for workers in lanes.WORKERS} for load in lanes.LOADS
     }
     name = "one device, virtual clock" if devices == 1 else "two devices, virtual clock"
-    return {"name": name, "banner": VIRTUAL, "loads": loads}
+    return {"name": name, "banner": VIRTUAL_BANNER, "loads": loads}
 
 
-def spread(loads: dict[str, Any]) -> dict[str, Any]:
-    """How many times as fast as one worker two and four are: the median of all tries, and their quartiles."""
-    found: dict[str, Any] = {}
+def summarize_speedups(loads: dict[str, Any]) -> dict[str, Any]:
+    """Return the quartiles of the speedup of two and four workers over one."""
+    results: dict[str, Any] = {}
     for key, load in zip(("busy", "away"), lanes.LOADS):
         for workers in lanes.WORKERS[1:]:
             ratios = lanes.ratios(loads[load], workers)
             low, median, high = statistics.quantiles(ratios, n=4, method="inclusive")
-            found[f"{key}{workers}"] = rounded({"median": median, "low": low, "high": high})
-    return found
+            results[f"{key}{workers}"] = round_floats({"median": median, "low": low, "high": high})
+    return results
 
 
-def memory(workers: int) -> dict[str, Any]:
-    """The most bytes at once of so many workers of Hogwild!; they are counted, so they are the same on each machine."""
+def measure_memory(workers: int) -> dict[str, Any]:
+    """Count the peak tensor memory of Hogwild in MB. The result does not depend on the machine."""
     task = lu.tasks.fashion_mnist("cnn")
-    most = footprint(task, lu.Hogwild(workers), samples=40 * BATCH, batch_size=BATCH)
+    peak = footprint(task, lu.Hogwild(workers), samples=40 * BATCH, batch_size=BATCH)
     weights = sum(p.nbytes for p in task.model().parameters())
-    return {"activations_MB": most.activations / 1e6, "gradients_MB": most.gradients / 1e6, "weights_MB": weights / 1e6}
+    return {"activations_MB": peak.activations / 1e6, "gradients_MB": peak.gradients / 1e6, "weights_MB": weights / 1e6}
 
 
 def main(quick: bool) -> None:
     torch.set_num_threads(1)
-    cnn, tries = lu.tasks.fashion_mnist("cnn"), 2 if quick else 15
-    settings = {"model": "cnn", "batch": 32, "tries": tries, "machine": machine()}
+    cnn = lu.tasks.fashion_mnist("cnn")
+    tries = 2 if quick else 15
+    settings = {"model": "cnn", "batch": 32, "tries": tries, "machine": machine_info()}
     core = lanes.measure(cnn, "cpu", tries)
     write(
         "10",
@@ -65,9 +68,9 @@ def main(quick: bool) -> None:
             "one worker, with workers that are busy all the time or away half of it; low and high are quartiles. "
             "memory: the most bytes at once, with batches of 64.",
             "settings": settings,
-            "core": spread(core["loads"]),
-            "memory": {f"w{workers}": rounded(memory(workers)) for workers in lanes.WORKERS},
-            "recorded": [on_the_virtual_clock(1), on_the_virtual_clock(2), core],
+            "core": summarize_speedups(core["loads"]),
+            "memory": {f"w{workers}": round_floats(measure_memory(workers)) for workers in lanes.WORKERS},
+            "recorded": [record_virtual(1), record_virtual(2), core],
         },
         quick,
     )

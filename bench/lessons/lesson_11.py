@@ -1,9 +1,11 @@
-"""What lesson 11 says in numbers: what bytes buy a small GPT, and a CNN, on the virtual clock; and the MFU of two GPTs.
+"""Measure model quality against traffic for a small GPT and a CNN on the virtual clock, and the MFU of two GPTs.
 
-python bench/lessons/lesson_11.py          (about 6 minutes on one core; writes data/results/lesson11.json)
-python bench/lessons/lesson_11.py --quick  (half a minute: one seed, few batches; writes into the current folder)
+    python bench/lessons/lesson_11.py [--quick]
 
-Runs are kept in runs/cache: who is interrupted goes on there.
+Writes data/results/lesson11.json in about 6 minutes on one core.
+``--quick`` writes a reduced run to the current directory (half a minute, one seed, few batches).
+
+Finished runs are cached in runs/cache, so an interrupted script can resume.
 """
 
 import math
@@ -12,135 +14,180 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
-from store import rounded, write
+from store import round_floats, sample_std, write
 
 import minilayup as lu
 from minilayup.course.lessons.lesson_11 import BATCHES, METHODS, SIZES, WORKERS
 from minilayup.experiments.flops import count_flops, measured_peak, utilisation
 from minilayup.experiments.trials import Trial, run_all
-from minilayup.runtime.results.result import machine
+from minilayup.runtime.results.serialization import machine_info
 
-RATES = (0.001, 0.002, 0.004, 0.008)  # the grid of every method and model
-TUNING_SEED = 100  # at which the rate is chosen: that with the lowest test loss (or error) at the end
+RATES = (0.001, 0.002, 0.004, 0.008)  # Learning rate grid for all methods and models.
+TUNING_SEED = 100  # Tuning selects the lowest final test loss or error on this seed.
 ENGINE = lu.Virtual(cost="flops")
-CASES: dict[str, tuple[lu.Task, list[str]]] = {
-    "gpt": (lu.tasks.python_source("small-gpt"), list(METHODS)),
-    "cnn": (lu.tasks.fashion_mnist("cnn"), ["sync", "local20", "layup", "alone"]),
-    "cnn_early": (lu.tasks.fashion_mnist("cnn"), ["sync", "local20", "alone"]),
+
+
+class Case(NamedTuple):
+    """A task and the names of the methods to compare on it."""
+
+    task: lu.Task
+    methods: list[str]
+
+
+CASES = {
+    "gpt": Case(lu.tasks.python_source("small-gpt"), list(METHODS)),
+    "cnn": Case(lu.tasks.fashion_mnist("cnn"), ["sync", "local20", "layup", "alone"]),
+    "cnn_early": Case(lu.tasks.fashion_mnist("cnn"), ["sync", "local20", "alone"]),
 }
-Numbers = dict[str, Any]
+Record = dict[str, Any]
 
 
-def trial(case: str, name: str, lr: float, seed: int) -> Trial:
-    """One run, evaluated at the end alone."""
+def make_trial(case: str, name: str, lr: float, seed: int) -> Trial:
+    """Create a trial that is evaluated only at the end."""
     size = SIZES[case]
-    return Trial(CASES[case][0], METHODS[name], {
-        "samples": BATCHES[case] * WORKERS * size, "batch_size": size, "rule": lu.rules.AdamW(lr=lr), "engine": ENGINE,
-        "layers": "block", "seed": seed, "trace": False, "evaluate_every": 10**9, "slow": {},
-    })  # fmt: skip
+    return Trial(
+        CASES[case].task,
+        METHODS[name],
+        {
+            "samples": BATCHES[case] * WORKERS * size,
+            "batch_size": size,
+            "rule": lu.rules.AdamW(lr=lr),
+            "engine": ENGINE,
+            "layers": "block",
+            "seed": seed,
+            "trace": False,
+            "evaluate_every": 10**9,
+            "slow": {},
+        },
+    )
 
 
-def run(trials: Sequence[Trial]) -> list[lu.Result]:
-    """All of them, by all cores; each is kept.  None may diverge."""
-    found: dict[int, lu.Result] = {}
-    for place, outcome in run_all(trials, "runs/cache"):
+def run_trials(trials: Sequence[Trial]) -> list[lu.Result]:
+    """Run and cache the trials on all cores and return their results in order. Raise if any trial diverges."""
+    results: dict[int, lu.Result] = {}
+    for index, outcome in run_all(trials, "runs/cache"):
         if isinstance(outcome, lu.Diverged):
             raise outcome
-        found[place] = outcome
-    return [found[place] for place in range(len(trials))]
+        results[index] = outcome
+    return [results[index] for index in range(len(trials))]
 
 
-def wrong(result: lu.Result, score: float) -> float:
-    """Perplexity, or test error: the lower the better."""
+def to_error(result: lu.Result, score: float) -> float:
+    """Convert a score to perplexity or test error, so that lower is better."""
     return math.exp(score) if result.metric == "loss" else 1 - score
 
 
 def tune(case: str) -> dict[str, dict[float, float]]:
-    """{method: {learning rate: perplexity or error}}."""
-    places = [(name, lr) for name in CASES[case][1] for lr in RATES]
-    runs = run([trial(case, name, lr, TUNING_SEED) for name, lr in places])
-    found: dict[str, dict[float, float]] = {name: {} for name in CASES[case][1]}
-    for (name, lr), result in zip(places, runs):
-        found[name][lr] = wrong(result, result.score)
-    return found
+    """Return the perplexity or test error by method and learning rate."""
+    configs = [(name, lr) for name in CASES[case].methods for lr in RATES]
+    runs = run_trials([make_trial(case, name, lr, TUNING_SEED) for name, lr in configs])
+    results: dict[str, dict[float, float]] = {name: {} for name in CASES[case].methods}
+    for (name, lr), result in zip(configs, runs):
+        results[name][lr] = to_error(result, result.score)
+    return results
 
 
-def compare(case: str, tried: Mapping[str, Mapping[float, float]], seeds: Sequence[int]) -> Numbers:
-    """Each method at its rate, once for each seed."""
-    names = CASES[case][1]
-    rates = {name: min(tried[name], key=tried[name].__getitem__) for name in names}
-    places = [(name, seed) for name in names for seed in seeds]
-    runs = dict(zip(places, run([trial(case, name, rates[name], seed) for name, seed in places])))
-    found = {}
+def compare(case: str, tuning: Mapping[str, Mapping[float, float]], seeds: Sequence[int]) -> Record:
+    """Train each method at its best learning rate, once per seed."""
+    names = CASES[case].methods
+    rates = {name: min(tuning[name], key=tuning[name].__getitem__) for name in names}
+    configs = [(name, seed) for name in names for seed in seeds]
+    runs = dict(zip(configs, run_trials([make_trial(case, name, rates[name], seed) for name, seed in configs])))
+    results = {}
     for name in names:
-        own = [runs[name, seed] for seed in seeds]
-        mean = [wrong(result, result.score) for result in own]
-        worker0 = [wrong(result, result.points[-1].score_worker0) for result in own]
-        found[name] = {
+        method_runs = [runs[name, seed] for seed in seeds]
+        errors = [to_error(result, result.score) for result in method_runs]
+        worker0 = [to_error(result, result.points[-1].score_worker0) for result in method_runs]
+        results[name] = {
             "method": str(METHODS[name]),
             "lr": rates[name],
-            "tried": {f"{lr:g}": rounded(value) for lr, value in tried[name].items()},
-            "MB": [rounded(result.bytes_put / 1e6) for result in own],
-            "MB_mean": rounded(statistics.fmean(result.bytes_put / 1e6 for result in own)),
-            "mean": round(statistics.fmean(mean), 4),
-            "std": rounded(statistics.stdev(mean) if len(mean) > 1 else 0.0),
-            "all": [rounded(value) for value in mean],
+            "tried": {f"{lr:g}": round_floats(value) for lr, value in tuning[name].items()},
+            "MB": [round_floats(result.bytes_put / 1e6) for result in method_runs],
+            "MB_mean": round_floats(statistics.fmean(result.bytes_put / 1e6 for result in method_runs)),
+            "mean": round(statistics.fmean(errors), 4),
+            "std": round_floats(sample_std(errors)),
+            "all": [round_floats(value) for value in errors],
             "worker0": round(statistics.fmean(worker0), 4),
-            "worker0_all": [rounded(value) for value in worker0],
-            "drift": rounded(statistics.fmean(result.points[-1].drift for result in own)),
+            "worker0_all": [round_floats(value) for value in worker0],
+            "drift": round_floats(statistics.fmean(result.points[-1].drift for result in method_runs)),
         }
-        print(case, name, *(f"{key} {found[name][key]}" for key in ("lr", "tried", "MB_mean", "all", "worker0_all")),
-              flush=True)  # fmt: skip
-    alone, sync = (found[name]["mean"] for name in ("alone", "sync"))
-    for own in found.values():
-        own["gain"] = rounded((alone - own["mean"]) / (alone - sync))
-    return found
+        print(
+            case,
+            name,
+            *(f"{key} {results[name][key]}" for key in ("lr", "tried", "MB_mean", "all", "worker0_all")),
+            flush=True,
+        )
+
+    alone = results["alone"]["mean"]
+    sync = results["sync"]["mean"]
+    for row in results.values():
+        row["gain"] = round_floats((alone - row["mean"]) / (alone - sync))
+    return results
 
 
-def pairs_of_characters() -> float:
-    """The perplexity of a table that counts which character follows which: what a GPT has to beat."""
-    task = CASES["gpt"][0]
-    train, test = (rows.source[0].long().unfold(1, 2, 1).flatten(0, 1) for rows in (task.train, task.test))
+def compute_bigram_perplexity() -> float:
+    """Compute the perplexity of a character bigram model, the baseline that a GPT must beat."""
+    task = CASES["gpt"].task
+    train, test = (split.source[0].long().unfold(1, 2, 1).flatten(0, 1) for split in (task.train, task.test))
     counts = torch.full((128, 128), 0.02)
     counts.index_put_((train[:, 0], train[:, 1]), torch.ones(len(train)), accumulate=True)
-    chances = counts / counts.sum(1, keepdim=True)
-    return math.exp(-chances[test[:, 0], test[:, 1]].log().mean().item())
+    probabilities = counts / counts.sum(1, keepdim=True)
+    return math.exp(-probabilities[test[:, 0], test[:, 1]].log().mean().item())
 
 
-def sizes() -> Numbers:
-    """Operations of a batch, bytes of the weights, and how many of one there are for each of the other."""
-    found = {}
+def measure_sizes() -> Record:
+    """Count the FLOPs per batch, the bytes of the weights and their ratio."""
+    results = {}
     for case in ("gpt", "cnn"):
-        task, model = CASES[case][0], CASES[case][0].model()
-        own = count_flops(task, model, task.train.batch(torch.arange(SIZES[case])))
+        task = CASES[case].task
+        model = CASES[case].task.model()
+        counts = count_flops(task, model, task.train.batch(torch.arange(SIZES[case])))
         weights = sum(p.numel() for p in model.parameters())
-        flops = own.forward + own.backward
-        found[case] = {"weights": weights, "kB": rounded(weights * 4 / 1e3), "batch": SIZES[case],
-                       "MFLOP": rounded(flops / 1e6), "flops_per_byte": rounded(flops / weights / 4)}  # fmt: skip
-    return found
+        flops = counts.forward + counts.backward
+        results[case] = {
+            "weights": weights,
+            "kB": round_floats(weights * 4 / 1e3),
+            "batch": SIZES[case],
+            "MFLOP": round_floats(flops / 1e6),
+            "flops_per_byte": round_floats(flops / weights / 4),
+        }
+    return results
 
 
-def mfu(rounds: int) -> Numbers:
-    """One thread trains two GPTs in turn, each held against the peak that was measured right before.
+def measure_mfu(rounds: int) -> Record:
+    """Measure single-threaded model FLOPs utilization of two GPTs, each against a peak measured just before.
 
-    Seconds are those that the thread had the processor for: what else the machine does meanwhile takes nothing away.
+    The measurement uses CPU time, so other processes do not lower it.
     """
-    found: dict[str, list[float]] = {"small-gpt": [], "gpt": []}
+    results: dict[str, list[float]] = {"small-gpt": [], "gpt": []}
     for _ in range(rounds):
-        for (model, own), batches in zip(found.items(), (400, 50)):
+        for (model, values), batches in zip(results.items(), (400, 50)):
             task = lu.tasks.python_source(model)
-            task = replace(task, test=task.test.batch(torch.arange(8)))  # it is not what is measured
-            peak, began = measured_peak(threads=1, size=512, repeats=200), time.process_time()
-            done = lu.train(task, lu.SGD(), samples=batches * 8, batch_size=8, rule=lu.rules.AdamW(lr=1e-4),
-                            layers="block", trace=False, evaluate_every=10**9, progress=False)  # fmt: skip
-            own.append(utilisation(replace(done, seconds=time.process_time() - began), task, peak).mfu)
-    print("MFU", found, flush=True)
+            task = replace(task, test=task.test.batch(torch.arange(8)))  # Keep evaluation time negligible.
+            peak = measured_peak(threads=1, size=512, repeats=200)
+            start = time.process_time()
+            result = lu.train(
+                task,
+                lu.SGD(),
+                samples=batches * 8,
+                batch_size=8,
+                rule=lu.rules.AdamW(lr=1e-4),
+                layers="block",
+                trace=False,
+                evaluate_every=10**9,
+                progress=False,
+            )
+            values.append(utilisation(replace(result, seconds=time.process_time() - start), task, peak).mfu)
+    print("MFU", results, flush=True)
     return {
-        model.replace("-", "_"): {"median": rounded(statistics.median(own)), "all": [rounded(value) for value in own]}
-        for model, own in found.items()
+        model.replace("-", "_"): {
+            "median": round_floats(statistics.median(values)),
+            "all": [round_floats(value) for value in values],
+        }
+        for model, values in results.items()
     }
 
 
@@ -149,20 +196,31 @@ def main(quick: bool) -> None:
     seeds = [0] if quick else [0, 1, 2]
     if quick:
         BATCHES.update(dict.fromkeys(BATCHES, 20))
-    write("11", {
-        "about": "Four workers, as many batches for each method. gpt: small-gpt on Python source, perplexity; cnn: "
-        "Fashion-MNIST subset, share of wrong answers; cnn_early: the same after fewer batches. MB: put by all. "
-        "mean, all: of the mean model; worker0: of that replica alone. tried: at the tuning seed. gain: how far from "
-        "no exchange to synchronous SGD.",
-        "settings": {
-            "workers": WORKERS, "batches": BATCHES, "batch_size": SIZES, "rule": "AdamW", "rates": list(RATES),
-            "tuning_seed": TUNING_SEED, "seeds": seeds, "clock": repr(ENGINE), "machine": machine(),
+    write(
+        "11",
+        {
+            "about": "Four workers, as many batches for each method. gpt: small-gpt on Python source, perplexity; cnn: "
+            "Fashion-MNIST subset, share of wrong answers; cnn_early: the same after fewer batches. MB: put by all. "
+            "mean, all: of the mean model; worker0: of that replica alone. tried: at the tuning seed. "
+            "gain: how far from no exchange to synchronous SGD.",
+            "settings": {
+                "workers": WORKERS,
+                "batches": BATCHES,
+                "batch_size": SIZES,
+                "rule": "AdamW",
+                "rates": list(RATES),
+                "tuning_seed": TUNING_SEED,
+                "seeds": seeds,
+                "clock": repr(ENGINE),
+                "machine": machine_info(),
+            },
+            **{case: compare(case, tune(case), seeds) for case in CASES},
+            "pairs_of_characters": round_floats(compute_bigram_perplexity()),
+            "sizes": measure_sizes(),
+            "mfu": measure_mfu(1 if quick else 5),
         },
-        **{case: compare(case, tune(case), seeds) for case in CASES},
-        "pairs_of_characters": rounded(pairs_of_characters()),
-        "sizes": sizes(),
-        "mfu": mfu(1 if quick else 5),
-    }, quick)  # fmt: skip
+        quick,
+    )
 
 
 if __name__ == "__main__":

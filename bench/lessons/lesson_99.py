@@ -1,6 +1,9 @@
-"""What lesson 99 says in numbers: what the stored comparison says of published claims, and what fresh seeds say of one.
+"""Test published claims against the stored comparison, and retest one of them with fresh seeds.
 
-python bench/lessons/lesson_99.py [--quick]       writes data/results/lesson99.json; takes about two minutes of one core
+    python bench/lessons/lesson_99.py [--quick]
+
+Writes data/results/lesson99.json in about two minutes on one core.
+``--quick`` writes a reduced run to the current directory.
 """
 
 from __future__ import annotations
@@ -11,78 +14,110 @@ from typing import Any
 
 import numpy as np
 import torch
-from store import RESULTS, rounded, write
+from store import RESULTS, round_floats, write
 
 from minilayup.course.figures.claim_card import PUBLISHED
-from minilayup.course.figures.claims import METRICS, Claim, interval, measure, verdict
+from minilayup.course.figures.claims import METRICS, Claim, measure
+from minilayup.course.figures.verdict import interval, verdict
 from minilayup.experiments.baselines import SAMPLES, TARGET
-from minilayup.runtime.results.result import machine
+from minilayup.runtime.results.serialization import machine_info
 
-CLAIMS = ("layup_sync", "layup_diloco", "pdasgd_sync", "pdasgd_lapsgd", "hogwild_sync", "by_layer")  # as `PUBLISHED`
-CONDITIONS = ("equal", "x4", "x10", "skewed", "skewed_x4", "skewed_x10")  # as the stored comparison has them
-FRESH = range(8, 72)
-MOST = 20  # seeds of somebody who looks after each one
+CLAIMS = (
+    "layup_sync",
+    "layup_diloco",
+    "pdasgd_sync",
+    "pdasgd_lapsgd",
+    "hogwild_sync",
+    "by_layer",
+)  # Ordered like PUBLISHED.
+CONDITIONS = ("equal", "x4", "x10", "skewed", "skewed_x4", "skewed_x10")  # In the stored comparison's order.
+FRESH_SEEDS = range(8, 72)
+MAX_SEEDS = 20  # Seed limit of a simulated experimenter who retests after every seed.
 
 
-def needed() -> dict[str, Any]:
-    """{method: {condition: {metric: one value a seed}}} of the stored runs on the virtual clock; None: never."""
-    found: dict[str, Any] = {}
+def load_costs_to_target() -> dict[str, Any]:
+    """Load the stored virtual-clock runs as ``{method: {condition: {metric: per-seed values}}}``.
+
+    A value is None if the run never reached the target.
+    """
+    results: dict[str, Any] = {}
     with (RESULTS / "baselines.csv").open(encoding="utf-8") as file:
         for row in csv.DictReader(file):
             if row["engine"] == "virtual":
-                own = found.setdefault(row["method"], {}).setdefault(row["condition"], {x: [] for x in METRICS})
-                for x in METRICS:
-                    own[x].append(float(row[f"{x}_to_target"]) if row[f"{x}_to_target"] else None)
-    return found
+                by_metric = results.setdefault(row["method"], {}).setdefault(
+                    row["condition"], {metric: [] for metric in METRICS}
+                )
+                for metric in METRICS:
+                    by_metric[metric].append(float(row[f"{metric}_to_target"]) if row[f"{metric}_to_target"] else None)
+    return results
 
 
-def over(than: Any, better: Any) -> Any:
-    """The ratio for each seed; None where one of them never arrived."""
-    return [None if None in pair else pair[0] / pair[1] for pair in zip(than, better)]
+def compute_ratios(baseline: Any, candidate: Any) -> Any:
+    """Return ``baseline / candidate`` per seed, or None where either run missed the target."""
+    return [None if a is None or b is None else a / b for a, b in zip(baseline, candidate)]
 
 
-def judged(ratios: Any, times: float) -> dict[str, Any]:
-    """Mean, interval and verdict, as the prose wants them."""
-    whole = None not in ratios
-    mean, low, high = interval(ratios) if whole else (None, None, None)
+def evaluate_claim(ratios: Any, times: float) -> dict[str, Any]:
+    """Return the mean speedup, its confidence interval and the verdict on a claimed speedup of ``times``."""
+    is_complete = None not in ratios
+    mean, low, high = interval(ratios) if is_complete else (None, None, None)
     return {
-        "seeds": len(ratios), "mean": mean, "low": low, "high": high, "verdict": verdict(ratios, times),
-        "deviation": float(np.std(np.log(ratios), ddof=1)) if whole else None,
+        "seeds": len(ratios),
+        "mean": mean,
+        "low": low,
+        "high": high,
+        "verdict": verdict(ratios, times),
+        "deviation": float(np.std(np.log(ratios), ddof=1)) if is_complete else None,
         "as_claimed": sum(ratio is not None and ratio >= times for ratio in ratios),
         "behind": sum(ratio is not None and ratio < 1 for ratio in ratios),
-    }  # fmt: skip
+    }
 
 
-def peeking(worlds: int) -> dict[str, float]:
-    """How often a claim that is false by a hair is said to hold: judged once, and judged anew after each seed."""
-    random, once, peeked = np.random.default_rng(0), 0, 0
-    for _ in range(worlds):
-        ratios = list(np.exp(random.normal(0, 0.2, MOST)))
+def simulate_peeking(simulations: int) -> dict[str, float]:
+    """Estimate the false positive rate of testing a borderline claim once, and of retesting it after every seed."""
+    rng = np.random.default_rng(0)
+    once = 0
+    peeked = 0
+    for _ in range(simulations):
+        ratios = list(np.exp(rng.normal(0, 0.2, MAX_SEEDS)))
         once += verdict(ratios, 1.0) == "holds"
-        peeked += any(verdict(ratios[:n], 1.0) == "holds" for n in range(3, MOST + 1))
-    return {"worlds": worlds, "most": MOST, "once": once / worlds, "peeked": peeked / worlds}
+        peeked += any(verdict(ratios[:n], 1.0) == "holds" for n in range(3, MAX_SEEDS + 1))
+    return {"worlds": simulations, "most": MAX_SEEDS, "once": once / simulations, "peeked": peeked / simulations}
 
 
 def main(quick: bool) -> None:
+    """Evaluate the claims and save the results."""
     torch.set_num_threads(1)
-    stored = needed()
+    stored = load_costs_to_target()
     claims: dict[str, Any] = {}
-    for claim, said in zip(CLAIMS, PUBLISHED.values(), strict=True):
+    for claim, published in zip(CLAIMS, PUBLISHED.values(), strict=True):
         claims[claim] = {}
-        for where, condition in zip(CONDITIONS, stored["SGD"], strict=True):
-            than, better = stored[said.than][condition], stored[said.better][condition]
-            seconds, samples = (over(than[x], better[x]) for x in METRICS)
-            claims[claim][where] = {**judged(seconds, said.times), "in_samples": judged(samples, said.times)["mean"]}
-    seeds = FRESH[: 3 if quick else len(FRESH)]
+        for condition_key, condition in zip(CONDITIONS, stored["SGD"], strict=True):
+            baseline = stored[published.than][condition]
+            candidate = stored[published.better][condition]
+            seconds, samples = (compute_ratios(baseline[metric], candidate[metric]) for metric in METRICS)
+            claims[claim][condition_key] = {
+                **evaluate_claim(seconds, published.times),
+                "in_samples": evaluate_claim(samples, published.times)["mean"],
+            }
+
+    seeds = FRESH_SEEDS[: 3 if quick else len(FRESH_SEEDS)]
     fresh = {}
-    for key, condition, own in (("equal", "IID, equal", seeds), ("slow", "IID, one 4x slower", seeds[:5])):
-        ratios = measure(Claim("LayUp", "SyncSGD", 1.32, condition, own))
-        fresh[key] = {**judged(ratios, 1.32), "ratios": list(ratios)}
+    for key, condition, run_seeds in (("equal", "IID, equal", seeds), ("slow", "IID, one 4x slower", seeds[:5])):
+        ratios = measure(Claim("LayUp", "SyncSGD", 1.32, condition, run_seeds))
+        fresh[key] = {**evaluate_claim(ratios, 1.32), "ratios": list(ratios)}
         print(key, fresh[key], flush=True)
+
     settings = {"samples": SAMPLES, "target": TARGET, "fresh_seeds": list(seeds), "clock": "virtual"}
-    everything = {"settings": settings, "machine": machine(), "claims": claims, "fresh": fresh,
-                  "peeking": peeking(100 if quick else 4000), "needed": stored}  # fmt: skip
-    write("99", rounded(everything), quick)
+    output = {
+        "settings": settings,
+        "machine": machine_info(),
+        "claims": claims,
+        "fresh": fresh,
+        "peeking": simulate_peeking(100 if quick else 4000),
+        "needed": stored,
+    }
+    write("99", round_floats(output), quick)
 
 
 if __name__ == "__main__":
