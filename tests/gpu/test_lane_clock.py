@@ -11,7 +11,7 @@ def test_stream_starts_a_pass_after_its_thread_launches_it(device, note):
     measurements = lanes.measure(task, device, tries=2, batches=20 if IS_SIMULATED else 80)
     for load, by_workers in measurements["loads"].items():
         note(
-            f"1, 2, 4 workers that {load}: speedup over 1 worker",
+            f"1, 2, 4 workers, each of which {load}: speedup over 1 worker",
             [round(speed, 2) for speed in lanes.speed_ups(by_workers)],
         )
 

@@ -139,10 +139,11 @@ def reset_peak():
 
 def test_autocast_keeps_accuracy_and_float32_weights(device, note):
     task = lu.tasks.fashion_mnist("cnn")
-    plain = train(task, lu.SGD("layer"), devices=[device], samples=200 * 64)
+    steps = 60 if IS_SIMULATED else 200  # bfloat16 convolutions are slow on a CPU
+    plain = train(task, lu.SGD("layer"), devices=[device], samples=steps * 64)
     method = MemoryTrackingSGD()
-    result = train(task, method, devices=[device], samples=200 * 64, autocast="bfloat16")
-    note("CNN, 200 steps: accuracy in float32, under autocast", f"{plain.score:.1%}, {result.score:.1%}")
+    result = train(task, method, devices=[device], samples=steps * 64, autocast="bfloat16")
+    note(f"CNN, {steps} steps: accuracy in float32, under autocast", f"{plain.score:.1%}, {result.score:.1%}")
     assert result.settings["weights"] == "stashed (autocast)"
     assert abs(result.score - plain.score) < 0.1
     assert next(result.model.parameters()).dtype == torch.float32
