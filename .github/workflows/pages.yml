@@ -1,12 +1,12 @@
-# The lessons as web pages (make site), published by GitHub Pages after each push to the main branch.  To begin, choose
-# "GitHub Actions" under Settings → Pages; until then this does nothing.
+# Publishes the course website (make site) to GitHub Pages after each push to the default branch. To enable it, choose
+# "GitHub Actions" under Settings → Pages. Otherwise the job is skipped.
 name: pages
 on: [push, workflow_dispatch]
 
 permissions:
   contents: read
   pages: write
-  id-token: write # GitHub Pages asks who publishes
+  id-token: write # Authenticates the deployment to GitHub Pages.
 
 concurrency: pages
 
@@ -22,10 +22,10 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.12"
-      # the charts come from the library, which needs PyTorch; the build without CUDA is the small one
+      # Rendering the charts needs PyTorch. The CPU build is much smaller than the CUDA build.
       - run: pip install torch torchvision --index-url https://download.pytorch.org/whl/cpu
       - run: pip install -e ".[lab]"
-      # the notebooks train for some minutes, so that the pages can show what they print
+      # --run executes the notebooks, which takes several minutes, so that the pages include their output.
       - run: minilayup course site site --run --home "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
       - uses: actions/configure-pages@v6
       - uses: actions/upload-pages-artifact@v5
