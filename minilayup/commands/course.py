@@ -1,4 +1,7 @@
-"""`minilayup lab` and `minilayup course`."""
+"""The `minilayup lab` and `minilayup course` commands.
+
+Course modules are imported inside each command, so that the other commands do not load them.
+"""
 
 from __future__ import annotations
 
@@ -19,166 +22,203 @@ from .common import output_folder, plain_errors
 def lab(
     folder: Annotated[
         Path | None,
-        typer.Argument(help="Yours; notebooks that are missing there are copied. Default: the checkout's."),
+        typer.Argument(help="Working folder. Missing notebooks are copied into it. Default: the checkout's notebooks."),
     ] = None,
     allow_root: Annotated[
-        bool, typer.Option("--allow-root", help="Let JupyterLab run as root, as in a container of your own.")
+        bool, typer.Option("--allow-root", help="Allow JupyterLab to run as root, for example in a container.")
     ] = False,
 ) -> None:
-    """Open JupyterLab on the notebooks."""
+    """Open the lesson notebooks in JupyterLab."""
     from ..course.bundled import lesson_folder
 
     with plain_errors():
         if find_spec("jupyterlab") is None:
-            raise ArgumentError("JupyterLab is not installed: pip install jupyterlab ipywidgets")
-        where = lesson_folder(folder)
-    typer.echo(f"The notebooks are in {where}. Ctrl-C ends JupyterLab.")
-    command = [sys.executable, "-m", "jupyterlab", f"--notebook-dir={where}"]
-    raise typer.Exit(subprocess.call([*command, *["--allow-root"] * allow_root]))
+            raise ArgumentError("JupyterLab is not installed. Run: pip install jupyterlab ipywidgets")
+        folder = lesson_folder(folder)
+
+    typer.echo(f"The notebooks are in {folder}. Press Ctrl-C to stop JupyterLab.")
+    command = [sys.executable, "-m", "jupyterlab", f"--notebook-dir={folder}"]
+    if allow_root:
+        command.append("--allow-root")
+    raise typer.Exit(subprocess.call(command))
 
 
 def export(
-    folder: Annotated[Path, typer.Argument(help="Where to; nothing there is overwritten.")],
-    lessons: Annotated[list[str] | None, typer.Argument(help="Their numbers, such as 04; default all.")] = None,
-    home: Annotated[str, typer.Option(help="Web address of the repository, for links and in START.md.")] = "",
-    start: Annotated[Path | None, typer.Option(help="Your own START.md, in place of the course's.")] = None,
+    folder: Annotated[Path, typer.Argument(help="Output folder. Existing files are never overwritten.")],
+    lessons: Annotated[list[str] | None, typer.Argument(help="Lesson numbers, such as 04. Default: all.")] = None,
+    home: Annotated[str, typer.Option(help="Repository URL, used in links and in START.md.")] = "",
+    start: Annotated[Path | None, typer.Option(help="File to use instead of the default START.md.")] = None,
     numbers: Annotated[
-        Path | None, typer.Option(help="JSON file with numbers for the exercises; see: minilayup course numbers")
+        Path | None, typer.Option(help="JSON file with exercise parameters. See 'minilayup course numbers'.")
     ] = None,
     roster: Annotated[
-        Path | None, typer.Option(help="List of students (CSV): a folder for each, with numbers of their own.")
+        Path | None, typer.Option(help="Class roster (CSV). Each student gets a handout with individual parameters.")
     ] = None,
     key: Annotated[
-        str, typer.Option(help="Your secret, which draws these numbers. Default: what MINILAYUP_KEY says.")
+        str, typer.Option(help="Secret from which per-student parameters are derived. Default: MINILAYUP_KEY.")
     ] = "",
     otter: Annotated[
-        bool, typer.Option("--otter", help="Also write FOLDER-otter, for you: tests for Otter-Grader and Gradescope.")
+        bool, typer.Option("--otter", help="Also write tests for Otter-Grader and Gradescope to FOLDER-otter.")
     ] = False,
 ) -> None:
-    """Copy notebooks and their pictures, without solutions, and tell students how to begin."""
+    """Create a student handout: notebooks without solutions, their images and instructions."""
     from ..course.grading import handout
-    from ..course.grading.instructions import MISSING
+    from ..course.grading.instructions import URL_PLACEHOLDER
     from ..course.grading.otter import write_tests
-    from ..course.grading.parameters import read
-    from ..course.grading.roster import roster as everybody
+    from ..course.grading.parameters import read_parameters
+    from ..course.grading.roster import read_roster
 
+    lessons = lessons or []
     with plain_errors():
         if key and roster is None:
-            raise ArgumentError("--key gives each student other numbers: name the students with --roster FILE")
+            raise ArgumentError("--key needs a roster to derive per-student parameters. Pass --roster FILE.")
         if roster and (numbers or otter):
             raise ArgumentError(
-                "--roster gives each student other numbers, --numbers and --otter need the same for all"
+                "--roster gives each student different parameters, but --numbers and --otter need the same for all. "
+                "Remove either --roster or the other options."
             )
-        beside = folder.resolve().with_name(f"{folder.resolve().name}-otter")  # not inside: that goes to students
-        if otter and beside.exists():
-            raise ArgumentError(f"{beside} is already there: choose another folder")
-        given = read(numbers) if numbers else {}
+
+        # The Otter tests go next to the handout, because students receive everything inside it.
+        otter_folder = folder.resolve().with_name(f"{folder.resolve().name}-otter")
+        if otter and otter_folder.exists():
+            raise ArgumentError(f"{otter_folder} already exists. Choose another output folder.")
+
+        parameters = read_parameters(numbers) if numbers else {}
         if roster:
-            secret = key or os.environ.get("MINILAYUP_KEY", "")
-            written = handout.export_each(folder, everybody(roster), secret, lessons or [], home, start)
+            key = key or os.environ.get("MINILAYUP_KEY", "")
+            paths = handout.export_each(folder, read_roster(roster), key=key, lessons=lessons, home=home, start=start)
         else:
-            written = handout.export(folder, lessons or [], given, home, start)
-        typer.echo("\n".join(map(str, written)))
+            paths = handout.export(folder, lessons, numbers=parameters, home=home, start=start)
+        typer.echo("\n".join(map(str, paths)))
+
         if otter:
-            tests = write_tests(beside, lessons or [], given, home)
-            typer.echo("\nFor you, not for students: in each of these folders, otter generate makes an autograder.zip.")
-            typer.echo("\n".join(map(str, tests)))
+            paths = write_tests(otter_folder, lessons, numbers=parameters, home=home)
+            typer.echo("\nOtter tests (not for students). Run 'otter generate' in each folder to build autograder.zip:")
+            typer.echo("\n".join(map(str, paths)))
+
     if not home and (otter or start is None):
-        files = "START.md" + " and requirements.txt" * otter
+        files = "START.md and requirements.txt" if otter else "START.md"
         typer.echo(
-            f"\nStudents cannot install yet: {files} says {MISSING} where the repository belongs. On GitHub that is "
-            "https://github.com/YOU/minilayup/archive/HEAD.zip; write it there, or export again with --home."
+            f"\nStudents need the repository URL to install minilayup. Replace {URL_PLACEHOLDER} in {files} "
+            "(for GitHub, with https://github.com/YOU/minilayup/archive/HEAD.zip), or export again with --home."
         )
 
 
 def numbers(
-    write: Annotated[Path | None, typer.Option(help="JSON file to begin from, for course export --numbers.")] = None,
+    write: Annotated[
+        Path | None, typer.Option(help="Write the defaults to this JSON file, for 'course export --numbers'.")
+    ] = None,
 ) -> None:
-    """The numbers that exercises ask with, and that you may change."""
-    from ..course.grading.handout import write as new_files
-    from ..course.grading.parameters import as_they_are, asking
+    """List the exercise parameters that an instructor can change."""
+    from ..course.grading.handout import write_new_files
+    from ..course.grading.parameters import find_parameterized_exercises, get_default_parameters
 
     with plain_errors():
-        rows = [["exercise", "name", "number", "or, with --key", "in the text"]]
-        for id, exercise in asking().items():
-            for name, one in exercise.asked.items():
-                others = ", ".join(f"{other:g}" for other in one.others)
-                rows.append([id, name, f"{one.own:g}", others, one.told.format(one.own)])
+        rows = [["exercise", "parameter", "default", "alternatives with --key", "notebook text"]]
+        for id, exercise in find_parameterized_exercises().items():
+            for name, parameter in exercise.asked.items():
+                alternatives = ", ".join(f"{value:g}" for value in parameter.others)
+                rows.append([id, name, f"{parameter.own:g}", alternatives, parameter.told.format(parameter.own)])
+
         widths = [max(map(len, column)) for column in zip(*rows)]
         for row in rows:
             typer.echo("  ".join(map(str.ljust, row, widths)).rstrip())
         typer.echo(
-            "\nTo change them, --write a file, edit it, and hand out with: minilayup course export --numbers FILE"
+            "\nTo change parameters, save them with --write FILE, edit the file and run: "
+            "minilayup course export FOLDER --numbers FILE"
         )
+
         if write:
-            text = json.dumps(as_they_are(), indent=2) + "\n"
-            typer.echo(f"Written: {new_files(write.parent, {write.name: text.encode()})[0]}")
+            text = json.dumps(get_default_parameters(), indent=2) + "\n"
+            write_new_files(write.parent, {write.name: text.encode()})
+            typer.echo(f"Wrote {write}")
 
 
 def site(
-    folder: Annotated[Path, typer.Argument(help="Where to; an earlier site there is replaced, anything else refused.")],
+    folder: Annotated[
+        Path, typer.Argument(help="Output folder. It must be new, empty or a previous site, which is replaced.")
+    ],
     notebooks: Annotated[
-        Path | None, typer.Option(help="Folder with the notebooks to show. Default: the course's.")
+        Path | None, typer.Option(help="Folder of notebooks to publish. Default: the course notebooks.")
     ] = None,
-    home: Annotated[str, typer.Option(help="Web address of the repository, to which the pages then link.")] = "",
+    home: Annotated[str, typer.Option(help="Repository URL that the pages link to.")] = "",
     run: Annotated[
-        bool,
-        typer.Option("--run", help="Run the notebooks first, in full, and show what they print and draw: minutes."),
+        bool, typer.Option("--run", help="Run the notebooks in full and include their output. Takes several minutes.")
     ] = False,
 ) -> None:
-    """Write the lessons as web pages, which anybody can read and play with, without installing anything."""
-    from ..course.site.builder import build
+    """Build the lessons as an interactive static website that needs only a browser."""
+    from ..course.site import build
+
+    def on_run(file: Path) -> None:
+        typer.echo(f"Running {file.name}")
 
     with plain_errors():
-        pages = build(folder, notebooks, home, (lambda file: typer.echo(f"{file.name} runs")) if run else None)
-    typer.echo(f"{len(pages)} pages. Open {pages[0]} in a browser.")
+        pages = build(folder, notebooks, home=home, begins=on_run if run else None)
+    typer.echo(f"Wrote {len(pages)} pages. Open {pages[0]} in a browser.")
 
 
 def grade(
     folder: Annotated[
-        Path, typer.Argument(help="With a folder, or a notebook, for each student; or the zip from Canvas or Moodle.")
+        Path, typer.Argument(help="Folder with one subfolder or notebook per student, or a Canvas or Moodle zip file.")
     ],
-    out: Annotated[Path, typer.Option(help="Folder for the grades. What is there already stays.")] = Path("grades"),
+    out: Annotated[Path, typer.Option(help="Output folder. Earlier grades in it are kept.")] = Path("grades"),
     roster: Annotated[
-        Path | None, typer.Option(help="Who is in the class: a CSV, also Canvas's or Moodle's own. It is remembered.")
+        Path | None, typer.Option(help="Class roster (CSV), such as a Canvas or Moodle export. Saved for later runs.")
     ] = None,
     lesson: Annotated[
-        list[str] | None, typer.Option(help="One that counts, such as 04; once for each. Default: all.")
+        list[str] | None, typer.Option(help="Lesson to grade, such as 04. Can be repeated. Default: all.")
     ] = None,
-    seconds: Annotated[float, typer.Option(help="For each cell that a student has written.")] = 120.0,
-    jobs: Annotated[int | None, typer.Option(help="Students at once. Default: as many as there are cores.")] = None,
-    again: Annotated[bool, typer.Option("--again", help="Grade also what has not changed.")] = False,
-    numbers: Annotated[Path | None, typer.Option(help="The file of numbers, if you exported with one.")] = None,
+    seconds: Annotated[float, typer.Option(help="Time limit in seconds for each cell that a student wrote.")] = 120.0,
+    jobs: Annotated[
+        int | None, typer.Option(help="Number of students to grade in parallel. Default: the number of cores.")
+    ] = None,
+    again: Annotated[bool, typer.Option("--again", help="Also regrade submissions that have not changed.")] = False,
+    numbers: Annotated[Path | None, typer.Option(help="Parameter file that the handout was exported with.")] = None,
     key: Annotated[
-        str | None, typer.Option(envvar="MINILAYUP_KEY", help="The secret, if you exported with one.")
+        str | None, typer.Option(envvar="MINILAYUP_KEY", help="Secret that the handouts were exported with.")
     ] = None,
 ) -> None:
-    """Run what students have handed in, each notebook in a kernel of its own, and check the answers."""
-    from ..course.grading.enrollment import asked_with, enrolled_in
-    from ..course.grading.grade import grade as run
+    """Grade submissions by running each notebook in a separate kernel and checking its answers."""
+    from ..course.grading.enrollment import load_enrollment, make_parameter_lookup
+    from ..course.grading.grade import grade as grade_submissions
     from ..course.grading.gradebook import Gradebook
-    from ..course.grading.records import OTHER_NUMBERS, Marks
-    from ..course.grading.report import write, write_tables
+    from ..course.grading.records import StudentRecord
+    from ..course.grading.report import write_reports, write_tables
     from ..course.lesson import LESSONS
 
-    def finished(marks: Marks, left: int) -> None:
-        points = ", ".join(f"{lesson}: {book.points}" for lesson, book in marks.best.items())
-        name = f"{marks.name} {marks.number}".strip()  # two students may have one name
-        typer.echo(f"{name}: {points or 'nothing to grade'} ({left} left)")
-        typer.echo("".join(f"  {note}\n" for note in marks.remarks), nl=False)
-        write_tables(book, enrolled)
+    def on_graded(record: StudentRecord, remaining: int) -> None:
+        points = ", ".join(f"lesson {number}: {notebook.points} pt" for number, notebook in record.best.items())
+        name = f"{record.name} {record.number}".strip()  # Two students can have the same name.
+        typer.echo(f"{name}: {points or 'nothing to grade'} ({remaining} remaining)")
+        for remark in record.remarks:
+            typer.echo(f"  {remark}")
+        write_tables(book, enrollment)
 
     with plain_errors():
         book = Gradebook(output_folder(out))
-        enrolled = enrolled_in(out, roster)
+        enrollment = load_enrollment(out, roster)
         lessons = [choose("lesson", number, LESSONS) for number in lesson or []]
-        typer.echo("A notebook takes about ten seconds. Ctrl-C stops; the same command then goes on.")
+
+        typer.echo("Grading takes about ten seconds per notebook. Press Ctrl-C to stop; rerun the command to resume.")
         try:
-            done = run(folder, book, seconds, jobs, again, asked_with(numbers, key, enrolled), lessons, finished)
+            records = grade_submissions(
+                folder,
+                book,
+                seconds=seconds,
+                jobs=jobs,
+                again=again,
+                numbers=make_parameter_lookup(numbers, key, enrollment),
+                lessons=lessons,
+                on_graded=on_graded,
+            )
         except KeyboardInterrupt:
-            typer.echo(f"\nWhat was graded is kept in {out}: the same command goes on from here.")
+            typer.echo(f"\nInterrupted. Completed grades are saved in {out}. Rerun the command to resume.")
             raise
-        files = write(book, enrolled)
-        if sum(any(OTHER_NUMBERS in note for note in one.remarks) for one in done) > len(done) / 2:
-            typer.echo("\nMost notebooks ask with other numbers than --numbers or --key (MINILAYUP_KEY) says.")
-        typer.echo(f"\n{len(done)} graded, {len(list(book))} in all. Written: {', '.join(map(str, files))}")
+
+        files = write_reports(book, enrollment)
+        if sum(record.has_parameter_mismatch() for record in records) > len(records) / 2:
+            typer.echo(
+                "\nMost notebooks do not use the expected exercise parameters. "
+                "Check that --numbers or --key (MINILAYUP_KEY) matches the export."
+            )
+        typer.echo(f"\nStudents: {len(records)} graded, {len(list(book))} in all. Wrote {', '.join(map(str, files))}")

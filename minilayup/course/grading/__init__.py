@@ -1,2 +1,5 @@
-"""The other half of a course: notebooks that were handed in run in kernels of their own, the lessons' checks judge
-them, and a book keeps the grades."""
+"""Handouts and automatic grading for the course.
+
+Each submitted notebook runs in a separate Jupyter kernel, the lesson's checks evaluate its answers, and a grade book
+stores the results.
+"""

@@ -1,4 +1,4 @@
-"""Who of the class has handed in: the roster's lines beside what came back, whatever names the folders have."""
+"""Matching of submissions to the class roster."""
 
 from __future__ import annotations
 
@@ -11,97 +11,119 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from ..lesson import Numbers
-from .parameters import own_numbers, read
-from .records import Marks
-from .roster import Entry, folder_names, roster
-from .submissions import Student
-from .tables import whole
+from .parameters import derive_parameters, read_parameters
+from .records import NO_SUBMISSION_NOTE, StudentRecord
+from .roster import Entry, make_folder_names, read_roster
+from .submissions import Submission
+from .tables import replace_atomically
 
-KEPT = "roster.json"
+ROSTER_FILE = "roster.json"
+
+ParameterLookup = Callable[[Submission, str], Numbers]  # (submission, lesson) -> assigned exercise parameters
 
 
-class Enrolled:
-    """The class, by a roster."""
+class Enrollment:
+    """A class roster that can be searched by student number, name or login."""
 
     def __init__(self, entries: Sequence[Entry]) -> None:
         self.entries = entries
-        told = [
-            (_alike(text), entry)
-            for entry, folder in zip(entries, folder_names(entries))
-            for text in {entry.name, entry.number, folder, _in_canvas(entry.name), *entry.row.values()}
-            if text.strip()
-        ]
-        once = Counter(text for text, _ in {(text, id(entry)) for text, entry in told})
-        self._by_text = {text: entry for text, entry in told if once[text] == 1}  # a section is everybody's
 
-    def find(self, one: Student | Marks) -> Entry | None:
-        """The roster's line of somebody who has handed in: by the number, the name, or a login."""
-        by_number = (entry for entry in self.entries if one.number and entry.number == one.number)
-        return next(by_number, None) or self._by_text.get(_alike(one.name))
+        candidates: list[tuple[str, Entry]] = []
+        for entry, folder in zip(entries, make_folder_names(entries)):
+            texts = [entry.name, entry.number, folder, _to_canvas_name(entry.name), *entry.row.values()]
+            aliases = {_normalize(text) for text in texts if text.strip()}
+            candidates += [(alias, entry) for alias in aliases]
 
-    def joined(self, marks: Iterable[Marks]) -> list[Marks]:
-        """The marks, in which a notebook that came beside the platform, such as by mail, joins its student's others."""
-        found: list[Marks] = []
-        place: dict[int, int] = {}  # of a student of the roster in `found`
-        for one in sorted(marks, key=lambda one: not one.platform):  # the platform's first: their numbers stay
-            entry = self.find(one)
-            if entry and not one.platform and id(entry) in place:
-                first = found[place[id(entry)]]
-                both = replace(first, books=first.books + one.books, notes=first.notes + one.notes)
-                found[place[id(entry)]] = both
-            else:
-                place[id(entry)] = len(found)
-                found.append(one)
-        return found
+        # A value that several students share, such as the section name, cannot identify a student.
+        counts = Counter(alias for alias, _ in candidates)
+        self._by_alias = {alias: entry for alias, entry in candidates if counts[alias] == 1}
 
-    def everybody(self, marks: Iterable[Marks]) -> list[Marks]:
-        """The class in the roster's order, also who has handed in nothing; then who is not in the roster."""
-        marks = self.joined(marks)
-        theirs = {id(self.find(one)): one for one in marks}
-        found = []
+    def find(self, student: Submission | StudentRecord) -> Entry | None:
+        """Return the roster entry that matches a student's number, name or login, or None."""
         for entry in self.entries:
-            one = theirs.get(id(entry)) or Marks(entry.name, entry.name, notes=["nothing was handed in"])
-            found.append(replace(one, name=entry.name, number=entry.number))
-        for one in marks:
-            if self.find(one) is None:
-                found.append(replace(one, notes=[*one.notes, "not in the list of the class under this name"]))
-        return found
+            if student.number and entry.number == student.number:
+                return entry
+        return self._by_alias.get(_normalize(student.name))
+
+    def merge(self, records: Iterable[StudentRecord]) -> list[StudentRecord]:
+        """Merge work submitted outside the learning platform, such as by email, into the same student's record."""
+        merged: list[StudentRecord] = []
+        positions: dict[int, int] = {}  # id(roster entry) -> index in `merged`
+
+        # Platform records come first, so that a merged record keeps the platform's student number.
+        for record in sorted(records, key=lambda record: not record.platform):
+            entry = self.find(record)
+            if entry and not record.platform and id(entry) in positions:
+                index = positions[id(entry)]
+                first = merged[index]
+                merged[index] = replace(first, books=first.books + record.books, notes=first.notes + record.notes)
+            else:
+                positions[id(entry)] = len(merged)
+                merged.append(record)
+        return merged
+
+    def list_class(self, records: Iterable[StudentRecord]) -> list[StudentRecord]:
+        """Return one record per roster entry, even without a submission, followed by the unmatched records."""
+        records = self.merge(records)
+        by_entry = {id(self.find(record)): record for record in records}
+
+        result = []
+        for entry in self.entries:
+            record = by_entry.get(id(entry)) or StudentRecord(entry.name, entry.name, notes=[NO_SUBMISSION_NOTE])
+            result.append(replace(record, name=entry.name, number=entry.number))
+        for record in records:
+            if self.find(record) is None:
+                result.append(replace(record, notes=[*record.notes, "this name is not on the roster"]))
+        return result
 
 
-def _alike(text: str) -> str:
-    """The same for "Müller, Jörg" and "Jörg Müller", and for an ö in one letter or in two."""
+def _normalize(text: str) -> str:
+    """Normalize word order, case and Unicode form, so that "Müller, Jörg" equals "Jörg Müller"."""
     return " ".join(sorted(re.findall(r"\w+", unicodedata.normalize("NFKC", text).casefold())))
 
 
-def _in_canvas(name: str) -> str:
-    """A name as it begins the files that Canvas packs: "müllerjörg"."""
+def _to_canvas_name(name: str) -> str:
+    """Join the last and first name as Canvas does in the names of downloaded files."""
     last, comma, first = name.partition(",")
     if not comma:
         first, _, last = name.strip().rpartition(" ")
     return re.sub(r"\W", "", last + first)
 
 
-def enrolled_in(folder: Path, file: Path | None) -> Enrolled:
-    """The class by a roster, which the folder of grades keeps; without a file by the one that it has kept."""
-    kept = folder / KEPT
-    entries = [Entry(**one) for one in json.loads(kept.read_text("utf-8"))] if kept.exists() else []
+def load_enrollment(folder: Path, file: Path | None) -> Enrollment:
+    """Load the class roster and save a copy for later grading runs.
+
+    Args:
+        folder: The grade book's folder, which holds the copy.
+        file: The roster. None uses the saved copy, or an empty roster if there is no copy.
+    """
+    saved = folder / ROSTER_FILE
+    entries = []
+    if saved.exists():
+        entries = [Entry(**fields) for fields in json.loads(saved.read_text("utf-8"))]
     if file is not None:
-        entries = roster(file)
-        with whole(kept) as part:
-            part.write_text(json.dumps([asdict(one) for one in entries], ensure_ascii=False), encoding="utf-8")
-    return Enrolled(entries)
+        entries = read_roster(file)
+        with replace_atomically(saved) as temporary:
+            temporary.write_text(json.dumps([asdict(entry) for entry in entries], ensure_ascii=False), encoding="utf-8")
+    return Enrollment(entries)
 
 
-def asked_with(file: Path | None, key: str | None, enrolled: Enrolled) -> Callable[[Student, str], Numbers] | None:
-    """The numbers that students were asked with: those of a file for all, or with a key each one's own."""
+def make_parameter_lookup(file: Path | None, key: str | None, enrollment: Enrollment) -> ParameterLookup | None:
+    """Return a function that looks up a student's exercise parameters, or None if there is neither file nor key.
+
+    Args:
+        file: A JSON file with parameters for the whole class. It takes precedence over ``key``.
+        key: The instructor's secret, from which per-student parameters are derived.
+        enrollment: The roster that the handouts were exported for.
+    """
     if file is not None:
-        same = read(file)
-        return lambda student, lesson: {id: own for id, own in same.items() if id.startswith(lesson)}
+        shared = read_parameters(file)
+        return lambda submission, lesson: {id: values for id, values in shared.items() if id.startswith(lesson)}
     if not key:
         return None
 
-    def own(student: Student, lesson: str) -> Numbers:
-        one = enrolled.find(student) or student
-        return own_numbers(key, one.number or one.name, lesson)
+    def look_up(submission: Submission, lesson: str) -> Numbers:
+        student = enrollment.find(submission) or submission
+        return derive_parameters(key, student.number or student.name, lesson)
 
-    return own
+    return look_up

@@ -1,27 +1,32 @@
-"""What each student reads."""
+"""The plain-text feedback that each student receives."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from ..lesson import LESSONS, Lesson
-from .records import Marks, counted
+from .records import StudentRecord, count_max_points
 
 
-def letter(marks: Marks, lessons: Sequence[str]) -> str:
-    """A student's feedback, as text: points, notes, and for each exercise what its check says."""
-    lines = [f"{marks.name}: {marks.points(lessons)} of {sum(len(counted(lesson)) for lesson in lessons)} points", ""]
-    lines += [f"* {note}" for note in marks.remarks] + [""] * bool(marks.remarks)
+def format_feedback(record: StudentRecord, lessons: Sequence[str]) -> str:
+    """Format a student's points, the grader's remarks and the verdict on each exercise of ``lessons``."""
+    lines = [f"{record.name}: {record.points(lessons)} of {count_max_points(lessons)} points", ""]
+    if record.remarks:
+        lines += [f"* {remark}" for remark in record.remarks]
+        lines.append("")
+
     for lesson in lessons:
-        book = marks.best.get(lesson)
+        notebook = record.best.get(lesson)
         title = f"Lesson {lesson}, {LESSONS[lesson].replace('_', ' ')}"
-        if book is None:
-            lines += [f"{title}: no notebook", ""]
+        if notebook is None:
+            lines += [f"{title}: no notebook to grade", ""]
             continue
-        lines += [f"{title}: {book.points} of {len(counted(lesson))}", ""]
-        for id, said in book.verdicts.items():
+
+        lines += [f"{title}: {notebook.points} of {count_max_points([lesson])} points", ""]
+        for id, verdict in notebook.verdicts.items():
             exercise = Lesson(lesson).exercises[id]
-            if said.tried or exercise.graded:
-                optional = "" if exercise.graded else " (optional)"
-                lines += [f"{id} {exercise.title}{optional}", f"{said if said.tried else '– Not tried.'}", ""]
+            if verdict.tried or exercise.graded:
+                suffix = "" if exercise.graded else " (optional)"
+                result = str(verdict) if verdict.tried else "– Not attempted."
+                lines += [f"{id} {exercise.title}{suffix}", result, ""]
     return "\n".join(lines)

@@ -1,4 +1,4 @@
-"""Grading a class: each student's notebooks, several at once, into the book of grades."""
+"""Parallel, resumable grading of a whole class."""
 
 from __future__ import annotations
 
@@ -7,117 +7,155 @@ import os
 import tempfile
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from threading import Event
 
 from ...errors import ArgumentError, number, positive_int
-from ...experiments.parallel import as_they_end, cores
+from ...experiments.parallel import cores, iter_completed
 from ..lesson import LESSONS, Numbers
+from .enrollment import ParameterLookup
 from .gradebook import Gradebook
-from .judge import OWN, judge
+from .judge import CELL_TIMEOUT, judge
 from .notebook import Unreadable
-from .records import Graded, Marks
-from .sandbox import end, mine
-from .submissions import Student, opened, students, unpack
+from .records import GradedNotebook, StudentRecord
+from .sandbox import get_tag_prefix, kill_processes
+from .submissions import Submission, find_submissions, open_submission, unpack
 
 
 def grade(
     received: Path,
     book: Gradebook,
-    seconds: float = OWN,
+    seconds: float = CELL_TIMEOUT,
     jobs: int | None = None,
     again: bool = False,
-    numbers: Callable[[Student, str], Numbers] | None = None,
+    numbers: ParameterLookup | None = None,
     lessons: Sequence[str] = (),
-    finished: Callable[[Marks, int], None] = lambda marks, left: None,
-) -> list[Marks]:
-    """Grade everybody who has handed something in, and is not in the book with the very same files.
+    on_graded: Callable[[StudentRecord, int], None] = lambda record, remaining: None,
+) -> list[StudentRecord]:
+    """Grade every new or changed submission and add the results to the grade book.
 
     Args:
-        received: a folder, or the zip that a learning platform makes, with a folder or a notebook for each student.
-        seconds: for each cell that a student has written; a cell that takes longer is stopped.
-        jobs: students at once; default: as many as there are cores.
-        again: grade also what is in the book already.
-        numbers: that a student was asked with in a lesson; default those in the notebook's set-up.
-        lessons: that count, such as "04"; default all. Other notebooks are left out, with a note.
-        finished: called with each student's marks, which are in the book then, and how many students are left.
+        received: A folder, or a learning platform's zip archive, with one folder or notebook per student.
+        book: The grade book to update.
+        seconds: Time limit for each cell that a student wrote or changed.
+        jobs: Number of students to grade in parallel. Defaults to the number of cores.
+        again: Whether to regrade unchanged submissions too.
+        numbers: Looks up a student's exercise parameters. Defaults to the values in the notebook's setup cell.
+        lessons: Lessons to grade, such as "04". Defaults to all. Other notebooks are skipped with a note.
+        on_graded: Called with each record, once it is saved, and the number of students remaining.
 
-    Returns what was graded.  Raises: `ArgumentError` if there is nothing to grade, or not on this system, or if
-    ``seconds`` or ``jobs`` is not above 0.
+    Returns:
+        The records of the students graded by this call.
+
+    Raises:
+        ArgumentError: If there are no submissions, the operating system is not supported, or ``seconds`` or ``jobs``
+            is not positive.
     """
     if os.name != "posix":
-        raise ArgumentError("grading needs Linux or macOS: elsewhere a notebook that does not end cannot be stopped")
+        raise ArgumentError(
+            "Grading is not supported on this system, where a hanging notebook cannot be stopped. "
+            "Use Linux, macOS or WSL."
+        )
     number("seconds", seconds, low=0, open_low=True)
-    workers = positive_int("jobs", len(cores()) if jobs is None else jobs)
+    num_threads = positive_int("jobs", len(cores()) if jobs is None else jobs)
     stop = Event()
 
-    def one(student: Student) -> Marks | None:
-        asked = {lesson: numbers(student, lesson) for lesson in LESSONS} if numbers else {}
-        digest = _digest(student, "".join(repr(told) for told in (asked, list(lessons)) if told))
-        before = book.find(student.name, student.number)
-        if before is not None and before.knows(digest) and not again:
+    def grade_submission(submission: Submission) -> StudentRecord | None:
+        parameters = {lesson: numbers(submission, lesson) for lesson in LESSONS} if numbers else {}
+        digest = _compute_digest(submission, parameters, lessons)
+        previous = book.find(submission.name, submission.number)
+        if previous is not None and previous.has_digest(digest) and not again:
             return None
+
+        record = StudentRecord(submission.student, submission.name, submission.number, submission.platform)
         try:
-            graded, notes = graded_books(student, digest, asked)
-        except Exception as error:  # such as no memory left for a kernel: one student's, and not the class's
+            notebooks, notes = grade_notebooks(submission, digest, parameters)
+        except Exception as error:  # One failure, such as no memory for a kernel, must not stop the whole class.
             if stop.is_set():
                 raise
-            digest, graded = "", []  # so that the next call tries again
-            notes = [f"grading failed and will be tried again ({type(error).__name__}: {error})"]
-        return Marks(student.student, student.name, student.number, student.platform, digest, graded, notes)
+            # The record has no digest, so the next run grades this submission again.
+            note = f"grading failed and will be retried on the next run ({type(error).__name__}: {error})"
+            return replace(record, notes=[note])
+        return replace(record, digest=digest, books=notebooks, notes=notes)
 
-    def graded_books(student: Student, digest: str, asked: dict[str, Numbers]) -> tuple[list[Graded], list[str]]:
-        graded = []
-        with opened(student) as (notebooks, notes):
+    def grade_notebooks(
+        submission: Submission, digest: str, parameters: dict[str, Numbers]
+    ) -> tuple[list[GradedNotebook], list[str]]:
+        results = []
+        with open_submission(submission) as (notebooks, notes):
             for notebook in notebooks:
                 if lessons and notebook.lesson not in lessons:
-                    notes.append(f"{notebook.file.name} belongs to lesson {notebook.lesson}, which does not count here")
+                    notes.append(f"{notebook.file.name} was skipped: lesson {notebook.lesson} is not being graded")
                     continue
-                own = asked.get(notebook.lesson)
-                said = judge(notebook.lesson, notebook.code, notebook.file.parent, seconds, own, stop)
-                notes_on_it = notebook.notes + said.notes
-                graded.append(Graded(notebook.lesson, notebook.file.name, said.verdicts, notes_on_it, digest))
-        return graded, notes
+                judgment = judge(
+                    notebook.lesson,
+                    notebook.code,
+                    source_folder=notebook.file.parent,
+                    seconds=seconds,
+                    numbers=parameters.get(notebook.lesson),
+                    stop=stop,
+                )
+                result = GradedNotebook(
+                    lesson=notebook.lesson,
+                    file=notebook.file.name,
+                    verdicts=judgment.verdicts,
+                    notes=notebook.notes + judgment.notes,
+                    digest=digest,
+                )
+                results.append(result)
+        return results, notes
 
+    records = []
     with tempfile.TemporaryDirectory(prefix="received-") as scratch:
-        everybody = students(_folder(received, Path(scratch)))
-        done = []
-        with ThreadPoolExecutor(workers) as pool:
+        submissions = find_submissions(_ensure_folder(received, Path(scratch)))
+        with ThreadPoolExecutor(num_threads) as pool:
             try:
-                futures = [pool.submit(one, student) for student in everybody]
-                for left, future in zip(reversed(range(len(futures))), as_they_end(futures)):
-                    marks = future.result()
-                    if marks is not None:
-                        book.add(marks)
-                        done.append(marks)
-                        finished(marks, left)
-            except BaseException:  # Ctrl-C, too: what is in the book stays, and the same call goes on from there
+                futures = [pool.submit(grade_submission, submission) for submission in submissions]
+                for completed, future in enumerate(iter_completed(futures), start=1):
+                    record = future.result()
+                    if record is not None:
+                        book.add(record)
+                        records.append(record)
+                        on_graded(record, len(futures) - completed)
+            except BaseException:  # Includes Ctrl-C. Saved records remain, so the same call resumes later.
                 stop.set()
                 pool.shutdown(wait=False, cancel_futures=True)
-                end(mine())
+                kill_processes(get_tag_prefix())
                 raise
-    return done
+    return records
 
 
-def _folder(received: Path, scratch: Path) -> Path:
-    if received.is_dir():
-        return received
-    if not received.exists():
-        raise ArgumentError(f"there is no folder {str(received)!r}")
+def _ensure_folder(path: Path, scratch: Path) -> Path:
+    """Return the folder of submissions at ``path``, unpacking it into ``scratch`` if it is a zip archive."""
+    if path.is_dir():
+        return path
+
+    fix = "Pass the folder or zip archive that contains the submissions."
+    if not path.exists():
+        raise ArgumentError(f"{str(path)!r} does not exist. {fix}")
     try:
-        return unpack(received, scratch)
+        return unpack(path, scratch)
     except Unreadable as error:
-        raise ArgumentError(f"{received} is neither a folder nor a zip archive that can be unpacked: {error}") from None
+        raise ArgumentError(f"{str(path)!r} is not a folder and cannot be unpacked ({error}). {fix}") from None
 
 
-def _digest(student: Student, asked: str) -> str:
-    """Of all files' names and contents, and of what else decides about the points."""
-    found = hashlib.sha256(asked.encode())
-    for path in student.paths:
-        for file in sorted(path.rglob("*")) if path.is_dir() else [path]:
-            if file.is_file():
-                found.update(f"{file.relative_to(path.parent)}\0".encode("utf-8", "surrogateescape"))
-                with open(file, "rb") as opened:
-                    while part := opened.read(1 << 20):
-                        found.update(part)
-    return found.hexdigest()
+def _compute_digest(submission: Submission, parameters: dict[str, Numbers], lessons: Sequence[str]) -> str:
+    """Hash a submission's file names and contents together with the settings that affect its points.
+
+    Grade books store the digest, so any change to the hashed bytes causes every submission to be regraded.
+    """
+    digest = hashlib.sha256()
+    if parameters:
+        digest.update(repr(parameters).encode())
+    if lessons:
+        digest.update(repr(list(lessons)).encode())
+
+    for path in submission.paths:
+        files = sorted(path.rglob("*")) if path.is_dir() else [path]
+        for file in filter(Path.is_file, files):
+            digest.update(f"{file.relative_to(path.parent)}\0".encode("utf-8", "surrogateescape"))
+            with open(file, "rb") as stream:
+                while chunk := stream.read(1 << 20):
+                    digest.update(chunk)
+    return digest.hexdigest()

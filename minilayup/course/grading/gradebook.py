@@ -1,7 +1,7 @@
-"""The book of grades: a line is added as soon as a student is graded, and a later line replaces an earlier one.
+"""The grade book: an append-only JSON Lines file in which each student's last line counts.
 
-So a class that was interrupted goes on, and one student who is graded again changes one line.  `tables` makes of the
-book what people open and learning platforms import.
+A line is written as soon as a student is graded, so an interrupted run can resume and regrading one student leaves
+the other records untouched. `report` turns the grade book into files for people and learning platforms.
 """
 
 from __future__ import annotations
@@ -11,44 +11,42 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from .records import Marks, from_json
+from .records import StudentRecord, from_json
 
 FILE = "book.jsonl"
 
 
 class Gradebook:
-    """The marks of a class, in a folder.
-
-    Iterating gives each student's `Marks`, in the order of their names.
-    """
+    """The grades of a class, stored in a folder. Iteration yields each `StudentRecord`, sorted by name."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._marks: dict[tuple[str, str], Marks] = {}
+        self._records: dict[tuple[str, str], StudentRecord] = {}
+
         file = folder / FILE
         if file.exists():
-            *lines, cut_off = file.read_bytes().split(b"\n")  # what follows the last line end, a stop has cut off
+            *lines, incomplete = file.read_bytes().split(b"\n")
             for line in lines:
-                self._take(from_json(json.loads(line)))
-            if cut_off:
-                os.truncate(file, file.stat().st_size - len(cut_off))
+                record = from_json(json.loads(line))
+                self._records[record.name, record.number] = record
+            if incomplete:  # The grader was killed in the middle of a write.
+                os.truncate(file, file.stat().st_size - len(incomplete))
 
-    def __iter__(self) -> Iterator[Marks]:
-        return iter(sorted(self._marks.values(), key=lambda one: (one.name.casefold(), one.number)))
+    def __iter__(self) -> Iterator[StudentRecord]:
+        return iter(sorted(self._records.values(), key=lambda record: (record.name.casefold(), record.number)))
 
-    def find(self, name: str, number: str) -> Marks | None:
-        """A student's marks, if there are any."""
-        return self._marks.get((name, number))
+    def find(self, name: str, number: str) -> StudentRecord | None:
+        """Return a student's record, or None if the student has not been graded."""
+        return self._records.get((name, number))
 
-    def add(self, marks: Marks) -> None:
-        """Keep a student's marks; those in other lessons stay.  They are on the disk when this returns."""
-        before = self.find(marks.name, marks.number)
-        marks = marks.after(before) if before else marks
-        self._take(marks)
+    def add(self, record: StudentRecord) -> None:
+        """Add a record and flush it to disk, keeping the student's earlier results for other lessons."""
+        previous = self.find(record.name, record.number)
+        if previous is not None:
+            record = record.carry_over(previous)
+        self._records[record.name, record.number] = record
+
         with open(self.folder / FILE, "a", encoding="utf-8") as file:
-            file.write(json.dumps(marks.as_json(), ensure_ascii=False) + "\n")
+            file.write(json.dumps(record.as_json(), ensure_ascii=False) + "\n")
             file.flush()
             os.fsync(file.fileno())
-
-    def _take(self, marks: Marks) -> None:
-        self._marks[marks.name, marks.number] = marks

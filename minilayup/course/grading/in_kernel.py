@@ -1,7 +1,7 @@
-"""What runs inside a student's kernel: it notes each answer as it comes, and in the end judges the last ones.
+"""The part of the grader that runs inside a student's kernel, where it collects and checks the answers.
 
-An answer is what stands in its variable after a cell; where nothing ever stood there, what was typed into ``check``.
-So it does not matter that the untouched stub stands below the answer once more, or which cells were moved.
+An exercise's answer is the last value other than the stub that its variable held after a cell. If there is none, the
+value passed to ``check`` counts. Moved cells or a leftover stub below the answer therefore cost no points.
 """
 
 from __future__ import annotations
@@ -15,79 +15,93 @@ from typing import Any
 
 from IPython.core.getipython import get_ipython
 
-from ..exercise import untouched
+from ..exercise import is_untouched
 from ..lesson import Lesson, Numbers
-from .records import OTHER_NUMBERS
+from .records import MISMATCH_NOTE
 
 
-class Nowhere(io.TextIOBase):
-    """Takes a million lines at once.  IPython would keep each, by a `write` of its own in this one's place."""
+class NullStream(io.TextIOBase):
+    """A text stream that discards its input, so that a cell can print a million lines quickly."""
 
+    # The setter ignores IPython's attempt to replace `write` with a version that stores every line.
     write = property(lambda self: len, lambda self, value: None)
 
 
-def _shell() -> Any:
+def _get_shell() -> Any:
     return get_ipython()
 
 
-class Answers:
-    """The answers of one lesson, as they are found in the kernel.
+class AnswerCollector:
+    """A collector that hooks into IPython and records a student's answers after each cell.
 
     Args:
-        lesson: with the numbers that the instructor has asked with, if that is ``sure``; else the notebook's count.
+        lesson: The lesson whose exercises are graded.
+        folder: The folder that receives the verdicts.
+        enforce_parameters: Whether the exercise parameters of ``lesson`` override those in the notebook.
     """
 
-    def __init__(self, lesson: Lesson, folder: Path, sure: bool) -> None:
-        self.lesson, self.folder, self.sure = lesson, folder, sure
-        self.given: dict[str, Any] = {}
-        self.typed: dict[str, Any] = {}  # into check
-        self.shell = _shell()
-        self.shell.run_line_magic("xmode", "Minimal")  # to lay a traceback out takes long, and nobody reads it
-        self.shell.events.register("post_run_cell", self.look)
-        Lesson.check = self.note  # type: ignore  # judging takes time, and happens once
-        sys.stdout = sys.stderr = Nowhere()
-        self.shell.ask_exit = lambda: None  # after exit() a student begins a new kernel and goes on
+    def __init__(self, lesson: Lesson, folder: Path, enforce_parameters: bool) -> None:
+        self.lesson = lesson
+        self.folder = folder
+        self.enforce_parameters = enforce_parameters
+        self.from_variables: dict[str, Any] = {}
+        self.from_checks: dict[str, Any] = {}
 
-    def look(self, result: object = None) -> None:
-        """Note the answers that stand in their variables."""
+        self.shell = _get_shell()
+        self.shell.run_line_magic("xmode", "Minimal")  # Full tracebacks are slow to format and are never shown.
+        self.shell.events.register("post_run_cell", self.on_cell_finished)
+        Lesson.check = self.on_check  # type: ignore  # Checks are slow, so they run only once, at the end.
+        sys.stdout = NullStream()
+        sys.stderr = sys.stdout
+        self.shell.ask_exit = lambda: None  # After exit(), a student would restart the kernel and continue.
+
+    def on_cell_finished(self, result: object = None) -> None:
+        """Record the value of each ``answer_*`` variable that no longer holds its stub."""
         for id in self.lesson.exercises:
             answer = self.shell.user_ns.get(f"answer_{id.replace('.', '_')}", ...)
-            if not untouched(answer):
-                self.given[id] = answer
+            if not is_untouched(answer):
+                self.from_variables[id] = answer
 
-    def note(self, id: str, answer: Any) -> None:
-        """Stands in for `Lesson.check`."""
-        if not untouched(answer):
-            self.typed[id] = answer
+    def on_check(self, id: str, answer: Any) -> None:
+        """Record an answer passed to `Lesson.check`, without running the check."""
+        if not is_untouched(answer):
+            self.from_checks[id] = answer
 
-    def compare(self) -> None:
-        """Take the numbers that the notebook's set-up asks with, or, if the instructor's are sure, compare them.
+    def resolve_parameters(self) -> None:
+        """Adopt the notebook's exercise parameters, or compare them with the instructor's if those are enforced.
 
-        Raises: `ValueError` if they are others.
+        Raises:
+            ValueError: If the notebook's parameters differ from the enforced ones.
         """
-        opened = [one for one in self.shell.user_ns.values() if isinstance(one, Lesson)]
-        theirs = next((one for one in reversed(opened) if one.number == self.lesson.number), self.lesson)
-        if not self.sure:
-            self.lesson = theirs
-        elif any(theirs.exercises[id].asks != one.asks for id, one in self.lesson.exercises.items()):
-            raise ValueError(f"lesson {theirs.number} {OTHER_NUMBERS} than this student was given")
+        in_notebook = self.lesson
+        for value in self.shell.user_ns.values():
+            if isinstance(value, Lesson) and value.number == self.lesson.number:
+                in_notebook = value
+
+        if not self.enforce_parameters:
+            self.lesson = in_notebook
+        elif any(in_notebook.exercises[id].asks != exercise.asks for id, exercise in self.lesson.exercises.items()):
+            raise ValueError(MISMATCH_NOTE.format(lesson=self.lesson.number))
 
     def judge(self, id: str) -> None:
-        """Write what the check says of an exercise's answer."""
-        verdict = self.lesson.exercises[id].grade(self.given.get(id, self.typed.get(id, ...)))
+        """Check the answer to one exercise and write the verdict to ``<id>.json``."""
+        answer = self.from_variables.get(id, self.from_checks.get(id, ...))
+        verdict = self.lesson.exercises[id].grade(answer)
         (self.folder / f"{id}.json").write_text(json.dumps(asdict(verdict)), encoding="utf-8")
 
 
-def begin(lesson: str, folder: str, numbers: Numbers | None) -> None:
-    """The first thing in the kernel: the shell keeps the `Answers`, beside the student's names."""
-    _shell().answers = Answers(Lesson(lesson, numbers=numbers), Path(folder), sure=numbers is not None)
+def install(lesson: str, folder: str, numbers: Numbers | None) -> None:
+    """Attach an `AnswerCollector` to the IPython shell, outside the student's namespace, before any cell runs."""
+    _get_shell().answers = AnswerCollector(
+        Lesson(lesson, numbers=numbers), Path(folder), enforce_parameters=numbers is not None
+    )
 
 
-def compare() -> None:
-    """What comes after the last cell; see `Answers.compare`."""
-    _shell().answers.compare()
+def resolve_parameters() -> None:
+    """Determine the exercise parameters to grade with, after the notebook's last cell has run."""
+    _get_shell().answers.resolve_parameters()
 
 
 def judge(id: str) -> None:
-    """The last thing in the kernel, for each exercise."""
-    _shell().answers.judge(id)
+    """Check the collected answer to one exercise and write its verdict file. Call `resolve_parameters` first."""
+    _get_shell().answers.judge(id)

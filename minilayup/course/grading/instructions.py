@@ -1,70 +1,71 @@
-"""START.md, which tells students how to begin and how to hand in."""
+"""The START.md file of a handout, with installation and submission instructions for students."""
 
 from __future__ import annotations
 
 from urllib.parse import urlsplit
 
-SMALL_TORCH = "https://download.pytorch.org/whl/cpu"  # where pip finds PyTorch without CUDA's 5 GB
+CPU_TORCH_INDEX = "https://download.pytorch.org/whl/cpu"  # PyTorch builds without the 5 GB of CUDA libraries.
+URL_PLACEHOLDER = "ADDRESS"  # Marks where the instructor must fill in the repository URL.
 
-# The environment's own Python is called by its path: activating it differs in each shell, and PowerShell may refuse it.
-START = """# Start here
+# The commands call the environment's Python by path: activation differs between shells, and PowerShell may block it.
+TEMPLATE = """# Start here
 
-## Install, once
+## Install
 
-You need Python 3.10 or newer. Open a terminal in this folder.
+You need Python 3.10 or newer. Open a terminal in this folder and run these commands, one at a time.
 
-On Windows type, line by line:
+On Windows:
 
 ```
 py -m venv env
-env\\Scripts\\python -m pip install torch torchvision --index-url TORCH
-env\\Scripts\\python -m pip install "PACKAGE"
+env\\Scripts\\python -m pip install torch torchvision --index-url {index}
+env\\Scripts\\python -m pip install "{requirement}"
 ```
 
 On macOS and Linux:
 
 ```
 python3 -m venv env
-env/bin/python -m pip install torch torchvision --index-url TORCH
-env/bin/python -m pip install "PACKAGE"
+env/bin/python -m pip install torch torchvision --index-url {index}
+env/bin/python -m pip install "{requirement}"
 ```
 
-This takes some minutes. You need no GPU.
+Installation takes a few minutes and is needed only once. You do not need a GPU.
 
 ## Open the notebooks
 
 * Windows: `env\\Scripts\\python -m jupyterlab`
 * macOS and Linux: `env/bin/python -m jupyterlab`
 
-A page opens in your browser. Click a notebook on the left. Run its cells from top to bottom with Shift+Enter.
+JupyterLab opens in your browser. Open a notebook on the left and run its cells from top to bottom with Shift+Enter.
 
-## What counts
+## Grading
 
-* Exercises that say **graded** count: one point each. The optional ones do not.
-* Put your answer where `answer_…` stands, and keep that name. The cell below checks it: "✔ Passed." is a point.
-* You may try as often as you like.
+* Each exercise marked **graded** is worth one point. Optional exercises earn no points.
+* Assign your answer to the `answer_…` variable, and do not rename it.
+* The next cell checks your answer. "✔ Passed." means that it earns the point.
+* You can try as often as you like.
 
-## Hand in
+## Submit
 
-1. Choose *Kernel → Restart Kernel and Run All Cells…* Look at the checks once more.
-2. Save: Ctrl+S, on a Mac Cmd+S.
-3. Hand in the notebook itself, the file that ends with `.ipynb`. A PDF, a web page or a picture of it cannot be graded.
+1. Choose *Kernel → Restart Kernel and Run All Cells…* and confirm that the checks still pass.
+2. Save the notebook with Ctrl+S (Cmd+S on a Mac).
+3. Submit the `.ipynb` file itself. A PDF, an HTML export or a screenshot cannot be graded.
 """
-MISSING = "ADDRESS"  # stands where the instructor has to write one
 
 
-def start_text(home: str) -> str:
-    """The text of START.md.  home: web address of the repository."""
-    return START.replace("TORCH", SMALL_TORCH).replace("PACKAGE", package(home))
+def format_instructions(home: str) -> str:
+    """Return the text of START.md for the repository at the URL ``home``."""
+    return TEMPLATE.format(index=CPU_TORCH_INDEX, requirement=format_requirement(home))
 
 
-def package(home: str) -> str:
-    """What pip installs; from GitHub as an archive, for which nobody needs Git."""
-    address = home.rstrip("/").removesuffix(".git")
+def format_requirement(home: str) -> str:
+    """Return the pip requirement that installs minilayup from the repository at the URL ``home``."""
+    url = home.rstrip("/").removesuffix(".git")
     if not home:
-        source = MISSING
+        source = URL_PLACEHOLDER
     elif urlsplit(home).hostname == "github.com":
-        source = f"{address}/archive/HEAD.zip"
+        source = f"{url}/archive/HEAD.zip"  # An archive installs without Git.
     else:
-        source = f"git+{address}"
+        source = f"git+{url}"
     return f"minilayup[lab] @ {source}"

@@ -1,8 +1,8 @@
-"""One notebook that was handed in: run as its student has run it, and judged by the lesson's own checks.
+"""Execution and checking of one submitted notebook.
 
-The notebook runs from top to bottom in a kernel of its own, after the lesson's set-up.  Where that is not enough, it is
-begun anew: without a cell that has ended the kernel, and after all of the lesson's own cells if one of their names was
-missing, since students delete cells that have run.
+The notebook runs from top to bottom in a new kernel, after the lesson's setup cell. If a cell kills the kernel, the
+notebook restarts without that cell. If a name from the original lesson is undefined, it restarts with the original
+cells in front, because students often delete cells after running them.
 """
 
 from __future__ import annotations
@@ -17,22 +17,27 @@ from threading import Event
 from ..bundled import notebook
 from ..exercise import Verdict
 from ..lesson import Lesson, Numbers
-from ..notebook import begins, code
-from .kernel import Gone, Kernel, kernel
-from .sandbox import Sandbox, sandbox
+from ..notebook import code_cells, first_line
+from .kernel import CellError, Kernel, KernelDied, start_kernel
+from .sandbox import Sandbox, create_sandbox
 
-OWN = 120.0  # seconds for each of the lesson's own cells
-CHECK = 120.0  # seconds for each check
-INSIDE = f"__import__('{__package__}.in_kernel', fromlist=[''])"  # binds no name of the student's
+CELL_TIMEOUT = 120.0  # Seconds for each of the lesson's original cells.
+CHECK_TIMEOUT = 120.0  # Seconds for each check.
+IN_KERNEL = f"__import__('{__package__}.in_kernel', fromlist=[''])"  # Binds no name in the student's namespace.
 
 
 class Stopped(Exception):
-    """The grader was asked to stop."""
+    """An exception that aborts a notebook after grading has been canceled."""
 
 
 @dataclass
-class Judgement:
-    """What the checks say of a notebook's answers, and notes on what went wrong on the way to them."""
+class Judgment:
+    """The result of running and checking one notebook.
+
+    Attributes:
+        verdicts: The verdict for each exercise ID.
+        notes: Problems that occurred while the notebook ran.
+    """
 
     verdicts: dict[str, Verdict]
     notes: list[str] = field(default_factory=list)
@@ -41,84 +46,116 @@ class Judgement:
 def judge(
     lesson: str,
     cells: Sequence[str],
-    beside: Path | None = None,
-    seconds: float = OWN,
+    source_folder: Path | None = None,
+    seconds: float = CELL_TIMEOUT,
     numbers: Numbers | None = None,
     stop: Event | None = None,
-) -> Judgement:
-    """Run a notebook and judge its answers.
+) -> Judgment:
+    """Run a notebook and check its answers.
 
     Args:
-        cells: the texts of its code cells, in their order.
-        beside: folder with files that they may read.
-        seconds: for each cell that the student has written or changed.
-        numbers: that the exercises asked with; default those in the notebook's set-up.
-        stop: when it is set, `Stopped` is raised instead of going on.
+        lesson: The lesson number, such as "04".
+        cells: The source of each code cell, in order.
+        source_folder: A folder whose files are copied into the notebook's working directory.
+        seconds: Time limit for each cell that the student wrote or changed.
+        numbers: The assigned exercise parameters. Defaults to the values in the notebook's setup cell.
+        stop: An event that cancels grading. Once it is set, `Stopped` is raised instead of running the next cell.
     """
-    return _Attempts(lesson, list(cells), seconds, numbers, stop or Event()).judge(beside)
+    runner = _NotebookRunner(lesson, list(cells), seconds=seconds, numbers=numbers, stop=stop or Event())
+    return runner.run(source_folder)
 
 
-class _Attempts:
-    """Begins a notebook anew until it comes to its end."""
+class _NotebookRunner:
+    """A runner that restarts a notebook in new kernels until every exercise has a verdict."""
 
     def __init__(self, lesson: str, cells: list[str], seconds: float, numbers: Numbers | None, stop: Event) -> None:
-        own = [(id, text) for id, text in code(notebook(lesson)) if not id.startswith(("stub", "check"))]
-        self.lesson, self.cells, self.seconds, self.numbers, self.stop = lesson, cells, seconds, numbers, stop
-        self.first, self.others = [own[0][1]], [text for _, text in own[1:]]
-        self.said = {id: exercise.grade(...) for id, exercise in Lesson(lesson).exercises.items()}
-        self.left = list(self.said)  # exercises that are not judged yet
-        self.lost: list[str] = []  # notes on cells that are left out
+        self.lesson = lesson
+        self.cells = cells
+        self.seconds = seconds
+        self.numbers = numbers
+        self.stop = stop
 
-    def judge(self, beside: Path | None) -> Judgement:
-        while True:  # each time with a cell or an exercise less, or once with the lesson's other cells
-            with sandbox(beside) as place, kernel(place) as running:
-                running.run(f"{INSIDE}.begin({self.lesson!r}, {str(place.folder)!r}, {self.numbers!r})", OWN)
-                notes = self._run(running)
-                if notes is not None and self._judge(running, place):
-                    return Judgement(self.said, self.lost + notes)
+        originals = [text for id, text in code_cells(notebook(lesson)) if not id.startswith(("stub", "check"))]
+        self.preamble = originals[:1]  # Runs before the student's cells.
+        self.fallback = originals[1:]  # Joins the preamble if the student's cells need one of its names.
 
-    def _run(self, running: Kernel) -> list[str] | None:
-        """Run all cells: notes on those that failed; None if all has to begin anew."""
-        notes, handed_out = [], {text.strip() for text in self.first + self.others}
-        for text in self.first:
-            running.run(text, OWN)
+        self.verdicts = {id: exercise.grade(...) for id, exercise in Lesson(lesson).exercises.items()}
+        self.unchecked = list(self.verdicts)
+        self.skipped_notes: list[str] = []
+
+    def run(self, source_folder: Path | None) -> Judgment:
+        # The loop terminates because each restart drops a cell or an exercise, or uses up the fallback.
+        while True:
+            with create_sandbox(source_folder) as sandbox, start_kernel(sandbox) as kernel:
+                install = f"{IN_KERNEL}.install({self.lesson!r}, {str(sandbox.folder)!r}, {self.numbers!r})"
+                kernel.run(install, CELL_TIMEOUT)
+                notes = self._run_cells(kernel)
+                if notes is not None and self._check_answers(kernel, sandbox):
+                    return Judgment(self.verdicts, self.skipped_notes + notes)
+
+    def _run_cells(self, kernel: Kernel) -> list[str] | None:
+        """Run all cells and return notes on those that failed, or None if the notebook must restart."""
+        originals = {text.strip() for text in self.preamble + self.fallback}
+        for text in self.preamble:
+            kernel.run(text, CELL_TIMEOUT)
+
+        notes = []
         for cell in list(self.cells):
             if self.stop.is_set():
                 raise Stopped
             try:
-                error = running.run(cell, OWN if cell.strip() in handed_out else self.seconds)
-            except Gone as gone:
+                error = kernel.run(cell, CELL_TIMEOUT if cell.strip() in originals else self.seconds)
+            except KernelDied as reason:
                 if self.stop.is_set():
                     raise Stopped from None
                 self.cells.remove(cell)
-                self.lost.append(f"{_name(cell)}: {gone}; all else was graded without it")
+                self.skipped_notes.append(f"{_describe_cell(cell)} was skipped because {reason}")
                 return None
-            missing = re.match(r"NameError: name '(\w+)'", error)
-            if missing and self.others and re.search(rf"\b{missing[1]}\b", "\n".join(self.others)):
-                self.first, self.others = self.first + self.others, []
-                return None
-            if error:
-                notes.append(f"{_name(cell)} ended with {error}")
-        other_numbers = running.run(f"{INSIDE}.compare()", OWN)
-        return notes + [other_numbers.removeprefix("ValueError: ")] * bool(other_numbers)
 
-    def _judge(self, running: Kernel, place: Sandbox) -> bool:
-        """Judge the answers that are left; False if one of them has ended the kernel."""
-        for id in list(self.left):
-            self.left.remove(id)
+            if error is None:
+                continue
+            if self._is_name_in_fallback(error):
+                self.preamble += self.fallback
+                self.fallback = []
+                return None
+            notes.append(f"{_describe_cell(cell)} failed: {error}")
+
+        error = kernel.run(f"{IN_KERNEL}.resolve_parameters()", CELL_TIMEOUT)
+        if error is not None:
+            notes.append(error.message if error.exception == "ValueError" else str(error))
+        return notes
+
+    def _is_name_in_fallback(self, error: CellError) -> bool:
+        """Return whether an error is a NameError for a name that occurs in the lesson's remaining original cells."""
+        # The Jupyter protocol carries the undefined name only as part of Python's message.
+        match = re.match(r"name '(\w+)'", error.message)
+        if error.exception != "NameError" or match is None:
+            return False
+        return any(re.search(rf"\b{match[1]}\b", cell) for cell in self.fallback)
+
+    def _check_answers(self, kernel: Kernel, sandbox: Sandbox) -> bool:
+        """Check the remaining answers, and return False as soon as one of them kills the kernel."""
+        while self.unchecked:
+            id = self.unchecked.pop(0)
             try:
-                error = running.run(f"{INSIDE}.judge({id!r})", CHECK)
-            except Gone as gone:
-                error = str(gone)
-            report = place.folder / f"{id}.json"
-            if report.exists():
-                self.said[id] = Verdict(**json.loads(report.read_text("utf-8")))
+                failure = str(kernel.run(f"{IN_KERNEL}.judge({id!r})", CHECK_TIMEOUT) or "")
+            except KernelDied as reason:
+                failure = str(reason)
+
+            file = sandbox.folder / f"{id}.json"
+            if file.exists():
+                self.verdicts[id] = Verdict(**json.loads(file.read_text("utf-8")))
             else:
-                self.said[id] = Verdict(False, "an answer that can be judged", error, "Does your function end?")
-            if running.gone:
+                self.verdicts[id] = Verdict(
+                    passed=False,
+                    expected="an answer that can be checked",
+                    yours=failure,
+                    hint="Does your function terminate?",
+                )
+            if kernel.is_dead:
                 return False
         return True
 
 
-def _name(cell: str) -> str:
-    return f"the cell that begins with “{begins(cell)[:80]}”"
+def _describe_cell(cell: str) -> str:
+    return f"the cell starting with “{first_line(cell)[:80]}”"

@@ -1,4 +1,4 @@
-"""Cells run as Jupyter runs them, by nbclient, and end when their time is over."""
+"""Execution of notebook cells in a Jupyter kernel, with a time limit per cell."""
 
 from __future__ import annotations
 
@@ -8,65 +8,102 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 import nbformat
 from nbclient import NotebookClient
 from nbclient.exceptions import DeadKernelError
 from traitlets.config import Config
 
-from .sandbox import MARK, Sandbox, end
+from .sandbox import TAG_VARIABLE, Sandbox, kill_processes
 
-GRACE = 5.0  # seconds in which a cell that was interrupted has to end
-QUIET = logging.getLogger(__name__)  # nbclient writes there what a note tells the instructor
-QUIET.addHandler(logging.NullHandler())
-QUIET.propagate = False
+GRACE_SECONDS = 5.0  # Time for an interrupted cell to stop before its kernel is killed.
+
+# nbclient's log would only repeat the grader's notes.
+NULL_LOGGER = logging.getLogger(__name__)
+NULL_LOGGER.addHandler(logging.NullHandler())
+NULL_LOGGER.propagate = False
 
 
-class Gone(Exception):
-    """A cell has ended its kernel, or had to be ended with it; the text says which."""
+class KernelDied(Exception):
+    """An error raised when a cell crashes its kernel, or ignores an interrupt so that the kernel must be killed."""
+
+
+@dataclass(frozen=True)
+class CellError:
+    """The reason a notebook cell failed.
+
+    Attributes:
+        exception: The name of the exception class, or None for a timeout.
+        message: The exception's message, or a description of the timeout.
+    """
+
+    exception: str | None
+    message: str
+
+    def __str__(self) -> str:
+        return self.message if self.exception is None else f"{self.exception}: {self.message}"
 
 
 class Kernel:
     """A Jupyter kernel in a sandbox.
 
     Attributes:
-        gone: whether it can run no more cells.
+        is_dead: Whether the kernel process has exited.
     """
 
-    def __init__(self, client: NotebookClient, place: Sandbox) -> None:
-        self._client, self._place, self.gone = client, place, False
+    def __init__(self, client: NotebookClient, sandbox: Sandbox) -> None:
+        self._client = client
+        self._sandbox = sandbox
+        self.is_dead = False
 
-    def run(self, code: str, seconds: float) -> str:
-        """Run a cell: what it ended with, such as ``"NameError: name 'x' is not defined"``, or "".
+    def run(self, code: str, seconds: float) -> CellError | None:
+        """Run a cell for at most ``seconds`` and return its error, or None if it succeeded.
 
-        Raises: `Gone` if no kernel is left, because the cell has ended it, or could not be interrupted in time.
+        Raises:
+            KernelDied: If the cell terminated the kernel or could not be interrupted.
         """
         cell = nbformat.v4.new_code_cell(code)
         self._client.nb.cells = [cell]
         self._client.timeout = math.ceil(seconds)
-        deaf = threading.Timer(seconds + GRACE, end, [self._place.environment[MARK]])
-        deaf.start()
+
+        watchdog = threading.Timer(seconds + GRACE_SECONDS, kill_processes, [self._sandbox.environment[TAG_VARIABLE]])
+        watchdog.start()
         start = time.monotonic()
         try:
             self._client.execute_cell(cell, 0)
         except DeadKernelError:
-            self.gone = True
-            late = deaf.finished.is_set()
-            raise Gone("it did not stop when its time was over" if late else "it ended Python") from None
+            self.is_dead = True
+            if watchdog.finished.is_set():
+                raise KernelDied("the code did not stop at its time limit") from None
+            raise KernelDied("the code terminated the kernel") from None
         finally:
-            deaf.cancel()
-        if time.monotonic() - start >= seconds:  # the KeyboardInterrupt itself may have been interrupted
-            return f"it took more than {seconds:g} seconds"
-        return next((f"{out.ename}: {out.evalue}" for out in cell.outputs if out.output_type == "error"), "")
+            watchdog.cancel()
+
+        # Detect timeouts by the clock, because reporting the KeyboardInterrupt may itself have been interrupted.
+        if time.monotonic() - start >= seconds:
+            return CellError(None, f"the code ran for more than {seconds:g} seconds")
+        for output in cell.outputs:
+            if output.output_type == "error":
+                return CellError(output.ename, output.evalue)
+        return None
 
 
 @contextmanager
-def kernel(place: Sandbox) -> Iterator[Kernel]:
-    """A kernel that works in ``place.work``."""
-    config = Config({"KernelManager": {"transport": "ipc", "ip": str(place.folder / "kernel")}})  # no port, no clash
+def start_kernel(sandbox: Sandbox) -> Iterator[Kernel]:
+    """Start a Jupyter kernel in the sandbox's working directory and shut it down on exit."""
+    # IPC avoids port conflicts between kernels that start at the same time.
+    config = Config({"KernelManager": {"transport": "ipc", "ip": str(sandbox.folder / "kernel")}})
     client = NotebookClient(
-        nbformat.v4.new_notebook(), kernel_name="python3", allow_errors=True, interrupt_on_timeout=True, config=config,
-        log=QUIET, startup_timeout=120, iopub_timeout=10, shutdown_kernel="immediate",
-    )  # fmt: skip
-    with client.setup_kernel(cwd=str(place.work), env=place.environment):
-        yield Kernel(client, place)
+        nbformat.v4.new_notebook(),
+        kernel_name="python3",
+        allow_errors=True,
+        interrupt_on_timeout=True,
+        config=config,
+        log=NULL_LOGGER,
+        startup_timeout=120,
+        iopub_timeout=10,
+        shutdown_kernel="immediate",
+    )
+    with client.setup_kernel(cwd=str(sandbox.work), env=sandbox.environment):
+        yield Kernel(client, sandbox)

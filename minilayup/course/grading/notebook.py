@@ -1,4 +1,4 @@
-"""A notebook's file as it comes back: whatever it is called, and however a program or a person has saved it."""
+"""Parsing of submitted notebooks, regardless of file name, text encoding or the program that saved them."""
 
 from __future__ import annotations
 
@@ -13,20 +13,26 @@ from pathlib import Path
 import nbformat
 
 from ..lesson import LESSONS
-from .text import decoded
+from .text import decode
 
-LARGEST = 200 * 10**6  # bytes; the pictures of a hundred lessons are smaller
+MAX_NOTEBOOK_BYTES = 200 * 10**6  # More than the plots of a hundred lessons.
+ANSWER_ASSIGNMENT = re.compile(r"^answer_\d\d_\d(?= *= *[^=\s])", re.MULTILINE)
+NON_STUB_ASSIGNMENT = re.compile(r"^answer_\d\d_\d(?= *=)(?! *= *\.\.\.)", re.MULTILINE)
 
 
 class Unreadable(Exception):
-    """A file cannot be graded; the text says why, for the student too."""
+    """An error for a submitted file that cannot be read. The message becomes part of a note to the student."""
 
 
 @dataclass(frozen=True)
 class Notebook:
-    """A notebook that can be graded.
+    """A submitted notebook that can be graded.
 
-    lesson: such as "04".  code: its code cells' texts.  notes: what its student should know.
+    Attributes:
+        file: The notebook's path.
+        lesson: The lesson number, such as "04".
+        code: The source of each code cell.
+        notes: Warnings for the student.
     """
 
     file: Path
@@ -35,54 +41,63 @@ class Notebook:
     notes: list[str] = field(default_factory=list)
 
 
-def read(file: Path) -> Notebook:
-    """Read a notebook.
+def read_notebook(file: Path) -> Notebook:
+    """Read a submitted notebook and detect its lesson.
 
-    Raises: `Unreadable` if it is none, is damaged, or belongs to no lesson.
+    Raises:
+        Unreadable: If the file is too large, corrupt, not a notebook or not part of the course.
     """
-    if file.stat().st_size > LARGEST:
-        raise Unreadable(f"it is larger than {LARGEST // 10**6} MB: clear its outputs and save it again")
-    text, lossy = decoded(file.read_bytes())
-    notes = ["the file was saved in a Windows code page: some letters are lost"] * lossy
+    if file.stat().st_size > MAX_NOTEBOOK_BYTES:
+        raise Unreadable(f"the file exceeds {MAX_NOTEBOOK_BYTES // 10**6} MB. Clear its outputs and save it again")
+
+    text, is_lossy = decode(file.read_bytes())
     try:
-        json.loads(text)
+        json.loads(text)  # Unlike nbformat, this reports the position of a syntax error.
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # about ids, which some programs drop
-            cells = nbformat.reads(text, as_version=4).cells
-        cells = [(cell.cell_type, cell.source.replace("\r\n", "\n")) for cell in cells]
-    except Exception as error:  # whatever a damaged file makes nbformat raise
-        raise Unreadable(_why(text, error)) from None
-    code = [source for kind, source in cells if kind == "code"]
-    lesson = lesson_of(source for _, source in cells)
+            warnings.simplefilter("ignore")  # nbformat warns about missing cell IDs, which some programs drop.
+            document = nbformat.reads(text, as_version=4)
+        cells = [(cell.cell_type, cell.source.replace("\r\n", "\n")) for cell in document.cells]
+    except Exception as error:  # nbformat raises many exception types for corrupt files.
+        raise Unreadable(_explain_parse_error(text, error)) from None
+
+    lesson = detect_lesson(source for _, source in cells)
     if lesson is None:
-        raise Unreadable("it is no notebook of the course: no cell names one of its exercises")
-    set_in = Counter(
-        name for cell in code for name in set(re.findall(r"^answer_\d\d_\d(?= *=)(?! *= *\.\.\.)", cell, re.M))
-    )
-    notes += [f"{answer} is set in {count} cells: the last one counts" for answer, count in set_in.items() if count > 1]
-    for kind, source in cells:
-        if kind != "code":
-            lost = re.findall(r"^answer_\d\d_\d(?= *= *[^=\s])", source, re.MULTILINE)
-            notes += [f"{answer} stands in a text cell, which does not run: make it a code cell" for answer in lost]
+        raise Unreadable("the notebook is not part of this course, since no cell mentions an exercise's answer")
+
+    notes = []
+    if is_lossy:
+        notes.append("the file was saved in a Windows code page, so some characters may be lost")
+
+    code = [source for cell_type, source in cells if cell_type == "code"]
+    assignments = Counter(name for source in code for name in set(NON_STUB_ASSIGNMENT.findall(source)))
+    for name, count in assignments.items():
+        if count > 1:
+            notes.append(f"{name} is assigned in {count} cells, and the last one counts")
+
+    for cell_type, source in cells:
+        if cell_type != "code":
+            for name in ANSWER_ASSIGNMENT.findall(source):
+                notes.append(f"{name} is in a text cell, which does not run. Change it to a code cell")
     return Notebook(file, lesson, code, notes)
 
 
-def lesson_of(cells: Iterable[str]) -> str | None:
-    """The lesson whose exercises the cells name most often."""
-    named = Counter(number for cell in cells for number in re.findall(r"answer_(\d\d)_\d", cell) if number in LESSONS)
-    return named.most_common(1)[0][0] if named else None
+def detect_lesson(cells: Iterable[str]) -> str | None:
+    """Return the lesson whose answer variables occur most often in the cells, or None if there are none."""
+    counts: Counter[str] = Counter()
+    for cell in cells:
+        counts.update(lesson for lesson in re.findall(r"answer_(\d\d)_\d", cell) if lesson in LESSONS)
+    return max(counts, key=lambda lesson: counts[lesson], default=None)
 
 
-def _why(text: str, error: Exception) -> str:
-    """What is wrong with a file that is no notebook, in words."""
+def _explain_parse_error(text: str, error: Exception) -> str:
+    """Explain to a student why a file could not be parsed as a notebook."""
     if not text.strip():
-        return "it is empty"
-    marker = re.search(r"^<{7} ", text, re.MULTILINE)
-    if marker:
+        return "the file is empty"
+    if marker := re.search(r"^<{7} ", text, re.MULTILINE):
         line = text.count("\n", 0, marker.start()) + 1
-        return f"line {line} is a mark of Git's, <<<<<<<: two versions were not merged yet"
+        return f"line {line} has a Git conflict marker (<<<<<<<). Resolve the merge conflict"
     if isinstance(error, json.JSONDecodeError):
         if text[error.pos :].strip() == "" or error.msg.startswith("Unterminated"):
-            return "it ends in the middle: it was not uploaded, or not saved, to its end"
-        return f"it is damaged in line {error.lineno} ({error.msg})"
-    return f"it is no notebook ({type(error).__name__}: {error})"[:300]
+            return "the file is truncated. Save and upload it again"
+        return f"the file is corrupt at line {error.lineno} ({error.msg})"
+    return f"the file is not a notebook ({type(error).__name__}: {error})"[:300]

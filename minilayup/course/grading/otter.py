@@ -1,4 +1,4 @@
-"""What Otter-Grader needs to grade a hand-out: a test for each exercise that counts, and what is to be installed."""
+"""Export of Otter-Grader files: one test per graded exercise and the pip requirements."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ..lesson import LESSONS, Lesson, Numbers
-from .handout import Files, write
-from .instructions import SMALL_TORCH, package
+from .handout import Files, write_new_files
+from .instructions import CPU_TORCH_INDEX, format_requirement
 
-CASE = """\
+DOCTEST = """\
 >>> from minilayup import course
 >>> verdict = course.open({lesson!r}, numbers={numbers}).grade({id!r}, {answer})
 >>> assert verdict.passed, verdict
@@ -20,26 +20,27 @@ CASE = """\
 def write_tests(
     folder: str | Path, lessons: Sequence[str] = (), numbers: Numbers | None = None, home: str = ""
 ) -> list[Path]:
-    """Write a folder for each lesson, in which ``otter generate`` makes an autograder.zip; the folders.
+    """Write one folder per lesson in which ``otter generate`` builds an autograder.zip, and return the folders.
 
-    They are the instructor's, so they must not lie in a hand-out.  The arguments are those of `handout.export`.
+    The tests are for the instructor, so ``folder`` must be outside the handout. See `handout.export` for the arguments.
     """
+    requirements = [f"--extra-index-url {CPU_TORCH_INDEX}", "torch", "torchvision", format_requirement(home)]
     files: Files = {}
     for lesson in lessons or LESSONS:
-        own = {id: dict(given) for id, given in (numbers or {}).items() if id.startswith(f"{lesson}.")}
-        needed = [f"--extra-index-url {SMALL_TORCH}", "torch", "torchvision", package(home)]
-        files[f"{lesson}/requirements.txt"] = "\n".join([*needed, ""]).encode()
-        for id, exercise in Lesson(lesson, numbers=own).exercises.items():
+        files[f"{lesson}/requirements.txt"] = ("\n".join(requirements) + "\n").encode()
+        overrides = {id: dict(values) for id, values in (numbers or {}).items() if id.startswith(f"{lesson}.")}
+        for id, exercise in Lesson(lesson, numbers=overrides).exercises.items():
             if exercise.graded:
                 name = id.replace(".", "_")
-                code = CASE.format(lesson=lesson, numbers=json.dumps(own), id=id, answer=f"answer_{name}")
-                files[f"{lesson}/tests/q{name}.py"] = _test(f"q{name}", code).encode()
-    write(Path(folder), files)
+                code = DOCTEST.format(lesson=lesson, numbers=json.dumps(overrides), id=id, answer=f"answer_{name}")
+                files[f"{lesson}/tests/q{name}.py"] = _format_test(f"q{name}", code).encode()
+
+    write_new_files(Path(folder), files)
     return [Path(folder) / lesson for lesson in lessons or LESSONS]
 
 
-def _test(name: str, code: str) -> str:
-    """A file in the form that Otter has from OK, another grader."""
+def _format_test(name: str, code: str) -> str:
+    """Wrap a doctest in the test file format that Otter inherited from the OK autograder."""
     case = {"code": code, "hidden": False, "locked": False}
     test = {"name": name, "points": 1, "suites": [{"cases": [case], "scored": True, "type": "doctest"}]}
     return f"OK_FORMAT = True\n\ntest = {test!r}\n"

@@ -1,4 +1,4 @@
-"""The numbers that exercises ask with: an instructor's in place of the lesson's, or others for each student."""
+"""Exercise parameters: the defaults, an instructor's overrides and per-student variants."""
 
 from __future__ import annotations
 
@@ -12,58 +12,66 @@ from pathlib import Path
 from ...errors import ArgumentError, choose, number
 from ..exercise import Exercise
 from ..lesson import LESSONS, Lesson, Numbers
-from .text import text_of
+from .text import read_text
+
+EXAMPLE = '{"04.1": {"lr": 0.04}}'
 
 
-def asking() -> dict[str, Exercise]:
-    """All exercises whose numbers can be changed."""
-    exercises = (one for lesson in LESSONS for one in Lesson(lesson).exercises.values())
+def find_parameterized_exercises() -> dict[str, Exercise]:
+    """Return the exercises that have adjustable parameters, by ID."""
+    exercises = (exercise for lesson in LESSONS for exercise in Lesson(lesson).exercises.values())
     return {exercise.id: exercise for exercise in exercises if exercise.asked}
 
 
-def as_they_are() -> Numbers:
-    """The lessons' own numbers, in the form that `read` takes."""
-    return {id: {name: one.own for name, one in exercise.asked.items()} for id, exercise in asking().items()}
+def get_default_parameters() -> Numbers:
+    """Return the default value of every exercise parameter as ``{exercise ID: {name: value}}``."""
+    return {
+        id: {name: parameter.own for name, parameter in exercise.asked.items()}
+        for id, exercise in find_parameterized_exercises().items()
+    }
 
 
-def read(file: str | Path) -> Numbers:
-    """The numbers in a JSON file such as ``{"04.1": {"lr": 0.04}}``.
+def read_parameters(file: str | Path) -> Numbers:
+    """Read exercise parameters from a JSON file such as ``{"04.1": {"lr": 0.04}}``.
 
-    Raises: `ArgumentError` for a name that is none, with the nearest one, and for what is no number.
+    Raises:
+        ArgumentError: If the file is malformed, a value is invalid or a name is unknown. For an unknown name, the
+            message suggests the closest match.
     """
     try:
-        found = json.loads(text_of(Path(file)))
+        parameters = json.loads(read_text(Path(file)))
     except json.JSONDecodeError as error:
         raise ArgumentError(
-            f"{str(file)!r} is no JSON: line {error.lineno}, column {error.colno}: {error.msg}. Write decimals with a "
-            'point: {"04.1": {"lr": 0.04}}'
+            f"{str(file)!r} is not valid JSON (line {error.lineno}, column {error.colno}: {error.msg}). "
+            f"Use this format, with a decimal point: {EXAMPLE}"
         ) from None
-    if not isinstance(found, dict) or not all(isinstance(own, dict) for own in found.values()):
-        raise ArgumentError(f'{str(file)!r} must name exercises and their numbers: {{"04.1": {{"lr": 0.04}}}}')
-    exercises = asking()
-    for id, own in found.items():
-        asked = exercises[choose("exercise with numbers", id, exercises)].asked
-        for name, value in own.items():
-            positive = asked[choose(f"number of exercise {id}", name, asked)].own > 0
-            number(f"{name} of exercise {id}", value, low=0 if positive else -math.inf, open_low=positive)
-    numbers: Numbers = found
-    return numbers
+    if not isinstance(parameters, dict) or not all(isinstance(values, dict) for values in parameters.values()):
+        raise ArgumentError(f"{str(file)!r} does not map exercise IDs to parameters. Use this format: {EXAMPLE}")
+
+    exercises = find_parameterized_exercises()
+    for id, values in parameters.items():
+        known = exercises[choose("parameterized exercise", id, exercises)].asked
+        for name, value in values.items():
+            is_positive = known[choose(f"exercise {id} parameter", name, known)].own > 0
+            number(f"exercise {id} parameter {name}", value, low=0 if is_positive else -math.inf, open_low=is_positive)
+    return parameters
 
 
-def own_numbers(key: str, student: str, lesson: str) -> Numbers:
-    """The numbers that one student gets in a lesson: always the same, and nobody without the key can tell them.
+def derive_parameters(key: str, student: str, lesson: str) -> Numbers:
+    """Derive one student's exercise parameters. They are deterministic, but unpredictable without the key.
 
     Args:
-        key: the instructor's secret.
-        student: the number in the roster, or the name where there is none.
-        lesson: such as "04".
+        key: The instructor's secret.
+        student: The student's number in the roster, or the name if there is no number.
+        lesson: The lesson number, such as "04".
     """
-    found: dict[str, dict[str, float]] = {}
+    parameters: dict[str, dict[str, float]] = {}
     for id, exercise in Lesson(lesson).exercises.items():
-        told = unicodedata.normalize("NFC", f"{id} {student}")  # an ö may be written in two ways
-        drawn = int.from_bytes(hmac.digest(key.encode(), told.encode(), hashlib.sha256), "big")
+        # Existing handouts depend on this exact message. NFC unifies the two encodings of letters such as "ö".
+        message = unicodedata.normalize("NFC", f"{id} {student}")
+        entropy = int.from_bytes(hmac.digest(key.encode(), message.encode(), hashlib.sha256), "big")
         for name in sorted(exercise.asked):
             choices = (exercise.asked[name].own, *exercise.asked[name].others)
-            drawn, at = divmod(drawn, len(choices))
-            found.setdefault(id, {})[name] = choices[at]
-    return found
+            entropy, index = divmod(entropy, len(choices))
+            parameters.setdefault(id, {})[name] = choices[index]
+    return parameters

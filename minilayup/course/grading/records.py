@@ -1,4 +1,4 @@
-"""What a student gets: the verdicts on each notebook, and of several for one lesson the best."""
+"""Grading results per notebook and per student. The field names are the JSON keys of the grade book."""
 
 from __future__ import annotations
 
@@ -9,15 +9,23 @@ from typing import Any
 from ..exercise import Verdict
 from ..lesson import Lesson
 
-OTHER_NUMBERS = "asks with other numbers"  # part of a note
+NO_SUBMISSION_NOTE = "nothing was handed in"
+
+# The grade book records a parameter mismatch only as a note, so the wording of older releases must stay recognized.
+MISMATCH_NOTE = "the notebook for lesson {lesson} does not use the exercise parameters assigned to this student"
+LEGACY_MISMATCH_NOTE = "lesson {lesson} asks with other numbers than this student was given"
 
 
 @dataclass(frozen=True)
-class Graded:
-    """One notebook that was handed in.
+class GradedNotebook:
+    """The grading result for one notebook.
 
-    verdicts: {exercise: what its check says}.  notes: what went wrong on the way to them.  digest: of all that was
-    handed in with it.
+    Attributes:
+        lesson: The lesson number, such as "04".
+        file: The notebook's file name.
+        verdicts: The verdict for each exercise ID.
+        notes: Problems found while reading or running the notebook.
+        digest: The hash of the submission that contained the notebook.
     """
 
     lesson: str
@@ -28,19 +36,22 @@ class Graded:
 
     @property
     def points(self) -> int:
-        """One for each graded exercise that has passed."""
-        return sum(self.verdicts[id].passed for id in counted(self.lesson) if id in self.verdicts)
+        """The number of graded exercises that passed."""
+        return sum(self.verdicts[id].passed for id in list_graded_exercises(self.lesson) if id in self.verdicts)
 
 
 @dataclass(frozen=True)
-class Marks:
-    """One student's work.
+class StudentRecord:
+    """One student's entry in the grade book.
 
     Attributes:
-        student: as the folder or the file names them.
-        name, number, platform: as the learning platform does; see `received.Student`.
-        digest: of all that was handed in last.
-        notes: on what is no notebook.
+        student: The identifier taken from the submission's folder or file name.
+        name: The student's name.
+        number: The learning platform's ID for the student, or "".
+        platform: "canvas", "moodle" or "".
+        digest: The hash of the latest submission.
+        books: The results for all notebooks.
+        notes: Problems that belong to no graded notebook, such as unreadable files.
     """
 
     student: str
@@ -48,55 +59,69 @@ class Marks:
     number: str = ""
     platform: str = ""
     digest: str = ""
-    books: list[Graded] = field(default_factory=list)
+    books: list[GradedNotebook] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 
-    def knows(self, digest: str) -> bool:
-        """Whether what was handed in with this digest is graded, and nothing has taken its place since."""
-        return digest in {self.digest, *(book.digest for book in self.books)}
+    def has_digest(self, digest: str) -> bool:
+        """Return whether the submission with this hash has been graded and not superseded since."""
+        return digest == self.digest or any(notebook.digest == digest for notebook in self.books)
 
-    def after(self, before: Marks) -> Marks:
-        """These marks, and the earlier ones in lessons that were not handed in this time."""
-        lessons = {book.lesson for book in self.books}
-        return replace(self, books=[*(book for book in before.books if book.lesson not in lessons), *self.books])
+    def has_parameter_mismatch(self) -> bool:
+        """Return whether a notebook that counts was solved with exercise parameters other than the assigned ones."""
+        return any(
+            template.format(lesson=lesson) in notebook.notes
+            for lesson, notebook in self.best.items()
+            for template in (MISMATCH_NOTE, LEGACY_MISMATCH_NOTE)
+        )
+
+    def carry_over(self, previous: StudentRecord) -> StudentRecord:
+        """Return a copy of this record that includes the previous results for lessons that were not resubmitted."""
+        resubmitted = {notebook.lesson for notebook in self.books}
+        retained = [notebook for notebook in previous.books if notebook.lesson not in resubmitted]
+        return replace(self, books=retained + self.books)
 
     @property
-    def best(self) -> dict[str, Graded]:
-        """{lesson: the notebook that counts}: the one with the most points, of equal ones the last."""
-        found: dict[str, Graded] = {}
-        for book in self.books:
-            if book.lesson not in found or book.points >= found[book.lesson].points:
-                found[book.lesson] = book
-        return dict(sorted(found.items()))
+    def best(self) -> dict[str, GradedNotebook]:
+        """The highest-scoring notebook for each lesson. The last notebook wins a tie."""
+        best: dict[str, GradedNotebook] = {}
+        for notebook in self.books:
+            if notebook.lesson not in best or notebook.points >= best[notebook.lesson].points:
+                best[notebook.lesson] = notebook
+        return dict(sorted(best.items()))
 
     def points(self, lessons: Iterable[str]) -> int:
-        """In these lessons together."""
-        return sum(book.points for lesson, book in self.best.items() if lesson in lessons)
+        """Return the student's total points in the given lessons."""
+        return sum(notebook.points for lesson, notebook in self.best.items() if lesson in lessons)
 
     @property
     def remarks(self) -> list[str]:
-        """All notes, and which notebook counts where there are several."""
-        said = list(self.notes)
-        for lesson, book in self.best.items():
-            said += book.notes
+        """The notes to show to the student, including which notebook counts if a lesson has several."""
+        remarks = list(self.notes)
+        for lesson, notebook in self.best.items():
+            remarks += notebook.notes
             if sum(other.lesson == lesson for other in self.books) > 1:
-                said.append(f"of several notebooks for lesson {lesson} the best one counts: {book.file}")
-        return said
+                remarks.append(f"lesson {lesson} has several notebooks, and the best one counts: {notebook.file}")
+        return remarks
 
     def as_json(self) -> dict[str, Any]:
-        """For one line of the book of grades; `from_json` reads it."""
+        """Convert the record to the JSON object for one grade book line. `from_json` is the inverse."""
         return asdict(self)
 
 
-def from_json(said: dict[str, Any]) -> Marks:
-    """The `Marks` of a line."""
-    books = [
-        Graded(**{**book, "verdicts": {id: Verdict(**verdict) for id, verdict in book["verdicts"].items()}})
-        for book in said["books"]
-    ]
-    return Marks(**{**said, "books": books})
+def from_json(data: dict[str, Any]) -> StudentRecord:
+    """Build a student record from the JSON object of one grade book line."""
+    notebooks = []
+    for notebook in data["books"]:
+        verdicts = {id: Verdict(**verdict) for id, verdict in notebook["verdicts"].items()}
+        notebooks.append(GradedNotebook(**{**notebook, "verdicts": verdicts}))
+    return StudentRecord(**{**data, "books": notebooks})
 
 
-def counted(lesson: str) -> list[str]:
-    """A lesson's exercises that give a point; the optional ones do not."""
+def list_graded_exercises(lesson: str) -> list[str]:
+    """Return the IDs of a lesson's exercises that are worth a point, leaving out the optional ones."""
     return [id for id, exercise in Lesson(lesson).exercises.items() if exercise.graded]
+
+
+def count_max_points(lessons: Iterable[str]) -> int:
+    """Return the highest possible total of points in the given lessons."""
+    return sum(len(list_graded_exercises(lesson)) for lesson in lessons)

@@ -1,54 +1,69 @@
-"""All the files that are made of the book of grades."""
+"""Generation of grade tables, class statistics and student feedback from the grade book."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 from . import tables
-from .enrollment import Enrolled
-from .feedback import letter
+from .enrollment import Enrollment
+from .feedback import format_feedback
 from .gradebook import Gradebook
-from .records import Marks
-from .statistics import page
+from .records import StudentRecord
+from .statistics import render_page
 
 
-def write(book: Gradebook, enrolled: Enrolled | None = None) -> list[Path]:
-    """Write the tables, the statistics and each student's feedback into the book's folder; the files to look at first.
+def write_reports(book: Gradebook, enrollment: Enrollment | None = None) -> list[Path]:
+    """Write the grade tables, the statistics page and each student's feedback into the grade book's folder.
 
-    Lessons that nobody has handed in give no points.
+    Lessons without any submission do not count toward the maximum points.
 
     Args:
-        enrolled: the class, with those who have handed in nothing; default who is in the book.
+        book: The grade book.
+        enrollment: The roster, which adds students without a submission. Defaults to the students in the grade book.
+
+    Returns:
+        The files that an instructor needs first: the spreadsheet, the statistics page and the platform import files.
     """
-    files = write_tables(book, enrolled)
-    marks, lessons = _class(book, enrolled)
-    files.insert(1, book.folder / "class.html")
-    files[1].write_text(page(marks, lessons), encoding="utf-8")
-    for one in marks:
-        folder = book.folder / "feedback" / one.student
+    spreadsheet, *import_files = write_tables(book, enrollment)
+    records, lessons = _collect_class(book, enrollment)
+
+    page = book.folder / "class.html"
+    page.write_text(render_page(records, lessons), encoding="utf-8")
+
+    for record in records:
+        folder = book.folder / "feedback" / record.student
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / "feedback.txt").write_text(letter(one, lessons), encoding="utf-8")
-    return files
+        (folder / "feedback.txt").write_text(format_feedback(record, lessons), encoding="utf-8")
+    return [spreadsheet, page, *import_files]
 
 
-def write_tables(book: Gradebook, enrolled: Enrolled | None = None) -> list[Path]:
-    """Write the tables alone, which takes a moment: after each student."""
-    marks, lessons = _class(book, enrolled)
-    points, details = tables.points(marks, lessons), tables.details(marks)
-    files = [book.folder / "grades.xlsx"]
-    tables.write_spreadsheet(files[0], {"points": points, "exercises": details})
+def write_tables(book: Gradebook, enrollment: Enrollment | None = None) -> list[Path]:
+    """Write only the grade tables, which is fast enough to repeat after each student.
+
+    Returns:
+        The spreadsheet, followed by one import file per learning platform in use.
+    """
+    records, lessons = _collect_class(book, enrollment)
+    points = tables.tabulate_points(records, lessons)
+    exercises = tables.tabulate_exercises(records)
+    spreadsheet = book.folder / "grades.xlsx"
+    tables.write_spreadsheet(spreadsheet, {"points": points, "exercises": exercises})
     tables.write_csv(book.folder / "points.csv", points)
-    tables.write_csv(book.folder / "grades.csv", details)
-    everybody = enrolled.joined(book) if enrolled else list(book)
-    for platform, columns in (("canvas", tables.canvas), ("moodle", tables.moodle)):
-        known = [one for one in everybody if one.platform == platform]  # by its own numbers, not the roster's
-        if known:
-            files.append(book.folder / f"{platform}.csv")
-            tables.write_csv(files[-1], columns(known, lessons))
+    tables.write_csv(book.folder / "grades.csv", exercises)
+
+    # Import files need the platform's student numbers, whereas `records` has the roster's.
+    merged = enrollment.merge(book) if enrollment else list(book)
+    files = [spreadsheet]
+    for platform, tabulate in (("canvas", tables.tabulate_canvas), ("moodle", tables.tabulate_moodle)):
+        platform_records = [record for record in merged if record.platform == platform]
+        if platform_records:
+            file = book.folder / f"{platform}.csv"
+            tables.write_csv(file, tabulate(platform_records, lessons))
+            files.append(file)
     return files
 
 
-def _class(book: Gradebook, enrolled: Enrolled | None) -> tuple[list[Marks], list[str]]:
-    """Everybody, and the lessons that somebody has handed in."""
-    marks = enrolled.everybody(book) if enrolled and enrolled.entries else list(book)
-    return marks, sorted({lesson for one in marks for lesson in one.best})
+def _collect_class(book: Gradebook, enrollment: Enrollment | None) -> tuple[list[StudentRecord], list[str]]:
+    """Return the records of the whole class and the lessons that have at least one submission."""
+    records = enrollment.list_class(book) if enrollment and enrollment.entries else list(book)
+    return records, sorted({lesson for record in records for lesson in record.best})

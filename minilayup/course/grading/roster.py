@@ -1,4 +1,4 @@
-"""Who is in the class: a list as people save it, or as Canvas and Moodle export it."""
+"""Parsing of class rosters: CSV tables, Canvas and Moodle exports, and plain lists of names."""
 
 from __future__ import annotations
 
@@ -8,32 +8,42 @@ import re
 import unicodedata
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import count
 from pathlib import Path
 
 from ...errors import ArgumentError
-from .text import text_of
+from .text import read_text
 
-NAMES = ("name", "full name", "student", "student name")
-PARTS = (("last name", "surname", "family name"), ("first name", "given name"))
-NUMBERS = (  # the learning platform's own first: files that it packs are named after them
-    *("identifier", "id", "number", "student number", "student id", "id number", "matriculation number"),
-    *("matrikelnummer", "sis user id"),
+NAME_COLUMNS = ("name", "full name", "student", "student name")
+LAST_NAME_COLUMNS = ("last name", "surname", "family name")
+FIRST_NAME_COLUMNS = ("first name", "given name")
+# The learning platforms' IDs take precedence, because downloaded submissions are named after them.
+NUMBER_COLUMNS = (
+    "identifier",
+    "id",
+    "number",
+    "student number",
+    "student id",
+    "id number",
+    "matriculation number",
+    "matrikelnummer",
+    "sis user id",
 )
-KNOWN = {*NAMES, *NUMBERS, *PARTS[0], *PARTS[1]}
-ABOVE = 20  # lines that may stand above the names of the columns
-FORBIDDEN = re.compile(r'[<>:"/\\|?*\x00-\x1f\x7f]')  # in the names of Windows' files
-RESERVED = re.compile(r"(con|prn|aux|nul|com\d|lpt\d)(\..*)?", re.IGNORECASE)
-LONGEST = 60  # letters of a folder's name; four bytes each, a file system takes them
+KNOWN_COLUMNS = {*NAME_COLUMNS, *NUMBER_COLUMNS, *LAST_NAME_COLUMNS, *FIRST_NAME_COLUMNS}
+HEADER_SEARCH_ROWS = 20  # Title rows may precede the header.
+
+WINDOWS_FORBIDDEN = re.compile(r'[<>:"/\\|?*\x00-\x1f\x7f]')
+WINDOWS_RESERVED = re.compile(r"(con|prn|aux|nul|com\d|lpt\d)(\..*)?", re.IGNORECASE)
+MAX_FOLDER_NAME_LENGTH = 60  # Fits file system limits even at four bytes per character.
 
 
 @dataclass(frozen=True)
 class Entry:
-    """One student.
+    """One student on the roster.
 
     Attributes:
-        number: as text, with its zeros; "" if the list has none.
-        row: the whole line, {column: text}.
+        name: The student's name.
+        number: The student number as text, which preserves leading zeros, or "" if the roster has none.
+        row: The complete roster row as ``{column: text}``.
     """
 
     name: str
@@ -41,84 +51,105 @@ class Entry:
     row: dict[str, str]
 
 
-def roster(file: str | Path) -> list[Entry]:
-    """Everybody in a list: a table (CSV) with a column for names or numbers, or one name a line.
+def read_roster(file: str | Path) -> list[Entry]:
+    """Read a roster: either a CSV table with a name or number column, or a list with one name per line.
 
-    Raises: `ArgumentError` that says why a file cannot be used.
+    Raises:
+        ArgumentError: If the file cannot be read or parsed, or contains no students.
     """
-    text = text_of(Path(file))
+    text = read_text(Path(file))
     try:
-        tables = [list(csv.reader(io.StringIO(text, newline=None), delimiter=mark)) for mark in ",;\t"]
+        candidates = [list(csv.reader(io.StringIO(text, newline=None), delimiter=delimiter)) for delimiter in ",;\t"]
     except csv.Error as error:
-        raise ArgumentError(f"{str(file)!r} cannot be read as a table: {error}") from None
-    table = max((_from_header(rows) for rows in tables), key=lambda rows: len(rows[0]) if rows else 0)
-    found = _students(table) if table else _plain(file, text)
-    if not found:
-        raise ArgumentError(f"there is no student in {str(file)!r}")
-    return found
+        raise ArgumentError(f"The roster {str(file)!r} cannot be parsed ({error}). Save it as CSV.") from None
+
+    # The correct delimiter is the one that splits the header into the most columns.
+    table = max(map(_skip_to_header, candidates), key=lambda rows: len(rows[0]) if rows else 0)
+    entries = _parse_table(table) if table else _parse_name_list(file, text)
+    if not entries:
+        raise ArgumentError(f"The roster {str(file)!r} contains no students. Add one line per student.")
+    return entries
 
 
-def _from_header(rows: Sequence[list[str]]) -> list[list[str]]:
-    """The rows from the one that names the columns on; none if no row does."""
-    full = [row for row in rows if any(cell.strip() for cell in row)]
-    for k, row in enumerate(full[:ABOVE]):
-        if {_column(cell) for cell in row} & KNOWN:
-            return full[k:]
+def _skip_to_header(rows: Sequence[list[str]]) -> list[list[str]]:
+    """Return a roster's non-empty rows starting at the header, or an empty list if it has no header."""
+    non_empty = [row for row in rows if any(cell.strip() for cell in row)]
+    for index, row in enumerate(non_empty[:HEADER_SEARCH_ROWS]):
+        if {_normalize_column(cell) for cell in row} & KNOWN_COLUMNS:
+            return non_empty[index:]
     return []
 
 
-def _students(table: list[list[str]]) -> list[Entry]:
+def _parse_table(table: list[list[str]]) -> list[Entry]:
+    """Convert a table with a header to roster entries, dropping duplicates and Canvas's placeholder rows."""
     header = [cell.strip() for cell in table[0]]
-    found: list[Entry] = []
-    canvas = {"student", "id"} <= {_column(cell) for cell in header}
+    is_canvas = {"student", "id"} <= {_normalize_column(cell) for cell in header}
+
+    entries: list[Entry] = []
     for cells in table[1:]:
-        if len(header) == 1:  # "Müller, Jörg" without quotation marks
+        if len(header) == 1:  # Rejoin an unquoted "Müller, Jörg".
             cells = [",".join(cells)]
-        row = dict(zip(header, cells))
-        by_column = {_column(column): _plain_text(cell) for column, cell in row.items()}
-        number = next((by_column[column] for column in NUMBERS if by_column.get(column)), "")
-        if by_column.get("identifier"):  # Moodle's "Participant 4711"
-            number = re.sub(r"^\D+(?=\d+$)", "", number)
-        name = next((by_column[column] for column in NAMES if by_column.get(column)), "")
-        parts = [next((by_column[column] for column in part if by_column.get(column)), "") for part in PARTS]
-        name = name or ", ".join(filter(None, parts)) or by_column.get("identifier", "") or number
-        if canvas and name in ("Points Possible", "Student, Test"):
+        entry = _parse_row(dict(zip(header, cells)))
+        if is_canvas and entry.name in ("Points Possible", "Student, Test"):
             continue
-        entry = Entry(name, number, row)
-        if name and not any(number and (name, number) == (one.name, one.number) for one in found):
-            found.append(entry)
-    return found
+        if entry.number and any(other.name == entry.name and other.number == entry.number for other in entries):
+            continue
+        if entry.name:
+            entries.append(entry)
+    return entries
 
 
-def _plain(file: str | Path, text: str) -> list[Entry]:
-    """One name a line; "Müller, Jörg" is one."""
-    names = [_plain_text(line) for line in text.splitlines() if line.strip()]
-    for name in names:
-        if re.search(r"[;\t]|,.*[,@\d]", name):
-            raise ArgumentError(
-                f"{str(file)!r} is a table in which no column is called 'name'; its first line is {names[0]!r}. "
-                "Name the columns there: 'name', and 'number' if you have numbers"
-            )
+def _parse_row(row: dict[str, str]) -> Entry:
+    """Extract a student's name and number from one roster row."""
+    values = {_normalize_column(column): _unquote(cell) for column, cell in row.items()}
+
+    def pick(columns: Sequence[str]) -> str:
+        return next((values[column] for column in columns if values.get(column)), "")
+
+    number = pick(NUMBER_COLUMNS)
+    identifier = values.get("identifier", "")
+    if identifier:  # Moodle writes "Participant 4711".
+        number = re.sub(r"^\D+(?=\d+$)", "", number)
+
+    joined_name = ", ".join(filter(None, [pick(LAST_NAME_COLUMNS), pick(FIRST_NAME_COLUMNS)]))
+    return Entry(pick(NAME_COLUMNS) or joined_name or identifier or number, number, row)
+
+
+def _parse_name_list(file: str | Path, text: str) -> list[Entry]:
+    """Parse a roster with one name per line. A name may contain a comma, as in "Müller, Jörg"."""
+    names = [_unquote(line) for line in text.splitlines() if line.strip()]
+    if any(re.search(r"[;\t]|,.*[,@\d]", name) for name in names):
+        raise ArgumentError(
+            f"The roster {str(file)!r} has no 'name' column; its first line is {names[0]!r}. "
+            "Add a header with the columns 'name' and, optionally, 'number'."
+        )
     return [Entry(name, "", {"name": name}) for name in names]
 
 
-def _column(cell: str) -> str:
+def _normalize_column(cell: str) -> str:
     return cell.strip().casefold()
 
 
-def _plain_text(cell: str) -> str:
-    """What a cell says; ="0042" keeps a spreadsheet from making a number of it."""
+def _unquote(cell: str) -> str:
+    """Strip the quotes from a cell, including the ``="0042"`` form that preserves leading zeros in spreadsheets."""
     return re.sub(r'^=?"(.*)"$', r"\1", cell.strip()).strip()
 
 
-def folder_names(students: Sequence[Entry]) -> list[str]:
-    """A folder's name for each student: one that Windows allows, too, and that nobody else has."""
-    names, taken = [], set()
+def make_folder_names(students: Sequence[Entry]) -> list[str]:
+    """Return a unique folder name for each student that is also valid on Windows."""
+    names = []
+    taken: set[str] = set()
     for student in students:
-        told = unicodedata.normalize("NFC", f"{student.name} {student.number}")
-        plain = FORBIDDEN.sub("_", told)[:LONGEST].strip(" .") or "student"
-        plain = f"_{plain}" if RESERVED.fullmatch(plain) else plain
-        name = next(one for k in count(1) if (one := f"{plain} ({k})" if k > 1 else plain).casefold() not in taken)
+        label = unicodedata.normalize("NFC", f"{student.name} {student.number}")
+        base = WINDOWS_FORBIDDEN.sub("_", label)[:MAX_FOLDER_NAME_LENGTH].strip(" .") or "student"
+        if WINDOWS_RESERVED.fullmatch(base):
+            base = f"_{base}"
+
+        name = base
+        suffix = 2
+        while name.casefold() in taken:
+            name = f"{base} ({suffix})"
+            suffix += 1
         names.append(name)
         taken.add(name.casefold())
     return names

@@ -1,6 +1,7 @@
-"""A place of its own for each notebook that is graded: what it installs, writes or leaves running ends with it.
+"""A temporary environment per graded notebook, removed together with the notebook's files, packages and processes.
 
-This keeps students' work apart.  It does not keep anybody out of the machine: for that, grade in a container.
+The sandbox keeps submissions from affecting each other. It is not a security boundary: to protect the machine, grade
+in a container.
 """
 
 from __future__ import annotations
@@ -20,17 +21,17 @@ from pathlib import Path
 import matplotlib
 import psutil
 
-MARK = "MINILAYUP_GRADES"  # in the environment of all that a notebook starts
+TAG_VARIABLE = "MINILAYUP_GRADES"  # The environment variable that identifies a sandbox's processes.
 
 
 @dataclass(frozen=True)
 class Sandbox:
-    """A folder that will be removed.
+    """The temporary folders and environment variables for grading one notebook.
 
     Attributes:
-        folder: for the grader's own files.
-        work: where the notebook runs, with copies of what was handed in beside it.
-        environment: of its kernel. Home, temporary files and installed packages lie in the folder.
+        folder: The root folder, which also holds the grader's files.
+        work: The notebook's working directory, with copies of the files submitted with it.
+        environment: The kernel's environment. It redirects the home folder, temporary files and pip into ``folder``.
     """
 
     folder: Path
@@ -38,65 +39,73 @@ class Sandbox:
     environment: dict[str, str]
 
 
-def end(mark: str) -> None:
-    """End every process that a notebook has started, also those that have left its session.
+def kill_processes(tag: str) -> None:
+    """Kill all processes started in a sandbox, including those that moved to a new session.
 
     Args:
-        mark: of the sandbox, or the beginning of it: `mine` for all that this process grades.
+        tag: A sandbox's tag, or a prefix of it. `get_tag_prefix` selects all sandboxes of this process.
     """
     for process in psutil.process_iter():
         with suppress(psutil.Error):
-            if process.environ().get(MARK, "").startswith(mark):
+            if process.environ().get(TAG_VARIABLE, "").startswith(tag):
                 process.kill()
 
 
-def mine() -> str:
-    """What the marks of all sandboxes of this process begin with."""
+def get_tag_prefix() -> str:
+    """Return the prefix shared by the tags of all sandboxes that this process creates."""
     return f"{os.getpid()}-"
 
 
 @contextmanager
-def sandbox(beside: Path | None = None) -> Iterator[Sandbox]:
-    """A `Sandbox`, removed in the end with all that was started in it.
+def create_sandbox(source_folder: Path | None = None) -> Iterator[Sandbox]:
+    """Create a `Sandbox`. On exit, kill its processes and delete its files.
 
     Args:
-        beside: folder whose files the notebook may read; they are copied.
+        source_folder: A folder whose files are copied into the working directory.
     """
     with tempfile.TemporaryDirectory(prefix="graded-", ignore_cleanup_errors=True) as name:
         folder = Path(name)
-        home, temporary, work, packages = (folder / part for part in ("home", "tmp", "work", "packages"))
+        home = folder / "home"
+        temporary = folder / "tmp"
+        work = folder / "work"
+        venv = folder / "packages"
+
         temporary.mkdir()
-        shutil.copytree(matplotlib.get_cachedir(), home / "matplotlib")  # to list all fonts anew takes seconds
-        if beside is None:
+        shutil.copytree(matplotlib.get_cachedir(), home / "matplotlib")  # Rebuilding the font cache takes seconds.
+        if source_folder is None:
             work.mkdir()
         else:
-            shutil.copytree(beside, work, symlinks=True)
+            shutil.copytree(source_folder, work, symlinks=True)
+
+        python_path = [str(_create_venv(venv))]
+        if inherited := os.environ.get("PYTHONPATH"):
+            python_path.append(inherited)
+
         environment = {
             **os.environ,
-            MARK: f"{mine()}{uuid.uuid4().hex}",
+            TAG_VARIABLE: f"{get_tag_prefix()}{uuid.uuid4().hex}",
             "HOME": str(home),
             "TMPDIR": str(temporary),
             "MPLCONFIGDIR": str(home / "matplotlib"),
-            "PIP_PYTHON": str(packages / "bin" / "python"),  # whom pip installs for, whoever calls it
-            "PYTHONPATH": os.pathsep.join([str(_installed(packages)), *filter(None, [os.environ.get("PYTHONPATH")])]),
+            "PIP_PYTHON": str(venv / "bin" / "python"),  # pip installs into the venv, however it is invoked.
+            "PYTHONPATH": os.pathsep.join(python_path),
             "MINILAYUP_FAST": "1",
-            "OMP_NUM_THREADS": "1",  # several notebooks run at once
+            "OMP_NUM_THREADS": "1",  # Several notebooks run in parallel.
         }
-        environment.pop("MINILAYUP_KEY", None)  # the instructor's secret
-        place = Sandbox(folder, work, environment)
+        environment.pop("MINILAYUP_KEY", None)  # Keep the instructor's secret out of the kernel's environment.
         try:
-            yield place
+            yield Sandbox(folder, work, environment)
         finally:
-            end(environment[MARK])
+            kill_processes(environment[TAG_VARIABLE])
 
 
-def _installed(packages: Path) -> Path:
-    """Where pip puts what a notebook installs: a virtual environment over the grader's own.
+def _create_venv(path: Path) -> Path:
+    """Create a virtual environment on top of the grader's and return its site-packages folder.
 
-    pip takes the grader's packages for installed there, and cannot remove them, since they lie outside.
+    pip sees the grader's packages as installed, but cannot remove them because they are outside the new environment.
     """
-    subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(packages)], check=True)
-    folder = next(packages.glob("lib/*/site-packages"))
-    lines = [f"import site; site.addsitedir({path!r})\n" for path in site.getsitepackages()]
-    (folder / "grader.pth").write_text("".join(lines), encoding="utf-8")
-    return folder
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(path)], check=True)
+    site_packages = next(path.glob("lib/*/site-packages"))
+    lines = [f"import site; site.addsitedir({folder!r})\n" for folder in site.getsitepackages()]
+    (site_packages / "grader.pth").write_text("".join(lines), encoding="utf-8")
+    return site_packages

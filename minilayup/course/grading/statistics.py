@@ -1,8 +1,7 @@
-"""A class at a glance, as a page without names: how many points there were, and which misconceptions how often."""
+"""The anonymous class statistics page: the distribution of points and the most common misconceptions."""
 
 from __future__ import annotations
 
-import html
 import re
 import textwrap
 from collections import Counter
@@ -12,16 +11,23 @@ from dataclasses import dataclass
 import matplotlib
 
 from ...experiments.race.report import STYLE
-from ...runtime.results import plotting as picture
+from ...runtime.results import plotting
 from ...runtime.results.table import Table
-from .records import Marks, counted
+from .records import StudentRecord, count_max_points
 
-MOST = 12  # misconceptions in the picture; the table has all
+MAX_PLOTTED_HINTS = 12  # The table lists all hints.
 
 
 @dataclass(frozen=True)
 class Misconception:
-    """A hint that a check has given: how many students of those who tried, and to whom it was said first."""
+    """A mistake in an exercise, identified by the hint that the check gives for it.
+
+    Attributes:
+        exercise: The exercise ID.
+        hint: The hint, as worded for the first student who received it.
+        students: The number of students who received the hint.
+        tried: The number of students who attempted the exercise.
+    """
 
     exercise: str
     hint: str
@@ -29,67 +35,80 @@ class Misconception:
     tried: int
 
 
-def misconceptions(marks: Iterable[Marks]) -> list[Misconception]:
-    """The most frequent first.  A check has a hint for each misconception that it can tell apart."""
-    tried: Counter[str] = Counter()
-    found: Counter[tuple[str, str]] = Counter()
-    first: dict[tuple[str, str], str] = {}
-    for one in marks:
-        for book in one.best.values():
-            for id, said in book.verdicts.items():
-                tried[id] += said.tried
-                if said.tried and not said.passed:
-                    hint = said.hint or said.yours
-                    alike = id, re.sub(r"\d+([.,]\d+)*", "…", hint)  # one's own numbers make no other misconception
-                    found[alike] += 1
-                    first.setdefault(alike, hint)
-    return [Misconception(alike[0], first[alike], count, tried[alike[0]]) for alike, count in found.most_common()]
+def count_misconceptions(records: Iterable[StudentRecord]) -> list[Misconception]:
+    """Group wrong answers by hint, most frequent first. Checks give one hint per misconception that they detect."""
+    attempts: Counter[str] = Counter()
+    groups: dict[tuple[str, str], list[str]] = {}
+    for record in records:
+        for notebook in record.best.values():
+            for id, verdict in notebook.verdicts.items():
+                attempts[id] += verdict.tried
+                if verdict.tried and not verdict.passed:
+                    hint = verdict.hint or verdict.yours
+                    # Hints that differ only in a student's numbers describe the same misconception.
+                    template = re.sub(r"\d+([.,]\d+)*", "…", hint)
+                    groups.setdefault((id, template), []).append(hint)
+
+    misconceptions = [
+        Misconception(exercise=id, hint=hints[0], students=len(hints), tried=attempts[id])
+        for (id, _), hints in groups.items()
+    ]
+    return sorted(misconceptions, key=lambda item: item.students, reverse=True)
 
 
-def page(marks: Sequence[Marks], lessons: Sequence[str]) -> str:
-    """The statistics as one HTML page."""
-    wrong = misconceptions(marks)
-    rows = [[one.exercise, f"{one.students} of {one.tried}", one.hint] for one in wrong]
-    table = Table("Which hint was given how often", ["exercise", "students", "hint"], rows)
-    parts = ["<h1>The class at a glance</h1>", f"<figure>{_points(marks, lessons)}</figure>"]
-    if wrong:
-        parts += [f"<figure>{_hints(wrong[:MOST])}</figure>", f'<div class="wide">{table._repr_html_()}</div>']
-    look = STYLE + "td:last-child, th:last-child { white-space: normal; text-align: left; }"
-    head = f'<meta charset="utf-8"><title>{html.escape("The class at a glance")}</title><style>{look}</style>'
+def render_page(records: Sequence[StudentRecord], lessons: Sequence[str]) -> str:
+    """Render the class statistics as a standalone HTML page."""
+    parts = ["<h1>Class statistics</h1>", f"<figure>{_plot_points(records, lessons)}</figure>"]
+    if misconceptions := count_misconceptions(records):
+        rows = [[item.exercise, f"{item.students} of {item.tried}", item.hint] for item in misconceptions]
+        table = Table("Hints by frequency", ["exercise", "students", "hint"], rows)
+        parts.append(f"<figure>{_plot_hints(misconceptions[:MAX_PLOTTED_HINTS])}</figure>")
+        parts.append(f'<div class="wide">{table._repr_html_()}</div>')
+
+    style = STYLE + "td:last-child, th:last-child { white-space: normal; text-align: left; }"
+    head = f'<meta charset="utf-8"><title>Class statistics</title><style>{style}</style>'
     return f'<!doctype html><html lang="en"><head>{head}</head><body>{"".join(parts)}</body></html>\n'
 
 
-def _points(marks: Sequence[Marks], lessons: Sequence[str]) -> str:
-    """A bar for each number of points."""
-    most = sum(len(counted(lesson)) for lesson in lessons)
-    had = Counter(one.points(lessons) for one in marks)
-    with picture.DRAWING, matplotlib.rc_context(picture.STYLE):
-        figure = picture.canvas(7.2, 2.4)
+def _plot_points(records: Sequence[StudentRecord], lessons: Sequence[str]) -> str:
+    """Return an SVG histogram of the students' total points."""
+    title = "Number of students by total points"
+    max_points = count_max_points(lessons)
+    totals = range(max_points + 1)
+    counts = Counter(record.points(lessons) for record in records)
+
+    with plotting.DRAW_LOCK, matplotlib.rc_context(plotting.STYLE):
+        figure = plotting.canvas(7.2, 2.4)
         axes = figure.subplots()
-        bars = axes.bar(range(most + 1), [had[k] for k in range(most + 1)], color=picture.COLOURS[0])
-        axes.bar_label(bars, [str(had[k] or "") for k in range(most + 1)])
-        axes.margins(y=0.2)  # room for the label of the highest bar
+        bars = axes.bar(totals, [counts[total] for total in totals], color=plotting.COLORS[0])
+        axes.bar_label(bars, [str(counts[total] or "") for total in totals])
+        axes.margins(y=0.2)  # Leave space for the label of the tallest bar.
         axes.spines["left"].set_visible(False)
-        axes.set(title="Students by their points", xlabel=f"points, of {most}", xticks=range(most + 1), yticks=[])
+        axes.set(title=title, xlabel=f"points (out of {max_points})", xticks=totals, yticks=[])
         figure.set_layout_engine("constrained")
-    said = ", ".join(f"{had[k]} with {k}" for k in range(most + 1) if had[k])
-    return picture.render(figure, f"Students by their points: {said}", "points")
+
+    description = ", ".join(f"{counts[total]} scored {total}" for total in totals if counts[total])
+    return plotting.render(figure, f"{title}: {description}", "points")
 
 
-def _hints(wrong: Sequence[Misconception]) -> str:
-    """A bar for each hint, under its words."""
-    labels = [f"{one.exercise}  " + textwrap.shorten(one.hint, 84, placeholder=" …") for one in wrong]
-    with picture.DRAWING, matplotlib.rc_context(picture.STYLE):
-        figure = picture.canvas(7.2, 0.6 + 0.46 * len(wrong))
+def _plot_hints(misconceptions: Sequence[Misconception]) -> str:
+    """Return an SVG bar chart of the number of students who received each hint."""
+    title = "Number of students who received each hint"
+    labels = [f"{item.exercise}  " + textwrap.shorten(item.hint, 84, placeholder=" …") for item in misconceptions]
+    counts = [item.students for item in misconceptions]
+
+    with plotting.DRAW_LOCK, matplotlib.rc_context(plotting.STYLE):
+        figure = plotting.canvas(7.2, 0.6 + 0.46 * len(counts))
         axes = figure.subplots()
-        bars = axes.barh(range(len(wrong)), [one.students for one in wrong], color=picture.COLOURS[1], height=0.3)
+        bars = axes.barh(range(len(counts)), counts, color=plotting.COLORS[1], height=0.3)
         axes.bar_label(bars, padding=3)
-        for k, label in enumerate(labels):
-            axes.annotate(label, (0, k - 0.24), va="bottom")
+        for index, label in enumerate(labels):
+            axes.annotate(label, (0, index - 0.24), va="bottom")
         for side in ("left", "bottom"):
             axes.spines[side].set_visible(False)
-        axes.set(title="Hints, and how many students they were given to", xticks=[], yticks=[])
-        axes.set_ylim(len(wrong) - 0.7, -0.9)
+        axes.set(title=title, xticks=[], yticks=[])
+        axes.set_ylim(len(counts) - 0.7, -0.9)
         figure.set_layout_engine("constrained")
-    said = "; ".join(f"{label}: {one.students}" for label, one in zip(labels, wrong))
-    return picture.render(figure, f"Hints, and how many students they were given to. {said}", "hints")
+
+    description = "; ".join(f"{label}: {count}" for label, count in zip(labels, counts))
+    return plotting.render(figure, f"{title}. {description}", "hints")

@@ -1,4 +1,4 @@
-"""Who has handed in what: a folder as one keeps it oneself, or as Canvas and Moodle pack it."""
+"""Discovery of student submissions in a plain folder or in a Canvas or Moodle download."""
 
 from __future__ import annotations
 
@@ -12,25 +12,27 @@ from pathlib import Path
 
 from ...errors import ArgumentError
 from ..lesson import LESSONS
-from .notebook import LARGEST, Notebook, Unreadable, read
+from .notebook import MAX_NOTEBOOK_BYTES, Notebook, Unreadable, read_notebook
+from .records import NO_SUBMISSION_NOTE
 
-CANVAS = re.compile(r"(?P<name>[^_]+)_(?:LATE_)?(?P<id>\d+)_\d+_.+")
-MOODLE = re.compile(r"(?P<name>.+?)_(?P<id>\d+)_assignsubmission_[a-z]+_?.*")
-LESSON = re.compile("|".join(rf"{number}_{name}" for number, name in LESSONS.items()), re.IGNORECASE)
-UNPACKED = 5 * 10**9  # bytes
-DEEPEST = 2  # archives in each other; one may hold itself
-LITTER = ("__MACOSX", ".DS_Store", "Thumbs.db", "desktop.ini")
+CANVAS_NAME = re.compile(r"(?P<name>[^_]+)_(?:LATE_)?(?P<id>\d+)_\d+_.+")
+MOODLE_NAME = re.compile(r"(?P<name>.+?)_(?P<id>\d+)_assignsubmission_[a-z]+_?.*")
+LESSON_NAME = re.compile("|".join(rf"{number}_{name}" for number, name in LESSONS.items()), re.IGNORECASE)
+MAX_UNPACKED_BYTES = 5 * 10**9
+MAX_ARCHIVE_DEPTH = 2  # A zip archive can contain itself.
+SYSTEM_FILES = ("__MACOSX", ".DS_Store", "Thumbs.db", "desktop.ini")
 
 
 @dataclass
-class Student:
-    """One student's work.
+class Submission:
+    """The files submitted by one student.
 
     Attributes:
-        student: as the folder or the file names them; two of one name differ in their numbers.
-        name, number: what the learning platform tells; the name is `student` and the number "" if there is none.
+        student: The identifier taken from the folder or file name. The number in it distinguishes namesakes.
+        name: The name according to the learning platform, or ``student`` without a platform.
+        number: The learning platform's ID for the student, or "".
         platform: "canvas", "moodle" or "".
-        paths: files and folders.
+        paths: The submitted files and folders.
     """
 
     student: str
@@ -40,92 +42,101 @@ class Student:
     paths: list[Path] = field(default_factory=list)
 
 
-def students(folder: Path) -> list[Student]:
-    """Everybody who has something in a folder, be it an empty folder.
+def find_submissions(folder: Path) -> list[Submission]:
+    """Group the contents of a folder by student. An empty subfolder also counts as a submission.
 
-    A folder that holds a lesson's notebook by its own name is one student's.
+    For a file named after a lesson, such as 04_hogwild.ipynb, the name of ``folder`` identifies the student.
     """
-    found: dict[tuple[str, str], Student] = {}
+    submissions: dict[tuple[str, str], Submission] = {}
     for path in sorted(folder.iterdir()):
-        if path.name.startswith(".") or path.name in LITTER:
+        if path.name.startswith(".") or path.name in SYSTEM_FILES:
             continue
-        its_own = path.is_file() and LESSON.match(path.name)
-        one = _who(folder.resolve() if its_own else path)
-        found.setdefault((one.name, one.number), one).paths.append(path)
-    if not found:
-        raise ArgumentError(f"there is nothing in {str(folder)!r}: it needs a folder, or a notebook, for each student")
-    return list(found.values())
+        has_lesson_name = path.is_file() and LESSON_NAME.match(path.name)
+        submission = _identify_student(folder.resolve() if has_lesson_name else path)
+        submissions.setdefault((submission.name, submission.number), submission).paths.append(path)
+
+    if not submissions:
+        raise ArgumentError(f"{str(folder)!r} contains no submissions. Add one folder or notebook per student.")
+    return list(submissions.values())
 
 
-def _who(path: Path) -> Student:
-    """Whom a folder or a file names."""
-    if said := MOODLE.fullmatch(path.name):
-        folder = path.name if path.is_dir() else f"{said['name']}_{said['id']}_assignsubmission_file_"
-        return Student(folder, said["name"], said["id"], "moodle")
-    if not path.is_dir() and (said := CANVAS.fullmatch(path.name)):
-        return Student(f"{said['name']}_{said['id']}", said["name"], said["id"], "canvas")
+def _identify_student(path: Path) -> Submission:
+    """Return an empty submission for the student that a file or folder is named after."""
+    if match := MOODLE_NAME.fullmatch(path.name):
+        folder = path.name if path.is_dir() else f"{match['name']}_{match['id']}_assignsubmission_file_"
+        return Submission(folder, name=match["name"], number=match["id"], platform="moodle")
+    if not path.is_dir() and (match := CANVAS_NAME.fullmatch(path.name)):
+        return Submission(f"{match['name']}_{match['id']}", name=match["name"], number=match["id"], platform="canvas")
     name = path.name if path.is_dir() else path.name.split(".")[0]
-    return Student(name, name)
+    return Submission(name, name=name)
 
 
 @contextmanager
-def opened(student: Student) -> Iterator[tuple[list[Notebook], list[str]]]:
-    """A student's notebooks, and notes on what else was there.  Archives are unpacked beside, not where they lie."""
+def open_submission(submission: Submission) -> Iterator[tuple[list[Notebook], list[str]]]:
+    """Yield a submission's notebooks and notes on unusable files. Archives are unpacked into a temporary folder."""
     with tempfile.TemporaryDirectory(prefix="received-") as scratch:
         notes: list[str] = []
-        found = [file for path in student.paths for file in _files(path, Path(scratch), notes)]
-        kept = [file for file in found if ".ipynb_checkpoints" not in file.parts] or found
+        files = [file for path in submission.paths for file in _list_files(path, Path(scratch), notes)]
+        # Jupyter's backup copies count only if nothing else was submitted.
+        files = [file for file in files if ".ipynb_checkpoints" not in file.parts] or files
+
         notebooks = []
-        for file in filter(_may_be_notebook, kept):
+        for file in filter(_is_notebook_like, files):
             try:
-                notebooks.append(read(file))
+                notebooks.append(read_notebook(file))
             except Unreadable as error:
                 notes.append(f"{file.name} cannot be graded: {error}")
-        if not found and not notes:
-            notes.append("nothing was handed in")
+
+        if not files and not notes:
+            notes.append(NO_SUBMISSION_NOTE)
         elif not notebooks and not notes:
-            names = ", ".join(file.name for file in kept[:5])
-            notes.append(f"{names}: this is no notebook. Hand in the file that ends in .ipynb")
+            names = ", ".join(file.name for file in files[:5])
+            notes.append(f"the submission ({names}) contains no notebook. Submit the .ipynb file")
         yield notebooks, notes
 
 
-def _may_be_notebook(file: Path) -> bool:
-    """By its name, or because it begins as a notebook does: some programs add .txt, or name it .json."""
+def _is_notebook_like(file: Path) -> bool:
+    """Return whether a file looks like a notebook by name or content. Some programs save them as .txt or .json."""
     if ".ipynb" in file.name.lower():
         return True
-    with open(file, "rb") as opened:
-        begins = opened.read(1000).lstrip(b"\xef\xbb\xbf \r\n").startswith(b"{")
-    return begins and file.stat().st_size <= LARGEST and b'"cells"' in file.read_bytes()
+    with open(file, "rb") as stream:
+        is_json_object = stream.read(1000).lstrip(b"\xef\xbb\xbf \r\n").startswith(b"{")
+    return is_json_object and file.stat().st_size <= MAX_NOTEBOOK_BYTES and b'"cells"' in file.read_bytes()
 
 
-def _files(path: Path, scratch: Path, notes: list[str], deep: int = 0) -> list[Path]:
-    """All files in a folder, or in an archive, but what systems leave behind."""
-    if path.is_symlink() or path.name in LITTER or path.name.startswith("._"):
+def _list_files(path: Path, scratch: Path, notes: list[str], depth: int = 0) -> list[Path]:
+    """List the files in a folder or zip archive recursively, skipping symbolic links and operating system metadata.
+
+    Archives are unpacked into ``scratch``, and failures are appended to ``notes``.
+    """
+    if path.is_symlink() or path.name in SYSTEM_FILES or path.name.startswith("._"):
         return []
     if path.is_dir():
-        return [file for inside in sorted(path.iterdir()) for file in _files(inside, scratch, notes, deep)]
+        return [file for child in sorted(path.iterdir()) for file in _list_files(child, scratch, notes, depth)]
     if path.suffix.lower() != ".zip":
         return [path]
+
     try:
-        if deep == DEEPEST:
-            raise Unreadable("it is an archive in an archive in an archive")
-        return _files(unpack(path, scratch), scratch, notes, deep + 1)
+        if depth == MAX_ARCHIVE_DEPTH:
+            raise Unreadable(f"archives are nested more than {MAX_ARCHIVE_DEPTH} levels deep")
+        return _list_files(unpack(path, scratch), scratch, notes, depth + 1)
     except Unreadable as error:
         notes.append(f"{path.name} cannot be unpacked: {error}")
         return []
 
 
 def unpack(archive: Path, scratch: Path) -> Path:
-    """Unpack a zip archive into a folder of its own in ``scratch``.
+    """Unpack a zip archive into a new subfolder of ``scratch`` and return that subfolder.
 
-    Raises: `Unreadable` if it is damaged, locked by a password, or larger than a class's notebooks can be.
+    Raises:
+        Unreadable: If the archive is corrupt, password-protected or too large.
     """
-    where = Path(tempfile.mkdtemp(dir=scratch))
+    destination = Path(tempfile.mkdtemp(dir=scratch))
     try:
-        with zipfile.ZipFile(archive) as opened:
-            if sum(one.file_size for one in opened.infolist()) > UNPACKED:
-                raise Unreadable(f"it holds more than {UNPACKED // 10**9} GB")
-            opened.extractall(where)  # never outside of that folder, whatever the names in it
+        with zipfile.ZipFile(archive) as zip_file:
+            if sum(member.file_size for member in zip_file.infolist()) > MAX_UNPACKED_BYTES:
+                raise Unreadable(f"the archive expands to more than {MAX_UNPACKED_BYTES // 10**9} GB")
+            zip_file.extractall(destination)  # zipfile sanitizes member names, so none escapes the folder.
     except (zipfile.BadZipFile, RuntimeError, NotImplementedError, OSError, EOFError) as error:
         raise Unreadable(str(error)) from None
-    return where
+    return destination

@@ -1,4 +1,4 @@
-"""What becomes of the book of grades: files to open, to import, and for each student to read."""
+"""Grade tables and their CSV and Excel writers. The first row of each table is its header."""
 
 from __future__ import annotations
 
@@ -11,87 +11,89 @@ from pathlib import Path
 import xlsxwriter
 
 from ..lesson import LESSONS
-from .records import Marks, counted
+from .records import StudentRecord, count_max_points, list_graded_exercises
 
-LONGEST = 32_767  # letters that a cell of a spreadsheet can hold
+MAX_CELL_LENGTH = 32_767  # The spreadsheet format's limit, in characters.
+
 Cell = str | int
 Rows = list[list[Cell]]
 
 
-def points(marks: Iterable[Marks], lessons: Sequence[str]) -> Rows:
-    """One line a student, below a heading: name, number, points, out of how many, each lesson, remarks."""
-    most = sum(len(counted(lesson)) for lesson in lessons)
+def tabulate_points(records: Iterable[StudentRecord], lessons: Sequence[str]) -> Rows:
+    """Build a table with one row per student: total points, points per lesson and remarks."""
+    max_points = count_max_points(lessons)
     rows: Rows = [["name", "number", "points", "out of", *lessons, "remarks"]]
-    for one in marks:
-        each = [one.points([lesson]) for lesson in lessons]
-        rows.append([one.name, one.number, sum(each), most, *each, "; ".join(one.remarks)])
+    for record in records:
+        points = [record.points([lesson]) for lesson in lessons]
+        rows.append([record.name, record.number, sum(points), max_points, *points, "; ".join(record.remarks)])
     return rows
 
 
-def details(marks: Iterable[Marks]) -> Rows:
-    """One line for each exercise of each student, below a heading."""
+def tabulate_exercises(records: Iterable[StudentRecord]) -> Rows:
+    """Build a table of verdicts with one row per student and exercise."""
     rows: Rows = [["student", "name", "exercise", "counts", "passed", "tried", "yours", "notes", "file", "hint"]]
-    for one in marks:
-        notes = "; ".join(one.remarks)
-        for lesson, book in one.best.items():
-            for id, said in book.verdicts.items():
-                marked = [int(id in counted(lesson)), int(said.passed), int(said.tried)]
-                rows.append(
-                    [one.student, one.name, id, *marked, said.yours, notes, book.file, "" if said.passed else said.hint]
-                )
-        if not one.best:
-            rows.append([one.student, one.name, "", 0, 0, 0, "", notes, "", ""])
+    for record in records:
+        notes = "; ".join(record.remarks)
+        for lesson, notebook in record.best.items():
+            for id, verdict in notebook.verdicts.items():
+                flags = [int(id in list_graded_exercises(lesson)), int(verdict.passed), int(verdict.tried)]
+                hint = "" if verdict.passed else verdict.hint
+                rows.append([record.student, record.name, id, *flags, verdict.yours, notes, notebook.file, hint])
+        if not record.best:
+            rows.append([record.student, record.name, "", 0, 0, 0, "", notes, "", ""])
     return rows
 
 
-def canvas(marks: Iterable[Marks], lessons: Sequence[str]) -> Rows:
-    """The columns that Canvas's gradebook imports; an assignment for each lesson."""
+def tabulate_canvas(records: Iterable[StudentRecord], lessons: Sequence[str]) -> Rows:
+    """Build the table for Canvas's grade import, with one assignment column per lesson."""
     titles: list[Cell] = [f"minilayup {lesson} {LESSONS[lesson]}" for lesson in lessons]
     rows: Rows = [
         ["Student", "ID", "Section", *titles],
-        ["Points Possible", "", "", *(len(counted(n)) for n in lessons)],
+        ["Points Possible", "", "", *(count_max_points([lesson]) for lesson in lessons)],
     ]
-    for one in marks:
-        each = [one.best[lesson].points if lesson in one.best else "" for lesson in lessons]
-        rows.append([one.name, one.number, "", *each])
+    for record in records:
+        points = [record.best[lesson].points if lesson in record.best else "" for lesson in lessons]
+        rows.append([record.name, record.number, "", *points])
     return rows
 
 
-def moodle(marks: Iterable[Marks], lessons: Sequence[str]) -> Rows:
-    """The columns that an assignment's grading worksheet in Moodle has to have, in English."""
+def tabulate_moodle(records: Iterable[StudentRecord], lessons: Sequence[str]) -> Rows:
+    """Build a Moodle grading worksheet with the required columns, named in English."""
     rows: Rows = [["Identifier", "Full name", "Grade", "Last modified (grade)"]]
-    for one in marks:
-        grade = one.points(lessons) if one.best else ""  # which Moodle leaves out
-        rows.append([f"Participant {one.number}", one.name, grade, "-"])
+    for record in records:
+        grade = record.points(lessons) if record.best else ""  # Moodle skips empty grades.
+        rows.append([f"Participant {record.number}", record.name, grade, "-"])
     return rows
 
 
 def write_csv(path: Path, rows: Rows) -> None:
-    """For programs: plain text, which a spreadsheet would take for numbers and formulas."""
-    with whole(path) as part, open(part, "w", newline="", encoding="utf-8") as file:
+    """Write a CSV file for other programs. A spreadsheet application may misread its text as numbers or formulas."""
+    with replace_atomically(path) as temporary, open(temporary, "w", newline="", encoding="utf-8") as file:
         csv.writer(file).writerows(rows)
 
 
 def write_spreadsheet(path: Path, sheets: dict[str, Rows]) -> None:
-    """For people: each text stays the text it is, be it 0042 or =1+1."""
-    with whole(path) as part, xlsxwriter.Workbook(part) as book:
-        bold = book.add_format({"bold": True})
+    """Write an Excel workbook in which strings such as "0042" and "=1+1" remain text."""
+    with replace_atomically(path) as temporary, xlsxwriter.Workbook(temporary) as workbook:
+        bold = workbook.add_format({"bold": True})
         for name, rows in sheets.items():
-            sheet = book.add_worksheet(name)
+            sheet = workbook.add_worksheet(name)
             sheet.freeze_panes(1, 1)
-            for r, row in enumerate(rows):
-                for c, cell in enumerate(row):
+            for row, cells in enumerate(rows):
+                for column, cell in enumerate(cells):
                     if isinstance(cell, int):
-                        sheet.write_number(r, c, cell)
+                        sheet.write_number(row, column, cell)
                     else:
-                        sheet.write_string(r, c, cell[:LONGEST], bold if r == 0 else None)
-            for c, column in enumerate(zip(*rows)):
-                sheet.set_column(c, c, min(60, 2 + max(len(str(cell)) for cell in column)))
+                        sheet.write_string(row, column, cell[:MAX_CELL_LENGTH], bold if row == 0 else None)
+
+            for column, values in enumerate(zip(*rows)):
+                width = 2 + max(len(str(value)) for value in values)
+                sheet.set_column(column, column, min(60, width))
 
 
 @contextmanager
-def whole(path: Path) -> Iterator[Path]:
-    """A file beside ``path`` that takes its place when it is complete, so that a stop leaves the old one."""
-    part = path.with_name(f"{path.name}.part")
-    yield part
-    os.replace(part, path)
+def replace_atomically(path: Path) -> Iterator[Path]:
+    """Yield a temporary path and move it to ``path`` on success, so that an interruption leaves the old file intact."""
+    temporary = path.with_name(f"{path.name}.part")
+    yield temporary
+    os.replace(temporary, path)

@@ -1,6 +1,6 @@
-"""The course as static pages: the lessons to read, their living figures to play with, and no kernel.
+"""Conversion of the lesson notebooks to a static website whose browser figures work without a kernel.
 
-A page needs nothing but the folder it lies in, so the site works from a disk and at any address.
+Pages load only files from the site's folder, so the site works from a local disk and under any URL.
 """
 
 from __future__ import annotations
@@ -12,36 +12,47 @@ import posixpath
 import re
 import shutil
 from collections.abc import Callable, Iterator, Sequence
-from importlib import import_module
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
+from typing import NamedTuple
 from urllib.parse import quote, unquote, urlsplit
 
 from markdown_it.token import Token
 
 from ...errors import ArgumentError
+from .. import figures
 from ..bundled import shipped_notebooks
 from ..figures import Figure, Living
 from ..notebook import source
-from .markdown import Link, code, prose, words
-from .outputs import Output, run, shown
-from .templates import MADE, Lesson, chart, front, page
+from .markdown import LinkResolver, extract_text, render_code, render_markdown
+from .outputs import Output, render_outputs, run_notebook
+from .templates import GENERATOR_TAG, LessonPage, render_chart, render_index, render_lesson
 
-PICTURES = [".svg", ".png", ".jpg", ".jpeg", ".gif", ".webp"]
-CHECKS = re.compile(r"\s*check\(")
-COST = re.compile(r"<p>([^<]{0,9}\d+ minutes[^;<]*)[^<]*</p>")  # how long the lesson takes; then what its machine needs
-STILL = re.compile(r"^!\[[^\]]*\]\([^)]*\)$", re.MULTILINE)
-LIVING = re.compile(r"minilayup-[0-9a-f]{32}")  # a figure's own name, another one each time
-LISTED = re.compile(r"^\|[^|]*\]\(([^|)]+\.ipynb)\)[^|]*\|([^|]+)\|", re.MULTILINE)  # a row of README.md
-SENTENCES = re.compile(r"(?<=[.?!])\s+")
-SET_UP = "<details><summary>In the notebook the lesson begins with this cell</summary>\n{}</details>\n"
-FIRST = "<details><summary>Your guess first; then see what it prints</summary>\n{}</details>\n"
-ONLY_CODE = """<p class="aside">On this page you see the code. The notebook also shows what it prints and draws:
-<a href="index.html#notebooks">how to open it</a>.</p>
+IMAGE_SUFFIXES = [".svg", ".png", ".jpg", ".jpeg", ".gif", ".webp"]
+CHECK_CALL = re.compile(r"\s*check\(")
+# Captures a lesson's duration without the hardware requirements that follow it.
+DURATION = re.compile(r"<p>([^<]{0,9}\d+ minutes[^;<]*)[^<]*</p>")
+PREVIEW_IMAGE = re.compile(r"^!\[[^\]]*\]\([^)]*\)$", re.MULTILINE)
+RANDOM_FIGURE_ID = re.compile(r"minilayup-[0-9a-f]{32}")
+README_ROW = re.compile(r"^\|[^|]*\]\(([^|)]+\.ipynb)\)[^|]*\|([^|]+)\|", re.MULTILINE)
+SENTENCE_BREAK = re.compile(r"(?<=[.?!])\s+")
+
+COLLAPSED_SETUP = "<details><summary>The notebook’s setup cell</summary>\n{}</details>\n"
+COLLAPSED_OUTPUT = "<details><summary>Make a prediction, then show the output</summary>\n{}</details>\n"
+NO_OUTPUT_NOTICE = """<p class="aside">This page shows only the code. To see its output and plots,
+<a href="index.html#notebooks">open the notebook</a>.</p>
 """
-EXERCISES = """<p class="aside">In the notebook a check answers you in words:
-<a href="index.html#notebooks">how to open it</a>.</p>
+EXERCISE_NOTICE = """<p class="aside">To check your answers and get feedback,
+<a href="index.html#notebooks">open the notebook</a>.</p>
 """
+
+
+class _Cell(NamedTuple):
+    """A notebook cell's type, such as "code" or "markdown", and its source text."""
+
+    type: str
+    text: str
 
 
 def build(
@@ -50,194 +61,240 @@ def build(
     home: str = "",
     begins: Callable[[Path], None] | None = None,
 ) -> list[Path]:
-    """Write the site into a folder; returns its pages, the list of lessons first.
+    """Build the course website and return the paths of its pages, starting with the index.
 
     Args:
-        folder: an earlier site in it is replaced; files that somebody has put beside that one stay.
-        notebooks: default the course's own.
-        home: address of the repository, to which links to its other files lead; without it they are plain text.
-        begins: if given, each notebook is run, and the pages show what its cells put out; told of each before it runs.
+        folder: The output folder. A previous site in it is replaced, and files added to that site are kept.
+        notebooks: The folder of notebooks to publish. Defaults to the course notebooks.
+        home: The repository URL, for links to files outside the site. Without it, those links become plain text.
+        begins: Called with each notebook's path before it runs. If None, nothing runs and pages show no cell output.
 
-    Raises: `ArgumentError` if something else is in the folder, or for a notebook that cannot be shown or run; nothing
-        has been written then.
+    Raises:
+        ArgumentError: If the folder is neither empty nor a previous site, or a notebook cannot be rendered or run.
+            Nothing is written in these cases.
     """
-    where = shipped_notebooks() if notebooks is None else notebooks
-    files = sorted(where.glob("*.ipynb"))
+    if notebooks is None:
+        notebooks = shipped_notebooks()
+    files = sorted(notebooks.glob("*.ipynb"))
     if not files:
-        raise ArgumentError(f"there is no notebook (*.ipynb) in {str(where)!r}")
-    earlier = _earlier(folder)
-    lessons = [_lesson(file, home.rstrip("/"), begins) for file in files]
-    asked = _questions(where / "README.md")
+        raise ArgumentError(f"{str(notebooks)!r} contains no notebooks. Choose a folder with .ipynb files.")
+    previous_pages = _find_previous_pages(folder)
+
+    lessons = [_convert_notebook(file, home.rstrip("/"), on_run=begins) for file in files]
+    questions = _read_questions(notebooks / "README.md")
     for file, lesson in zip(files, lessons):
-        lesson.about = asked.get(file.name, lesson.about)
-    pages = {"index.html": front(lessons, home)}
-    for before, lesson, after in zip([None, *lessons], lessons, [*lessons[1:], None]):
-        pages[lesson.file] = page(lesson, before, after)
+        lesson.description = questions.get(file.name, lesson.description)
+
+    pages = {"index.html": render_index(lessons, home)}
+    assets = {"site.css": Path(__file__).with_name("site.css")}
+    for previous, lesson, following in zip([None, *lessons], lessons, [*lessons[1:], None]):
+        pages[lesson.file] = render_lesson(lesson, previous, following)
+        assets.update(lesson.images)
+
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for name, text in pages.items():
             (folder / name).write_text(text, encoding="utf-8")
-        for old in earlier - {folder / name for name in pages}:
-            old.unlink()
-        copies = {name: file for lesson in lessons for name, file in lesson.pictures.items()}
-        for name, file in {**copies, "site.css": Path(__file__).with_name("site.css")}.items():
+        for obsolete in previous_pages - {folder / name for name in pages}:
+            obsolete.unlink()
+        for name, file in assets.items():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(file, folder / name)
     except OSError as error:
-        raise ArgumentError(f"folder={str(folder)!r} cannot be written to ({error.strerror}): choose another") from None
+        raise ArgumentError(
+            f"folder={str(folder)!r} cannot be written to ({error.strerror}). Choose another folder."
+        ) from None
     return [folder / name for name in pages]
 
 
-def _earlier(folder: Path) -> set[Path]:
-    """The pages of an earlier site in the folder; refuses one that holds something else."""
+def _find_previous_pages(folder: Path) -> set[Path]:
+    """Return the pages that an earlier build left in the folder, and reject a folder that holds something else."""
     if not folder.exists():
         return set()
     if not folder.is_dir():
-        raise ArgumentError(f"folder={str(folder)!r} is a file: choose another name")
-    pages = {path for path in folder.glob("*.html") if MADE in path.read_text(encoding="utf-8", errors="replace")}
+        raise ArgumentError(f"folder={str(folder)!r} is a file. Choose another name.")
+
+    pages = {path for path in folder.glob("*.html") if GENERATOR_TAG in path.read_text("utf-8", errors="replace")}
     if any(folder.iterdir()) and folder / "index.html" not in pages:
-        raise ArgumentError(f"folder={str(folder)!r} is not empty, and holds no earlier site: choose another")
+        raise ArgumentError(f"folder={str(folder)!r} is not empty and is not a previous site. Choose another folder.")
     return pages
 
 
-def _questions(table: Path) -> dict[str, str]:
-    """The question of each notebook, by its file's name, where the folder has a table of them."""
-    text = table.read_text(encoding="utf-8", errors="replace") if table.is_file() else ""
-    return {unquote(name): question.strip() for name, question in LISTED.findall(text)}
+def _read_questions(readme: Path) -> dict[str, str]:
+    """Map notebook file names to their lead questions, using the lesson table in the README if there is one."""
+    text = readme.read_text(encoding="utf-8", errors="replace") if readme.is_file() else ""
+    return {unquote(name): question.strip() for name, question in README_ROW.findall(text)}
 
 
-def _lesson(file: Path, home: str, begins: Callable[[Path], None] | None) -> Lesson:
-    """A notebook, read as a lesson."""
+def _convert_notebook(file: Path, home: str, on_run: Callable[[Path], None] | None) -> LessonPage:
+    """Convert a notebook to a lesson page, running it first if ``on_run`` is given."""
     try:
-        cells = json.loads(file.read_text(encoding="utf-8"))["cells"]
-        texts = [(cell["cell_type"], source(cell)) for cell in cells]
+        raw_cells = json.loads(file.read_text(encoding="utf-8"))["cells"]
+        cells = [_Cell(cell["cell_type"], source(cell)) for cell in raw_cells]
     except (OSError, ValueError, KeyError, TypeError) as error:
-        raise ArgumentError(f"{str(file)!r} is no notebook that Jupyter 4 or later has written: {error!r}") from None
-    lesson = Lesson(f"{file.stem}.html")
+        raise ArgumentError(
+            f"{str(file)!r} is not a valid notebook ({error!r}). Save it with Jupyter 4 or later."
+        ) from None
+
     outputs = None
-    if begins is not None:
-        begins(file)
+    if on_run is not None:
+        on_run(file)
         try:
-            outputs = run(file, cells)
+            outputs = run_notebook(file, raw_cells)
         except ArgumentError as error:
-            raise ArgumentError(f"{str(file)!r} cannot be run: {error}") from None
+            raise ArgumentError(f"{str(file)!r} cannot be run. {error}") from None
+
+    lesson = LessonPage(f"{file.stem}.html")
+    resolve = partial(_resolve_link, file=file, home=home, images=lesson.images)
     try:
-        lesson.body = "".join(_cells(lesson, texts, outputs, lambda target: _link(target, file, home, lesson.pictures)))
-    except Exception as error:  # whatever a figure's arguments or an odd text lead to, its reader must know where it is
-        raise ArgumentError(f"{str(file)!r} cannot be shown: {error}") from error
+        lesson.body = "".join(_render_cells(lesson, cells, outputs, resolve))
+    except Exception as error:  # Figure arguments and unusual text can raise anything, so name the notebook.
+        raise ArgumentError(f"{str(file)!r} cannot be rendered: {error}") from error
     return lesson
 
 
-def _cells(
-    lesson: Lesson, cells: list[tuple[str, str]], outputs: list[list[Output]] | None, link: Link
+def _render_cells(
+    lesson: LessonPage, cells: list[_Cell], outputs: list[list[Output]] | None, resolve: LinkResolver
 ) -> Iterator[str]:
-    """The lesson's cells as HTML; on the way the lesson gets its name and its question."""
-    made = [_figure(text) if kind == "code" else None for kind, text in cells]
-    first = next(filter(None, made), None)
-    still, opening, explained, warned = "", "", False, outputs is not None
-    if not cells or cells[0][0] != "markdown":
-        yield _name(lesson, [])
-    for k, (kind, text) in enumerate(cells):
-        figure = made[k]
-        if kind == "markdown":
-            if k == 0 and first and (found := STILL.search(text)):  # the picture waits for its figure
-                still = prose(found[0], link)[0] if isinstance(first, Figure) else ""
-                text = text.replace(found[0], "")
-            written, tokens = prose(text, link)
-            if k == 0:
-                written = _name(lesson, tokens) + COST.sub(r'<p class="cost">\1</p>', written)
-            if opening and any(made[:k]) and not text.lstrip().startswith("<details"):
-                yield opening  # what opens the notebook stands between nobody and the figure
-                opening = ""
-            yield written
-        elif kind != "code" or not text.strip():
+    """Yield the HTML for a notebook's cells, and set the page's title and description from the first cell."""
+    cell_figures = [_create_figure(cell.text) if cell.type == "code" else None for cell in cells]
+    first_figure = next(filter(None, cell_figures), None)
+    preview = ""
+    deferred_setup = ""  # The setup cell moves below the first figure, so that readers reach the figure sooner.
+    needs_exercise_notice = True
+    needs_output_notice = outputs is None
+
+    if not cells or cells[0].type != "markdown":
+        yield _set_metadata(lesson, [])
+
+    for index, (cell, figure) in enumerate(zip(cells, cell_figures)):
+        text = cell.text
+        is_after_figure = any(cell_figures[:index])
+
+        if cell.type == "markdown":
+            # The preview image moves into the first chart. A browser figure makes it redundant.
+            if index == 0 and first_figure and (image := PREVIEW_IMAGE.search(text)):
+                if isinstance(first_figure, Figure):
+                    preview, _ = render_markdown(image[0], resolve)
+                text = text.replace(image[0], "")
+
+            markup, tokens = render_markdown(text, resolve)
+            if index == 0:
+                markup = _set_metadata(lesson, tokens) + DURATION.sub(r'<p class="cost">\1</p>', markup)
+            if deferred_setup and is_after_figure and not text.lstrip().startswith("<details"):
+                yield deferred_setup
+                deferred_setup = ""
+            yield markup
+        elif cell.type != "code" or not text.strip():
             continue
         elif isinstance(figure, Living):
-            yield LIVING.sub(f"figure-{k}", figure.page()) + "\n"
+            yield RANDOM_FIGURE_ID.sub(f"figure-{index}", figure.page()) + "\n"  # Keeps builds reproducible.
         elif figure is not None:
-            yield chart(figure, still)
-            still = ""
-        elif k == 1 and first:
-            opening = SET_UP.format(code(text))
-        elif not CHECKS.match(text):
-            if not warned and _speaks(text):
-                warned = True
-                yield ONLY_CODE
-            yield code(text)
-            if outputs and (put_out := shown(outputs[k], link)):
-                yield FIRST.format(put_out) if any(made[k:]) and not any(made[:k]) else put_out
-        elif not explained:
-            explained = True
-            yield EXERCISES
-    yield opening
+            yield render_chart(figure, preview)
+            preview = ""
+        elif index == 1 and first_figure:
+            deferred_setup = COLLAPSED_SETUP.format(render_code(text))
+        elif CHECK_CALL.match(text):
+            if needs_exercise_notice:
+                needs_exercise_notice = False
+                yield EXERCISE_NOTICE
+        else:
+            if needs_output_notice and _has_output(text):
+                needs_output_notice = False
+                yield NO_OUTPUT_NOTICE
+            yield render_code(text)
+            if outputs and (markup := render_outputs(outputs[index], resolve)):
+                # Output above the first figure could give away the answer to its question.
+                yield COLLAPSED_OUTPUT.format(markup) if first_figure and not is_after_figure else markup
+
+    yield deferred_setup
 
 
-def _name(lesson: Lesson, tokens: Sequence[Token]) -> str:
-    """Give the lesson its title and its question; returns a heading if its text has none."""
-    blocks = [(opens.type, words(inside)) for opens, inside in pairwise(tokens) if inside.type == "inline"]
-    titles = [text for kind, text in blocks if kind == "heading_open"]
-    told = " ".join(text for kind, text in blocks if kind == "paragraph_open")
-    lesson.title = titles[0] if titles else Path(lesson.file).stem.replace("_", " ")
-    sentences = SENTENCES.split(told.strip())
-    asks = [one.endswith("?") for one in sentences]
-    last = len(asks) - 1 - asks[::-1].index(True) if any(asks) else 0
-    begin = max((k for k in range(last) if not asks[k]), default=0)  # what the last question is about
-    lesson.about = " ".join(sentences[begin : last + 1])
-    return "" if titles else f"<h1>{html.escape(lesson.title)}</h1>\n"
+def _set_metadata(lesson: LessonPage, tokens: Sequence[Token]) -> str:
+    """Set a page's title and description from Markdown tokens, and return a fallback heading if they have none."""
+    blocks = [
+        (opening.type, extract_text(content)) for opening, content in pairwise(tokens) if content.type == "inline"
+    ]
+    headings = [text for block_type, text in blocks if block_type == "heading_open"]
+    paragraphs = [text for block_type, text in blocks if block_type == "paragraph_open"]
+
+    lesson.title = headings[0] if headings else Path(lesson.file).stem.replace("_", " ")
+    lesson.description = _extract_question(" ".join(paragraphs))
+    return "" if headings else f"<h1>{html.escape(lesson.title)}</h1>\n"
 
 
-def _speaks(text: str) -> bool:
-    """Whether code puts something out, as far as one can see: it prints, or ends with something to show."""
+def _extract_question(text: str) -> str:
+    """Return a text's last questions with the sentence that introduces them, or else its first sentence."""
+    sentences = SENTENCE_BREAK.split(text.strip())
+    questions = {index for index, sentence in enumerate(sentences) if sentence.endswith("?")}
+    last = max(questions, default=0)
+    first = max(set(range(last)) - questions, default=0)
+    return " ".join(sentences[first : last + 1])
+
+
+def _has_output(code: str) -> bool:
+    """Return whether a cell appears to produce output: it calls ``print`` or ends with an expression."""
     try:
-        body = ast.parse(text).body
-    except (SyntaxError, ValueError):  # a line for IPython
+        tree = ast.parse(code)
+    except (SyntaxError, ValueError):  # An IPython magic command.
         return True
-    calls = [node.func for node in ast.walk(ast.Module(body, [])) if isinstance(node, ast.Call)]
-    return bool(body) and (isinstance(body[-1], ast.Expr) or any(ast.unparse(call) == "print" for call in calls))
+    if tree.body and isinstance(tree.body[-1], ast.Expr):
+        return True
+    return any(isinstance(node, ast.Call) and ast.unparse(node.func) == "print" for node in ast.walk(tree))
 
 
-def _figure(text: str) -> Living | Figure | None:
-    """The figure that a cell ends with, if the cell says all that it is made from."""
+def _create_figure(code: str) -> Living | Figure | None:
+    """Create the figure that a cell displays, or return None unless it displays one with only literal arguments."""
     try:
-        *before, last = ast.parse(text).body
-    except (SyntaxError, ValueError):  # such as a line for IPython; or nothing at all
+        *statements, last = ast.parse(code).body
+    except (SyntaxError, ValueError):  # An IPython magic command or an empty cell.
         return None
-    shown = last.value if isinstance(last, ast.Expr) else None
-    if isinstance(shown, ast.Name):  # lab = figures.StalenessLab(), then lab
-        given = {ast.unparse(one.targets[0]): one.value for one in before if isinstance(one, ast.Assign)}
-        shown = given.get(shown.id)
-    if not isinstance(shown, ast.Call):
+
+    expression = last.value if isinstance(last, ast.Expr) else None
+    if isinstance(expression, ast.Name):  # For example, `lab = figures.StalenessLab()` followed by `lab`.
+        variables = {ast.unparse(node.targets[0]): node.value for node in statements if isinstance(node, ast.Assign)}
+        expression = variables.get(expression.id)
+    if not isinstance(expression, ast.Call):
         return None
-    room, _, name = ast.unparse(shown.func).partition(".")
-    kind = getattr(import_module("..figures", __package__), name, None) if room == "figures" else None
-    if not (isinstance(kind, type) and issubclass(kind, (Living, Figure))):
+
+    module, _, name = ast.unparse(expression.func).partition(".")
+    figure_class = getattr(figures, name, None) if module == "figures" else None
+    if not (isinstance(figure_class, type) and issubclass(figure_class, (Living, Figure))):
         return None
+
     try:
-        values = [ast.literal_eval(value) for value in shown.args]
-        named = {str(keyword.arg): ast.literal_eval(keyword.value) for keyword in shown.keywords}
-    except ValueError:  # made from what only the kernel knows
+        args = [ast.literal_eval(value) for value in expression.args]
+        kwargs = {str(keyword.arg): ast.literal_eval(keyword.value) for keyword in expression.keywords}
+    except ValueError:  # An argument exists only in a running kernel.
         return None
-    made: Living | Figure = kind(*values, **named)
-    return made
+    figure: Living | Figure = figure_class(*args, **kwargs)
+    return figure
 
 
-def _link(target: str, file: Path, home: str, pictures: dict[str, Path]) -> str | None:
-    """Where a notebook's link or picture leads to on the site; None: nowhere."""
-    parts = urlsplit(target)
-    if parts.scheme or parts.netloc or not parts.path:
+def _resolve_link(target: str, file: Path, home: str, images: dict[str, Path]) -> str | None:
+    """Return the URL on the site for a link or image in the notebook ``file``, or None if there is none.
+
+    Local images are added to ``images``, so that the build copies them.
+    """
+    url = urlsplit(target)
+    if url.scheme or url.netloc or not url.path:
         return target
-    name = posixpath.normpath(unquote(parts.path))
-    end = f"#{parts.fragment}" if parts.fragment else ""
-    beside = file.parent / name
+
+    name = posixpath.normpath(unquote(url.path))
+    fragment = f"#{url.fragment}" if url.fragment else ""
+    local = file.parent / name
     if not name.startswith(("..", "/")):
-        if name.endswith(".ipynb") and beside.parent == file.parent and beside.is_file():
-            return quote(beside.stem) + ".html" + end
+        if name.endswith(".ipynb") and local.parent == file.parent and local.is_file():
+            return quote(local.stem) + ".html" + fragment
         if name == "README.md":
             return "index.html"
-        if beside.suffix.lower() in PICTURES:
-            if not beside.is_file():
-                raise ArgumentError(f"its picture {target!r} is not there")
-            pictures[name] = beside
+        if local.suffix.lower() in IMAGE_SUFFIXES:
+            if not local.is_file():
+                raise ArgumentError(f"The image {target!r} does not exist. Add the file or correct the link.")
+            images[name] = local
             return quote(name)
+
     path = posixpath.normpath(f"notebooks/{name}")
-    return f"{home}/blob/HEAD/{quote(path)}{end}" if home and not path.startswith(("..", "/")) else None
+    if not home or path.startswith(("..", "/")):
+        return None
+    return f"{home}/blob/HEAD/{quote(path)}{fragment}"

@@ -1,4 +1,4 @@
-"""What a notebook's cells print and display, run in a kernel and shown on a page that has none."""
+"""Execution of notebooks and rendering of their cell outputs as static HTML."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from pathlib import Path
 from typing import Any
 
 from ...errors import ArgumentError
-from ..notebook import begins, source
-from .markdown import Link, displayed, prose
+from ..notebook import first_line, source
+from .markdown import LinkResolver, render_markdown, sanitize_html
 
-Output = Mapping[str, Any]  # as the notebook's format has it
+Output = Mapping[str, Any]  # One cell output in nbformat's schema.
 
-PICTURES = ["image/png", "image/jpeg", "image/gif", "image/webp"]
-COLOURS = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")  # a terminal's
-ELSEWHERE = '<p class="aside">In the notebook a figure stands here.</p>\n'
-QUIET = ["--log-level=ERROR"]  # or each kernel begins with a warning about how it is connected
+IMAGE_TYPES = ["image/png", "image/jpeg", "image/gif", "image/webp"]
+ANSI_ESCAPE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
+FIGURE_PLACEHOLDER = '<p class="aside">The notebook shows an interactive figure here.</p>\n'
 
 
-def run(file: Path, cells: Sequence[dict[str, Any]]) -> list[list[Output]]:
-    """Run a notebook from top to bottom, in its folder; returns what each of its cells has put out.
+def run_notebook(file: Path, cells: Sequence[dict[str, Any]]) -> list[list[Output]]:
+    """Run a notebook's cells in the folder of ``file`` and return the outputs of each cell.
 
-    Raises: `ArgumentError` if there is nothing to run it with, or for the first cell that fails.
+    Raises:
+        ArgumentError: If Jupyter or its Python kernel is not installed, or a cell fails.
     """
     try:
         from jupyter_client.kernelspec import NoSuchKernel
@@ -31,73 +31,84 @@ def run(file: Path, cells: Sequence[dict[str, Any]]) -> list[list[Output]]:
         from nbclient.exceptions import CellExecutionError, DeadKernelError
         from nbformat import NotebookNode
     except ImportError as error:
-        raise ArgumentError(f"{error.name} is missing, which runs notebooks: pip install jupyterlab") from None
-    node: Any = NotebookNode  # which has no types
-    book = node(metadata=node(), cells=[])
+        raise ArgumentError(f"The package {error.name} is missing. Run: pip install jupyterlab") from None
+
+    make_node: Any = NotebookNode  # NotebookNode has no type annotations.
+    notebook = make_node(metadata=make_node(), cells=[])
     for cell in cells:
-        kept = node(cell.get("metadata", {}))  # a cell may be marked as one that fails on purpose
-        kind = cell["cell_type"]
-        book.cells.append(node(cell_type=kind, source=source(cell), metadata=kept, outputs=[]))
+        metadata = make_node(cell.get("metadata", {}))  # A tag in it can mark a cell that is expected to fail.
+        notebook.cells.append(
+            make_node(cell_type=cell["cell_type"], source=source(cell), metadata=metadata, outputs=[])
+        )
+
     client = NotebookClient(
-        book, timeout=None, kernel_name="python3", resources={"metadata": {"path": str(file.parent)}},
-        extra_arguments=list(QUIET),
-    )  # fmt: skip
-    at = 0
+        notebook,
+        timeout=None,
+        kernel_name="python3",
+        resources={"metadata": {"path": str(file.parent)}},
+        extra_arguments=["--log-level=ERROR"],  # Suppresses each kernel's startup warning about its connection.
+    )
+    index = 0
     try:
         with client.setup_kernel():
-            for at, cell in enumerate(book.cells):
-                client.execute_cell(cell, at)
+            for index, cell in enumerate(notebook.cells):
+                client.execute_cell(cell, index)
     except NoSuchKernel:
-        raise ArgumentError("Jupyter has no kernel for Python: pip install ipykernel") from None
+        raise ArgumentError("Jupyter has no Python kernel. Run: pip install ipykernel") from None
     except (CellExecutionError, DeadKernelError) as error:
-        cause = f"{error.ename}: {error.evalue}" if isinstance(error, CellExecutionError) else "its kernel has died"
-        first = begins(book.cells[at].source)
-        raise ArgumentError(f"its cell {at + 1}, which begins with {first!r}, fails: {cause}") from None
-    return [cell.outputs for cell in book.cells]
+        cause = f"{error.ename}: {error.evalue}" if isinstance(error, CellExecutionError) else "the kernel died"
+        line = first_line(notebook.cells[index].source)
+        raise ArgumentError(f"Notebook cell {index + 1}, starting with {line!r}, failed: {cause}") from None
+    return [cell.outputs for cell in notebook.cells]
 
 
-def shown(outputs: Sequence[Output], link: Link) -> str:
-    """Outputs as HTML, without what a cell says on the way (progress and warnings), and without scripts."""
-    parts: list[str] = []
-    printed = ""
+def render_outputs(outputs: Sequence[Output], resolve: LinkResolver) -> str:
+    """Render a cell's outputs as HTML, omitting scripts and stderr (progress and warnings)."""
+    parts = []
+    stdout = ""
     for output in outputs:
-        kind = output["output_type"]
-        if kind == "stream":
-            printed += output["text"] if output["name"] == "stdout" else ""
+        if output["output_type"] == "stream":
+            if output["name"] == "stdout":
+                stdout += output["text"]
             continue
-        parts += [_text(printed), _error(output) if kind == "error" else _display(output["data"], link)]
-        printed = ""
-    found = "".join([*parts, _text(printed)])
-    return f'<div class="output">{found}</div>\n' if found else ""
+
+        parts.append(_render_text(stdout))
+        stdout = ""
+        if output["output_type"] == "error":  # An error that the notebook demonstrates on purpose.
+            parts.append(_render_text(f"{output['ename']}: {output['evalue']}"))
+        else:
+            parts.append(_render_mime_bundle(output["data"], resolve))
+    parts.append(_render_text(stdout))
+
+    markup = "".join(parts)
+    return f'<div class="output">{markup}</div>\n' if markup else ""
 
 
-def _text(printed: str) -> str:
-    """What a terminal would show at the end: a line that was written over is gone."""
-    lines = [line.rstrip("\r").rpartition("\r")[2] for line in COLOURS.sub("", printed).split("\n")]
+def _render_text(printed: str) -> str:
+    """Render terminal output as HTML, without ANSI escapes and without text overwritten after a carriage return."""
+    lines = [line.rstrip("\r").split("\r")[-1] for line in ANSI_ESCAPE.sub("", printed).split("\n")]
     text = "\n".join(lines).rstrip()
     return f"<pre>{html.escape(text)}</pre>\n" if text else ""
 
 
-def _error(output: Output) -> str:
-    """An error that the notebook shows on purpose."""
-    return _text(f"{output['ename']}: {output['evalue']}")
-
-
-def _display(data: Mapping[str, Any], link: Link) -> str:
-    """The form of a displayed object that JupyterLab would choose, if it lives without a kernel."""
+def _render_mime_bundle(data: Mapping[str, Any], resolve: LinkResolver) -> str:
+    """Render the representation of a displayed object that JupyterLab prefers, unless it is interactive."""
     if "application/javascript" in data:
         return ""
-    written = data.get("text/html", "")
-    if "application/vnd.jupyter.widget-view+json" in data or "<script" in written.lower():
-        return ELSEWHERE
-    if written:
-        return displayed(written, link)
+    markup = data.get("text/html", "")
+    if "application/vnd.jupyter.widget-view+json" in data or "<script" in markup.lower():
+        return FIGURE_PLACEHOLDER
+
+    if markup:
+        return sanitize_html(markup, resolve)
     if "text/markdown" in data:
-        return prose(data["text/markdown"], link)[0]
+        rendered, _ = render_markdown(data["text/markdown"], resolve)
+        return rendered
     if "image/svg+xml" in data:
-        return displayed(data["image/svg+xml"], link)
-    for kind in PICTURES:
-        if kind in data:
-            name = html.escape(data.get("text/plain", ""))
-            return f'<p><img src="data:{kind};base64,{html.escape("".join(data[kind].split()))}" alt="{name}"></p>\n'
-    return _text(data.get("text/plain", ""))
+        return sanitize_html(data["image/svg+xml"], resolve)
+    for mime_type in IMAGE_TYPES:
+        if mime_type in data:
+            alt = html.escape(data.get("text/plain", ""))
+            encoded = html.escape("".join(data[mime_type].split()))
+            return f'<p><img src="data:{mime_type};base64,{encoded}" alt="{alt}"></p>\n'
+    return _render_text(data.get("text/plain", ""))

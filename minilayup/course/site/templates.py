@@ -1,4 +1,4 @@
-"""What stands around a lesson on the site: the page, the list of lessons, and a chart's question with its answer."""
+"""HTML templates for lesson pages, the lesson index and static charts."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ..figures import Figure
-from ..figures.browser import plain
+from ..figures.browser import to_classic_script
 from ..figures.controls import Number
-from .markdown import together
+from .markdown import protect_units
 
-MADE = '<meta name="generator" content="minilayup">'  # in each page, so that a later site knows an earlier one
+GENERATOR_TAG = '<meta name="generator" content="minilayup">'  # Identifies pages that a rebuild may replace.
 
-ICON = (  # a dot
+ICON = (  # A blue dot.
     "data:image/svg+xml,<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 2 2'>"
     "<circle cx='1' cy='1' r='1' fill='%230072B2'/></svg>"
 )
@@ -25,49 +25,51 @@ PAGE = """<!doctype html>
 <meta charset="utf-8">
 <meta name="viewport" content="width=device-width, initial-scale=1">
 <title>{title}</title>
-<meta name="description" content="{about}">
-{made}
+<meta name="description" content="{description}">
+{generator}
 <link rel="stylesheet" href="site.css">
 <link rel="icon" href="{icon}">
 </head>
 <body>
-<a class="skip" href="#main">Skip to the text</a>
-{before}<main id="main" tabindex="-1">
+<a class="skip" href="#main">Skip to content</a>
+{header}<main id="main" tabindex="-1">
 {body}
 </main>
-{after}</body>
+{footer}</body>
 </html>
 """
 
-FRONT = """<h1>Many workers train one network. One of them is slow.</h1>
-<p>Must the others wait for it? And what happens if they don’t? In each lesson you bet on the answer first. Then you see
-what happens.</p>
+INDEX = """<h1>Many workers train one network. One of them is slow.</h1>
+<p>Must the others wait for this straggler? What happens if they don’t? In each lesson, you make a prediction and then
+test it.</p>
 <ol class="lessons">
 {lessons}
 </ol>
-<h2 id="notebooks">Train for yourself</h2>
-<p>Each lesson is also a notebook. There you train real networks, and a check answers you in words when you have
-tried an exercise. {get}, and type <code>make lab</code> in it. The first time takes minutes: PyTorch is large.</p>
+<h2 id="notebooks">Run the notebooks</h2>
+<p>Each lesson is also a notebook in which you train real networks and get feedback on the exercises.
+{download}, and run <code>make lab</code> in its folder. The first start takes a few minutes to install PyTorch.</p>
 """
 
-BET = (
-    f"<script>\n{plain('meaning')}"
+PREDICTION_SCRIPT = (
+    f"<script>\n{to_classic_script('meaning')}"
     + """
 for (const chart of document.querySelectorAll(".chart")) {
-  const form = chart.querySelector("form"), fold = chart.querySelector("details"), bet = form.elements.bet;
-  const worded = () => bet.value + form.dataset.unit;
-  const follow = () => { if (form.elements.shown) form.elements.shown.value = worded(); };
+  const form = chart.querySelector("form");
+  const details = chart.querySelector("details");
+  const prediction = form.elements.bet;
+  const formatPrediction = () => prediction.value + form.dataset.unit;
+  const updateLabel = () => { if (form.elements.shown) form.elements.shown.value = formatPrediction(); };
   form.hidden = false;
-  form.addEventListener("input", follow);
+  form.addEventListener("input", updateLabel);
   form.addEventListener("submit", (event) => {
     event.preventDefault();
-    chart.querySelector(".bet").textContent = `Your bet was ${worded()}. `;
-    fold.open = true;
+    chart.querySelector(".bet").textContent = `Your bet was ${formatPrediction()}. `;
+    details.open = true;
   });
-  fold.addEventListener("toggle", () => { // the text beside the figure opens with it
-    if (fold.open) openMeaning(chart);
+  details.addEventListener("toggle", () => { // Expand the lesson's explanation together with the answer.
+    if (details.open) openMeaning(chart);
   });
-  follow();
+  updateLabel();
 }
 </script>
 """
@@ -75,83 +77,110 @@ for (const chart of document.querySelectorAll(".chart")) {
 
 
 @dataclass
-class Lesson:
-    """A notebook as a page.
+class LessonPage:
+    """The web page for one lesson notebook.
 
-    about: its question, or how it begins.  pictures: the files that it shows, by the names that the page has for them.
+    Attributes:
+        file: The page's file name.
+        title: The lesson's title.
+        description: The lesson's lead question or first sentence.
+        body: The rendered cells as HTML.
+        images: The source file of each image, by its relative path on the site.
     """
 
     file: str
     title: str = ""
-    about: str = ""
+    description: str = ""
     body: str = ""
-    pictures: dict[str, Path] = field(default_factory=dict)
+    images: dict[str, Path] = field(default_factory=dict)
 
 
-def page(lesson: Lesson, before: Lesson | None, after: Lesson | None) -> str:
-    """A lesson's page, with the ways to its neighbours."""
-    ways = [("prev", "Before", before), ("next", "Next", after)]
-    links = "".join(
-        f'<a rel="{rel}" href="{_safe(one.file)}"><small>{word}</small> {_safe(one.title)}</a>\n'
-        for rel, word, one in ways
-        if one is not None
-    )
+def render_lesson(lesson: LessonPage, previous: LessonPage | None, following: LessonPage | None) -> str:
+    """Render a complete lesson page with links to the previous and next lessons."""
+    links = _render_link(previous, "prev", "Previous") + _render_link(following, "next", "Next")
+    body = lesson.body
+    if 'class="chart"' in body:
+        body += PREDICTION_SCRIPT
+
     return PAGE.format(
         icon=ICON,
-        title=_safe(f"{lesson.title} · minilayup"),
-        about=_safe(lesson.about),
-        made=MADE,
-        before='<header><a href="index.html">All lessons</a></header>\n',
-        body=lesson.body + BET * ('class="chart"' in lesson.body),
-        after=f'<footer><nav aria-label="Lessons">\n{links}</nav></footer>\n',
+        title=_escape(f"{lesson.title} · minilayup"),
+        description=_escape(lesson.description),
+        generator=GENERATOR_TAG,
+        header='<header><a href="index.html">All lessons</a></header>\n',
+        body=body,
+        footer=f'<footer><nav aria-label="Lessons">\n{links}</nav></footer>\n',
     )
 
 
-def front(lessons: Sequence[Lesson], home: str) -> str:
-    """The first page: the lessons, each with its question."""
-    rows = "\n".join(
-        f'<li><a href="{_safe(one.file)}"><b>{_safe(one.title)}</b> <span>{_safe(one.about)}</span></a></li>'
-        for one in lessons
+def render_index(lessons: Sequence[LessonPage], home: str) -> str:
+    """Render the site's index page, which lists the lessons and links to the repository URL ``home``, if given."""
+    items = "\n".join(
+        f'<li><a href="{_escape(lesson.file)}"><b>{_escape(lesson.title)}</b> '
+        f"<span>{_escape(lesson.description)}</span></a></li>"
+        for lesson in lessons
     )
-    get = "Ask whoever gave you these pages for the folder of minilayup"
     if home:
-        get = f'Copy the folder of <a href="{_safe(home)}">minilayup</a> to your computer'
-    about = "Asynchronous SGD, to be played with: lessons that ask first."
-    body = FRONT.format(lessons=rows, get=get)
-    return PAGE.format(icon=ICON, title="minilayup", about=about, made=MADE, before="", body=body, after="")
+        download = f'Download <a href="{_escape(home)}">minilayup</a>'
+    else:
+        download = "Ask the publisher of these pages for a copy of minilayup"
+
+    return PAGE.format(
+        icon=ICON,
+        title="minilayup",
+        description="Interactive lessons on asynchronous SGD: make a prediction, then test it.",
+        generator=GENERATOR_TAG,
+        header="",
+        body=INDEX.format(lessons=items, download=download),
+        footer="",
+    )
 
 
-def chart(figure: Figure, still: str = "") -> str:
-    """A figure that needs a kernel to move: its question, and in a fold the answer and its picture.
+def render_chart(figure: Figure, preview: str = "") -> str:
+    """Render a Matplotlib chart statically, as a prediction form followed by the collapsed answer and plot.
 
     Args:
-        still: a picture that does not give the answer, shown until the fold is opened.
+        figure: The chart. Its controls are set to the case that its question asks about.
+        preview: HTML for an image that does not reveal the answer, shown until the answer is expanded.
     """
-    asked, answer = figure.prediction, figure.prediction.answer
-    figure.set(**asked.settings)
+    prediction = figure.prediction
+    control = prediction.answer
+    figure.set(**prediction.settings)
     figure.told = True
-    if isinstance(answer, Number):
-        field = (
-            f'<input type="range" name="bet" min="{answer.low}" max="{answer.high}" step="{answer.step}" '
-            f'value="{answer.value}"> <output name="shown"></output>'
+
+    if isinstance(control, Number):
+        widget = (
+            f'<input type="range" name="bet" min="{control.low}" max="{control.high}" step="{control.step}" '
+            f'value="{control.value}"> <output name="shown"></output>'
         )
-        unit = f" {answer.unit}" if answer.unit else ""
+        unit = f" {control.unit}" if control.unit else ""
     else:
-        options = "".join(
-            f"<option{' selected' * (option == answer.value)}>{_safe(option)}</option>" for option in answer.options
-        )
-        field, unit = f'<select name="bet">{options}</select>', ""
-    return f"""<section class="chart" aria-label="{_safe(figure.title)}">
-<p>{_safe(asked.question)}</p>
-<form data-unit="{_safe(unit)}" hidden><label>{_safe(answer.label)} {field}</label> <button>Bet, and see</button></form>
+        options = ""
+        for option in control.options:
+            selected = " selected" if option == control.value else ""
+            options += f"<option{selected}>{_escape(option)}</option>"
+        widget = f'<select name="bet">{options}</select>'
+        unit = ""
+
+    label = f"<label>{_escape(control.label)} {widget}</label>"
+    return f"""<section class="chart" aria-label="{_escape(figure.title)}">
+<p>{_escape(prediction.question)}</p>
+<form data-unit="{_escape(unit)}" hidden>{label} <button>Bet, and see</button></form>
 <details><summary>The answer</summary>
-<p><span class="bet"></span>It is {_safe(figure.answer())}.</p>
-<figure>{figure.svg()}<figcaption>{_safe(figure.text())}</figcaption></figure>
+<p><span class="bet"></span>It is {_escape(figure.answer())}.</p>
+<figure>{figure.svg()}<figcaption>{_escape(figure.text())}</figcaption></figure>
 </details>
-{still}</section>
+{preview}</section>
 """
 
 
-def _safe(text: str) -> str:
-    """A text between tags or quotation marks."""
-    return html.escape(together(text), quote=True)
+def _render_link(lesson: LessonPage | None, rel: str, label: str) -> str:
+    """Render a navigation link to a neighboring lesson, or nothing if there is no such lesson."""
+    if lesson is None:
+        return ""
+    return f'<a rel="{rel}" href="{_escape(lesson.file)}"><small>{label}</small> {_escape(lesson.title)}</a>\n'
+
+
+def _escape(text: str) -> str:
+    """Escape text for use in HTML content or attribute values, keeping numbers and their units on one line."""
+    return html.escape(protect_units(text), quote=True)
