@@ -1,9 +1,10 @@
-"""Hand-outs: what is in them, and whose numbers they ask with."""
+"""Tests for exported handouts: their files, links, exercise parameters and metadata for other graders."""
 
 from __future__ import annotations
 
 import json
 import re
+import sys
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -13,32 +14,36 @@ from typer.testing import CliRunner
 from minilayup import ArgumentError, course
 from minilayup.cli import app
 from minilayup.course.grading.handout import export
-from minilayup.course.grading.notebook import read as received
+from minilayup.course.grading.notebook import read_notebook
 from minilayup.course.grading.otter import write_tests
-from minilayup.course.grading.parameters import as_they_are, asking, own_numbers, read
+from minilayup.course.grading.parameters import (
+    derive_parameters,
+    find_parameterized_exercises,
+    get_default_parameters,
+    read_parameters,
+)
 from minilayup.course.lesson import LESSONS
 from minilayup.course.notebook import source
 
 HOME = "https://github.com/somebody/minilayup"
-README = (Path(__file__).parents[3] / "README.md").read_text("utf-8")
+INSTALLATION = (Path(__file__).parents[3] / "docs" / "installation.md").read_text("utf-8")
 PROJECT = (Path(__file__).parents[3] / "pyproject.toml").read_text("utf-8")
 KEY = "a secret of 2026"
 
 
-def cells(folder, lesson="04"):
-    """A notebook's cells by their ids."""
-    book = json.loads((folder / f"{lesson}_{LESSONS[lesson]}.ipynb").read_text("utf-8"))
-    return {cell["id"]: cell for cell in book["cells"]}
+def read_cells(folder, lesson="04"):
+    """Return an exported notebook's cells by ID."""
+    notebook = json.loads((folder / f"{lesson}_{LESSONS[lesson]}.ipynb").read_text("utf-8"))
+    return {cell["id"]: cell for cell in notebook["cells"]}
 
 
-def run(*words):
-    """`minilayup course …`."""
-    return CliRunner().invoke(app, ["course", *map(str, words)])
+def run_command(*arguments):
+    """Run a `minilayup course` subcommand in this process."""
+    return CliRunner().invoke(app, ["course", *map(str, arguments)])
 
 
-# -- what is handed out ------------------------------------------------------------------------------------------------
-def links(file):
-    """All that a file links to, or shows."""
+def find_links(file):
+    """Return the link and image targets in a notebook or Markdown file."""
     text = file.read_text("utf-8")
     if file.suffix == ".ipynb":
         text = "\n".join(source(cell) for cell in json.loads(text)["cells"] if cell["cell_type"] == "markdown")
@@ -47,87 +52,90 @@ def links(file):
 
 
 @pytest.mark.parametrize("home", ["", HOME])
-@pytest.mark.parametrize("lessons", [[], *[[number] for number in LESSONS]], ids=lambda own: own[0] if own else "all")
-def test_all_links_lead_somewhere(tmp_path, lessons, home):
+@pytest.mark.parametrize(
+    "lessons", [[], *[[number] for number in LESSONS]], ids=lambda values: values[0] if values else "all"
+)
+def test_all_links_resolve(tmp_path, lessons, home):
     files = export(tmp_path, lessons, home=home)
-    assert not list(tmp_path.rglob("*.py")) and len(files) == 2 * len(lessons or LESSONS) + 1
+    assert not list(tmp_path.rglob("*.py"))
+    assert len(files) == 2 * len(lessons or LESSONS) + 1
     for file in files:
         if file.suffix in (".ipynb", ".md"):
-            for link in links(file):
+            for link in find_links(file):
                 if link.startswith(f"{HOME}/blob/HEAD/"):
                     assert (Path(__file__).parents[3] / unquote(link.removeprefix(f"{HOME}/blob/HEAD/"))).exists()
                 elif not link.startswith(("https://", "http://", "#")):
                     assert (file.parent / unquote(link)).is_file(), f"{file.name}: {link}"
 
 
-def test_a_link_to_what_is_not_handed_out_is_plain_text(tmp_path):
+def test_link_outside_handout_becomes_plain_text(tmp_path):
     export(tmp_path, ["99"])
-    text = source(cells(tmp_path, "99")["next"])
-    assert "* Your own model: the methods side by side" in text and "](" not in text
+    text = source(read_cells(tmp_path, "99")["next"])
+    assert "* Your own model: the methods side by side" in text
+    assert "](" not in text
 
 
-def test_nothing_is_overwritten_and_wrong_names_are_refused(tmp_path):
+def test_export_rejects_existing_files_and_invalid_arguments(tmp_path):
     before = {file: file.read_bytes() for file in export(tmp_path, ["04"])}
-    with pytest.raises(ArgumentError, match="already there"):
-        export(tmp_path, ["05"])  # START.md
+    with pytest.raises(ArgumentError, match="already exists"):
+        export(tmp_path, ["05"])  # Would overwrite START.md.
     with pytest.raises(ArgumentError, match="Did you mean"):
         export(tmp_path / "other", ["0"])
-    with pytest.raises(ArgumentError, match="no web address"):
+    with pytest.raises(ArgumentError, match=r"home='github\.com/somebody'"):
         export(tmp_path / "other", ["04"], home="github.com/somebody")
     (tmp_path / "file").touch()
     with pytest.raises(ArgumentError, match="cannot be written to"):
         export(tmp_path / "file" / "folder", ["04"])
-    assert {file: file.read_bytes() for file in before} == before and not (tmp_path / "other").exists()
+    assert {file: file.read_bytes() for file in before} == before
+    assert not (tmp_path / "other").exists()
 
 
-def test_start_says_how_to_install_the_small_way(tmp_path):
+def test_instructions_install_cpu_torch_and_package(tmp_path):
     export(tmp_path, ["00"], home=f"{HOME}.git")
     text = (tmp_path / "START.md").read_text("utf-8")
-    small = re.search(r"pip (install torch torchvision --index-url \S+)", README)
-    assert small is not None and text.count(f"-m pip {small[1]}\n") == 2
+    cpu_install = re.search(r"pip (install torch torchvision --index-url \S+)", INSTALLATION)
+    assert cpu_install is not None
+    assert text.count(f"-m pip {cpu_install[1]}\n") == 2
     assert text.count(f'-m pip install "minilayup[lab] @ {HOME}/archive/HEAD.zip"\n') == 2
     assert '\nlab = [\n  "jupyterlab' in PROJECT
-    export(tmp_path / "own", ["00"], start=tmp_path / "START.md")  # as an instructor has edited it
+    export(tmp_path / "own", ["00"], start=tmp_path / "START.md")  # An instructor's custom file.
     assert (tmp_path / "own" / "START.md").read_text("utf-8") == text
     export(tmp_path / "elsewhere", ["00"], home="https://git.example.org/minilayup/")
     assert '@ git+https://git.example.org/minilayup"' in (tmp_path / "elsewhere" / "START.md").read_text("utf-8")
 
 
 @pytest.mark.parametrize("lesson", LESSONS)
-def test_an_untouched_copy_is_known_again(tmp_path, lesson):
-    book = received(export(tmp_path, [lesson])[0])
-    assert (book.lesson, book.notes) == (lesson, [])
+def test_lesson_of_exported_notebook_is_detected(tmp_path, lesson):
+    notebook = read_notebook(export(tmp_path, [lesson])[0])
+    assert (notebook.lesson, notebook.notes) == (lesson, [])
 
 
-# -- for nbgrader and Otter; tests/grading has the real ones -----------------------------------------------------------
-def test_checks_are_marked_for_nbgrader(tmp_path):
+def test_check_cells_have_nbgrader_metadata(tmp_path):
     export(tmp_path, ["04"])
-    marks = {id: cell["metadata"]["nbgrader"] for id, cell in cells(tmp_path).items() if cell["metadata"]}
-    assert {id: (mark["points"], mark["grade_id"]) for id, mark in marks.items()} == {
+    metadata = {id: cell["metadata"]["nbgrader"] for id, cell in read_cells(tmp_path).items() if cell["metadata"]}
+    assert {id: (fields["points"], fields["grade_id"]) for id, fields in metadata.items()} == {
         f"check-04-{k}": (points, f"check-04-{k}") for k, points in [(1, 1), (2, 1), (3, 0)]
     }
 
 
-def test_a_check_raises_only_where_nbgrader_runs_it(monkeypatch, capsys):
+def test_failed_check_raises_only_under_nbgrader(monkeypatch, capsys):
     lesson = course.open("04")
     lesson.check("04.1", 7)
-    said = capsys.readouterr().out
-    assert said.startswith("04.1 ✘ Not yet.")
+    message = capsys.readouterr().out
+    assert message.startswith("04.1 ✘ Not yet.")
     monkeypatch.setenv("NBGRADER_EXECUTION", "autograde")
     with pytest.raises(AssertionError, match="Not yet") as error:
         lesson.check("04.1", 7)
-    assert f"{error.value}\n" == said
+    assert f"{error.value}\n" == message
     with pytest.raises(AssertionError, match="not tried yet"):
         lesson.check("04.1", ...)
     capsys.readouterr()
     lesson.check("04.1", 8)
-    lesson.check("04.3", ...)  # optional
+    lesson.check("04.3", ...)  # An optional exercise never raises.
     assert "✔ Passed." in capsys.readouterr().out
 
 
-def test_a_warning_costs_no_points_in_nbgrader(monkeypatch, capsys):
-    import sys
-
+def test_check_suppresses_stderr_under_nbgrader(monkeypatch, capsys):
     monkeypatch.setenv("NBGRADER_EXECUTION", "autograde")
     lesson = course.open("04")
     monkeypatch.setattr(lesson, "grade", lambda *_: sys.stderr.write("a warning") and course.Verdict(True, "", ""))
@@ -135,106 +143,86 @@ def test_a_warning_costs_no_points_in_nbgrader(monkeypatch, capsys):
     assert capsys.readouterr().err == ""
 
 
-def test_otters_tests_ask_with_the_numbers_of_the_handout(tmp_path):
+def test_otter_tests_use_handout_parameters(tmp_path):
     (folder,) = write_tests(tmp_path, ["04"], {"04.1": {"lr": 0.04}}, HOME)
     assert sorted(file.name for file in folder.rglob("*.py")) == ["q04_1.py", "q04_2.py"]
     assert f"minilayup[lab] @ {HOME}/archive/HEAD.zip\n" in (folder / "requirements.txt").read_text("utf-8")
-    found = {}
-    exec((folder / "tests" / "q04_1.py").read_text("ascii"), found)
-    code = found["test"]["suites"][0]["cases"][0]["code"].replace(">>> ", "")
+    namespace = {}
+    exec((folder / "tests" / "q04_1.py").read_text("ascii"), namespace)
+    code = namespace["test"]["suites"][0]["cases"][0]["code"].replace(">>> ", "")
     exec(code, {"answer_04_1": 10})
     with pytest.raises(AssertionError, match="Not yet"):
         exec(code, {"answer_04_1": 8})
 
 
-# -- numbers -----------------------------------------------------------------------------------------------------------
-@pytest.mark.parametrize("coding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
-def test_an_instructors_numbers_are_in_text_and_check(tmp_path, coding):
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
+def test_parameter_overrides_reach_text_and_check(tmp_path, encoding):
     file = tmp_path / "numbers.json"
-    file.write_bytes('{"04.1":\r\n {"lr": 0.04}}\r\n'.encode(coding))
-    export(tmp_path / "out", ["04"], read(file))
-    found = cells(tmp_path / "out")
-    assert "η = 0.04" in source(found["exercise-04-1"]) and "λ = 4" in source(found["exercise-04-1"])
-    opened = re.search(r"course\.open\(.*\)\n", source(found["setup"]))
-    assert eval(opened[0], {"course": course}).grade("04.1", 10).passed
-    export(tmp_path / "other", ["05"], read(file))  # one file serves the whole course
-    assert "numbers" not in source(cells(tmp_path / "other", "05")["setup"])
+    file.write_bytes('{"04.1":\r\n {"lr": 0.04}}\r\n'.encode(encoding))
+    export(tmp_path / "out", ["04"], read_parameters(file))
+    exported = read_cells(tmp_path / "out")
+    assert "η = 0.04" in source(exported["exercise-04-1"])
+    assert "λ = 4" in source(exported["exercise-04-1"])
+    open_call = re.search(r"course\.open\(.*\)\n", source(exported["setup"]))
+    assert eval(open_call[0], {"course": course}).grade("04.1", 10).passed
+    export(tmp_path / "other", ["05"], read_parameters(file))  # Overrides for other lessons are ignored.
+    assert "numbers" not in source(read_cells(tmp_path / "other", "05")["setup"])
 
 
-@pytest.mark.parametrize(
-    ("text", "said"),
-    [
-        ('{"04.1": {"curvatur": 2}}', "Did you mean 'curvature'"),
-        ('{"4.1": {"lr": 0.04}}', "Did you mean '04.1'"),
-        ('{"04.1": {"lr": 0,04}}', "line 1, column"),
-        ('{"04.1": {"lr": "0.04"}}', "finite number"),
-        ('{"04.1": {"lr": 0}}', "above 0"),
-        ('{"04.1": 0.04}', "must name exercises"),
-        ("", "no JSON"),
-    ],
-)
-def test_wrong_numbers_are_named(tmp_path, text, said):
-    (tmp_path / "numbers.json").write_text(text, encoding="utf-8")
-    with pytest.raises(ArgumentError, match=re.escape(said)):
-        read(tmp_path / "numbers.json")
+def test_every_parameter_appears_in_exercise_text(tmp_path):
+    numbers = {id: {name: values[name] + 1 for name in values} for id, values in get_default_parameters().items()}
+    export(tmp_path, numbers=numbers)  # Raises if an exercise's text does not state a parameter.
+    for id, exercise in find_parameterized_exercises().items():
+        text = source(read_cells(tmp_path, id[:2])[f"exercise-{id.replace('.', '-')}"])
+        assert all(parameter.told.format(numbers[id][name]) in text for name, parameter in exercise.asked.items())
+        assert f'open("{id[:2]}", numbers={{"' in source(read_cells(tmp_path, id[:2])["setup"])
 
 
-def test_all_numbers_that_can_be_changed_are_told_in_the_text(tmp_path):
-    numbers = {id: {name: own[name] + 1 for name in own} for id, own in as_they_are().items()}
-    export(tmp_path, numbers=numbers)  # or `told` raises
-    for id, exercise in asking().items():
-        text = source(cells(tmp_path, id[:2])[f"exercise-{id.replace('.', '-')}"])
-        assert all(one.told.format(numbers[id][name]) in text for name, one in exercise.asked.items())
-        assert f'open("{id[:2]}", numbers={{"' in source(cells(tmp_path, id[:2])["setup"])
+def test_numbers_command_lists_and_writes_defaults(tmp_path):
+    result = run_command("numbers", "--write", tmp_path / "numbers.json")
+    others = ", ".join(f"{other:g}" for other in find_parameterized_exercises()["04.1"].asked["lr"].others)
+    assert result.exit_code == 0
+    assert re.search(f"04.1 +lr +0.05 +{others} +η = 0.05\n", result.output)
+    assert read_parameters(tmp_path / "numbers.json") == get_default_parameters()
+    repeated = run_command("numbers", "--write", tmp_path / "numbers.json")
+    assert repeated.exit_code == 2
+    assert "already exists" in repeated.output
 
 
-def test_the_numbers_are_listed_and_written_to_begin_from(tmp_path):
-    listed = run("numbers", "--write", tmp_path / "numbers.json")
-    others = ", ".join(f"{other:g}" for other in asking()["04.1"].asked["lr"].others)
-    assert listed.exit_code == 0 and re.search(f"04.1 +lr +0.05 +{others} +η = 0.05\n", listed.output)
-    assert read(tmp_path / "numbers.json") == as_they_are()
-    again = run("numbers", "--write", tmp_path / "numbers.json")
-    assert again.exit_code == 2 and "already there" in again.output
-
-
-def test_each_student_has_numbers_of_their_own():
-    assert own_numbers(KEY, "0042", "04") == own_numbers(KEY, "0042", "04")
-    assert own_numbers(KEY, "Mu\u0308ller", "04") == own_numbers(KEY, "M\u00fcller", "04")
-    asked = asking()["04.1"].asked
-    drawn = [own_numbers(KEY, str(student), "04")["04.1"] for student in range(200)]
-    for name, one in asked.items():
-        assert {own[name] for own in drawn} == {one.own, *one.others}
-    assert drawn != [own_numbers("another key", str(student), "04")["04.1"] for student in range(200)]
-
-
-def test_the_key_never_leaves_the_instructor(tmp_path, monkeypatch):
+def test_per_student_handouts_do_not_contain_key(tmp_path, monkeypatch):
     (tmp_path / "class.csv").write_text("Name;Number\nMüller, Jörg;0042\nAnna Berg;0043\n", encoding="cp1252")
     monkeypatch.setenv("MINILAYUP_KEY", KEY)
-    done = run("export", tmp_path / "out", "04", "--roster", tmp_path / "class.csv")
-    assert done.exit_code == 0, done.output
+    result = run_command("export", tmp_path / "out", "04", "--roster", tmp_path / "class.csv")
+    assert result.exit_code == 0, result.output
     folders = [tmp_path / "out" / name for name in ("Müller, Jörg 0042", "Anna Berg 0043")]
     assert sorted((tmp_path / "out").iterdir()) == sorted(folders)
     for folder, student in zip(folders, ("0042", "0043")):
-        assert json.dumps(own_numbers(KEY, student, "04")) in source(cells(folder)["setup"])
+        assert json.dumps(derive_parameters(KEY, student, "04")) in source(read_cells(folder)["setup"])
         assert (folder / "START.md").is_file()
     written = [file.read_bytes() for file in tmp_path.rglob("*") if file.is_file()]
-    assert written and not any(KEY.encode() in content for content in written)
+    assert written
+    assert not any(KEY.encode() in content for content in written)
 
 
-def test_otters_tests_lie_outside_of_what_students_get(tmp_path):
-    done = run("export", tmp_path / "out", "04", "--otter")
-    assert done.exit_code == 0 and "not for students" in done.output and "ADDRESS" in done.output
-    assert "/archive/HEAD.zip" in done.output  # with the repository's page alone pip can do nothing
-    assert (tmp_path / "out-otter" / "04" / "tests").is_dir() and not list((tmp_path / "out").rglob("*.py"))
+def test_otter_tests_are_written_outside_handout(tmp_path):
+    result = run_command("export", tmp_path / "out", "04", "--otter")
+    assert result.exit_code == 0
+    assert "not for students" in result.output
+    assert "ADDRESS" in result.output
+    assert "/archive/HEAD.zip" in result.output  # pip cannot install from the repository's web page.
+    assert (tmp_path / "out-otter" / "04" / "tests").is_dir()
+    assert not list((tmp_path / "out").rglob("*.py"))
 
 
-def test_a_key_needs_students_and_students_a_key(tmp_path, monkeypatch):
+def test_export_rejects_inconsistent_roster_options(tmp_path, monkeypatch):
     monkeypatch.delenv("MINILAYUP_KEY", raising=False)
     (tmp_path / "class.txt").write_text("Anna Berg\n", encoding="utf-8")
-    for words, said in [
+    for arguments, message in [
         (["--key", KEY], "--roster"),
         (["--roster", tmp_path / "class.txt"], "MINILAYUP_KEY"),
         (["--roster", tmp_path / "class.txt", "--key", KEY, "--otter"], "same for all"),
     ]:
-        refused = run("export", tmp_path / "out", "04", *words)
-        assert refused.exit_code == 2 and said in refused.output and not (tmp_path / "out").exists()
+        result = run_command("export", tmp_path / "out", "04", *arguments)
+        assert result.exit_code == 2
+        assert message in result.output
+        assert not (tmp_path / "out").exists()

@@ -1,4 +1,4 @@
-"""Lists of students, as people and learning platforms save them."""
+"""Tests for parsing class rosters and naming student folders."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import re
 import pytest
 
 from minilayup import ArgumentError
-from minilayup.course.grading.roster import Entry, folder_names, roster
+from minilayup.course.grading.roster import Entry, make_folder_names, read_roster
 
 
-@pytest.mark.parametrize("coding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp1252"])
-@pytest.mark.parametrize("mark", [",", ";", "\t"])
-def test_a_roster_as_people_save_it(tmp_path, coding, mark):
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp1252"])
+@pytest.mark.parametrize("delimiter", [",", ";", "\t"])
+def test_roster_encoding_and_delimiter_are_detected(tmp_path, encoding, delimiter):
     lines = [
         ["Asynchronous SGD, 2026", ""],
         ["", ""],
@@ -20,11 +20,11 @@ def test_a_roster_as_people_save_it(tmp_path, coding, mark):
         ["Müller, Jörg", "0042"],
         ["Berg", '="0043"'],
     ]
-    text = "\r\n".join(mark.join(f'"{cell}"' if "," in cell else cell for cell in line) for line in lines)
-    (tmp_path / "class.csv").write_bytes(f"{text}\r\n\r\n".encode(coding))
-    found = roster(tmp_path / "class.csv")
-    assert [(one.name, one.number) for one in found] == [("Müller, Jörg", "0042"), ("Berg", "0043")]
-    assert found[0].row == {"Name": "Müller, Jörg", "Student number": "0042"}
+    text = "\r\n".join(delimiter.join(f'"{cell}"' if "," in cell else cell for cell in line) for line in lines)
+    (tmp_path / "class.csv").write_bytes(f"{text}\r\n\r\n".encode(encoding))
+    entries = read_roster(tmp_path / "class.csv")
+    assert [(entry.name, entry.number) for entry in entries] == [("Müller, Jörg", "0042"), ("Berg", "0043")]
+    assert entries[0].row == {"Name": "Müller, Jörg", "Student number": "0042"}
 
 
 CANVAS = """Student,ID,SIS User ID,SIS Login ID,Section,Lesson 04 (11)
@@ -49,30 +49,30 @@ Participant 4711,Jörg Müller,0042,joerg@example.org,No submission,-
         ("Name,Number,Group\nBerg,1,a\nBerg,1,b\nBerg,2,a\n", [("Berg", "1"), ("Berg", "2")]),
     ],
 )
-def test_rosters_from_elsewhere(tmp_path, text, students):
+def test_platform_exports_and_name_lists_are_parsed(tmp_path, text, students):
     (tmp_path / "class.csv").write_text(text, encoding="utf-8")
-    assert [(one.name, one.number) for one in roster(tmp_path / "class.csv")] == students
+    assert [(entry.name, entry.number) for entry in read_roster(tmp_path / "class.csv")] == students
 
 
 @pytest.mark.parametrize(
-    ("content", "said"),
+    ("content", "message"),
     [
         (b"PK\x03\x04\0\0", "save it as CSV"),
         (b"", "no student"),
         (b"Name,Number\n", "no student"),
-        (b"Nom;Numero\nBerg;1\n", "no column is called 'name'"),
-        (b"Berg,0042\n", "no column is called 'name'"),
+        (b"Nom;Numero\nBerg;1\n", "no 'name' column"),
+        (b"Berg,0042\n", "no 'name' column"),
         (None, "cannot be read"),
     ],
 )
-def test_a_roster_that_cannot_be_used(tmp_path, content, said):
+def test_unusable_roster_is_rejected(tmp_path, content, message):
     if content is not None:
         (tmp_path / "class.csv").write_bytes(content)
-    with pytest.raises(ArgumentError, match=said):
-        roster(tmp_path / "class.csv")
+    with pytest.raises(ArgumentError, match=message):
+        read_roster(tmp_path / "class.csv")
 
 
-def test_folders_of_students_are_allowed_everywhere_and_differ():
+def test_folder_names_are_portable_and_unique():
     names = [
         "Anna Berg",
         "ANNA BERG",
@@ -86,8 +86,10 @@ def test_folders_of_students_are_allowed_everywhere_and_differ():
         "Nul.txt",
         "李小龙.",
     ]
-    folders = folder_names([Entry(name, "", {}) for name in names])
+    folders = make_folder_names([Entry(name, "", {}) for name in names])
     assert folders[:5] == ["Anna Berg", "ANNA BERG (2)", "_.._etc", "_CON", "a_b_ c_"]
     assert len({folder.casefold() for folder in folders}) == len(names)
     for folder in folders:
-        assert folder == folder.strip(" .") and len(folder.encode()) < 255 and not re.search(r'[<>:"/\\|?*]', folder)
+        assert folder == folder.strip(" .")
+        assert len(folder.encode()) < 255
+        assert not re.search(r'[<>:"/\\|?*]', folder)

@@ -1,0 +1,173 @@
+"""Tests that run student notebooks in real kernels and check the verdicts."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import zipfile
+
+import psutil
+import pytest
+
+from minilayup.course.bundled import notebook, shipped_notebooks
+from minilayup.course.grading.judge import judge
+from minilayup.course.grading.records import MISMATCH_NOTE
+from minilayup.course.grading.sandbox import TAG_VARIABLE, get_tag_prefix
+from minilayup.course.lesson import LESSONS
+from minilayup.course.notebook import source
+
+pytestmark = pytest.mark.grading
+
+# Grades the cells above it, which saves running each lesson a second time. A failure becomes a note.
+ASSERT_UNATTEMPTED = """
+def assert_unattempted(collector):
+    import json
+
+    for id in collector.lesson.exercises:
+        collector.judge(id)
+        assert not json.loads((collector.folder / f"{id}.json").read_text("utf-8"))["tried"], id
+
+assert_unattempted(get_ipython().answers)
+"""
+
+
+def read_solutions(lesson):
+    """Return a lesson's reference solutions as the source of one cell."""
+    return (shipped_notebooks() / "solutions" / f"lesson_{lesson}.py").read_text("utf-8")
+
+
+def read_cells(lesson):
+    """Return the source of a lesson's original code cells, by cell ID."""
+    book = json.loads(notebook(lesson).read_text("utf-8"))
+    return {cell["id"]: source(cell) for cell in book["cells"] if cell["cell_type"] == "code"}
+
+
+def list_passed(result):
+    return [id for id, verdict in result.verdicts.items() if verdict.passed]
+
+
+def test_unrelated_cells_and_errors_cost_no_points(tmp_path):
+    # One notebook covers all cases, because starting a kernel takes seconds.
+    (tmp_path / "my_helper.py").write_text("largest = 8")
+    (tmp_path / "numbers.json").write_text('{"workers": 8}')
+    original = read_cells("04")
+    student_cells = [
+        "%matplotlib inline\nimport numpy as np",
+        "name = input('Your name: ')",
+        "open(r'C:\\Users\\Anna\\notes.txt')",
+        "for t in range(9)\n    print(t)",
+        "import sys\nsys.exit('done')",
+        "exit()",
+        "import threading, time\nthreading.Thread(target=lambda: time.sleep(10**6)).start()",
+        "for k in range(200_000):\n    print(k, 'x' * 40)",
+        "import json\nfrom my_helper import largest\nassert json.load(open('numbers.json'))['workers'] == largest",
+        "check = 8",
+        "%%time\nanswer_04_1 = np.int64(largest)",
+        original["stub-04-1"],  # A leftover stub below the answer.
+    ]
+    result = judge("04", [*original.values(), *student_cells], tmp_path)
+    assert "04.1" in list_passed(result)
+    notes = " ".join(result.notes)
+    assert all(word in notes for word in ("name = input", "FileNotFoundError", "SyntaxError"))
+    assert "largest" not in notes
+
+
+def test_answers_are_found_in_moved_cells_and_check_calls():
+    original = read_cells("04")
+    reversed_order = judge("04", ["answer_04_1 = 8", *original.values()][::-1])
+    assert list_passed(reversed_order) == ["04.1"]
+    passed_to_check = judge("04", [original["setup"], 'check("04.1", 8)', original["stub-04-1"]])
+    assert list_passed(passed_to_check) == ["04.1"]
+    changed_later = judge("04", ["answer_04_1 = 8", "answer_04_1 = 7", "check('04.1', 8)"])
+    assert list_passed(changed_later) == []
+    assert changed_later.verdicts["04.1"].tried
+
+
+def test_assigned_parameters_override_those_in_notebook():
+    # With η = 0.04 instead of 0.05, the correct answer to 04.1 is 10 workers.
+    parameters = {"04.1": {"lr": 0.04}}
+    setup = read_cells("04")["setup"].replace('course.open("04")', f'course.open("04", numbers={parameters})')
+    assert list_passed(judge("04", [setup, "answer_04_1 = 10"])) == ["04.1"]
+    assert list_passed(judge("04", ["answer_04_1 = 10"], numbers=parameters)) == ["04.1"]
+    result = judge("04", [setup, "answer_04_1 = 10"], numbers={"04.1": {"lr": 0.06}})
+    assert list_passed(result) == []
+    assert result.notes == [MISMATCH_NOTE.format(lesson="04")]
+
+
+def test_names_from_deleted_cells_are_restored():
+    # Students often delete cells after running them.
+    original = read_cells("10")
+    name = next(line.split(" = ")[0] for line in original["setup"].splitlines() if line.startswith("where = "))
+    assert judge("10", [f"answer_10_1 = {{'mfu': {name} and 0.3155, 'most': 3.17}}"]).verdicts["10.1"].tried
+    result = judge("05", ["missing_everywhere", "answer_05_1 = 1"])
+    (note,) = result.notes
+    assert "“missing_everywhere”" in note
+    assert "NameError: name 'missing_everywhere' is not defined" in note
+
+
+def test_crashing_and_hanging_cells_are_skipped():
+    uninterruptible = (
+        "while True:\n    try:\n        import time; time.sleep(1)\n    except BaseException:\n        pass"
+    )
+    student_cells = ["import os\nos._exit(3)", "while True: pass", uninterruptible, read_solutions("00")]
+    result = judge("00", [*read_cells("00").values(), *student_cells], seconds=2)
+    assert {"00.1", "00.2"} <= set(list_passed(result))
+    crashed, stuck, timed_out = result.notes
+    assert "terminated the kernel" in crashed
+    assert "did not stop" in stuck
+    assert "more than 2 seconds" in timed_out
+
+
+def test_hanging_answer_fails_only_its_exercise(monkeypatch):
+    monkeypatch.setattr("minilayup.course.grading.judge.CHECK_TIMEOUT", 20.0)
+    forever = "def answer_00_2():\n    while True: pass"
+    result = judge("00", [read_solutions("00"), forever])
+    assert "00.1" in list_passed(result)
+    assert "more than 20 seconds" in result.verdicts["00.2"].yours
+
+
+def test_sandbox_isolates_packages_files_processes_and_key(tmp_path, monkeypatch):
+    monkeypatch.setenv("MINILAYUP_KEY", "secret")
+    wheel = tmp_path / "only_mine-1-py3-none-any.whl"
+    with zipfile.ZipFile(wheel, "w") as package:
+        package.writestr("only_mine.py", "x = 8")
+        package.writestr("only_mine-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: only-mine\nVersion: 1\n")
+        package.writestr(
+            "only_mine-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
+        )
+        package.writestr("only_mine-1.dist-info/RECORD", "")
+    first = [
+        f"%pip install --no-index {wheel}",
+        "import only_mine\nfrom pathlib import Path\n(Path.home() / 'mine.txt').write_text('8')",
+        "import subprocess, sys\n"
+        "subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(600)'], start_new_session=True)",
+        "import os\nanswer_04_1 = 'MINILAYUP_KEY' not in os.environ and only_mine.x",
+    ]
+    second = [
+        "import only_mine\nanswer_04_1 = 8",
+        "from pathlib import Path\nanswer_04_1 = (Path.home() / 'mine.txt').read_text()",
+    ]
+    result = judge("04", first)
+    assert list_passed(result) == ["04.1"], result.notes
+    result = judge("04", second)
+    assert not result.verdicts["04.1"].tried
+    assert "only_mine" in result.notes[0]
+    assert "mine.txt" in result.notes[1]
+    for process in psutil.process_iter():
+        assert not read_environment(process).get(TAG_VARIABLE, "").startswith(get_tag_prefix())
+    assert subprocess.run([sys.executable, "-c", "import only_mine"], capture_output=True, check=False).returncode == 1
+
+
+def read_environment(process):
+    try:
+        return process.environ()
+    except psutil.Error:
+        return {}
+
+
+@pytest.mark.parametrize("lesson", LESSONS)
+def test_untouched_notebook_is_unattempted_and_reference_solutions_pass(lesson):
+    result = judge(lesson, [*read_cells(lesson).values(), ASSERT_UNATTEMPTED, read_solutions(lesson)])
+    assert result.notes == []
+    assert set(list_passed(result)) == set(result.verdicts)

@@ -1,0 +1,251 @@
+"""Tests for building the static course website."""
+
+from __future__ import annotations
+
+import html
+import json
+import re
+import sys
+from pathlib import Path
+from urllib.parse import unquote
+
+import pytest
+
+from minilayup import ArgumentError
+from minilayup.course.site import build
+
+ROOT = Path(__file__).parents[3]
+TITLE = """# 00 · First
+
+It is true. Some are late.
+Who waits? <span class="notebook">Run it.</span>
+
+![The picture](figures/one.svg)
+
+5 minutes to read; 3 GB of memory."""
+MEANING = '<details class="meaning"><summary>What it means</summary>\n\nAll *wait*.\n\n</details>'
+
+
+def write_notebook(folder: Path, name: str, *cells: str | tuple[str, str]) -> Path:
+    """Write a notebook in which a string is a Markdown cell and a (description, source) pair is a code cell."""
+    content = [
+        {"cell_type": "markdown", "source": cell.splitlines(keepends=True)}
+        if isinstance(cell, str)
+        else {"cell_type": "code", "source": cell[1], "outputs": [{"text": "x" * 10**6}], "execution_count": 7}
+        for cell in cells
+    ]
+    path = folder / name
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(json.dumps({"cells": content, "metadata": {}, "nbformat": 4}), encoding="utf-8")
+    return path
+
+
+@pytest.fixture
+def lessons(tmp_path: Path) -> Path:
+    """Write one lesson with a browser figure and one with a chart, and return their folder."""
+    folder = tmp_path / "notebooks"
+    setup = ("code", 'lesson = course.open("00")')
+    write_notebook(
+        folder,
+        "00_first.ipynb",
+        TITLE,
+        setup,
+        ("code", "race = figures.Race()\nrace"),
+        MEANING,
+        "## Exercises\n\n[Next](01_zweite.ipynb#Ende), [data](../data/x.csv)",
+        ("code", "answer_00_1 = ..."),
+        ("code", 'check("00.1", answer_00_1)'),
+    )
+    write_notebook(
+        folder, "01_zweite.ipynb", "# 01 · Zweite Lektion: größer", ("code", "figures.ControlSampler()"), MEANING
+    )
+    (folder / "figures").mkdir()
+    (folder / "figures" / "one.svg").write_text("<svg/>")
+    return folder
+
+
+def test_lesson_page_starts_with_question_and_interactive_figure(lessons: Path, tmp_path: Path) -> None:
+    pages = build(tmp_path / "site", lessons)
+    assert [page.name for page in pages] == ["index.html", "00_first.html", "01_zweite.html"]
+    index, first, second = (page.read_text(encoding="utf-8") for page in pages)
+    assert "00 · First" in index
+    assert "<span>Some are late. Who waits?</span>" in index
+    assert "5 minutes to read<" in first
+    assert "3 GB" not in first
+    positions = [
+        first.index(text) for text in ("Who waits?", 'id="figure-2"', "What it means", "setup cell", "answer_00_1")
+    ]
+    assert positions == sorted(positions), "The figure must precede the setup cell."
+    assert "show(figure, " in first
+    assert "figures.Race" not in first
+    assert "check(" not in first
+    assert "xxx" not in first
+    assert "one.svg" not in first, "The browser figure must replace the preview image."
+    assert 'href="01_zweite.html#Ende"' in first
+    assert 'rel="next" href="01_zweite.html"' in first
+    assert "x.csv" not in first
+    assert "<span>data</span>" in first
+    assert 'rel="prev" href="00_first.html"' in second
+    assert "größer" in second
+    assert "The answer" in second
+    assert "<svg" in second
+
+
+def test_notebook_without_markdown_gets_fallback_title(lessons: Path, tmp_path: Path) -> None:
+    write_notebook(lessons, "02_only_code.ipynb", ("code", "%timeit 1 < 2"))
+    write_notebook(lessons, "03_empty.ipynb")
+    code, empty = (page.read_text(encoding="utf-8") for page in build(tmp_path / "site", lessons)[3:])
+    assert "<h1>02 only code</h1>" in code
+    assert "&lt;" in code
+    assert "<h1>03 empty</h1>" in empty
+
+
+@pytest.mark.slow
+def test_static_chart_reveals_answer_and_omits_goals(lessons: Path, tmp_path: Path) -> None:
+    write_notebook(
+        lessons, "02_charts.ipynb", "# Charts", ("code", "figures.StepDissector()"), ("code", "figures.Scheduler()")
+    )
+    page = build(tmp_path / "site", lessons)[3].read_text(encoding="utf-8")
+    assert "The others: MLP" in page
+    assert "MLP: ?" not in page
+    assert "goals" not in page
+
+
+def test_missing_output_notice_appears_once(lessons: Path, tmp_path: Path) -> None:
+    write_notebook(lessons, "02_code.ipynb", "# Code", ("no output", "x = 1"), ("output", "print(x)"), ("output", "x"))
+    pages = [page.read_text(encoding="utf-8") for page in build(tmp_path / "site", lessons)]
+    assert [page.count("shows only the code") for page in pages] == [0, 0, 0, 1]
+    assert pages[3].index(">x</span>") < pages[3].index("shows only the code") < pages[3].index(">print</span>")
+
+
+PRINTS = """import sys
+print("a < b\\n10 %\\r\\x1b[31m20 %")
+print("progress", file=sys.stderr)"""
+DISPLAYS = """from IPython.display import HTML, Markdown, display
+display(HTML("<style>p {}</style><table><caption>C</caption><tr onclick='x()'><td>7</td></tr></table>"))
+display(HTML('<svg aria-label="A &amp; B" onload="alert(1)"></svg>'), HTML("<script>alert(2)</script>"))
+display(Markdown("*so*"))
+display({"image/png": "iVBO"}, raw=True)"""
+
+
+def test_cell_outputs_are_rendered_and_sanitized(tmp_path: Path) -> None:
+    pytest.importorskip("nbclient")
+    write_notebook(
+        tmp_path / "own",
+        "one.ipynb",
+        "# One",
+        ("prints", PRINTS),
+        ("displays", DISPLAYS),
+        ("a check", "check = print"),
+        ("its answer", 'check("not tried yet")'),
+    )
+    started: list[Path] = []
+    page = build(tmp_path / "site", tmp_path / "own", begins=started.append)[1].read_text(encoding="utf-8")
+    assert [file.name for file in started] == ["one.ipynb"]
+    assert "<pre>a &lt; b\n20 %</pre>" in page
+    assert "<pre>progress" not in page
+    assert "shows only the code" not in page
+    assert "<caption>C</caption>" in page
+    assert "<td>7</td>" in page
+    assert "<tr onclick" not in page
+    assert 'alt="A &amp; B"' in page
+    assert "an interactive figure here" in page
+    assert not re.search("<(script|style|svg aria)", page)
+    assert "<em>so</em>" in page
+    assert 'src="data:image/png;base64,iVBO"' in page
+    assert "not tried yet" not in page
+
+
+@pytest.mark.slow
+def test_failing_cell_is_reported_with_cause(tmp_path: Path) -> None:
+    pytest.importorskip("nbclient")
+    write_notebook(tmp_path / "own", "one.ipynb", "# One", ("fails", "\nhalf = 1 / 0"))
+    with pytest.raises(ArgumentError, match=r"one\.ipynb.*cell 2.*half = 1 / 0.*ZeroDivisionError: division by zero"):
+        build(tmp_path / "site", tmp_path / "own", begins=lambda file: None)
+    assert not (tmp_path / "site").exists()
+
+
+def test_missing_nbclient_suggests_installation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "nbclient", None)
+    write_notebook(tmp_path / "own", "one.ipynb", "# One")
+    with pytest.raises(ArgumentError, match=r"nbclient is missing.*pip install"):
+        build(tmp_path / "site", tmp_path / "own", begins=lambda file: None)
+
+
+def test_index_uses_questions_from_readme(lessons: Path, tmp_path: Path) -> None:
+    table = "| lesson | its question |\n|---|---|\n| [01](01_zweite.ipynb) | Wie groß < 2? |\n"
+    (lessons / "README.md").write_text(table, encoding="utf-8")
+    index = build(tmp_path / "site", lessons)[0].read_text(encoding="utf-8")
+    assert "<span>Wie groß &lt; 2?</span>" in index
+    assert "<span>Some are late. Who waits?</span>" in index
+    assert "Ask the publisher" in index
+
+
+def test_links_outside_site_point_to_repository(lessons: Path, tmp_path: Path) -> None:
+    page = build(tmp_path / "site", lessons, home="https://example.org/lu/")[1].read_text(encoding="utf-8")
+    assert 'href="https://example.org/lu/blob/HEAD/data/x.csv"' in page
+
+
+def test_rebuild_replaces_only_generated_pages(lessons: Path, tmp_path: Path) -> None:
+    site = tmp_path / "site"
+    before = {page: page.read_bytes() for page in build(site, lessons)}
+    (site / "CNAME").write_text("lessons.example.org")
+    (site / "mine.html").write_text("<p>mine")
+    assert {page: page.read_bytes() for page in build(site, lessons)} == before
+    (lessons / "01_zweite.ipynb").unlink()
+    build(site, lessons)
+    assert sorted(path.name for path in site.iterdir()) == [
+        "00_first.html",
+        "CNAME",
+        "index.html",
+        "mine.html",
+        "site.css",
+    ]
+
+    for folder in (lessons, lessons / "00_first.ipynb"):
+        with pytest.raises(ArgumentError, match="Choose another"):
+            build(folder, lessons)
+    with pytest.raises(ArgumentError, match="no notebook"):
+        build(site, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (b"{", "not a valid notebook"),
+        (b"\xff\xfe", "not a valid notebook"),
+        (b'{"worksheets": []}', "not a valid notebook"),
+        (b'{"cells": [{"cell_type": "markdown", "source": "![a](gone.png)"}]}', "gone.png"),
+        (b'{"cells": [{"cell_type": "code", "source": "figures.Race(speed=3)"}]}', "speed"),
+    ],
+)
+def test_invalid_notebook_is_reported_before_writing(
+    content: bytes, message: str, lessons: Path, tmp_path: Path
+) -> None:
+    (lessons / "02_odd.ipynb").write_bytes(content)
+    with pytest.raises(ArgumentError, match=rf"02_odd\.ipynb.*{message}"):
+        build(tmp_path / "site", lessons)
+    assert not (tmp_path / "site").exists()
+
+
+@pytest.mark.slow
+def test_course_site_is_small_self_contained_and_free_of_solutions(tmp_path: Path) -> None:
+    site = tmp_path / "site"
+    pages = {page.name: page.read_text(encoding="utf-8") for page in build(site)}
+    assert list(pages)[1] == "00_start_here.html"
+    assert len(pages) == 1 + len(list((ROOT / "notebooks").glob("*.ipynb")))
+    for name, page in pages.items():
+        assert len(page.encode()) <= 300_000, f"{name} is too large"
+        assert page.count("<h1") == 1
+        assert page.count("<!-- =") == 0
+        for target in re.findall(r'(?:href|src)="([^"]*)"', page):
+            file, _, part = unquote(html.unescape(target)).partition("#")
+            if not re.match(r"\w+:", file):
+                assert not file or (site / file).is_file(), f"{name} has a broken link: {target}"
+                assert not part or f'id="{part}"' in pages[file or name], f"{name} has a broken link: {target}"
+        assert not re.search(r'src="\w+:|@import|url\(http', page), f"{name} loads an external resource"
+    rendered = html.unescape(re.sub(r"<[^>]+>", "", "\n".join(pages.values())))
+    for solution in (ROOT / "notebooks" / "solutions").glob("*.py"):
+        comments = re.findall(r"^# (?!%%).{40,}", solution.read_text(encoding="utf-8"), re.MULTILINE)
+        assert comments
+        assert not [comment for comment in comments if comment in rendered]
