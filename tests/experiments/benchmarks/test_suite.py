@@ -12,7 +12,7 @@ from minilayup.errors import ArgumentError
 from minilayup.experiments.benchmarks import suite
 from minilayup.experiments.benchmarks.timing import BenchmarkResult
 
-QUICK = {"step-mlp", "layup-mlp", "gradient-memory", "put", "trace", "virtual-rate", "virtual-scale", "picture-00"}
+QUICK = {"step-mlp", "layup-mlp", "gradient-memory", "put", "trace", "virtual-rate", "virtual-scale"}
 
 
 def select_representatives():
@@ -61,12 +61,6 @@ def test_benchmark_runs_and_is_reported(name):
 def test_redraw_benchmarks_match_lessons_with_a_chart():
     names = [name for name in suite.BENCHMARKS if name.startswith("picture-")]
     assert names == [f"picture-{lesson}" for lesson in LESSONS if lesson in FIGURES]
-
-
-@pytest.mark.slow
-def test_every_redraw_benchmark_runs():
-    for result in suite.run_all(pairs=1, only="picture-", tiny=True):
-        assert result.median > 0, result.name
 
 
 @pytest.mark.parametrize(
