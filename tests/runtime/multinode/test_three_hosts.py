@@ -150,6 +150,6 @@ def test_synchronous_method_stops_and_names_the_lost_host(network, method, fault
 
 
 def test_multinode_benchmark_runs():
-    benchmark = multinode.hosts(1, tiny=True)
+    benchmark = multinode.measure_multinode(1, tiny=True)
     assert benchmark.met is not None
     assert benchmark.median > 0
