@@ -14,7 +14,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 from typing import Any
 
-from .modules import MOVED_MODULES
+from .modules import FORMER_PACKAGES, MOVED_MODULES
 from .names import MOVED_NAMES, RENAMED_MEMBERS
 
 PREFIX = "minilayup."
@@ -47,6 +47,8 @@ class Finder(MetaPathFinder):
             return None
         if name.removeprefix(PREFIX) in MOVED_MODULES:
             return ModuleSpec(name, AliasLoader())
+        if name.removeprefix(PREFIX) in FORMER_PACKAGES:
+            return ModuleSpec(name, FormerPackageLoader(), is_package=True)
         spec = PathFinder.find_spec(name, path)
         if spec is not None and isinstance(spec.loader, SourceFileLoader):
             spec.loader = CompatLoader(name, spec.loader.path)
@@ -60,6 +62,13 @@ class AliasLoader(Loader):
         sys.modules[module.__name__] = import_module(PREFIX + MOVED_MODULES[module.__name__.removeprefix(PREFIX)])
 
 
+class FormerPackageLoader(Loader):
+    """A loader for a subpackage that no longer exists, whose attributes are the modules it used to contain."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        add_old_names(module)
+
+
 class CompatLoader(SourceFileLoader):
     """A source loader that adds a module's old names after executing it."""
 
@@ -71,7 +80,7 @@ class CompatLoader(SourceFileLoader):
 def add_old_names(module: ModuleType) -> None:
     """Make a module's former attributes, submodules and class members available."""
     path = module.__name__.partition(".")[2]
-    targets = {}
+    targets = {} if path else {name: f"{name}:" for name in FORMER_PACKAGES}
     for old, new in MOVED_MODULES.items():
         parent, _, name = old.rpartition(".")
         if MOVED_MODULES.get(parent, parent) == path:

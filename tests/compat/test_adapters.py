@@ -1,7 +1,9 @@
 """Programs written for release 9e1a84e. This file also passes with that release's code."""
 
 import dataclasses
+import json
 import random
+from pathlib import Path
 
 import pytest
 import torch
@@ -94,3 +96,22 @@ def test_result_takes_state_after_lost_workers():
 def test_gossip_module_has_all_exchange_rules():
     expected = {gossip.Average, gossip.PushSum, gossip.Relaxed, gossip.Increment, gossip.Cumulative}
     assert set(gossip.EXCHANGES.values()) == expected
+
+
+@pytest.mark.slow
+def test_grading_functions_export_grade_and_write(tmp_path):
+    from minilayup.course import grading
+
+    grading.export(tmp_path / "handout", ["00"])
+    notebook = json.loads((tmp_path / "handout" / "00_start_here.ipynb").read_text(encoding="utf-8"))
+    solutions = (Path(lu.__file__).parents[1] / "notebooks" / "solutions" / "lesson_00.py").read_text(encoding="utf-8")
+    notebook["cells"].append({"cell_type": "code", "id": "answers", "metadata": {}, "source": solutions})
+    for student, text in {"solved": json.dumps(notebook), "unreadable": "{"}.items():
+        (tmp_path / "in" / student).mkdir(parents=True)
+        (tmp_path / "in" / student / "00.ipynb").write_text(text, encoding="utf-8")
+
+    graded = grading.grade(tmp_path / "in")
+    assert grading.as_table(graded).rows == [["solved", "2", "2"], ["unreadable", "–", "0"]]
+    files = grading.write(graded, tmp_path / "out")
+    assert [file.name for file in files] == ["grades.csv", "solved.md", "unreadable.md"]
+    assert "solved,00.1,1,1,1," in files[0].read_text(encoding="utf-8")

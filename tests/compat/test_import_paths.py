@@ -44,6 +44,8 @@ for old in {list(MOVED_MODULES)}:
     import_module("minilayup." + old)
 from minilayup import bench, costs, device
 assert all(getattr(lu, name) is value for name, value in exported.items())
+for new in {[new for new in MOVED_MODULES.values() if "." in new]}:
+    assert attrgetter(new)(lu) is import_module("minilayup." + new), new
 """
     process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=120)
     assert process.returncode == 0, process.stderr

@@ -38,5 +38,5 @@ def can_train(name, engine, devices=None):
         result = lu.train(task, method, samples=64, batch_size=8, engine=engine, devices=devices, progress=False)
     except lu.ArgumentError:
         return False
-    assert result.samples == 64
+    assert result.samples >= 64  # Asynchronous ranks learn of each other's progress late, and may overshoot.
     return True
