@@ -65,9 +65,9 @@ def test_exception_is_raised_on_its_rank_and_reported_to_the_peers(fault, error)
     ],
 )
 def test_synchronous_method_stops_and_names_the_lost_rank(method, fault, silence, reason):
-    _, survivors = run_with_fault(method, fault, silence=silence)
+    victim, survivors = run_with_fault(method, fault, silence=silence)
     for report in survivors:
-        assert f"rank 1 {reason}" in get_error_text(report)
+        assert f"rank 1 {reason}" in get_error_text(report), victim
         assert "cannot continue" in get_error_text(report)
 
 
