@@ -180,10 +180,10 @@ def grade(
 ) -> None:
     """Grade submissions by running each notebook in a separate kernel and checking its answers."""
     from ..course.grading.enrollment import load_enrollment, make_parameter_lookup
-    from ..course.grading.runner import grade as grade_submissions
     from ..course.grading.gradebook import Gradebook
     from ..course.grading.records import StudentRecord
     from ..course.grading.report import write_reports, write_tables
+    from ..course.grading.runner import grade as grade_submissions
     from ..course.lesson import LESSONS
 
     def on_graded(record: StudentRecord, remaining: int) -> None:

@@ -33,11 +33,16 @@ def test_pip_output_is_shown_only_on_failure(status: int, tmp_path: Path) -> Non
     command = ["make", "race", f"VENV={tmp_path}"]
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60)
     lines = done.stdout.splitlines()
-    assert lines[0].startswith("Installing minilayup") and "The first time takes minutes" in lines[0]
+    assert lines[0].startswith("Installing minilayup")
+    assert "The first time takes minutes" in lines[0]
     assert lines[1:3] == [". torch (823.1 MB) ", "Unpacking the packages. This takes a minute or two."]
     if status == 0:
-        assert lines[3:] == ["Loading PyTorch ...", "the race"] and done.stderr == "" and done.returncode == 0
+        assert lines[3:] == ["Loading PyTorch ...", "the race"]
+        assert done.stderr == ""
+        assert done.returncode == 0
     else:
-        assert lines[3:5] == ["", "Collecting torch"] and "WARNING: of pip" in lines
+        assert lines[3:5] == ["", "Collecting torch"]
+        assert "WARNING: of pip" in lines
         assert lines[-1] == "The installation failed. See the pip output above."
-        assert done.returncode != 0 and "the race" not in lines
+        assert done.returncode != 0
+        assert "the race" not in lines

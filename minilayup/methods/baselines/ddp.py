@@ -68,6 +68,6 @@ class DDP(Method):
             for batch in run.rounds(i):
                 loss = view.forward(batch)
                 view.backward(loss)
-                run.collectives.sent(i, gradient_bytes)
+                run.collectives.count_all_reduce(i, gradient_bytes)
 
         return [Program(i, partial(worker, i)) for i in range(self.workers)]

@@ -71,7 +71,7 @@ class SGP(Method):
             pending: Push | None = None
             for batch in run.rounds(i):
                 push_index, steps_since_push = divmod(batch.index // n, self.late)
-                if pending is not None and (steps_since_push == 0 or pending.is_there()):
+                if pending is not None and (steps_since_push == 0 or pending.is_ready()):
                     pending.merge()
                     pending = None
                 if steps_since_push == 0 and hops:

@@ -12,8 +12,8 @@ import psutil
 import pytest
 
 from minilayup import ArgumentError
-from minilayup.course.grading.runner import grade
 from minilayup.course.grading.gradebook import Gradebook
+from minilayup.course.grading.runner import grade
 from minilayup.course.grading.sandbox import TAG_VARIABLE
 from tests.course.grading.test_judge import read_environment
 

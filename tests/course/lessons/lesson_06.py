@@ -48,9 +48,21 @@ def closed_form_and_virtual_clock_agree(data):
     Staleness has the widest tolerance, because the closed form assumes that all layers are read at the same time.
     """
     for forward, backward, slack, beta in [
-        (1, 1, 0, 2.4), (1, 1, 6, 2.4), (1, 2, 0, 2.4), (1, 2, 4, 2.4), (1, 3, 2, 2.4), (2, 1, 1, 2.4), (2, 3, 1, 2.4),
-        (2, 6, 3, 2.4), (3, 6, 2, 2.4), (1, 2, 2, 4.0), (1, 3, 8, 4.0), (2, 5, 4, 1.0), (1, 3, 1, 1.0), (1, 1, 3, 3.0),
-    ]:  # fmt: skip
+        (1, 1, 0, 2.4),
+        (1, 1, 6, 2.4),
+        (1, 2, 0, 2.4),
+        (1, 2, 4, 2.4),
+        (1, 3, 2, 2.4),
+        (2, 1, 1, 2.4),
+        (2, 3, 1, 2.4),
+        (2, 6, 3, 2.4),
+        (3, 6, 2, 2.4),
+        (1, 2, 2, 4.0),
+        (1, 3, 8, 4.0),
+        (2, 5, 4, 1.0),
+        (1, 3, 1, 1.0),
+        (1, 1, 3, 3.0),
+    ]:
         closed_form = ideal(forward, backward, 1.0, beta, slack, 99)
         runs = [virtual_run(forward, backward, slack, 1.0, beta, seed) for seed in SEEDS]
         assert abs(fmean(r.rate for r in runs) / closed_form.rate - 1) < 0.05
