@@ -332,11 +332,6 @@ class Ledger:
         return lost_mass
 
 
-def write_off(ledger: Ledger, lost: int, living: list[int]) -> float:
-    """Rescale the push-sum weights after a worker failure. This is the function form of `Ledger.write_off`."""
-    return ledger.write_off(lost, living)
-
-
 def make_worker_rng(worker: int, seed: int) -> random.Random:
     """Create the RNG that selects a worker's peers and decides which of its messages are dropped."""
     return random.Random(f"worker {worker} of seed {seed}")

@@ -214,13 +214,17 @@ def run_plan(
             torch.set_num_threads(1)  # Results must not depend on the caller's number of intra-op threads.
 
         if isinstance(engine, Torchrun):
-            result = run_on_hosts(plan, engine, settings, path, save_every, state, progress, watch)
+            result = run_on_hosts(
+                plan, engine, settings, save=path, save_every=save_every, state=state, progress=progress, watch=watch
+            )
         else:
             if isinstance(engine, Processes):
                 run_segment = partial(run_in_processes, plan, engine, progress, watch)
             else:
                 run_segment = partial(run_in_threads, plan, engine, progress, watch)
-            result = run_segments(plan, repr(engine), settings, run_segment, path, save_every, state)
+            result = run_segments(
+                plan, repr(engine), settings, run_segment, save=path, save_every=save_every, state=state
+            )
 
     release_gpu_memory(plan.devices)
     return result

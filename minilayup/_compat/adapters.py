@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from ..budget import Batch, Budget
-from ..gossip import Exchange
+from ..gossip import Exchange, Ledger
 from ..memory import Memory
 from ..methods.base import Method
 from ..plan import Plan
@@ -61,6 +61,11 @@ class InProcess(LinkTransport):
 def test_score(model: nn.Module, task: Task, chunk: int = 500) -> float:
     """Return the test accuracy, or the test loss if the task has no accuracy, in batches of about ``chunk`` samples."""
     return score(model, task, chunk)
+
+
+def write_off(ledger: Ledger, lost: int, living: list[int]) -> float:
+    """Rescale the push-sum weights after a worker failure. Release ce1e980 had `Ledger.write_off` as a function."""
+    return ledger.write_off(lost, living)
 
 
 def install() -> None:

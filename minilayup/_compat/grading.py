@@ -57,7 +57,7 @@ def grade(
             finished(result)
 
     with TemporaryDirectory() as scratch:
-        runner.grade(Path(folder), Gradebook(Path(scratch)), seconds, on_graded=on_graded)
+        runner.grade(Path(folder), Gradebook(Path(scratch)), seconds, finished=on_graded)
     return sorted(results, key=lambda result: (result.student, result.file))
 
 

@@ -209,7 +209,7 @@ def grade(
                 again=again,
                 numbers=make_parameter_lookup(numbers, key, enrollment),
                 lessons=lessons,
-                on_graded=on_graded,
+                finished=on_graded,
             )
         except KeyboardInterrupt:
             typer.echo(f"\nInterrupted. Completed grades are saved in {out}. Rerun the command to resume.")

@@ -31,7 +31,7 @@ def grade(
     again: bool = False,
     numbers: ParameterLookup | None = None,
     lessons: Sequence[str] = (),
-    on_graded: Callable[[StudentRecord, int], None] = lambda record, remaining: None,
+    finished: Callable[[StudentRecord, int], None] = lambda record, remaining: None,
 ) -> list[StudentRecord]:
     """Grade every new or changed submission and add the results to the grade book.
 
@@ -43,7 +43,7 @@ def grade(
         again: Whether to regrade unchanged submissions too.
         numbers: Looks up a student's exercise parameters. Defaults to the values in the notebook's setup cell.
         lessons: Lessons to grade, such as "04". Defaults to all. Other notebooks are skipped with a note.
-        on_graded: Called with each record, once it is saved, and the number of students remaining.
+        finished: Called with each record, once it is saved, and the number of students remaining.
 
     Returns:
         The records of the students graded by this call.
@@ -117,7 +117,7 @@ def grade(
                     if record is not None:
                         book.add(record)
                         records.append(record)
-                        on_graded(record, len(futures) - completed)
+                        finished(record, len(futures) - completed)
             except BaseException:  # Includes Ctrl-C. Saved records remain, so the same call resumes later.
                 stop.set()
                 pool.shutdown(wait=False, cancel_futures=True)

@@ -78,7 +78,7 @@ def run_segments(
     settings: dict[str, Any],
     run_segment: Callable[[Segment], tuple[Run, Evaluator]],
     save: Path | None,
-    every: int | None,
+    save_every: int | None,
     state: Any,
 ) -> Result:
     """Train a plan to completion, saving checkpoints along the way.
@@ -89,7 +89,7 @@ def run_segments(
         settings: The settings to record in the result.
         run_segment: The engine's function that trains up to the next checkpoint.
         save: The checkpoint file, or None to save nothing.
-        every: Samples between checkpoints, or None to save only at the end.
+        save_every: Samples between checkpoints, or None to save only at the end.
         state: The checkpoint to resume from, or None for a new run.
 
     Raises:
@@ -97,7 +97,7 @@ def run_segments(
     """
     while True:
         samples = 0 if state is None else int(state["samples"])
-        segment = Segment(state, until=(samples // every + 1) * every if every else None)
+        segment = Segment(state, until=(samples // save_every + 1) * save_every if save_every else None)
         with stop_gracefully_on_sigint(segment, active=save is not None):
             run, evaluator = run_segment(segment)
         get_state = partial(collect_state, plan, engine, run, evaluator, segment)

@@ -15,7 +15,6 @@ from torch import Tensor
 
 from ...clocks import RealClock
 from ...errors import WorkerLost
-from ...gossip import write_off
 from ...run import Diverged, Run
 from ...threads import ProgramError
 from ..results.evaluate import Evaluator
@@ -203,7 +202,7 @@ class WorkerPool:
         self.active.discard(rank)
         run.is_lost[rank] = 1
         survivors = [peer for peer, is_lost in enumerate(run.is_lost) if not is_lost]
-        mass = write_off(run.transport.exchange.ledger, 1, survivors)
+        mass = run.transport.exchange.ledger.write_off(1, survivors)
         run.failures[rank] = reason
         if len(run.replicas) > 1:
             run.failures[rank] += f"; its push-sum weight, {mass:.3g} per layer, is written off"

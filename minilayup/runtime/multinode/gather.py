@@ -10,7 +10,6 @@ from collections import Counter
 from dataclasses import asdict, fields
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from ...errors import WorkerLost
@@ -74,7 +73,7 @@ class DistributedEvaluator(Evaluator):
             "snapshots": {index: vars(snapshot) for index, snapshot in self._local_snapshots.items()},
             "layers": [layer.flat for layer in replica.layers],
             "buffers": self.copy_changed_buffers(replica),
-            "masses": torch.from_numpy(run.transport.exchange.ledger.cells[:, rank].copy()),
+            "masses": run.transport.exchange.ledger.row(rank),
             "counters": [list(counter) for counter in self._list_counters()],
             "collective_bytes": run.collectives.bytes[rank],
             "traces": traces,
@@ -88,7 +87,7 @@ class DistributedEvaluator(Evaluator):
         if not run.identical:
             module = copy.deepcopy(run.model).cpu()
             materialize_replica(run.replicas[rank], module, report["layers"], report["buffers"])
-        run.transport.exchange.ledger.cells[:, rank] = report["masses"].numpy()
+        run.transport.exchange.ledger.set_row(rank, report["masses"])
 
         for counter, remote_counter in zip(self._list_counters(), report["counters"]):
             for slot, value in enumerate(remote_counter):

@@ -17,7 +17,6 @@ import torch
 from ...budget import Budget, RankBudget
 from ...clocks import RealClock
 from ...errors import ArgumentError, WorkerLost
-from ...gossip import write_off
 from ...plan import Plan
 from ...run import Diverged, Run
 from ...threads import Program, ProgramError
@@ -402,7 +401,7 @@ class RankRunner:
             return
 
         survivors = [worker for worker in range(run.workers) if worker not in lost]
-        mass = write_off(run.transport.exchange.ledger, len(lost), survivors)
+        mass = run.transport.exchange.ledger.write_off(len(lost), survivors)
         subject = "its push-sum weight" if len(lost) == 1 else f"the push-sum weight of ranks {lost}"
         for worker in lost:
             reason, _, _ = run.failures[worker].partition("; ")  # Drop the amount that an earlier segment appended.

@@ -10,7 +10,7 @@ import torch
 from forked import Forked
 
 from minilayup.errors import WorkerLost
-from minilayup.gossip import GRAIN, PushSum, write_off
+from minilayup.gossip import GRAIN, PushSum
 from minilayup.memory import Memory
 from minilayup.replica import Replica
 from minilayup.runtime.engines.worker import Failed
@@ -128,7 +128,7 @@ def test_writing_off_a_lost_worker_preserves_relative_push_sum_weights():
         exchange.receive(sender, receiver, replicas[receiver].layers[0], message)
 
     before = [exchange.ledger.mass(0, worker) for worker in range(3)]
-    assert write_off(exchange.ledger, 1, [0, 2]) == before[1]
+    assert exchange.ledger.write_off(1, [0, 2]) == before[1]
 
     after = [exchange.ledger.mass(0, worker) for worker in range(3)]
     assert after[0] + after[2] == pytest.approx(2, abs=4 * GRAIN)
