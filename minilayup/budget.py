@@ -32,7 +32,7 @@ class Batch:
 
     @property
     def last(self) -> bool:
-        """Whether this is the worker's last batch of the round."""
+        """Whether this is the worker's last batch before workers synchronize (see `Run.rounds`)."""
         return self.left == 0
 
 
@@ -83,7 +83,7 @@ class Budget:
         self._lock = memory.lock
 
     def take(self, clock: Clock, batches: int = 1, first: int | None = None) -> int | None:
-        """Reserve consecutive batches.
+        """Reserve consecutive batches from the run's training budget.
 
         Args:
             clock: Clock of the run.
@@ -139,7 +139,7 @@ class Budget:
         return bool(self._closed[0])
 
     def close(self) -> None:
-        """Stop handing out batches, because the target is reached or a graceful stop was requested."""
+        """Stop handing out batches, because the target score is reached or a graceful stop was requested."""
         self._closed[0] = 1
 
     def reopen(self) -> None:
@@ -154,7 +154,7 @@ class Budget:
 
 
 class RankBudget(Budget):
-    """The budget of one rank in an asynchronous multi-node run, where ranks send each other their batch counts.
+    """The `Budget` of one rank in an asynchronous multi-node run, where ranks send each other their batch counts.
 
     No rank waits for a reply, so the run can overshoot by the batches taken while a count is in transit. Rank r of n
     trains on batches r, r + n, r + 2n, ... of the data order, at its own pace.

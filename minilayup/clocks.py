@@ -142,7 +142,7 @@ class DeliveryThread:
             self._clock._fail("while delivering a message", error)
 
     def _next(self) -> Callable[[], None] | None:
-        """Wait for the next due action. Return None once the run is stopped, or closed with nothing left to deliver."""
+        """Wait for the next due message delivery. Return None once stopped, or closed with nothing left to deliver."""
         with self._changed:
             while not self._clock.stopped:
                 if self._messages:
@@ -247,7 +247,7 @@ class VirtualClock(Clock):
             successor.baton.release()
 
     def _next(self) -> Program | None:
-        """Advance time to the next due program and return it, or None. Deliver the messages that are due before it."""
+        """Advance virtual time to the next due thread and return its `Program`, or None. Deliver earlier messages."""
         while self._ready:
             self._time, _, entry = heapq.heappop(self._ready)
             if isinstance(entry, Program):

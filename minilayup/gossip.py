@@ -68,17 +68,17 @@ class Exchange:
     in_order = False
 
     def begin(self, layers: int, workers: int, memory: Memory) -> None:
-        """Allocate the rule's state for a run with the given numbers of layers and workers."""
+        """Allocate the exchange rule's state for a run with the given numbers of layers and workers."""
         self.ledger = Ledger(layers, workers, memory)
 
     def join(self, replica: Replica, memory: Memory) -> None:
-        """Allocate the per-layer buffers that the rule needs for a new replica."""
+        """Allocate the per-layer buffers that the exchange rule needs for a new replica."""
         if self.sends_steps:
             for layer in replica.layers:
                 layer.steps = memory.zeros(layer.flat.shape, layer.flat.dtype, layer.flat.device)
 
     def send(self, i: int, j: int, mine: Layer) -> Message | None:
-        """Build the message from worker ``i`` to worker ``j``, or return None to skip this send."""
+        """Build the gossip message from worker ``i`` to worker ``j``, or return None to skip this send."""
         raise NotImplementedError
 
     def receive(self, i: int, j: int, theirs: Layer, message: Message) -> Message | None:
@@ -86,21 +86,21 @@ class Exchange:
         raise NotImplementedError
 
     def settle(self, i: int, j: int, mine: Layer, reply: Message) -> None:
-        """Merge the reply from worker ``j`` into the layer of worker ``i``, the original sender."""
+        """Merge the gossip reply from worker ``j`` into the layer of worker ``i``, the original sender."""
 
     def take(self, j: int, mine: Layer) -> bool:
-        """Merge the buffered messages for worker ``j`` into its layer. Return whether there were any."""
+        """Merge the buffered gossip messages for worker ``j`` into its layer. Return whether there were any."""
         return False
 
     def lost(self, i: int, j: int, mine: Layer, message: Message) -> None:
-        """Account for a message that was dropped in transit and will not be resent."""
+        """Account for a gossip message that was dropped in transit and will not be resent."""
 
     def returned(self, i: int, j: int, mine: Layer, message: Message) -> None:
-        """Give the contents of a dropped message back to its sender, worker ``i``."""
+        """Give the contents of a dropped gossip message back to its sender, worker ``i``."""
         self.lost(i, j, mine, message)
 
     def weight(self, layer: int, worker: int) -> float:
-        """Return the unnormalized weight of a worker's layer in the averaged model."""
+        """Return the unnormalized coefficient of a worker's layer in the averaged model."""
         return 1.0
 
 
@@ -276,9 +276,9 @@ class Ledger:
     `GRAIN`, so their sums are exact.
 
     Attributes:
-        sent: Mass sent, shape [layer, sender, receiver].
-        taken: Mass received, shape [layer, sender, receiver].
-        lost: Mass dropped in transit, shape [layer, sender, receiver].
+        sent: Push-sum weight sent, shape [layer, sender, receiver].
+        taken: Push-sum weight received, shape [layer, sender, receiver].
+        lost: Push-sum weight dropped in transit, shape [layer, sender, receiver].
         relaxed: Adjustments, shape [layer, worker, adjusting worker], with an extra last column for `write_off`.
         cells: Storage of ``taken``, ``sent`` and ``relaxed``, shape [layer, worker, 3 * workers + 1].
     """

@@ -126,7 +126,7 @@ def _aligned(size: int) -> int:
 
 
 class SharedMemory(Memory):
-    """An allocator that slices its buffers out of blocks shared between processes.
+    """An allocator that slices its buffers out of memory blocks shared between processes.
 
     Args:
         blocks: One uint8 tensor per device, sized by `Memory.sizes`. The CPU block is in shared memory. Each process

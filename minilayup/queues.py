@@ -33,7 +33,7 @@ class Queue(Generic[Item]):
         self._items: deque[Item] = deque()
 
     def put(self, item: Item) -> None:
-        """Append an item without blocking. Methods limit the batches in flight with a fixed pool of views instead."""
+        """Append an item without blocking. Methods limit the batches in flight with a fixed pool of `View` objects."""
         with self._clock.lock:
             self._items.append(item)
             self._clock.wake(self)
@@ -92,7 +92,7 @@ class Barrier:
                 self._clock.block(self)
 
     def leave(self, program: Hashable) -> None:
-        """Remove a finished program from the barrier's parties. The clock calls this."""
+        """Remove a finished thread from the barrier's parties. The `Clock` calls this."""
         if program in self._members:
             self._members.discard(program)
             self._parties -= 1

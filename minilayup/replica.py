@@ -71,7 +71,7 @@ class Layer:
 
     @property
     def version(self) -> int:
-        """The number of updates and merges applied to this layer. Staleness is measured in versions."""
+        """The number of optimizer steps and gossip merges applied to this layer. Staleness is measured in versions."""
         return sum(self.writes)
 
 
@@ -214,7 +214,7 @@ class Replica:
 
     @property
     def flats(self) -> list[Tensor]:
-        """The flat storage of each layer."""
+        """The flattened 1-D parameter tensor of each layer."""
         return [layer.flat for layer in self.layers]
 
     @property
@@ -228,5 +228,5 @@ class Replica:
         return self.device.type != "meta"
 
     def buffers(self) -> list[Tensor]:
-        """Return the module's buffers and frozen parameters, which all views of this replica share."""
+        """Return the module's buffers and frozen parameters, which every `View` of this replica shares."""
         return non_trainable_tensors(self.module)

@@ -1,4 +1,4 @@
-"""`Run`: the interface through which a method gets replicas, views and batches, updates layers and communicates."""
+"""`Run`: the interface through which a training method gets replicas and batches, updates layers and communicates."""
 
 from __future__ import annotations
 
@@ -64,8 +64,8 @@ class Run:
 
     Methods do not construct a run. `minilayup.train` validates its arguments into a `Plan` and calls an engine. The
     engine constructs the run in `minilayup.runtime.engines.assembly`, passes it to `Method.programs`, and runs the
-    returned programs on its clock. With ``trace=True``, the default, it uses a subclass that also records each `write`
-    and `put`.
+    returned `Program` objects on its clock. With ``trace=True``, the default, it uses a subclass that also records each
+    `write` and `put`.
 
     A typical method creates weights with `replica`, wraps them in a `view` and loops over `batches`. In the view's
     callback, it updates each layer with `write` and may send it to a peer with `put`.
@@ -169,7 +169,7 @@ class Run:
         update: str = "layer",
         weights: str = "live",
     ) -> View:
-        """Create a view of a replica, which runs the forward and backward pass of one batch at a time.
+        """Create a `View` of a replica, which runs the forward and backward pass of one batch at a time.
 
         Args:
             replica: Replica whose weights the view shares.
@@ -199,7 +199,7 @@ class Run:
     def zeros_like(self, replica: Replica) -> list[Tensor]:
         """Allocate one flat tensor of zeros per layer, for method state such as an outer momentum.
 
-        The tensors are checkpointed, so allocate them together with the replicas, not in a program's body.
+        The tensors are checkpointed, so allocate them together with the replicas, not in a training thread.
         """
         return [self.memory.zeros(flat.shape, flat.dtype, flat.device) for flat in replica.flats]
 
@@ -218,7 +218,7 @@ class Run:
     # Batches
 
     def batches(self, worker: int) -> Iterator[Batch]:
-        """Yield batches for a worker until the budget is spent or the run is stopped. Faster workers get more."""
+        """Yield a worker's batches until a stopping condition is met or the run is stopped. Faster workers get more."""
         while (taken := self.budget.take(self.clock)) is not None:
             yield self._load_batch(worker, self.budget.index(taken), taken * self.budget.batch_size)
         self.collectives.leave()
@@ -231,8 +231,8 @@ class Run:
 
         Args:
             worker: Index of the calling worker.
-            steps: Batches per worker and round, or a function from the samples seen to that number. The last round is
-                shorter if the sample budget runs out.
+            steps: Number of batches per worker in each round, or a callable that takes the number of samples trained so
+                far and returns the number of batches. The last round is shorter if the sample budget runs out.
         """
         batch_size = self.budget.batch_size
         steps_per_round = steps if callable(steps) else lambda samples: steps
@@ -284,7 +284,7 @@ class Run:
         layer.writes[view.program.index] += 1
 
     def overwrite(self, layer: Layer, flat: Tensor) -> None:
-        """Replace a layer's weights with a tensor in the layout of ``layer.flat``, and increment its version."""
+        """Replace a layer's weights with a tensor in the layout of ``layer.flat``, and increment `Layer.version`."""
         layer.flat.copy_(flat)
         layer.writes[self.clock.program.index] += 1
 
@@ -307,7 +307,7 @@ class Run:
         self.transport.put(self.replicas[worker], self.replicas[peer], layer.index, writer, self._rngs[worker])
 
     def take(self, worker: int) -> None:
-        """Merge a worker's buffered messages into its replica, if the exchange rule buffers messages."""
+        """Merge a worker's buffered gossip messages into its replica, if the exchange rule buffers messages."""
         self.transport.take(self.replicas[worker], self.clock.program.index)
 
     def mass(self, worker: int, layer: Layer) -> float:
@@ -368,13 +368,13 @@ class Run:
 
     @property
     def updates(self) -> int:
-        """The number of model updates so far: one per batch, or one per round if the replicas are identical."""
+        """The number of model updates so far: one per batch, or per synchronization if replicas are identical."""
         return self._updates[0]
 
     # Engine interface
 
     def set_observer(self, observer: Observer, crossed: Callable[[], None] = _noop) -> None:
-        """Install the engine's callbacks. Call this before any view is created.
+        """Install the engine's callbacks. Call this before any `View` is created.
 
         Args:
             observer: Observer that views notify of their passes.
@@ -384,7 +384,7 @@ class Run:
         self.on_progress = crossed
 
     def on_batch_done(self, view: View) -> None:
-        """Record a heartbeat and count the batch that a view has completed."""
+        """Record a heartbeat and count the batch that a `View` has completed."""
         self.heartbeats[view.program.index] = self.clock.now()
         if view.layers[0].index > 0:  # In a model split into blocks, only the first block counts the batch.
             return

@@ -25,7 +25,7 @@ RNG_LOCK = threading.RLock()
 
 
 class Stop(BaseException):
-    """The signal that ends a thread of a stopped run. Waits raise it, and it propagates through ``backward()``."""
+    """The exception that ends a thread of a stopped run. Blocking calls raise it, even inside ``backward()``."""
 
 
 class ProgramError(RuntimeError):
@@ -90,7 +90,7 @@ def preserve_torch_state(gpus: Sequence[torch.device] = ()) -> Iterator[None]:
 
 
 class Clock:
-    """The base class of both clocks: it starts threads, tracks blocked ones, stops the run and records the first error.
+    """The base class of thread schedulers: it starts, suspends and stops threads, and records the first error.
 
     A subclass defines how time passes and how a blocked thread yields to other threads.
 
@@ -178,7 +178,7 @@ class Clock:
 
     @preserve_torch_state()
     def run(self, programs: list[Program], tick: Callable[[], None] = lambda: None) -> None:
-        """Run each program in a new thread and wait until all have ended.
+        """Run each `Program` in a new thread and wait until all have ended.
 
         No thread outlives this call, even after an exception or Ctrl-C. PyTorch's intra-op thread count and RNG state
         are restored.
@@ -224,18 +224,18 @@ class Clock:
             raise self.error
 
     def _start_programs(self, programs: list[Program]) -> None:
-        """Schedule the programs, whose threads have started and are suspended."""
+        """Schedule the training threads, which have started and are suspended."""
         raise NotImplementedError
 
     def _on_program_start(self, program: Program) -> None:
-        """Prepare the calling thread before it runs the program's body."""
+        """Prepare the calling thread before it runs `Program.body`."""
 
     def _resume(self, program: Program) -> None:
         """Make a suspended thread runnable."""
         raise NotImplementedError
 
     def _on_program_end(self) -> None:
-        """Handle the end of the calling thread's program. The caller holds ``lock``."""
+        """Handle the end of the calling thread's `Program`. The caller holds ``lock``."""
         raise NotImplementedError
 
     def _on_run_end(self) -> None:

@@ -193,7 +193,7 @@ def run_plan(
     progress: bool,
     watch: Callable[[Watch], None] | None,
 ) -> Result:
-    """Run a validated plan on an engine, from the start or from a checkpoint.
+    """Run a validated `Plan` on an engine, from the start or from a checkpoint.
 
     Args:
         plan: The training configuration and the initial model.

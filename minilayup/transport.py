@@ -93,13 +93,13 @@ class Transport:
     def _deliver(
         self, mine: Replica, theirs: Replica, layer: int, message: Message, writer: int, rng: random.Random
     ) -> None:
-        """Deliver a message to the receiver, and its reply, if any, to the sender."""
+        """Deliver a gossip message to the receiver, and its reply, if any, to the sender."""
         reply = self._receive(mine, theirs, layer, message, writer)
         if reply is not None:
             self._settle(mine, theirs, layer, reply, writer)
 
     def _receive(self, mine: Replica, theirs: Replica, layer: int, message: Message, writer: int) -> Message | None:
-        """Merge a message into the receiving replica and return the reply, if any."""
+        """Merge a gossip message into the receiving replica and return the reply, if any."""
         reply = self.exchange.receive(mine.worker, theirs.worker, theirs.layers[layer], message)
         self._count_merge(theirs.layers[layer], writer)
         if reply is not None:
@@ -107,12 +107,12 @@ class Transport:
         return reply
 
     def _settle(self, mine: Replica, theirs: Replica, layer: int, reply: Message, writer: int) -> None:
-        """Merge a reply into the sending replica."""
+        """Merge the reply to a gossip message into the sending replica."""
         self.exchange.settle(mine.worker, theirs.worker, mine.layers[layer], reply)
         self._count_merge(mine.layers[layer], writer)
 
     def take(self, mine: Replica, writer: int) -> None:
-        """Merge a replica's buffered messages into it, if the exchange rule buffers messages."""
+        """Merge a replica's buffered gossip messages into it, if the exchange rule buffers messages."""
         for layer in mine.layers:
             if self.exchange.take(mine.worker, layer):
                 layer.writes[writer] += 1
@@ -158,7 +158,7 @@ class LinkTransport(Transport):
         self._clock.call_later(self._delay(self.link, mine.worker, theirs.worker, message.flat.nbytes), arrive)
 
     def _delay(self, link: Link, sender: int, receiver: int, size: int) -> float:
-        """Queue ``size`` bytes on a connection and return the seconds until they arrive."""
+        """Queue ``size`` bytes on a simulated link and return the seconds until they arrive."""
         now = self._clock.now()
         start = max(now, self._busy_until.get((sender, receiver), 0.0))
         end = start + size / link.bandwidth
@@ -166,7 +166,7 @@ class LinkTransport(Transport):
         return end + link.latency - now
 
     def _arrive(self, mine: Replica, theirs: Replica, layer: int, message: Message) -> None:
-        """Merge a delayed message and schedule its reply, if any."""
+        """Merge a delayed gossip message and schedule its reply, if any."""
         reply = self._receive(mine, theirs, layer, message, self._delivery_writer)
         if reply is not None:
             assert self.link is not None
@@ -174,7 +174,7 @@ class LinkTransport(Transport):
             self._clock.call_later(self._delay(self.link, theirs.worker, mine.worker, reply.flat.nbytes), answer)
 
     def _answer(self, mine: Replica, theirs: Replica, layer: int, reply: Message) -> None:
-        """Merge a delayed reply into the sending replica."""
+        """Merge the delayed reply to a gossip message into the sending replica."""
         self._settle(mine, theirs, layer, reply, self._delivery_writer)
 
     def _lose(self, mine: Replica, theirs: Replica, layer: int, message: Message) -> None:

@@ -137,7 +137,7 @@ def dry_run(plan: Plan) -> Plan:
     """Assemble the run and try the loss and the test metric on copies of the model, to fail before training starts.
 
     Returns:
-        The plan to run. It is unchanged, except that `DDP` gets ``find_unused_parameters=True`` if the loss does not
+        The `Plan` to run. It is unchanged, except that `DDP` gets ``find_unused_parameters=True`` if the loss does not
         use all parameters. DDP would otherwise wait for their gradients.
     """
     task = plan.task

@@ -24,14 +24,14 @@ INPUT_GRADIENTS = "inputs"  # A backward pass that computes only the gradients o
 
 
 class Observer:
-    """Callbacks around the passes of a view. This base class does nothing.
+    """Callbacks around the forward and backward passes of a `View`. This base class does nothing.
 
     The subclasses in `minilayup.runtime.results.observers` advance virtual time, slow down stragglers, record the trace
     and check the loss.
     """
 
     def on_view_created(self, view: View) -> Callable[[int], None] | None:
-        """Register a new view.
+        """Register a new `View`.
 
         Returns:
             An optional callback that receives a layer's index whenever the view has computed that layer's gradients.
@@ -42,7 +42,7 @@ class Observer:
         """Handle the start of a new batch, ``view.batch``."""
 
     def on_pass_start(self, view: View, kind: str) -> None:
-        """Handle the start of a pass.
+        """Handle the start of a forward, backward or auxiliary pass.
 
         Args:
             view: View that runs the pass.
@@ -79,7 +79,7 @@ class View:
         leaves: Trainable parameters of ``module``, grouped by layer.
         batch: Batch in flight.
         block: Indices of the layers whose gradients are computed, or None for all. See `train_only`.
-        program: Program of the thread that currently uses the view.
+        program: `Program` of the thread that currently uses the view.
         stashed: Whether ``weights`` is "stashed".
         observer_state: Per-view data that belongs to the observer.
     """
@@ -195,7 +195,7 @@ class View:
         self._gradients.rewind()
 
     def report_loss(self, batch: Batch) -> None:
-        """Pass the loss of the batch, averaged over its micro-batches, to the observer."""
+        """Pass the loss of the batch, averaged over its micro-batches, to the `Observer`."""
         self.observer.on_loss(self, batch, sum(part.item() for part in self._losses) / len(self._losses))
 
     def backward(self, loss: Any) -> None:

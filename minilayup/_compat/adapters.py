@@ -224,7 +224,7 @@ def init_view(
 def init_real_observer(
     self: Any, clock: Clock, trace: Trace, slow: Sequence[float], check: ViewCallback, done: ViewCallback
 ) -> None:
-    """Initialize a `RealObserver` with callbacks that receive only the view."""
+    """Initialize a `RealObserver` with old-style callbacks, whose only argument is the batch's `View`."""
     RealObserver.__init__(self, clock, trace, slow, lambda view, batch, loss: check(view))
     self.done = done
 
@@ -241,7 +241,7 @@ def init_virtual_observer(
     per: str,
     randoms: Sequence[random.Random],
 ) -> None:
-    """Initialize a `VirtualObserver` with callbacks that receive only the view."""
+    """Initialize a `VirtualObserver` with old-style callbacks, whose only argument is the batch's `View`."""
     VirtualObserver.__init__(
         self,
         clock,
@@ -257,18 +257,18 @@ def init_virtual_observer(
 
 
 def get_loss(view: View) -> float:
-    """Return the loss of a view's current batch."""
+    """Return the loss of a `View`'s current batch."""
     return sum(loss.item() for loss in view._losses) / view.micro_batches
 
 
 def find_run(observer: Observer) -> Any:
-    """Return the run of an observer that an engine created, or None. Its loss callback belongs to the evaluator."""
+    """Return the `Run` that an `Observer` belongs to, or None unless its loss callback is an `Evaluator` method."""
     evaluator = getattr(getattr(observer, "check", None), "__self__", None)
     return getattr(evaluator, "run", None)
 
 
 def get_place(view: View) -> Place:
-    """Describe a view's device, CUDA stream, precision and memory format as a `Place`."""
+    """Describe a `View`'s device, CUDA stream, precision and memory format as a `Place`."""
     run = find_run(view.observer)
     if run is None:
         return place(view.replica.device)
@@ -279,12 +279,12 @@ def get_place(view: View) -> Place:
 
 
 def get_weights(view: Any) -> str:
-    """Return which weights a view's backward pass uses: "live", "stashed" or "stashed (autocast)"."""
+    """Return which weights a `View`'s backward pass uses: "live", "stashed" or "stashed (autocast)"."""
     return backward_weights("stashed" if view.stashed else "live", view.place._autocast, view.replica.flats)
 
 
 def note(self: Evaluator, view: View, batch: Batch | None = None, loss: float | None = None) -> None:
-    """Record a training loss, by default that of the view's current batch."""
+    """Record a training loss, by default that of the `View`'s current batch."""
     batch = view.batch if batch is None else batch
     assert batch is not None
     self.record_loss(view, batch, get_loss(view) if loss is None else loss)

@@ -16,7 +16,7 @@ from ..runtime.gpu.streams import get_device_module, is_gpu
 
 
 class Place:
-    """The device, precision and memory format of a view, on a device that computes synchronously.
+    """The device, precision and memory format of a `View`, on a device that computes synchronously.
 
     Attributes:
         late: Whether a pass may still be running after the call that launched it has returned.
@@ -41,7 +41,7 @@ class Place:
         return autocasting(self.device, self._autocast)
 
     def arrange(self, data: Any) -> Any:
-        """Convert a batch to the view's memory format."""
+        """Convert a batch to the `View`'s memory format."""
         return map_tensors(to_channels_last, data) if self._channels_last else data
 
     def seconds(self) -> float:
@@ -84,5 +84,5 @@ class GPU(Place):
 
 
 def place(device: torch.device, autocast: str | None = None, channels_last: bool = False) -> Place:
-    """Create the `Place` for a new view on ``device``."""
+    """Create the `Place` for a new `View` on ``device``."""
     return (GPU if is_gpu(device) else Place)(device, autocast, channels_last)

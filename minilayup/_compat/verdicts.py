@@ -1,4 +1,4 @@
-"""The test on verdict strings that earlier releases offered. The package itself uses `Comparison.rank`."""
+"""A legacy predicate on the strings of `Comparison.verdicts`. The package itself uses `Comparison.rank`."""
 
 
 def is_good(verdict: str | None) -> bool:

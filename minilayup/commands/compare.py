@@ -48,7 +48,7 @@ def compare(
     workers: Annotated[int | None, typer.Option(help=f"{WORKERS_HELP} Default: 4.")] = None,
     samples: Annotated[int | None, typer.Option(help="Training samples per run. Default: 12,800.")] = None,
     seeds: Annotated[
-        int | None, typer.Option(help="Runs per method after tuning, each with another seed. Default: 3.")
+        int | None, typer.Option(help="Number of seeds per method after learning rate tuning. Default: 3.")
     ] = None,
     target: Annotated[
         float | None, typer.Option(help="Report the time to reach this test accuracy. Default: 0.75.")
@@ -117,7 +117,7 @@ def _print_comparison(comparison: Comparison) -> None:
 def exchanges(
     workers: Annotated[int, typer.Option(help="Number of workers, at least 2.")] = 4,
     samples: Annotated[int, typer.Option(help="Training samples per run.")] = 20_000,
-    seeds: Annotated[int, typer.Option(help="Runs per exchange rule and condition, each with another seed.")] = 2,
+    seeds: Annotated[int, typer.Option(help="Number of seeds per exchange rule and straggler or data setting.")] = 2,
     out: Annotated[Path | None, typer.Option(help="Folder to write the results to, as exchanges.json.")] = None,
     cache: Cache = DEFAULT_CACHE,
 ) -> None:

@@ -47,7 +47,9 @@ def export(
     folder: Annotated[Path, typer.Argument(help="Output folder. Existing files are never overwritten.")],
     lessons: Annotated[list[str] | None, typer.Argument(help="Lesson numbers, such as 04. Default: all.")] = None,
     home: Annotated[str, typer.Option(help="Repository URL, used in links and in START.md.")] = "",
-    start: Annotated[Path | None, typer.Option(help="File to use instead of the default START.md.")] = None,
+    start: Annotated[
+        Path | None, typer.Option(help="Student instructions to use instead of the default START.md.")
+    ] = None,
     numbers: Annotated[
         Path | None, typer.Option(help="JSON file with exercise parameters. See 'minilayup course numbers'.")
     ] = None,
@@ -55,7 +57,10 @@ def export(
         Path | None, typer.Option(help="Class roster (CSV). Each student gets a handout with individual parameters.")
     ] = None,
     key: Annotated[
-        str, typer.Option(help="Secret from which per-student parameters are derived. Default: MINILAYUP_KEY.")
+        str,
+        typer.Option(
+            help="Secret that seeds per-student exercise parameters. Default: the MINILAYUP_KEY environment variable."
+        ),
     ] = "",
     otter: Annotated[
         bool, typer.Option("--otter", help="Also write tests for Otter-Grader and Gradescope to FOLDER-otter.")
@@ -106,7 +111,8 @@ def export(
 
 def numbers(
     write: Annotated[
-        Path | None, typer.Option(help="Write the defaults to this JSON file, for 'course export --numbers'.")
+        Path | None,
+        typer.Option(help="Write the default exercise parameters to this JSON file, for 'course export --numbers'."),
     ] = None,
 ) -> None:
     """List the exercise parameters that an instructor can change."""
@@ -173,9 +179,11 @@ def grade(
         int | None, typer.Option(help="Number of students to grade in parallel. Default: the number of cores.")
     ] = None,
     again: Annotated[bool, typer.Option("--again", help="Also regrade submissions that have not changed.")] = False,
-    numbers: Annotated[Path | None, typer.Option(help="Parameter file that the handout was exported with.")] = None,
+    numbers: Annotated[
+        Path | None, typer.Option(help="JSON file of exercise parameters that the handout was exported with.")
+    ] = None,
     key: Annotated[
-        str | None, typer.Option(envvar="MINILAYUP_KEY", help="Secret that the handouts were exported with.")
+        str | None, typer.Option(envvar="MINILAYUP_KEY", help="Secret that was passed to 'course export --key'.")
     ] = None,
 ) -> None:
     """Grade submissions by running each notebook in a separate kernel and checking its answers."""

@@ -69,7 +69,7 @@ def findings() -> list[Finding]:
 
 
 def report(findings: Sequence[Finding]) -> str:
-    """Format findings for a terminal: one paragraph each, followed by the number of problems."""
+    """Format `Finding` objects for a terminal: one paragraph each, followed by the number of problems."""
     paragraphs = []
     for finding in findings:
         margin = f"{finding.state:<9}{finding.topic:<11}"

@@ -1,4 +1,4 @@
-"""The command ``minilayup race``: a short preview on the virtual clock, the full race, and an HTML report."""
+"""The command ``minilayup race``: a time-to-accuracy comparison of methods, with a preview and an HTML report."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def race(
 
 
 def _run_preview(preview_race: Sweep) -> None:
-    """Run the preview race and print its findings, even if it is interrupted."""
+    """Run the simulated preview of `minilayup race` and print its findings, even if it is interrupted."""
     try:
         preview.run_preview(preview_race, echo=lambda text: typer.echo(text, nl=False))
     finally:
@@ -97,7 +97,7 @@ def _run_preview(preview_race: Sweep) -> None:
 
 
 def _announce(full_race: Sweep) -> None:
-    """Print the heading of the full race, and a warning if this machine cannot time it reliably."""
+    """Print the heading of the main `minilayup race` comparison, and warn if this machine cannot time it reliably."""
     typer.echo(format_title(full_race))
     typer.echo("Press Ctrl-C to stop early and get a report on the finished runs.")
     if full_race.arguments["engine"] != "virtual":
@@ -108,7 +108,7 @@ def _announce(full_race: Sweep) -> None:
 
 
 def format_title(full_race: Sweep) -> str:
-    """Return the heading of the full race, with its model, worker count and clock."""
+    """Return the heading of the main `minilayup race` comparison, with its model, worker count and clock."""
     arguments = full_race.arguments
     engine = arguments["engine"]
     clock = "virtual clock" if engine == "virtual" else f"wall-clock time ({engine})"
@@ -116,7 +116,7 @@ def format_title(full_race: Sweep) -> str:
 
 
 def render_preview(preview_race: Sweep) -> str:
-    """Render the report's first section as HTML: an animated replay of the preview race, and its findings."""
+    """Render the `minilayup race` preview as HTML for the report: an animated replay and the findings."""
     from ..course.figures.replay import Replay
     from ..experiments.race.report import render_paragraphs
 
@@ -134,7 +134,7 @@ def render_preview(preview_race: Sweep) -> str:
 
 
 def print_results(*races: Sweep) -> None:
-    """Print the summary table and the findings of each race that has finished runs."""
+    """Print the summary table and the findings of each `minilayup race` comparison that has finished runs."""
     for sweep in races:
         if sweep.finished:
             print_table(tabulate_race(sweep))

@@ -129,7 +129,7 @@ def resume(
 def report_result(result: Result, folder: Path | None) -> None:
     """Print a run's learning curve and summary, and write its result and trace to ``folder`` unless that is None.
 
-    Under torchrun, only the leader rank reports.
+    Under torchrun, only the lowest live rank reports.
     """
     if result.settings.get("rank") != result.settings.get("leader"):
         return

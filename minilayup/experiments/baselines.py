@@ -52,7 +52,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
 
 
 def contestants() -> dict[str, Method]:
-    """Return the preset's methods by display name. Hogwild! and PD-ASGD appear with block and layer-wise updates."""
+    """Return the "baselines" preset's methods by name. Hogwild! and PD-ASGD have both block and layer-wise updates."""
     ratio = f"1F:{WORKERS - 1}B"
     methods: dict[str, Method] = {
         "SGD": SGD(),
@@ -73,7 +73,7 @@ def contestants() -> dict[str, Method]:
 
 
 def conditions() -> dict[str, dict[str, Any]]:
-    """Return the preset's conditions for `minilayup.sweep`: IID and non-IID data at each straggler slowdown."""
+    """Return the "baselines" conditions for `minilayup.sweep`: IID and non-IID data at each straggler slowdown."""
     task = fashion_mnist("small-mlp")
     return {
         f"{data}, {speed}": {"task": task.skewed(skew), "slow": {WORKERS - 1: factor} if factor > 1 else {}}

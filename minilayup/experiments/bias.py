@@ -108,7 +108,7 @@ def gradient_bias(task: Task, method: Method, *, every: int = 10, **options: Any
 
 
 def recompute_gradients(task: Task, view: View) -> dict[int, Grads]:
-    """Compute the gradients of a view's batch at the replica's current weights, keyed by layer index."""
+    """Compute the gradients of a `View`'s batch at the replica's current weights, keyed by layer index."""
     assert view.batch is not None
     model = copy.deepcopy(view.replica.module)
     layers = [parameters for _, _, parameters in trainable(model, view.replica.layer_spec)]

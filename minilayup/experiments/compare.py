@@ -139,7 +139,7 @@ def compare(
 
 
 def trial(task: Task, method: Method, **options: Any) -> Trial:
-    """Create one run of a comparison, dropping the stragglers and devices that the method has no worker for."""
+    """Create one `Trial` of a comparison, dropping the stragglers and devices that the method has no worker for."""
     options["slow"] = {key: factor for key, factor in options["slow"].items() if key in method.slowable()}
     if "devices" in options:
         options["devices"] = options["devices"][: method.replicas]

@@ -60,7 +60,7 @@ class Comparison:
         return next(iter(self.completed.values()))[0]
 
     def to_target(self, method: str, axis: str = "seconds") -> list[float]:
-        """Return the "seconds", "samples" or "updates" that each run of a method needed to reach the target.
+        """Return the "seconds", "samples" or "updates" that each run of a method needed to reach the target score.
 
         The value is infinite for runs that missed the target or diverged.
         """
@@ -69,7 +69,7 @@ class Comparison:
         return values + [math.inf] * len(self.diverged.get(method, []))
 
     def has_reached_target(self, method: str) -> bool:
-        """Return whether there is a target and every run of a method reached it."""
+        """Return whether there is a target score and every run of a method reached it."""
         return self.target is not None and all(map(math.isfinite, self.to_target(method)))
 
     def longest(self) -> float:
@@ -102,7 +102,7 @@ class Comparison:
         return {best: Verdict(by_time)} | {name: Verdict(by_time, p_value) for name, p_value in p_values.items()}
 
     def verdicts(self) -> dict[str, str]:
-        """Return each method's verdict from `rank` as text.
+        """Return each method's significance test outcome from `rank` as text.
 
         The best method is "fastest" (by time) or "best" (by final score). Other methods are "slower", "worse" or, if
         the difference is not significant, "unclear", followed by the p-value: "slower, p 0.003".
@@ -121,7 +121,7 @@ class Comparison:
         return f"{unit} to {self.format_target()}"
 
     def reached(self, method: str, axis: str = "seconds") -> str:
-        """Format `to_target` as mean ± standard deviation, with a count if only some runs reached the target."""
+        """Format `to_target` as mean ± standard deviation, with a count if only some runs reached the target score."""
         values = self.to_target(method, axis)
         reached = [value for value in values if math.isfinite(value)]
         if not reached:
@@ -263,7 +263,7 @@ class Comparison:
         return grid, scores.mean(0), scores.min(0), scores.max(0)
 
     def rows(self) -> list[dict[str, Any]]:
-        """Return one flat dictionary per run for further analysis. The time to a missed target is None."""
+        """Return one flat dictionary per run for further analysis. The time to a missed target score is None."""
         return [self._flatten_run(name, run) for name, runs in self.results.items() for run in runs]
 
     def _flatten_run(self, name: str, run: Result) -> dict[str, Any]:
@@ -325,7 +325,7 @@ def write_csv(path: str | Path, rows: Sequence[dict[str, Any]]) -> Path:
 
 
 def log_time(seconds: float) -> float:
-    """Return the logarithm of a time to target. Zero, for a target met before training, counts as a nanosecond."""
+    """Return the log of the time to a target score. Zero (reached before training) counts as a nanosecond."""
     return math.log(max(seconds, 1e-9))
 
 

@@ -24,7 +24,7 @@ from .trials import Outcome, Trial, run_all
 
 @dataclass(frozen=True)
 class Critical:
-    """The result of `critical_rate`: the largest learning rate that reaches the target, for each seed.
+    """The result of `critical_rate`: the largest learning rate that reaches the target score, for each seed.
 
     Attributes:
         method: Name of the method.
@@ -48,7 +48,7 @@ class Critical:
 
     @property
     def rates(self) -> tuple[float, ...]:
-        """The largest learning rate that reached the target, for each seed."""
+        """The largest learning rate that reached the target score, for each seed."""
         return tuple(reached for reached, _ in self.brackets)
 
     @property
@@ -63,7 +63,7 @@ class Critical:
 
     @property
     def resolution(self) -> float:
-        """The relative precision of the search: a bracket's width divided by its lower end, equal for all seeds."""
+        """The relative precision of the bisection: the final learning rate interval's width over its lower end."""
         reached, failed = self.brackets[0]
         return failed / reached - 1
 
@@ -157,7 +157,7 @@ def critical_rate(
         return outcome.score >= target if task.accuracy else outcome.score <= target
 
     def try_rates(indices: Mapping[int, int]) -> dict[int, bool]:
-        """Train each seed with the learning rate ``rates[indices[seed]]`` and return whether it reached the target."""
+        """Train each seed at learning rate ``rates[indices[seed]]`` and return whether it reached the target score."""
         nonlocal runs
         runs += len(indices)
         trials = [

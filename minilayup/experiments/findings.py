@@ -25,12 +25,12 @@ def label_method(name: str) -> str:
 
 
 def format_headline(target: float, workers: int) -> str:
-    """Return the heading that states what a race measures."""
+    """Return the heading that states what `minilayup race` measures."""
     return f"Time to {target:.0%} test accuracy on Fashion-MNIST, {workers} workers"
 
 
 def describe_race(race: Sweep) -> list[str]:
-    """Return a race's significant findings as sentences, or explain why there are none."""
+    """Return the significant findings of `minilayup race` as sentences, or explain why there are none."""
     if findings := list_findings(race):
         return findings
 
@@ -45,7 +45,7 @@ def describe_race(race: Sweep) -> list[str]:
 
 
 def list_findings(race: Sweep) -> list[str]:
-    """Return one sentence for each statistically significant finding about the straggler in a race.
+    """Return one sentence for each statistically significant finding about the straggler in `minilayup race`.
 
     The findings cover how much the straggler delays each method, which method then wins, and whether a single worker
     beats synchronous SGD. The list is empty until both conditions have run.
@@ -99,7 +99,7 @@ def _format_ratios(ratios: dict[str, float]) -> str:
 
 
 def time_ratio(comparison: Comparison, name: str, baseline: Comparison, reference: str) -> float:
-    """Divide the time to target of method ``name`` in ``comparison`` by that of ``reference`` in ``baseline``.
+    """Divide the time to target score of method ``name`` in ``comparison`` by that of ``reference`` in ``baseline``.
 
     Returns:
         The geometric mean of the ratio over seeds. NaN if the difference is not significant, if the runs cannot be
@@ -121,7 +121,7 @@ def time_ratio(comparison: Comparison, name: str, baseline: Comparison, referenc
 
 
 def tabulate_race(race: Sweep) -> Table:
-    """Tabulate each method's time to target with and without the straggler, and its final score."""
+    """Tabulate each method's time to target score with and without the straggler, and its final score."""
     equal = race.comparisons.get("equal")
     slowed = race.comparisons.get("slowed")
     if equal is None or not equal.completed:
@@ -190,7 +190,7 @@ def list_caveats(comparison: Comparison) -> list[str]:
 
 
 def _describe_times(comparison: Comparison, on_target: list[str]) -> str:
-    """Name the first and the last method to reach the target, and the methods that missed it."""
+    """Name the first and the last method to reach the target score, and the methods that missed it."""
 
     def format_cost(name: str) -> str:
         seconds = fmean(comparison.to_target(name, "seconds"))
@@ -209,7 +209,7 @@ def _describe_times(comparison: Comparison, on_target: list[str]) -> str:
 
 
 def _describe_scores(comparison: Comparison, on_target: list[str]) -> str:
-    """Name the method with the best final score, for a comparison in which at most one method reached the target."""
+    """Name the method with the best final score, when at most one method reached the target score."""
     scores = {name: fmean(run.score for run in runs) for name, runs in comparison.completed.items()}
     if comparison.first_run.metric == "accuracy":
         best = max(scores, key=lambda name: scores[name])

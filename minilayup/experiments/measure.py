@@ -127,8 +127,8 @@ def instrument(
         method: The method to observe.
         look: Called as ``look(view, layer, grads)`` before the method receives and applies a layer's gradients. The
             call takes no virtual time. With the threads engine, it blocks the worker.
-        around: Called as ``around(run, view)`` for each new view. Also called as ``around(run, None)`` at the start of
-            each thread, where it must return a context manager for the thread to run in.
+        around: Called as ``around(run, view)`` for each new `View`. Also called as ``around(run, None)`` at the start
+            of each thread, where it must return a context manager for the thread to run in.
     """
 
     def make_programs(run: Run) -> list[Program]:

@@ -61,7 +61,7 @@ class Sweep:
         return list(dict.fromkeys(name for comparison in self.comparisons.values() for name in comparison.results))
 
     def table(self) -> Table:
-        """Tabulate each method's time to target under each condition, and the geometric mean over conditions."""
+        """Tabulate each method's time to target score under each condition, and the geometric mean over conditions."""
         verdicts = {condition: comparison.rank() for condition, comparison in self.comparisons.items()}
         rows = []
         for name in self._list_methods():
@@ -80,7 +80,7 @@ class Sweep:
         return Table(self.title, columns=columns, rows=rows, notes=[*self.notes, TABLE_NOTE])
 
     def plot(self) -> Figure:
-        """Plot each method's time to target as mean and range over seeds, with one panel per condition."""
+        """Plot each method's time to target score as mean and range over seeds, with one panel per condition."""
         from matplotlib.figure import Figure
         from matplotlib.ticker import LogLocator, NullFormatter, StrMethodFormatter
 
@@ -130,7 +130,7 @@ class Sweep:
         ]
 
     def summary(self) -> dict[str, dict[str, dict[str, Any]]]:
-        """Return the learning rate and each seed's time to target and final score, by method and then by condition."""
+        """Return the learning rate, and per-seed time to target score and final score, by method and condition."""
         by_method: dict[str, dict[str, dict[str, Any]]] = {}
         for condition, comparison in self.comparisons.items():
             for name, runs in comparison.results.items():

@@ -56,7 +56,7 @@ class Trial:
 
     @property
     def virtual(self) -> bool:
-        """Whether the trial uses the virtual clock, which makes its result independent of machine load."""
+        """Whether the `Trial` uses the virtual clock, which makes its result independent of machine load."""
         engine = self.options.get("engine")
         return engine == "virtual" or isinstance(engine, Virtual)
 
@@ -158,7 +158,7 @@ def run_all(trials: Sequence[Trial], cache: str | Path | None = None) -> Iterato
 
 
 def compute_entry(trial: Trial) -> dict[str, Any]:
-    """Run a trial and return its cache entry: the trial's description, and its result or divergence message."""
+    """Run a `Trial` and return its cache entry: the trial's description, and its result or divergence message."""
     outcome = trial.run()
     config = replace_non_finite(trial.describe())
     if isinstance(outcome, Diverged):

@@ -20,7 +20,7 @@ class Method(ABC):
     Attributes:
         workers: Number of data-parallel workers.
         synchronous: Whether workers wait for each other, so that the run cannot continue if one fails.
-        identical: Whether all replicas are equal after each round, which then counts as one update.
+        identical: Whether all replicas are equal after each synchronization round, which then counts as one update.
         common_memory: Whether the method needs memory shared by all workers, and so cannot run across nodes.
         needs_processes: Whether each worker must run in a separate process.
     """
@@ -33,7 +33,7 @@ class Method(ABC):
 
     @property
     def threads(self) -> int:
-        """The number of threads, one per program. A fair comparison between methods keeps it equal."""
+        """The number of threads, one per `Program`. A fair comparison between methods keeps it equal."""
         return self.workers
 
     @property

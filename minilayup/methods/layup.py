@@ -73,7 +73,7 @@ class LayUp(Method):
         return EXCHANGES[self.exchange]()
 
     def choose_or_skip(self, peers: list[int], source: random.Random, rates: list[float] | None = None) -> int | None:
-        """Draw a peer with the configured ``probability``. Otherwise return None, which skips the exchange."""
+        """Draw a peer with the configured ``probability``. Otherwise return None, which skips the gossip send."""
         if not peers or source.random() >= self.probability:
             return None
         return choose_peer(peers, source, rates)

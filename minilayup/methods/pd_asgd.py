@@ -19,8 +19,8 @@ class PDASGD(Method):
     """Partially decoupled asynchronous SGD (Fokam, Nazeer et al. 2025, arXiv 2410.05985, versions 1 to 3).
 
     Forward threads compute losses with the newest weights and put them in a queue. Backward threads take them and
-    update the shared replica layer by layer, without locks. A fixed pool of views limits the number of batches in
-    flight, which bounds staleness and memory.
+    update the shared replica layer by layer, without locks. A fixed pool of `View` objects limits the number of batches
+    in flight, which bounds staleness and memory.
 
     The paper's text was not available. The algorithm is reconstructed from its abstracts, reviews and rebuttal. These
     do not give the queue length, which is our choice.

@@ -13,7 +13,7 @@ SIZES = {"small steps": 0.5, "steps of one": 1.0, "large steps": 2.0}
 
 
 class ControlSampler(Figure):
-    """A walk on a number line, with controls for its start, step size and steps."""
+    """A demo figure of a walk on a number line, with controls for its start, step size and steps."""
 
     title = "Control sampler"
     finding = "Every control can be moved with the keyboard, and its result can be read."
@@ -35,7 +35,7 @@ class ControlSampler(Figure):
         )
 
     def model(self, *, start: float, size: str, steps: str) -> Data:
-        """Compute the positions of the walk in order."""
+        """Compute the positions that the walk on the number line visits, in order."""
         positions = [float(start)]
         for step in steps:
             positions.append(positions[-1] + (SIZES[size] if step == "r" else -SIZES[size]))
@@ -52,7 +52,7 @@ class ControlSampler(Figure):
         self._label = axes.text(0, 0.45, "", ha="center")
 
     def update(self, data: Data) -> None:
-        """Plot the walk and mark its final position."""
+        """Plot the walk on the number line and mark its final position."""
         positions = data["places"]
         self._path.set_data(positions, [0] * len(positions))
         self._end.set_data(positions[-1:], [0])
@@ -60,7 +60,7 @@ class ControlSampler(Figure):
         self._axes.set_xlim(min(-2, *positions, 0), max(22, *positions, 0))
 
     def read(self, data: Data) -> str:
-        """Describe where the walk starts and ends."""
+        """Describe where the walk on the number line starts and ends."""
         positions = data["places"]
         size = data["size"]
         return (
@@ -69,6 +69,6 @@ class ControlSampler(Figure):
         )
 
     def table(self) -> Table:
-        """Tabulate the position after each step of the walk."""
+        """Tabulate the position after each step of the walk on the number line."""
         rows = [[str(k), f"{position:g}"] for k, position in enumerate(self.data()["places"])]
         return Table("The walk", ["steps", "place"], rows)

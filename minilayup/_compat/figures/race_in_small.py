@@ -94,7 +94,7 @@ class RaceInSmall(Figure):
         right.tick_params(left=False)
 
     def update(self, data: Data) -> None:
-        """Update the sample and accuracy bars and their labels."""
+        """Update the bar charts of samples trained and accuracy reached."""
         rows = range(3)
         percent = [100 * value for value in data["accuracy"]]
         self._left.set_title(f"Work done, one worker {self.controls['factor'].value:g} times slower")

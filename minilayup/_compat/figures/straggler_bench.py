@@ -165,7 +165,7 @@ class StragglerBench(Figure):
         update_axes.set_yticks([])
 
     def update(self, data: Data) -> None:
-        """Update the timelines, the barriers and the totals."""
+        """Redraw the workers' timelines, the barriers, and the batch and update totals."""
         n = data["workers"]
         barriers = data["barriers"]
         updates = data["updates"]
@@ -243,7 +243,7 @@ class StragglerBench(Figure):
 
 
 def done(ends: list[float]) -> int:
-    """Count the end times that fall within the displayed virtual seconds."""
+    """Count the batch end times that fall within the figure's time axis."""
     return sum(end <= SECONDS + 1e-9 for end in ends)
 
 

@@ -26,7 +26,7 @@ BOUNDS = {1.0: 1.32, 4.0: 2.0, 10.0: 4.0}  # Minimum speedup, by the straggler's
 
 
 def time_to_target(task: Task, method: Method, lr: float, seed: int, slow: float, tiny: bool) -> float:
-    """Return the wall-clock seconds until the averaged model reaches `TARGET`, or infinity if it never does."""
+    """Return the wall-clock seconds until the averaged model reaches the accuracy `TARGET`, or else infinity."""
     samples = 10 * BATCH_SIZE if tiny else SAMPLES
     try:
         result = train(

@@ -44,7 +44,7 @@ class Network:
             raise
 
     def start(self, command: Sequence[str], environment: Mapping[str, str] | None = None) -> Host:
-        """Run a command on a new host and return its process, with stderr merged into ``stdout``."""
+        """Run a command on a new simulated host and return its process, with stderr merged into ``stdout``."""
         host = _start_isolated(command, environment)
         index = len(self.hosts)
         self.hosts.append(host)
@@ -66,20 +66,20 @@ class Network:
 
     @staticmethod
     def address(host: int) -> str:
-        """Return the IP address of a host, which need not have started yet."""
+        """Return the IP address of a simulated host, which need not have started yet."""
         return f"10.0.0.{host + 1}"
 
     def slow_down(self, host: int, mbits: float) -> None:
-        """Limit a host's link to ``mbits`` Mbit/s in each direction."""
+        """Limit a simulated host's link to ``mbits`` Mbit/s in each direction."""
         for end, device in ((self.hosts[host], "eth0"), (self._switch, f"port{host}")):
             _configure(end, f"tc qdisc replace dev {device} root tbf rate {mbits}mbit burst 128kb latency 50ms")
 
     def unplug(self, host: int) -> None:
-        """Silently drop all further traffic to and from a host."""
+        """Silently drop all further traffic to and from a simulated host."""
         _configure(self._switch, f"ip link set port{host} down")
 
     def close(self) -> None:
-        """Kill all hosts."""
+        """Kill the processes of all simulated hosts."""
         for process in (*self.hosts, self._switch):
             process.kill()
         for process in (*self.hosts, self._switch):

@@ -55,7 +55,7 @@ def time_training(task: Task, model: str, method: Method, tiny: bool, slow: floa
 
 
 def make_exchange_pair(task: Task, model: str, tiny: bool) -> Pair:
-    """Create the workloads for two LayUp workers without and with gossip."""
+    """Create the benchmark workloads for two LayUp workers without and with gossip."""
     independent = partial(time_training, task, model, LayUp(2, probability=0.0), tiny)
     gossiping = partial(time_training, task, model, LayUp(2), tiny)
     return independent, gossiping
@@ -69,7 +69,7 @@ def make_ddp_pair(task: Task, model: str, tiny: bool, slow: float = 1.0) -> Pair
 
 
 def make_straggler_pair(task: Task, model: str, tiny: bool, slow: float) -> Pair:
-    """Create the workloads for LayUp without and with a straggler that is ``slow`` times slower."""
+    """Create the benchmark workloads for LayUp without and with a straggler that is ``slow`` times slower."""
     layup = partial(time_training, task, model, LayUp(2), tiny)
     return layup, partial(layup, slow=slow)
 

@@ -128,7 +128,7 @@ def time_layer_event(workers: int, batches: int) -> float:
 
 
 def measure_virtual_rate(pairs: int, tiny: bool = False) -> BenchmarkResult:
-    """Measure how many layer events per second the virtual clock simulates on this machine."""
+    """Measure how many single-layer passes per second the virtual clock simulates on this machine."""
     batches = 4 if tiny else 400
     time_layer_event(4, batches)  # Warm-up.
     values = [1 / time_layer_event(4, batches) for _ in range(pairs)]
@@ -137,7 +137,7 @@ def measure_virtual_rate(pairs: int, tiny: bool = False) -> BenchmarkResult:
 
 
 def measure_virtual_scaling(pairs: int, tiny: bool = False) -> BenchmarkResult:
-    """Measure the cost of a layer event on the virtual clock with 1,024 workers relative to 4."""
+    """Measure the time to simulate one layer's pass on the virtual clock with 1,024 workers relative to 4."""
     workers = 16 if tiny else 1024
     batches = 16 if tiny else 2048
     many = partial(time_layer_event, workers, batches)

@@ -54,7 +54,7 @@ class BenchmarkResult:
 
     @property
     def met(self) -> bool | None:
-        """True if the median meets the bound, or None if the benchmark could not run."""
+        """Whether the median measurement is within ``bound``, or None if the benchmark could not run."""
         if math.isnan(self.median):
             return None
         return self.median <= self.bound if self.direction == "<=" else self.median >= self.bound

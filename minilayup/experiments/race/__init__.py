@@ -1,1 +1,1 @@
-"""`minilayup race`: a comparison of the taught methods, with and without a straggler."""
+"""`minilayup race`: a comparison of the lessons' five training methods, with and without a straggler."""

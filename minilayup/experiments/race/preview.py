@@ -1,7 +1,8 @@
-"""The preview that opens `minilayup race`: four workers on the virtual clock, with and without a straggler.
+"""The first stage of `minilayup race`: a preview with four workers on the virtual clock, with and without a straggler.
 
 It takes half a minute on two cores and gives the same results on every machine, because it uses no wall-clock time.
-Each run stops when the averaged model reaches the target, so the length of its bar shows its time to target.
+Each run stops when the averaged model reaches the target accuracy. The length of its progress bar shows how much
+virtual time that took.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ SECONDS_PER_MARK = 40.0  # Virtual seconds per character of a bar.
 
 
 def contestants() -> dict[str, tuple[Method, float]]:
-    """Return the preview's methods by name, each with its learning rate.
+    """Return the methods of the `minilayup race` preview by name, each with its learning rate.
 
     ``bench/tune_opening.py`` selects these rates, both with and without a straggler.
     """
@@ -42,7 +43,10 @@ def contestants() -> dict[str, tuple[Method, float]]:
 def make_trial(
     task: Task, method: Method, lr: float, condition: str, seed: int, **options: Callable[[Watch], None]
 ) -> Trial:
-    """Create one run of the preview. ``condition`` is "equal" or "slowed"; ``watch=`` is passed on to `train`."""
+    """Create a `Trial` of the `minilayup race` preview, with a straggler if ``condition`` is "slowed".
+
+    The other condition is "equal". ``watch=`` is passed on to `train`.
+    """
     return trial(
         task,
         method,
@@ -60,7 +64,7 @@ def make_trial(
 
 
 def run_preview(preview: Sweep, echo: Callable[[str], object] = lambda text: None) -> None:
-    """Run the preview race: the first seed with live bars, then the other seeds in parallel.
+    """Run the `minilayup race` preview: the first seed with progress bars, then the other seeds in parallel.
 
     Args:
         preview: The sweep to fill in place, so that finished runs survive an interrupt.
@@ -100,14 +104,14 @@ def run_preview(preview: Sweep, echo: Callable[[str], object] = lambda text: Non
 
 
 def _record(preview: Sweep, condition: str, name: str, outcome: Outcome, seed: int) -> None:
-    """Add a run to the preview. Single-worker SGD has no straggler, so its runs count for both conditions."""
+    """Add a run to the preview's `Sweep`. Single-worker SGD runs count both with and without a straggler."""
     conditions = list(CONDITION_LABELS) if name == "SGD" else [condition]
     for key in conditions:
         record_outcome(preview.comparisons[key], name, outcome, seed=seed, seed_order=range(SEEDS))
 
 
 class Bar:
-    """A text bar that grows with a run's virtual time. It only appends characters, so it also works in log files."""
+    """A progress bar that grows with a run's virtual time. It only appends characters, so it works in log files."""
 
     def __init__(self, name: str, echo: Callable[[str], object]) -> None:
         self._echo = echo
@@ -115,11 +119,11 @@ class Bar:
         echo(f"  {label_method(name):<19}")
 
     def __call__(self, run: Watch) -> None:
-        """Extend the bar to the run's current virtual time."""
+        """Extend the progress bar to the run's current virtual time."""
         marks = int(run.seconds / SECONDS_PER_MARK)
         self._echo("#" * (marks - self._marks))
         self._marks = marks
 
     def end(self, label: str) -> None:
-        """Print ``label`` after the bar and end the line."""
+        """Print ``label`` after the progress bar and end the line."""
         self._echo(f" {label}\n")

@@ -1,4 +1,4 @@
-"""Input data for the replay figure of the race report: each worker's batch times and each method's learning curve."""
+"""Input data for the animated replay in the `minilayup race` report: batch times and learning curves."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ..sweep import Sweep
 
 
 def encode_race(race: Sweep) -> dict[str, Any]:
-    """Encode the first seed of each method and condition for the replay figure, in a few tens of kB of JSON."""
+    """Encode each method's first run per condition for the HTML report's animation, in a few tens of kB of JSON."""
     return {
         condition: {"goal": comparison.target, "teams": encode_methods(comparison)}
         for condition, comparison in race.comparisons.items()
@@ -22,7 +22,7 @@ def encode_race(race: Sweep) -> dict[str, Any]:
 
 
 def encode_methods(comparison: Comparison) -> list[dict[str, Any]]:
-    """Encode the first run of each method of a comparison for the replay figure."""
+    """Encode the first run of each method of a comparison for the HTML report's animation."""
     first_runs = {name: runs[0] for name, runs in comparison.completed.items()}
     return [
         {

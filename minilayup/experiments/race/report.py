@@ -1,4 +1,4 @@
-"""The race report: a self-contained HTML page with findings, learning curves, tables, timelines and staleness."""
+"""The `minilayup race` report: one HTML page with findings, learning curves, tables, timelines and staleness."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ def _draw_events(axes: Axes, events: list[Event], first_lane: float, start: floa
 
 
 def render_page(race: Sweep, opening: str = "", title: str = DEFAULT_TITLE) -> str:
-    """Render the race report as an HTML document.
+    """Render the `minilayup race` report as an HTML document.
 
     Args:
         race: The runs of the full race.

@@ -1,4 +1,4 @@
-"""The full race: five methods trained on Fashion-MNIST with the same model, initial weights and sample budget.
+"""The main `minilayup race` comparison: five methods on Fashion-MNIST, with equal initial weights and sample budgets.
 
 Every method's learning rate is selected from the same grid by the same criterion: the smallest rate within one standard
 error of the best mean final accuracy, on seeds that the race does not use. ``bench/tune_race.py`` runs this search and
@@ -37,7 +37,7 @@ RATES = "results/race_rates.json"
 
 
 def default_workers() -> int:
-    """Return 4 on a machine with at least four cores, otherwise 2. The race is tuned for these worker counts."""
+    """Return the default worker count of `minilayup race`: 4 with at least four cores, otherwise 2."""
     return 4 if machine_info()["cores"] >= 4 else 2
 
 
@@ -52,7 +52,7 @@ def default_engine(model: str, device: str = "cpu") -> str:
 
 
 def contestants(workers: int) -> dict[str, Method]:
-    """Return the five methods of the race by name. All but SGD use ``workers`` threads.
+    """Return the five methods of `minilayup race` by name. All but SGD use ``workers`` threads.
 
     PD-ASGD runs with ``slack=0``, its most stable setting. With one queued batch its staleness reaches 2, which halves
     its largest stable learning rate.
@@ -69,7 +69,7 @@ def contestants(workers: int) -> dict[str, Method]:
 
 
 def tuned_rates(workers: int, condition: str) -> tuple[dict[str, Rule], str]:
-    """Load the tuned learning rates of the race.
+    """Load the tuned learning rates of `minilayup race`.
 
     Args:
         workers: Number of workers. The rates of the nearest tuned worker count are used.
@@ -113,7 +113,7 @@ def run_race(
     finished: Callable[[Comparison], None] = lambda comparison: None,
     say: Callable[[str], object] = lambda line: None,
 ) -> None:
-    """Train the five methods of the race, first without and then with a straggler.
+    """Train the five methods of `minilayup race`, first without and then with a straggler.
 
     Args:
         race: The sweep to fill in place, so that finished runs survive an interrupt.
@@ -127,7 +127,7 @@ def run_race(
             makes N times fewer updates from the same samples with N workers.
         first: Callback invoked after argument validation and before the first run.
         finished: Callback that receives each condition's completed comparison.
-        say: Function that prints a line: first the plan, then the outcome of each run.
+        say: Function that prints a line: first an overview of the runs, then the outcome of each run.
     """
     positive_int("samples", samples)
     if isinstance(engine, str):

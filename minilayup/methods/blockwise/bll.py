@@ -1,4 +1,4 @@
-"""Block-local learning: each block compares its output with a feedback network's message about the label."""
+"""Block-local learning: each model block compares its output with a feedback network's message about the label."""
 
 from __future__ import annotations
 

@@ -64,11 +64,11 @@ class Chain:
                     slots.put(None)
 
     def stage(self, k: int, **options: Any) -> Stage:
-        """Create a `Stage` for block ``k``, passing ``options`` to its constructor."""
+        """Create a `Stage` for model block ``k``, passing ``options`` to its constructor."""
         return Stage(self._run, self.replica, self.blocks[k], **options)
 
     def inputs(self, k: int) -> Iterator[tuple[Batch, Tensor]]:
-        """Yield each batch that reaches block ``k`` with the block's input, then close the next block's queue."""
+        """Yield each batch that reaches model block ``k`` with the block's input, then close the next block's queue."""
         if k == 0:
             count = self._run.plan.micro_batches
             for batch in self._run.batches(0):
@@ -85,11 +85,11 @@ class Chain:
             self._activations[k + 1].close()
 
     def has_input(self, k: int) -> bool:
-        """Return whether an input is ready for block ``k``."""
+        """Return whether an input is ready for model block ``k``."""
         return k == 0 or len(self._activations[k]) > 0
 
     def send_forward(self, k: int, batch: Batch, output: Tensor) -> None:
-        """Send the output of block ``k`` to the next block, if there is one. Wait if that block's queue is full."""
+        """Send the output of model block ``k`` to the next block, if any. Wait if that block's queue is full."""
         if k + 1 < len(self.blocks):
             if self._free_slots:
                 self._free_slots[k + 1].get()
@@ -123,5 +123,5 @@ class Chain:
             backward_oldest()
 
     def programs(self, body: Callable[[int], None]) -> list[Program]:
-        """Return one `Program` per block, which calls ``body`` with the block's index."""
+        """Return one `Program` per model block, which calls ``body`` with the block's index."""
         return [Program(k, partial(body, k)) for k in range(len(self.blocks))]

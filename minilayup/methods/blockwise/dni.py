@@ -1,4 +1,4 @@
-"""Synthetic gradients: each block trains on a small network's prediction of its gradient."""
+"""Synthetic gradients: each model block trains on a small network's prediction of its gradient."""
 
 from __future__ import annotations
 

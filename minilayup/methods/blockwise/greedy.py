@@ -1,4 +1,4 @@
-"""Greedy learning: each block is trained through its own small auxiliary classifier."""
+"""Greedy learning: each model block is trained through its own small auxiliary classifier."""
 
 from __future__ import annotations
 

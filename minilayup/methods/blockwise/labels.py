@@ -1,4 +1,4 @@
-"""Access to class labels, for methods that give them to every block."""
+"""Access to class labels, for methods that give them to every block of a partitioned model."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ class LocalLearning(BlockwiseMethod):
 
     @abstractmethod
     def teachers(self, run: Run, line: Chain) -> list[Teacher]:
-        """Return one function per block except the last, which computes a local gradient from a batch and an output."""
+        """Return a function ``(batch, output) -> local gradient of output`` for each model block but the last."""
 
     def programs(self, run: Run) -> list[Program]:
         chain = Chain(run, self.blocks)

@@ -55,7 +55,7 @@ class SplitPointRecorder:
         self._unassigned = []
 
     def take(self) -> list[SplitPoint]:
-        """Return and clear the split points of the last forward pass."""
+        """Return and clear the `SplitPoint` objects of the last forward pass."""
         points = self._points
         self._points = []
         return points

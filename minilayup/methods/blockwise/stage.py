@@ -1,4 +1,4 @@
-"""Forward and backward passes through a single block of a replica."""
+"""Forward and backward passes through a single block (pipeline stage) of a replica."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .partition import Block
 
 
 class Stage:
-    """A `View` restricted to one block. It processes one batch at a time.
+    """A `View` restricted to one model block (pipeline stage). It processes one batch at a time.
 
     Args:
         run: The current run.
@@ -74,7 +74,7 @@ class Stage:
         return output
 
     def compute(self, part: Batch, x: Tensor) -> Tensor:
-        """Run the forward pass for the micro-batch ``part`` of a batch that the view has already started."""
+        """Run the forward pass for the micro-batch ``part`` of a batch that the `View` has already started."""
         x = x.detach().requires_grad_(self.block.index > 0)
         return self.view.compute((x, part.data))
 
@@ -124,7 +124,7 @@ class PrecomputedModel(nn.Module):
 
 
 class _ModelCalled(BaseException):
-    """The signal that aborts a loss function when it calls the model. ``args`` holds the model's inputs."""
+    """The exception that aborts a loss function when it calls the model. ``args`` holds the model's inputs."""
 
 
 class _InputInterceptor(nn.Module):

@@ -91,7 +91,7 @@ def deserialize(data: Any, argument: str) -> Any:
 
 
 def serialize_plan(plan: Plan) -> dict[str, Any]:
-    """Convert a plan, without its model, to plain values for a checkpoint."""
+    """Convert a `Plan`, without its model, to plain values for a checkpoint."""
     return {
         **{name: serialize(value) for name, value in _get_simple_fields(plan).items()},
         "method": serialize(plan.method),
@@ -103,7 +103,7 @@ def serialize_plan(plan: Plan) -> dict[str, Any]:
 
 
 def deserialize_plan(config: dict[str, Any], **overrides: Any) -> Plan:
-    """Rebuild a plan from the output of `serialize_plan`.
+    """Rebuild a `Plan` from the output of `serialize_plan`.
 
     Args:
         config: The serialized plan.
@@ -125,7 +125,7 @@ def deserialize_plan(config: dict[str, Any], **overrides: Any) -> Plan:
 
 
 def summarize_plan(plan: Plan) -> dict[str, Any]:
-    """Return a plan's options for `Result.settings`: plain values as they are, and objects as their ``repr``."""
+    """Return a `Plan`'s options for `Result.settings`: plain values as they are, and objects as their ``repr``."""
     settings = {}
     for name, value in _get_simple_fields(plan).items():
         is_plain = value is None or isinstance(value, (bool, int, float, str, list))
@@ -160,6 +160,6 @@ def make_task(recipe: dict[str, Any] | None, name: str) -> Task:
 
 
 def _get_simple_fields(plan: Plan) -> dict[str, Any]:
-    """Return the fields of a plan that need no special handling to be serialized or summarized."""
+    """Return the fields of a `Plan` that need no special handling to be serialized or summarized."""
     special = ("task", "method", "model", "devices", "slow")
     return {field.name: getattr(plan, field.name) for field in dataclasses.fields(Plan) if field.name not in special}

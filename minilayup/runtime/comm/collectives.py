@@ -1,4 +1,4 @@
-"""Synchronous communication: all-reduce, point-to-point messages and agreement on training rounds.
+"""Synchronous communication: all-reduce, point-to-point messages and scheduling of training rounds.
 
 In a round, every worker trains on the same number of batches. `Collectives` serves threads of one process,
 `ProcessGroupCollectives` serves processes that share memory, and `MultiNodeCollectives` serves ranks that do not.
@@ -71,7 +71,7 @@ class Collectives:
         self._queues: defaultdict[tuple[int, int], deque[QueuedMessage]] = defaultdict(deque)  # by (sender, receiver)
 
     def next_round(self, worker: int, budget: Budget, steps: Steps) -> tuple[int, int] | None:
-        """Reserve the batches of a worker's next round, without blocking. The first worker to ask reserves for all.
+        """Reserve the batches of a worker's next training round, without blocking. The first caller reserves for all.
 
         Args:
             worker: The calling worker.
@@ -91,7 +91,7 @@ class Collectives:
         return first, count
 
     def finish_round(self) -> bool:
-        """Record that a worker has finished a round. Return True for the last worker, which must count its samples."""
+        """Record that a worker has finished a training round. Return True for the last, which counts the samples."""
         with self._lock:
             self._finished_rounds[0] += 1
             return self._finished_rounds[0] % self._workers == 0
@@ -240,7 +240,7 @@ class MultiNodeCollectives(ProcessGroupCollectives):
         self._scheduled: list[tuple[int, int]] = []
 
     def next_round(self, worker: int, budget: Budget, steps: Steps) -> tuple[int, int] | None:
-        """Return the next round's first batch index and step count, or None at the end. May wait for rank 0."""
+        """Return the next training round's first batch index and step count, or None at the end. May await rank 0."""
         self._clock.check()
         if not self._scheduled:
             self._scheduled = self._broadcast_rounds(worker, budget, steps)
@@ -260,5 +260,5 @@ class MultiNodeCollectives(ProcessGroupCollectives):
         return [(first, count) for first, count in rounds.tolist() if count > 0]
 
     def finish_round(self) -> bool:
-        """Return True on rank 0, which counts the samples of each finished round for all ranks."""
+        """Return True on rank 0, which counts the samples of each finished training round for all ranks."""
         return self._rank == 0

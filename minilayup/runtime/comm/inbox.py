@@ -36,7 +36,7 @@ class Inbox(PushSum):
             self._queued_means[replica.worker, layer.index] = mean
 
     def receive(self, i: int, j: int, theirs: Layer, message: Message) -> Message | None:
-        """Queue a message from worker ``i`` for the layer ``theirs`` of worker ``j``. There is no reply."""
+        """Queue a gossip message from worker ``i`` for the layer ``theirs`` of worker ``j``. There is no reply."""
         with self._lock:  # several workers may send while the receiver empties its queue
             total = self._queued_masses[j][theirs.index] + message.mass
             self._queued_means[j, theirs.index].lerp_(message.flat, message.mass / total)
@@ -46,7 +46,7 @@ class Inbox(PushSum):
         return None
 
     def take(self, j: int, mine: Layer) -> bool:
-        """Merge the queued messages into the layer ``mine`` of worker ``j``, and return whether there were any."""
+        """Merge the queued gossip messages into layer ``mine`` of worker ``j``, and return whether there were any."""
         with self._lock:
             mass = self._queued_masses[j][mine.index]
             self._queued_masses[j][mine.index] = 0.0

@@ -31,12 +31,12 @@ MakeObserver = Callable[[Run, Evaluator, list[float]], Observer]
 
 
 def make_real_observer(run: Run, evaluator: Evaluator, slowdowns: list[float]) -> Observer:
-    """Create the observer for a run in wall-clock time, given each thread's slowdown factor."""
+    """Create the `RealObserver` for a run in wall-clock time, given each thread's slowdown factor."""
     return RealObserver(run.clock, run.trace, slowdowns, evaluator.record_loss)
 
 
 class Assembly:
-    """A `Run` and its `Evaluator`, built from a plan.
+    """A `Run` and its `Evaluator`, built from a `Plan`.
 
     The default factories suit threads of one process. The process and multi-node engines pass their own.
 
@@ -115,7 +115,7 @@ class Assembly:
         return programs
 
     def _choose_transport(self, clock: Clock, custom: Callable[..., Transport] | None) -> Callable[..., Transport]:
-        """Return a factory for the engine's ``custom`` gossip transport, or for the simplest one that fits the plan."""
+        """Return a factory for the engine's ``custom`` gossip transport, or the simplest one that fits the `Plan`."""
         plan = self._plan
         if custom is not None:
             return partial(custom, clock, self._gpu_state.side_streams)
@@ -132,7 +132,7 @@ class Assembly:
 
 
 def _make_view(plan: Plan, gpu_state: GPUState, replica: Replica, loss: Loss, *args: Any, **kwargs: Any) -> View:
-    """Create a CPU or GPU view of a replica that computes in the plan's precision and memory format."""
+    """Create a CPU or GPU `View` of a replica that computes in the `Plan`'s precision and memory format."""
     loss = ReassignmentGuard(apply_formats(loss, replica.device, plan.autocast, plan.channels_last))
     if is_gpu(replica.device):
         return GPUView(gpu_state, replica, loss, *args, **kwargs)

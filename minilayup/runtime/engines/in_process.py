@@ -88,7 +88,7 @@ def run_in_threads(
 def _run_virtual(
     plan: Plan, engine: Virtual, progress: bool, watch: Callable[[Watch], None] | None, segment: Segment
 ) -> tuple[Run, Evaluator]:
-    """Train one segment on the virtual clock, where each thread has its own PyTorch and jitter RNG states."""
+    """Train up to the next checkpoint on the virtual clock, with per-thread RNGs for PyTorch and timing jitter."""
     clock = VirtualClock()
     assembly = Assembly(plan, clock, until=segment.until)
     jitter_rngs = [make_jitter_rng(index, plan.seed) for index in range(plan.method.threads)]
@@ -117,7 +117,7 @@ def _make_virtual_observer(
     evaluator: Evaluator,
     slowdowns: list[float],
 ) -> Observer:
-    """Create the observer that advances the virtual clock by each layer's cost."""
+    """Create the `Observer` that advances the virtual clock by each layer's simulated compute time."""
     layers = plan.layers
     data = run.task.batch(torch.arange(plan.batch_size), run.device(0), run.seed, 0)
     costs = layer_costs(

@@ -121,7 +121,7 @@ def run_in_processes(
 
 
 def _check_gpu_merge_order(method: Method) -> None:
-    """Reject methods that need their GPU merges to run in launch order, which separate processes cannot ensure."""
+    """Reject methods that need their GPU gossip merges to run in launch order, which processes cannot ensure."""
     exchange = method.exchange_rule()
     if exchange.in_order and not exchange.waits and not method.synchronous:
         raise ArgumentError(
@@ -132,7 +132,7 @@ def _check_gpu_merge_order(method: Method) -> None:
 
 
 def _make_worker_plan(plan: Plan, on_gpu: bool) -> Plan:
-    """Return the plan to send to worker processes, without the model factory, test set and accuracy function."""
+    """Return the `Plan` to send to worker processes, without the model factory, test set and accuracy function."""
     # A CPU copy is enough, because workers find the weights in shared memory.
     model = copy.deepcopy(plan.model).cpu() if on_gpu else plan.model
     task = replace(plan.task, model=model, accuracy=None, test=plan.task.train)

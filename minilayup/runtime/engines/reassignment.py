@@ -1,6 +1,6 @@
 """Support for models that reassign tensors in ``forward``, as in ``self.weight.data = ...`` or ``self.mean = ...``.
 
-A view shares its parameter storage and its buffers with a replica, and an assignment breaks that link.
+A `View` shares its parameter storage and its buffers with a replica, and an assignment breaks that link.
 `ReassignmentGuard` copies the new values into the replica and restores the link, so an assignment acts like an
 in-place update.
 """
@@ -35,7 +35,7 @@ class _BufferSlot(NamedTuple):
 class ReassignmentGuard:
     """A loss wrapper that copies tensors reassigned during the forward pass back into replica storage.
 
-    Each view needs its own instance.
+    Each `View` needs its own instance.
     """
 
     def __init__(self, loss: Loss) -> None:

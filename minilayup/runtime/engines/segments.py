@@ -81,7 +81,7 @@ def run_segments(
     save_every: int | None,
     state: Any,
 ) -> Result:
-    """Train a plan to completion, saving checkpoints along the way.
+    """Run a training `Plan` to completion, saving checkpoints along the way.
 
     Args:
         plan: The validated training configuration.

@@ -47,7 +47,7 @@ def get_context(start: str) -> Any:
 
 
 def check_sendable(plan: Plan) -> bool:
-    """Check that worker processes can unpickle every user-supplied part of a training plan.
+    """Check that worker processes can unpickle every user-supplied part of a training `Plan`.
 
     Returns:
         Whether any part is defined in the running script, which workers must then import.

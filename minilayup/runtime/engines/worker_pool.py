@@ -64,7 +64,7 @@ class WorkerPool:
     def start_processes(
         self, context: Any, payload: SharedPayload, blocks: dict[str, Tensor], segment: Segment
     ) -> None:
-        """Start a process for every worker that was not lost earlier in the run.
+        """Start a process for every worker that has not failed earlier in the run.
 
         Args:
             context: The multiprocessing context.

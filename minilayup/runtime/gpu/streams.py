@@ -159,7 +159,7 @@ class SideStreams:
             yield
 
     def of(self, worker: int) -> list[torch.Stream]:
-        """Return the CUDA streams that a worker's sends run on, to pass to `wait_for`."""
+        """Return the CUDA streams that a worker's gossip sends run on, to pass to `wait_for`."""
         streams = self._by_worker.get(0 if self._in_order else worker, {})
         return list(streams.values())
 

@@ -1,4 +1,4 @@
-"""Views that launch their passes asynchronously on a GPU. `minilayup.runtime.gpu.streams` has the ordering rules."""
+"""A `View` that launches its passes asynchronously on a GPU, ordered as `minilayup.runtime.gpu.streams` describes."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Launches:
             self._report_oldest(thread_index)
 
     def finish(self, program: int) -> None:
-        """Read and report the remaining losses of the thread with index ``program``, after its last batch."""
+        """Read a thread's pending losses from the GPU and report them. ``program`` is the thread's index."""
         while self._pending[program]:
             self._report_oldest(program)
 
@@ -55,7 +55,7 @@ class Launches:
 
 
 class GPUState:
-    """The CUDA streams and pending losses that all views of a run share.
+    """The CUDA streams and pending losses that all `GPUView` objects of a run share.
 
     Args:
         in_order: Whether gossip sends must run in the order in which they were launched.
@@ -90,7 +90,7 @@ class GPUView(View):
 
     @contextmanager
     def computing(self) -> Iterator[None]:
-        """Launch the enclosed work on the view's CUDA stream, ordered between the thread's earlier and later work."""
+        """Launch the enclosed work on the `View`'s CUDA stream, ordered between the thread's earlier and later work."""
         thread_stream = self._device_module.current_stream(self.device)
         self.stream.wait_stream(thread_stream)
         # Backward operations and hooks run on their forward operation's stream, but gradients are safe to use without
@@ -117,7 +117,7 @@ class GPUView(View):
         """Skip reporting the loss, because reading it now would block on the GPU. `Launches` reports it later."""
 
     def seconds(self) -> float:
-        """Wait for the view's CUDA stream and return the wall-clock time. CPU time would not reflect GPU work."""
+        """Wait for the `View`'s CUDA stream and return the wall-clock time. CPU time would not reflect GPU work."""
         self.stream.synchronize()
         return time.perf_counter()
 

@@ -19,7 +19,7 @@ class Binding(NamedTuple):
 
     @property
     def is_compatible(self) -> bool:
-        """Whether the parameter still has the shape, dtype and device of its slot."""
+        """Whether the parameter still has the shape, dtype and device of its slice of the layer's flat storage."""
         return (
             self.parameter.shape == self.slot.shape
             and self.parameter.dtype == self.slot.dtype
@@ -63,7 +63,7 @@ class ParameterBindings:
         return [binding.parameter for binding in self._bindings.values()]
 
     def find_mismatch(self) -> str | None:
-        """Describe the first trainable parameter that no longer fits the replica, or return None if all fit."""
+        """Describe the first trainable parameter that no longer matches the replica's storage, or return None."""
         for parameter in self._model.parameters():
             if parameter.data_ptr() == self._addresses.get(id(parameter)):  # The common case, so test it first.
                 continue

@@ -214,7 +214,7 @@ class layerwise:
         self._bindings.rebind()
 
     def _on_forward_end(self, inputs: list[Tensor], outputs: list[Tensor]) -> None:
-        """Hook the model's outputs to detect when the backward pass starts and which context it belongs to."""
+        """Hook the model's outputs to detect when the backward pass starts and which `layerwise` it belongs to."""
         for output in outputs:
             # Backward passes can be nested. The one that reaches the outputs is the outermost.
             if output.grad_fn is not None:

@@ -63,7 +63,7 @@ class PeerGroup:
         synchronize_ranks(self.mesh, settings, list_weights(model), START_TIMEOUT)
 
     def attach(self, replica: Replica, exchange: Exchange, writers: int, memory: Memory) -> None:
-        """Create the transport that sends the layers of ``replica`` and merges incoming layers into it."""
+        """Create the gossip transport that sends the layers of ``replica`` and merges incoming layers into it."""
         exchange.begin(len(replica.layers), self.world_size, memory)
         exchange.join(replica, memory)
         streams = SideStreams(in_order=exchange.in_order)

@@ -1,6 +1,7 @@
 """Evaluation of a multi-node run.
 
-Each rank takes snapshots of its own replica. The leader gathers and evaluates them, then broadcasts the result.
+Each rank takes snapshots of its own replica. The lowest live rank gathers and evaluates them, then broadcasts the
+result.
 """
 
 from __future__ import annotations
@@ -29,8 +30,9 @@ LOCAL_RESULT_FIELDS = ("model", "trace", "state", "settings")  # Each rank fills
 class DistributedEvaluator(Evaluator):
     """The evaluator of one rank in a multi-node run.
 
-    During training, a snapshot holds only this rank's replica. Snapshots go to the leader at the end of the segment,
-    or immediately if they would use too much memory or the run stops at a target.
+    During training, a weight snapshot holds only this rank's replica. Snapshots go to the leader (the lowest live rank)
+    at each checkpoint and after training, or immediately if they would use too much memory or the run stops at a target
+    score.
 
     Args:
         run: This rank's run.
@@ -54,11 +56,11 @@ class DistributedEvaluator(Evaluator):
 
     @property
     def is_leader(self) -> bool:
-        """Whether this rank gathers and evaluates the snapshots of all ranks."""
+        """Whether this rank gathers and evaluates the weight snapshots of all ranks."""
         return self._mesh.leader == self._mesh.rank
 
     def make_report(self) -> dict[str, Any]:
-        """Return this rank's snapshots, replica, counters and trace for the leader. No message may be in flight."""
+        """Return the local snapshots, replica, counters and trace for the leader rank. No message may be in flight."""
         run = self.run
         rank = self._mesh.rank
         replica = run.replicas[rank]
@@ -80,7 +82,7 @@ class DistributedEvaluator(Evaluator):
         }
 
     def add_report(self, rank: int, report: dict[str, Any]) -> None:
-        """Add the output of another rank's `make_report` to the leader's run, including that rank's replica."""
+        """Add the output of another rank's `make_report` to the leader rank's run, including that rank's replica."""
         run = self.run
         for index, snapshot_fields in report["snapshots"].items():
             self._add_snapshot(index, rank, Snapshot(**snapshot_fields))
@@ -98,13 +100,13 @@ class DistributedEvaluator(Evaluator):
             run.trace.absorb(program, (events, count, [Counter(histogram) for histogram in staleness]))
 
     def merge(self, at_end: bool) -> None:
-        """Combine the ranks' snapshots and evaluate every point that all live ranks have reached.
+        """Combine the ranks' weight snapshots and score each evaluation point that all live ranks have reached.
 
         A rank skips an evaluation point if its peers' progress reports make the sample count jump past it. The rank's
         previous snapshot is used in that case.
 
         Args:
-            at_end: Whether the segment is over. All remaining points are evaluated then.
+            at_end: Whether training has ended or paused for a checkpoint. All remaining points are evaluated then.
         """
         mesh = self._mesh
         while self._inbox:
@@ -127,12 +129,12 @@ class DistributedEvaluator(Evaluator):
         self.complete = at_end
 
     def evaluate_pending(self) -> None:
-        """Evaluate the stored snapshots if this rank has gathered those of all ranks."""
+        """Evaluate the stored weight snapshots if this rank has gathered those of all ranks."""
         if self.complete:
             super().evaluate_pending()
 
     def result(self, method: Method, settings: dict[str, Any]) -> Result:
-        """Compute the result on the leader and return it on every rank. Only the leader's trace covers all ranks.
+        """Compute the result on the leader rank and return it on all. Only the leader's trace covers all ranks.
 
         Raises:
             WorkerLost: If the leader is lost after it has gathered the snapshots.
@@ -172,7 +174,7 @@ class DistributedEvaluator(Evaluator):
         return Result(**values, points=self.points, settings=settings, model=model, trace=self.run.trace)
 
     def _store_or_send(self, snapshot: Snapshot) -> None:
-        """Keep a snapshot of this rank's replica for later, or send it to the leader now."""
+        """Keep a snapshot of this rank's replica for later, or send it to the leader rank now."""
         is_leader = self.is_leader
         if self.run.identical and not is_leader:
             return  # The leader's replica has the same weights.
@@ -190,7 +192,7 @@ class DistributedEvaluator(Evaluator):
         self._gathered.setdefault(index, {})[rank] = snapshot
 
     def _list_counters(self) -> list[Any]:
-        """Return the message and training-loss counters that the leader sums over all ranks."""
+        """Return the message and training-loss counters that the leader rank sums over all ranks."""
         transport = self.run.transport
         message_counters = [transport.bytes, transport.merges, transport.skipped, transport.lost]
         return [*message_counters, self._losses, self._batches, self._before]

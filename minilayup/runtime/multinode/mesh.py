@@ -1,4 +1,4 @@
-"""The connections from one rank to all others: messaging, heartbeats and a collective that survives lost ranks.
+"""The connections from one rank to all others: messaging, heartbeats and a collective that survives rank failure.
 
 ``torch.distributed`` launches the ranks, provides the rendezvous store and runs the all-reduces of synchronous methods.
 It cannot carry gossip: gloo closes a connection when a receive times out, so an idle peer or a large layer on a slow
@@ -82,30 +82,30 @@ class Mesh:
 
     @property
     def live_ranks(self) -> list[int]:
-        """The ranks that are not lost, including this rank."""
+        """The ranks that have not failed or disconnected, including this rank."""
         return [rank for rank in range(self.ranks) if rank not in self.lost]
 
     @property
     def live_peers(self) -> list[int]:
-        """The ranks that are not lost, excluding this rank."""
+        """The ranks that have not failed or disconnected, excluding this rank."""
         return [rank for rank in self.live_ranks if rank != self.rank]
 
     @property
     def leader(self) -> int:
-        """The lowest rank that is not lost."""
+        """The lowest rank that has not failed or disconnected."""
         return self.live_ranks[0]
 
     @property
     def pending_peers(self) -> list[int]:
-        """The peers from which no frame has arrived yet."""
+        """The peer ranks from which no message has arrived yet."""
         return [peer for peer, connection in self._connections.items() if not connection.has_responded]
 
     def get_last_received(self, peer: int) -> float:
-        """Return the ``time.monotonic()`` at which the last frame from a peer arrived."""
+        """Return the ``time.monotonic()`` at which the last message from a peer rank arrived."""
         return self._connections[peer].last_received
 
     def send(self, peer: int, frame: Frame) -> None:
-        """Queue a frame for a peer without blocking.
+        """Queue a message for a peer rank without blocking.
 
         ``frame.data`` must not change until it is sent. Frames for a lost peer are discarded.
         """
@@ -116,7 +116,7 @@ class Mesh:
             pass
 
     def send_all(self, frame: Frame) -> None:
-        """Queue a frame for every live peer."""
+        """Queue a message for every live peer rank."""
         for peer in self._connections:
             self.send(peer, frame)
 
@@ -133,7 +133,7 @@ class Mesh:
             return is_done
 
     def check(self) -> None:
-        """Raise the exception of a failed frame handler, or `WorkerLost` if this rank has been evicted."""
+        """Re-raise a message handler's exception, or raise `WorkerLost` if peers have declared this rank failed."""
         if self.error is not None:
             raise self.error
         if self.eviction_reason is not None:
@@ -143,7 +143,7 @@ class Mesh:
             )
 
     def decide(self, mine: bytes, by: Callable[[dict[int, bytes]], bytes], limit: float | None) -> bytes:
-        """Gather a report from every live rank, compute a decision on the leader and return it on all ranks.
+        """Gather a report from every live rank, compute a decision on the leader rank and return it on all ranks.
 
         This is a collective, so all ranks must make the same calls in the same order. If the leader is lost, the next
         rank takes over.
@@ -192,7 +192,7 @@ class Mesh:
         self.decide(b"", lambda reports: b"", timeout)
 
     def close(self, why: str | None = None) -> None:
-        """Send the queued frames, stop the mesh thread and close the sockets. Later calls do nothing.
+        """Send the queued messages, stop the network thread and close the sockets. Later calls do nothing.
 
         Args:
             why: The failure to report to the peers, as a phrase that follows "rank N", or None after a normal finish.
@@ -210,7 +210,7 @@ class Mesh:
         self._wakeup_reader.close()
 
     def close_with_error(self, error: BaseException) -> None:
-        """Close the mesh and report an exception to the peers as the reason."""
+        """Close the connections to all peer ranks and report an exception to them as the reason."""
         self.close(f"failed with {type(error).__name__}: {error}")
 
     @property
@@ -223,7 +223,7 @@ class Mesh:
     # The methods below run on the mesh thread.
 
     def _serve(self) -> None:
-        """Exchange frames until the mesh is closed, and store any exception for `check`."""
+        """Send and receive messages until the `Mesh` is closed, and store any exception for `check`."""
         try:
             torch.set_num_threads(1)  # Handlers merge tensors on this thread.
             poller = zmq.Poller()
@@ -245,7 +245,7 @@ class Mesh:
                 self.changed.notify_all()
 
     def _poll(self, poller: zmq.Poller) -> None:
-        """Wait briefly for socket activity, then receive frames, send frames and check each peer."""
+        """Wait briefly for socket activity, then receive and send messages and check each peer's heartbeat."""
         readable = dict(poller.poll(POLL_INTERVAL_MS))
         if self._wakeup_reader.fileno() in readable:
             self._wakeup_reader.recv(4096)
@@ -266,7 +266,7 @@ class Mesh:
                 connection.close()
 
     def _is_done(self) -> bool:
-        """Return whether the mesh is closing and has nothing left to wait for."""
+        """Return whether the `Mesh` is closing and has nothing left to wait for."""
         if self._close_deadline is None or self._outbox:
             return False
         is_acknowledged = all(self._connections[peer].has_acknowledged_close for peer in self.live_peers)
@@ -304,7 +304,7 @@ class Mesh:
             self.changed.notify_all()
 
     def _receive_frames(self) -> bool:
-        """Handle a limited number of incoming frames, and return whether more may be waiting."""
+        """Handle a limited number of incoming messages, and return whether more may be waiting."""
         for _ in range(MAX_FRAMES_PER_POLL):
             received = self._listener.receive(self._token)
             if received is None:

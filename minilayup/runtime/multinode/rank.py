@@ -44,7 +44,7 @@ FAILURE_GRACE_SECONDS = 2.0  # Time for the mesh and a blocked collective to bot
 
 
 class Counts(NamedTuple):
-    """One rank's contribution to the totals of a run."""
+    """One rank's contribution to the batch, sample and update counts of a run."""
 
     batches_taken: int = 0
     samples: int = 0
@@ -99,8 +99,8 @@ class RankRunner:
 
     Attributes:
         plan: The training configuration, restricted to this rank's device.
-        run: The current segment's run.
-        evaluator: The current segment's evaluator.
+        run: The current `Run`, which is rebuilt after each checkpoint.
+        evaluator: The evaluator of that run.
     """
 
     run: Run
@@ -130,7 +130,7 @@ class RankRunner:
         self._first_failure_time: float | None = None  # Arrival of the last frame from the first lost rank.
 
     def run_segment(self, segment: Segment) -> tuple[Run, DistributedEvaluator]:
-        """Train until the next checkpoint or the end of the run, then gather every rank's state on the leader."""
+        """Train until the next checkpoint or the end of the run, then gather every rank's state on the leader rank."""
         clock = RealClock()
         programs = self._set_up(segment, clock)
         self._check_peers()
@@ -160,7 +160,7 @@ class RankRunner:
         return self.run.transport
 
     def _set_up(self, segment: Segment, clock: RealClock) -> list[Program]:
-        """Build the segment's run, attach it to the mesh and return the programs of this rank's worker."""
+        """Build the `Run` for a `Segment`, attach it to the `Mesh` and return this rank's `Program` objects."""
         mesh = self.mesh
         synchronous = self.plan.method.synchronous
 
@@ -229,7 +229,7 @@ class RankRunner:
     # Progress
 
     def _get_local_counts(self) -> Counts:
-        """Return this rank's contribution to the totals. Rank 0 reports any total that it counts for all ranks."""
+        """Return this rank's batch, sample and update counts. Only rank 0 reports counts that cover all ranks."""
         run = self.run
         if run.identical:
             return Counts(run.budget.taken, run.samples, run.updates) if self.rank == 0 else Counts()
@@ -248,7 +248,7 @@ class RankRunner:
         return PROGRESS_FORMAT.pack(*self._get_local_counts(), forward_passes, completed, self.run.budget.closed)
 
     def _poll_progress(self) -> bytes | None:
-        """Return this rank's encoded progress, or None if it has not changed. Runs on the mesh thread."""
+        """Return this rank's encoded progress, or None if it has not changed. Runs on the `Mesh` network thread."""
         progress = self._encode_progress()
         if progress == self._last_progress:
             return None
@@ -256,7 +256,7 @@ class RankRunner:
         return progress
 
     def _on_progress(self, peer: int, frame: Frame) -> None:
-        """Add a peer's progress since its previous report to the run's totals. Runs on the mesh thread."""
+        """Add a peer's progress since its previous report to the run's totals. Runs on the `Mesh` thread."""
         batches_taken, samples, updates, forward_passes, completed, is_closed = PROGRESS_FORMAT.unpack(frame.data)
         previous = self._peer_counts[peer]
         self._peer_counts[peer] = Counts(batches_taken, samples, updates)
@@ -274,7 +274,7 @@ class RankRunner:
     # Failures
 
     def _on_peer_lost(self, peer: int, reason: str) -> None:
-        """Record a lost peer and drop the messages in flight to it. Runs on the mesh thread."""
+        """Record a failed peer rank and drop the messages in flight to it. Runs on the `Mesh` network thread."""
         self.run.is_lost[peer] = 1
         self.run.failures.setdefault(peer, reason)
         self._transport.drop_peer(peer)
@@ -298,7 +298,7 @@ class RankRunner:
             raise WorkerLost(self._describe_lost_peers())
 
     def _check_mesh(self) -> None:
-        """Stop training if a frame handler has failed or the other ranks have evicted this rank."""
+        """Stop training if a message handler has raised or the other ranks have declared this rank failed."""
         try:
             self.mesh.check()
         except WorkerLost as error:
@@ -308,7 +308,7 @@ class RankRunner:
             raise
 
     def _exit_if_blocked_by_lost_peer(self) -> None:
-        """Exit the process if a synchronous worker is still waiting for a lost rank after the grace period."""
+        """Exit the process if a synchronous worker is still waiting for a failed rank after the grace period."""
         if not self.run.synchronous or self._first_failure_time is None:
             return
         if time.monotonic() - self._first_failure_time > FAILURE_GRACE_SECONDS:
@@ -344,7 +344,7 @@ class RankRunner:
     # State between segments
 
     def _select_rank_state(self, segment: Segment) -> None:
-        """Replace the leader's entries in the checkpoint with those that this rank saved."""
+        """Replace the leader rank's entries in the checkpoint with those that this rank saved."""
         if segment.state is None:
             return
         rank_state = segment.state["ranks"].get(str(self.rank))
@@ -357,7 +357,7 @@ class RankRunner:
         self._peer_counts = [Counts(*counts) for counts in rank_state["heard"]]
 
     def _gather(self, segment: Segment) -> None:
-        """Send this rank's state to the leader, and agree on the segment's duration and whether it was interrupted."""
+        """Send this rank's state to the leader rank, and agree on the elapsed time and any user interrupt."""
         run = self.run
         rank_state = {  # These keys are part of the checkpoint format.
             "memory": save_buffers(run),
@@ -394,7 +394,7 @@ class RankRunner:
         run.clock.ended = segment.seconds
 
     def _write_off_lost_mass(self) -> None:
-        """Write off the push-sum weight that lost ranks held, and append the amount to their failure reasons."""
+        """Renormalize the push-sum weights after rank failures, and add the lost amount to the failure reasons."""
         run = self.run
         lost = [worker for worker, is_lost in enumerate(run.is_lost) if is_lost]
         if not lost or run.synchronous:

@@ -199,7 +199,7 @@ def open_store(ranks: Ranks, limit: float) -> Store:
 
 
 def connect_through_store(ranks: Ranks, store: Store, deadline: Deadline, silence: float) -> tuple[Store, Mesh]:
-    """Connect this rank to all other ranks through an open store, and return the run's namespace and the mesh."""
+    """Connect this rank to all other ranks through an open store, and return the run's namespace and `Mesh`."""
     listener = Listener(find_local_address(ranks))
     try:
         nonce = secrets.token_hex(4)  # An earlier process may have used the same ports.
@@ -224,7 +224,7 @@ def connect_through_store(ranks: Ranks, store: Store, deadline: Deadline, silenc
 def _register(
     ranks: Ranks, store: Store, registration: Registration, deadline: Deadline
 ) -> tuple[str, list[Registration]]:
-    """Register this rank in the store, and return the run's token and the registrations of all ranks.
+    """Register this rank in the rendezvous store, and return the run's ID and the registrations of all ranks.
 
     The latest namespace may still be that of an earlier run, so this retries until rank 0 lists the registration.
     """

@@ -96,7 +96,7 @@ class Listener:
         return socket
 
     def receive(self, token: bytes) -> tuple[int, Frame] | None:
-        """Return the sending rank and the next frame, or None if none is waiting.
+        """Return the sending rank and the next `Frame`, or None if none is waiting.
 
         Messages that are malformed or lack the run's ``token`` are discarded.
         """
@@ -149,7 +149,7 @@ class PeerConnection:
         self.has_acknowledged_close = False
 
     def write(self, token: bytes, sender: int, frame: Frame) -> bool:
-        """Send a frame without waiting for the network. Return False if the peer has disconnected."""
+        """Send a `Frame` without waiting for the network. Return False if the peer has disconnected."""
         frame.wait_for_data()
         socket = self._priority if frame.kind in PRIORITY_TYPES else self._bulk
         header = HEADER.pack(token, sender, frame.kind, frame.number, frame.mass)
@@ -161,7 +161,7 @@ class PeerConnection:
         return True
 
     def close(self) -> None:
-        """Close both sockets. Queued priority frames get time to be delivered, and bulk frames are discarded."""
+        """Close both sockets. Queued priority messages get time to be delivered, and bulk data is discarded."""
         self._priority.disable_monitor()
         self._priority.close(linger=LINGER_MS)
         self._bulk.close()

@@ -85,7 +85,7 @@ class MeshTransport(GPUTransport):
         synchronize([self.replica.device])
 
     def drop_peer(self, peer: int) -> None:
-        """Count every message in flight to a lost peer as lost."""
+        """Count every message in flight to a failed peer rank as dropped."""
         assert self.replica is not None
         for receiver, index in list(self._unacknowledged):
             if receiver != peer:
@@ -155,5 +155,5 @@ def as_bytes(flat: Tensor) -> memoryview:
 
 
 def as_flat(frame: Frame, layer: Layer) -> Tensor:
-    """Return a frame's payload as a flat tensor on the layer's device. On the CPU it shares the frame's memory."""
+    """Return a `Frame`'s payload as a flat tensor on the layer's device. On the CPU it shares the frame's memory."""
     return torch.frombuffer(frame.data, dtype=layer.flat.dtype).to(layer.flat.device)

@@ -30,7 +30,7 @@ MAX_SNAPSHOT_BYTES = 2**30  # Total size of the snapshots that may wait for eval
 
 
 class Evaluator:
-    """The evaluator of one run. It tracks the training loss, takes snapshots and scores them.
+    """The evaluator of one run. It tracks the training loss, takes weight snapshots and scores them.
 
     Args:
         run: The run to evaluate.
@@ -78,7 +78,7 @@ class Evaluator:
         return sum(self._losses), sum(self._batches)
 
     def snapshot_if_due(self) -> None:
-        """Take a snapshot if the sample count has passed a multiple of ``every``. Called after each batch."""
+        """Take a weight snapshot if the sample count has passed a multiple of ``every``. Called after each batch."""
         with self.run.counter_lock:
             if self.run.samples < (self._due[0] or self.every):
                 return
@@ -90,7 +90,7 @@ class Evaluator:
         self.keep(self._snapshot())
 
     def evaluate(self, snapshot: Snapshot) -> None:
-        """Queue a snapshot for scoring after training, or score it now if evaluation runs on the fly."""
+        """Queue a weight snapshot for evaluation after training, or evaluate it now if ``on_the_fly`` is set."""
         if not self.on_the_fly and snapshot.nbytes * (len(self._snapshots) + 1) <= MAX_SNAPSHOT_BYTES:
             self._snapshots.append(snapshot)
             return
@@ -101,7 +101,7 @@ class Evaluator:
             self.run.budget.close()
 
     def evaluate_pending(self) -> None:
-        """Score all queued snapshots, so that a checkpoint can include their evaluations."""
+        """Evaluate all queued weight snapshots, so that a checkpoint can include their test scores."""
         self._sort_snapshots()
         self.points += [self._evaluate(snapshot) for snapshot in self._snapshots]
         self._snapshots = []
@@ -122,7 +122,7 @@ class Evaluator:
         return Replica(copy.deepcopy(self.run.model), layers=template.layer_spec, device=template.device)
 
     def result(self, method: Method, settings: dict[str, Any]) -> Result:
-        """Score the queued snapshots and the final weights, and build the run's `Result`.
+        """Evaluate the queued weight snapshots and the final weights, and build the run's `Result`.
 
         Raises:
             Diverged: If the averaged model has non-finite weights.
@@ -163,7 +163,7 @@ class Evaluator:
         )
 
     def _finish_evaluations(self) -> Snapshot:
-        """Complete `points` with the queued snapshots and the final weights, and return the final snapshot."""
+        """Evaluate the queued weight snapshots and the final weights into `points`, and return the final snapshot."""
         # Restore the loss totals: a resumed run must behave as if it had not been evaluated here.
         totals = tuple(self._before)
         final = self._snapshot()
@@ -226,7 +226,7 @@ class Evaluator:
         return [replica for replica in self.run.replicas if replica.is_local]
 
     def _averaging_weights(self) -> list[list[float]]:
-        """Return each local replica's unnormalized weight in the averaged model, indexed [replica][layer]."""
+        """Return each local replica's unnormalized coefficient in the averaged model, indexed [replica][layer]."""
         exchange = self.run.transport.exchange
         replicas = self._local_replicas()
         weights = []
@@ -236,7 +236,7 @@ class Evaluator:
         return weights
 
     def _masses(self) -> list[list[float]]:
-        """Return each replica's fraction of the averaged model, indexed [worker][layer]. Lost workers get 0."""
+        """Return each replica's fraction of the averaged model, indexed [worker][layer]. Failed workers get 0."""
         fractions = iter(normalize_weights(self._averaging_weights()))
         return [next(fractions) if replica.is_local else [0.0] * len(replica.layers) for replica in self.run.replicas]
 
@@ -300,7 +300,7 @@ def _describe_divergence(view: View, batch: Batch, loss: float) -> str:
 
 
 def _measure_drift(snapshot: Snapshot, averaged: Replica) -> tuple[float, tuple[float, ...]]:
-    """Return the replicas' drift from the averaged model, overall and per layer, as defined in `Point`."""
+    """Return the replicas' relative squared distance from the averaged model, overall and per layer (`Point`)."""
     # Lost workers have zero weight and are left out.
     replicas = [layers for layers, weights in zip(snapshot.layers, snapshot.weights) if any(weights)]
     distances = []

@@ -31,7 +31,7 @@ LossCallback = Callable[[View, Batch, float], None]
 
 
 class TracedRun(Run):
-    """A run that records every layer update and every send in its trace."""
+    """A `Run` that records every layer update and every gossip send in its trace."""
 
     def write(self, view: View, layer: Layer, grads: Grads, scale: float = 1.0, state: Any = None) -> None:
         start = self.clock.now()
@@ -58,7 +58,7 @@ class TracedRun(Run):
 
 @dataclass
 class PassState:
-    """A `Recorder`'s bookkeeping for the batch that a view is processing.
+    """A `Recorder`'s bookkeeping for the batch that a `View` is processing.
 
     Attributes:
         read: Version of each layer that the forward pass read. All zeros if tracing is off.
@@ -80,7 +80,7 @@ class PassState:
 
 
 class Recorder(Observer):
-    """An observer that records trace events and reports losses. It is the base class for both clocks.
+    """An `Observer` that records trace events and reports losses. It is the base class for real and virtual time.
 
     Args:
         clock: The run's clock.
@@ -143,7 +143,7 @@ class Recorder(Observer):
         self.check(view, batch, loss)
 
     def on_layer_computed(self, view: View, kind: str, index: int) -> None:
-        """Advance the clock and record an event for one layer's part of a pass.
+        """Advance the clock and record a trace event for one layer's part of a forward or backward pass.
 
         Args:
             view: The view that runs the pass.
@@ -167,10 +167,10 @@ class Recorder(Observer):
             state.since = end
 
     def advance_clock(self, view: View, kind: str, layer: int) -> None:
-        """Advance a virtual clock by the cost of one layer's part of a pass. The default does nothing."""
+        """Advance a virtual clock by one layer's forward or backward compute time. The default does nothing."""
 
     def finish_forward(self, view: View) -> None:
-        """Account for the last layer of a forward pass and for any layers whose forward hook never fired."""
+        """Time and trace the last layer of a forward pass, and any layers whose forward hook never fired."""
         if not self.by_layer:
             return
 
@@ -183,7 +183,7 @@ class Recorder(Observer):
         state.first = False
 
     def _on_enter_layer(self, view: View, index: int, module: nn.Module, inputs: Any) -> None:
-        """Finish the previous layer and note the version of the layer that the forward pass is about to read."""
+        """End the previous layer's trace event and record the `Layer.version` that the forward pass reads next."""
         state: PassState = view.observer_state
         if index in state.entered:
             return  # The layer is reused, or recomputed in the backward pass. Only the first read counts.
@@ -209,7 +209,7 @@ class Recorder(Observer):
 
 
 class RealObserver(Recorder):
-    """The observer for runs in wall-clock time.
+    """The `Observer` of forward and backward passes for runs in wall-clock time.
 
     A straggler with slowdown factor f sleeps after each pass for f - 1 times the CPU time of the pass. On a GPU, the
     time until the GPU finishes is used instead.
@@ -242,14 +242,15 @@ class RealObserver(Recorder):
 
 
 def read_compute_timer(view: View) -> float:
-    """Return the calling thread's CPU time, or a GPU view's timer, in seconds. Subtract two readings to time a pass."""
+    """Return the calling thread's CPU time, or a `GPUView`'s timer, in seconds. Only differences are meaningful."""
     return view.seconds() if isinstance(view, GPUView) else time.thread_time()
 
 
 class VirtualObserver(Recorder):
-    """The observer for runs on the virtual clock.
+    """The `Observer` of forward and backward passes for runs on the virtual clock.
 
-    Each layer's part of a pass takes its cost, multiplied by a random jitter factor and the thread's slowdown factor.
+    Each layer's part of a pass takes its time from ``costs``, multiplied by a random jitter factor and the thread's
+    slowdown factor.
 
     Args:
         clock: The run's virtual clock.
@@ -318,10 +319,10 @@ class VirtualObserver(Recorder):
 
 
 def make_jitter_rng(program: int, seed: int) -> random.Random:
-    """Create the generator from which the thread with index ``program`` draws its jitter on the virtual clock."""
+    """Create the RNG that randomly varies a thread's simulated compute times. ``program`` is the thread's index."""
     return random.Random(f"program {program} of seed {seed}")
 
 
 def draw_jitter(source: random.Random, sigma: float) -> float:
-    """Draw a log-normal factor for a duration. If ``sigma`` is 0, return 1 without advancing the generator."""
+    """Draw a log-normal factor for a simulated compute time. If ``sigma`` is 0, return 1 without advancing the RNG."""
     return math.exp(sigma * source.gauss(0, 1)) if sigma else 1.0

@@ -104,7 +104,7 @@ def to_standalone(svg: str) -> str:
 
 
 def line(axes: Axes, k: int, label: str = "", **options: Any) -> Line2D:
-    """Add an empty line with the ``k``-th color, marker and dash pattern. Fill it with ``set_data``."""
+    """Add an empty plot line with the ``k``-th color, marker and dash pattern. Fill it with ``set_data``."""
     style = {"color": COLORS[k], "marker": MARKERS[k], "linestyle": DASHES[k], "markersize": 5, "label": label}
     return axes.plot([], [], **{**style, **options})[0]
 

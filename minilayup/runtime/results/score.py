@@ -1,4 +1,4 @@
-"""Scoring a model on the test set, in batches small enough to fit wherever training fits."""
+"""Evaluation of a model on the test set, in batches small enough to fit wherever training fits."""
 
 from __future__ import annotations
 

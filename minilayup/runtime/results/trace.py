@@ -94,7 +94,7 @@ class Trace:
         return list(self._rings[program]), self._counts[program], self._staleness[program]
 
     def absorb(self, program: int, recorded: tuple[list[RawEvent], int, list[Counter[int]]]) -> None:
-        """Import the records of a thread that ran in another process, as returned by `export`."""
+        """Import the trace records of a thread that ran in another process, as returned by `export`."""
         events, self._counts[program], self._staleness[program] = recorded
         self._rings[program].extend(events)
 
@@ -112,7 +112,7 @@ class Trace:
             self._staleness[program] = [Counter(dict(histogram)) for histogram in staleness]
 
     def events(self, kind: str | None = None) -> list[Event]:
-        """Return the retained events sorted by start time, optionally only those of one ``kind``."""
+        """Return the retained trace events sorted by start time, optionally only those of one ``kind``."""
         events = (Event._make(fields) for ring in self._rings for fields in tuple(ring))
         selected = (event for event in events if kind in (None, event.kind))
         return sorted(selected, key=lambda event: (event.start, event.end))
