@@ -1,4 +1,4 @@
-"""Helpers shared by lessons and figures: stored results, a small task and a guard for timing cells."""
+"""Helpers shared by lessons and figures: stored results, a small training `Task` and a guard for timing cells."""
 
 from __future__ import annotations
 

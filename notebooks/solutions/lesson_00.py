@@ -1,13 +1,13 @@
-"""Reference answers of lesson 00."""
+"""Reference solutions for lesson 00."""
 
 # %% 00.1
-# Nobody waits, so seven of the eight workers do all that they did before, and the slow one does a quarter of it:
-# (7 + 1/4) / 8. In general (n - 1 + 1/k) / n, which is minilayup.theory.straggler_speed(n, k)[1].
+# Without a barrier, seven of the eight workers keep their full throughput and the straggler keeps a quarter:
+# (7 + 1/4) / 8. In general it is (n - 1 + 1/k) / n, which is minilayup.theory.straggler_speed(n, k)[1].
 answer_00_1 = 100 * (7 + 1 / 4) / 8
 
 # %% 00.2
-# Three faults: it ran on real threads, where the machine decides who writes first; its seed was drawn anew;
-# and it slowed down worker 1. (The samples were right: 20 batches of 32.)
+# There were three bugs: the run used real threads, whose update order depends on the OS scheduler; it drew a new seed
+# on each call; and it slowed down worker 1. (The sample count was correct: 20 batches of 32.)
 import minilayup as lu
 
 
@@ -24,6 +24,6 @@ def answer_00_2():
 
 
 # %% 00.3
-# Waiting leaves 1/k, whatever the number of workers: k must be above 5. Not waiting leaves (n - 1 + 1/k) / n: the more
-# workers there are, the less one of them matters. With k = 6 it takes more than 16.7 of them.
+# With a barrier, 1/k of the throughput remains for any number of workers, so the slowdown k must exceed 5. Without one,
+# (n - 1 + 1/k) / n remains: one straggler matters less as the worker count n grows. For k = 6, n must exceed 16.7.
 answer_00_3 = (20, 6)

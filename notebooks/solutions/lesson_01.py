@@ -1,14 +1,14 @@
 # %% 01.1
-# The two ReLUs keep their outputs, and the layers after them keep the same memory. The first linear layer keeps the
-# batch, which was there before. The loss keeps the log-probabilities. Each number takes 4 bytes.
+# The two ReLUs save their outputs for the backward pass, and the following layers save the same storage. The first
+# linear layer saves the batch, which was already allocated. The loss saves the log-probabilities. A float32 is 4 bytes.
 batch, width, classes = 128, 100, 10
 relus = 2 * batch * width * 4
 log_probabilities = batch * classes * 4
-answer_01_1 = relus + log_probabilities  # 107,520; the loss keeps one more number, 4 bytes
+answer_01_1 = relus + log_probabilities  # 107,520; the loss also saves one scalar of 4 bytes
 
 # %% 01.2
-# Three faults: .grad was never set back, so step k moved along the sum of k gradients; the decay had the sign that
-# pushes weights away from zero; and the weight moved by the old velocity, so every step came one step late.
+# There were three bugs: .grad was never zeroed, so step k used the sum of k gradients; weight decay had the wrong sign
+# and pushed weights away from zero; and the update used the previous velocity, so it was applied one step late.
 import torch
 
 
@@ -27,8 +27,8 @@ def sgd(model, loss, batches, lr, momentum, weight_decay):
 answer_01_2 = sgd
 
 # %% 01.3
-# Backward does two matrix products a layer, one for the weights and one for the layer's input, but nobody asks for the
-# gradient of the pictures: the first layer does one. With w wide and h deep its share of the forward pass is about
-# 784 / (784 + (h - 1) w + 10), which has to be below 0.15, so (h - 1) w is above 4,433. Memory grows with h w, which is
-# (h - 1) w + w and must stay below 4,870: so w is at most some 430. Narrow and deep.
+# The backward pass does two matrix multiplications per layer, for the weight gradient and the input gradient. The
+# images need no gradient, so the first layer does only one. With width w and h hidden layers, its share of the forward
+# pass is about 784 / (784 + (h - 1) w + 10). This must be below 0.15, so (h - 1) w must exceed 4,433.
+# Memory grows with h w = (h - 1) w + w, which must stay below 4,870. So w is at most about 430: a narrow, deep MLP.
 answer_01_3 = (256, 19)

@@ -1,8 +1,8 @@
-"""Reference answers of lesson 02."""
+"""Reference solutions for lesson 02."""
 
 # %% 02.1
-# A batch takes 3 s, worker 2's 4.5 s and worker 5's 7.5 s. With the barrier a round takes 7.5 s: 90 / 7.5 = 12 rounds,
-# each one update of 6 * 32 rows. Without it each worker does its own batches: add up what each does in a second.
+# A batch takes 3 s, but 4.5 s on worker 2 and 7.5 s on worker 5. With the barrier, a round takes 7.5 s, which gives
+# 90 / 7.5 = 12 updates of 6 * 32 samples each. Without it, the workers are independent and their throughputs add up.
 answer_02_1 = {
     "updates": 12,
     "barrier": 6 * 32 / 7.5,
@@ -10,9 +10,9 @@ answer_02_1 = {
 }
 
 # %% 02.2
-# Three faults. The sum was taken, not the mean. The plain mean would not do either: a mean over all rows gives each
-# worker's gradient the weight of its rows, so the rows go onto the board too. And there was one barrier only, so a fast
-# worker put its next gradient on the board before a late one had read the last: the second barrier prevents that.
+# There were three bugs. The gradients were summed instead of averaged. The average must also be weighted by batch size,
+# so each worker stores its batch size in `board` too. And with only one barrier, a fast worker could overwrite its
+# gradient before a slow worker had read it. The second barrier prevents that.
 import torch
 import torch.nn.functional as F
 
@@ -23,15 +23,16 @@ def answer_02_2(i, model, batches, board, meet, lr):
         model.zero_grad()
         F.cross_entropy(model(x), y).backward()
         board[i] = len(y), [p.grad for p in parameters]
-        meet()  # all are there
+        meet()  # All workers have stored their gradients.
         total = sum(rows for rows, _ in board)
         with torch.no_grad():
             for k, p in enumerate(parameters):
                 p -= lr * sum(rows / total * gradients[k] for rows, gradients in board)
-        meet()  # all have read
+        meet()  # All workers have read the gradients.
 
 
 # %% 02.3
-# Nobody waits if all take the same time T: factor * (1 + rows / 20) = T, so rows = 20 * (T / factor - 1). The four add
-# up to 20 * (T * (1 + 1 + 1/2 + 1/4) - 4) = 240, so T = 16 / 2.75 = 5.82 s; then round. Equal batches take 16 s.
+# No worker waits if all take the same time T. For batch size b, factor * (1 + b / 20) = T, so
+# b = 20 * (T / factor - 1). The four sizes sum to 20 * (T * (1 + 1 + 1/2 + 1/4) - 4) = 240, so T = 16 / 2.75 = 5.82 s.
+# Round the sizes to integers. Equal batch sizes would take 16 s.
 answer_02_3 = [96, 97, 38, 9]

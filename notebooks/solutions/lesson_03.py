@@ -1,23 +1,22 @@
 # %% 03.1
-# Write down what each thread has read, and then what each write does with it; w starts at 64, a step is a quarter of
-# what was read.
+# Track the value that each thread reads and the result of each write. w starts at 64, and an update subtracts a quarter
+# of the value that was read.
 #
-# a  A and B both read 64.  A stores 48, B stores 48 over it: A's update is lost, 1.
-# b  In place, A's write gives 64 - 16 = 48, B's takes that and subtracts its own 16: 32.  Both are in it: 0 lost.
-# c  B's read was version 0, and A's write came before B's: staleness 1.  A's write itself is fresh: 1 stale write.
-# d  A reads 64; B makes two whole updates, 48 and 36; then A stores 64 - 16.  Both of B's updates are lost: 2.
-# e  What A stores: 48.
+# a  A and B both read 64. A stores 48, and B overwrites it with 48: 1 lost update (A's).
+# b  In place, A's write gives 64 - 16 = 48, and B's gives 48 - 16 = 32. Both are applied: 0 lost updates.
+# c  B read version 0, and A wrote before B, so B's write has staleness 1. A's has staleness 0: 1 stale write.
+# d  A reads 64. B completes two updates, to 48 and 36. Then A stores 64 - 16: 2 lost updates (both of B's).
+# e  The final weight is the value that A stores: 48.
 answer_03_1 = {"a": 1, "b": 0, "c": 1, "d": 2, "e": 48}
 
 
 # %% 03.2
-# Two faults.  The locks were taken in the order of the pair, so that (0, 1) and (1, 0) could each hold what the other
-# waits for: take them in one order for all, here by number.  And the numbers were read before the locks were held: by
-# the time of the write they could be old, and a store of an old copy loses updates.  Read, compute and write must lie
-# between the last take and the first give.  One lock for everything would be right as well, but would make workers
-# wait that have nothing in common.
+# There were two bugs. The locks were acquired in argument order, so (0, 1) and (1, 0) could deadlock. Acquire them in
+# one global order, here by index. The values were also read before the locks were held, so they could be stale, and
+# storing a stale copy loses updates. Hold both locks during the read, the computation and the write. A single global
+# lock would be correct too, but would block workers that update disjoint pairs.
 def update(i, j, w, locks, compute):
-    """One update of two shared numbers: nothing lost, nothing old, no deadlock."""
+    """Update two shared numbers without lost updates, stale reads or deadlock."""
     low, high = sorted((i, j))
     locks[low].take()
     locks[high].take()
@@ -30,9 +29,9 @@ answer_03_2 = update
 
 
 # %% 03.3
-# An old copy costs most when it is stored late.  A reads at the very beginning (64, nothing in it).  B makes two whole
-# updates; then A stores its old copy, and both are lost.  Now B reads that copy, which holds one update.  A makes its
-# two remaining updates, and B stores last: w holds A's first update and B's last, and four of six are lost.
-# No order loses more: whoever writes last has read after its own first two updates were written, and that read holds at
-# least one update.
+# The later a stale copy is stored, the more updates it overwrites. A reads the initial value, 64. B completes two
+# updates, and A's write overwrites both. B now reads that value, which contains one update. A completes its two
+# remaining updates, and B writes last. So w contains A's first update and B's last, and four of six are lost.
+# No order loses more: the last thread to write reads after its own first two writes, so the value that it reads
+# contains at least one update.
 answer_03_3 = "A" + "BBBBBB" + "AA" + "B" + "AAAAAA" + "BB"

@@ -1,21 +1,22 @@
 # %% 06.1
-# The forward threads can do 2 / 10 ms = 200 batches/s, the backward threads 3 / 24 ms = 125, eight cores 235.
-# The backward threads are the slowest part. Batches pile up before them until every view of the pool is taken:
-# 2 + 3 + 3 = 8, and each keeps its 5 MB.
+# The forward threads allow 2 / 10 ms = 200 batches/s, the backward threads 3 / 24 ms = 125, and eight cores 235. The
+# backward threads are the bottleneck, so batches queue up until all 2 + 3 + 3 = 8 `View` objects are in use. Each holds
+# one batch's 5 MB of activations.
 throughput = min(2 / 0.010, 3 / 0.024, 8 / (0.010 + 0.024))
 views = 2 + 3 + 3
 answer_06_1 = {"batches/s": throughput, "in flight": views, "MB": 5 * views}
 
 # %% 06.2
-# Four cores do 4 / 35 ms = 114 batches/s, one forward thread 100. Three backward threads do 120: the forward thread is
-# the slowest part, the queue stays empty, and slack would buy nothing. Two do only 80.
-# Two cores do 57 batches/s whatever the threads. 1 forward : 2 backward could do 80, so it keeps both cores busy; three
-# threads and three views, so no slack.
+# Four cores allow 4 / 35 ms = 114 batches/s, one forward thread 100, and three backward threads 120 (two only 80). The
+# forward thread is the bottleneck and the queue stays empty, so slack (spare `View` objects) would not help.
+# Two cores allow at most 57 batches/s. One forward and two backward threads could reach 80, so they keep both cores
+# busy. The three threads need all three permitted views, so the slack is 0.
 answer_06_2 = {"4 cores": (1, 3, 0), "2 cores": (1, 2, 0)}
 
 # %% 06.3
-# Three faults. The queue was told of one producer and has two, so it did not end as it should. Every batch had a new
-# view, so nothing made the forward programs wait. And a view went home before its backward pass was done.
+# There were three bugs. The queue was created for one producer but has two, so it did not close correctly. Every batch
+# got a new `SiteView`, so nothing blocked the forward threads. And each view was returned to its pool before its
+# backward pass had finished.
 from functools import partial
 
 

@@ -1,13 +1,13 @@
-"""Reference answers of lesson 07."""
+"""Reference solutions for lesson 07."""
 
 # %% 07.1
-# While one forward pass takes 1, two forward threads can begin 2 batches, but four backward threads finish only 4/3.
-# The slower group decides: 4/3 batches. Six coupled threads do 6 batches in the 1 + 3 that each takes: 6/4. So it is
-# (4/3) / (6/4) = 8/9: the two forward threads wait a third of their time.
+# Take one forward pass as the time unit. Two forward threads can start 2 batches per unit, but four backward threads
+# finish only 4/3, which limits the throughput. Six Hogwild! threads finish 6 batches in 1 + 3 units, or 6/4 per unit.
+# The ratio is (4/3) / (6/4) = 8/9, because the two forward threads are idle a third of the time.
 answer_07_1 = (4 / 3) / (6 / 4)
 
 # %% 07.2
-# The mean of the eight differences, in standard errors; for eight pairs the 5 % limit is 2.36:
+# Use a paired t-test. With eight pairs, a mean difference above 2.36 standard errors is significant at the 5% level.
 import statistics
 
 from minilayup import course
@@ -22,8 +22,8 @@ def says(count, larger, smaller):
     return "not shown" if abs(mean) <= 2.36 * error else "holds" if mean > 0 else "does not hold"
 
 
-# Layer-wise writing: shown at 12 threads; at 3 coupled ones nothing is. Decoupling: nothing is shown.
-# Stashing: shown, though the counted staleness is higher.
+# The effect of layer-wise updates is significant at 12 threads, but "not shown" (inconclusive) at 3 Hogwild! threads.
+# Decoupling is inconclusive. The effect of weight stashing is significant, although its measured staleness is higher.
 answer_07_2 = {
     "a": says("t12", "hogwild_layer", "hogwild_block"),
     "b": says("t12", "pdasgd", "dasgd"),
@@ -33,15 +33,16 @@ answer_07_2 = {
 }
 
 # %% 07.3
-# Six Hogwild! threads see more samples (7,600 against 6,400), but at the rates that are fast enough their staleness
-# makes seeds differ by ten points. Layer-wise writing lowers it; so does slack 0, which bounds what is in flight.
+# Six Hogwild! threads process more samples (7,600 versus 6,400), but at learning rates that converge in time, their
+# staleness makes accuracy vary by ten percentage points between seeds. Layer-wise updates reduce staleness. So does
+# slack=0, which allows only one batch in flight per thread.
 import minilayup as lu
 
 answer_07_3 = (lu.PDASGD(forward=2, backward=4, slack=0), 0.06)
 
 # %% 07.4
-# Views go round: free, forward pass, ready, backward pass, free. As there are four of them, no fifth batch can begin.
-# The forward thread closes the queue, or the backward threads would wait for ever.
+# Each `View` cycles through `free`, a forward pass, `ready` and a backward pass. Four views allow at most four batches
+# in flight. The forward thread must close the queue, or the backward threads would block forever.
 
 
 def two_queues(run):

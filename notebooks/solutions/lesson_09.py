@@ -1,22 +1,22 @@
-"""Reference answers of lesson 09."""
+"""Reference solutions for lesson 09."""
 
 # %% 09.1
-# Steps that count are speed times weight. The pair average gives all the same weight, so only speeds matter: worker 3
-# has 0.2 of 1 + 1 + 0.5 + 0.2. Under push-sum mass is as 1 / speed, here 1, 1, 2 and 5: worker 3 has 5 of 9. Speed times
-# mass is then the same for all four.
+# A worker's contribution to the averaged model is its speed times its averaging weight. Pairwise averaging weights all
+# workers equally, so worker 3 contributes 0.2 out of 1 + 1 + 0.5 + 0.2. The push-sum weight (mass) is proportional to 1
+# / speed, here 1, 1, 2 and 5, so worker 3 holds 5/9 of it. Speed times mass is then equal for all four workers.
 answer_09_1 = {"average": 100 * 0.2 / 2.7, "push-sum": 100 / 4, "mass": 100 * 5 / 9}
 
 # %% 09.2
-# The pair average counts all steps alike. One exchange after four batches lets the replicas drift further apart than one
-# after two, and they learn as well.
+# Pairwise averaging weights all steps equally. With one exchange per four batches instead of two, the replicas drift
+# further apart but learn equally well.
 import minilayup as lu
 
 answer_09_2 = (lu.LayUp(4, probability=0.25), 0.1)
 
 
 # %% 09.3
-# With one mass for all layers, a layer that is put changes the weight of all others, whose numbers have not moved. Each
-# layer needs a mass of its own.
+# If all layers share one push-sum weight (mass), sending one layer also reweights the others, whose values have not
+# been sent. Each layer needs its own mass.
 class Masses:
     def __init__(self, workers, layers):
         self.mass = [[1.0] * layers for _ in range(workers)]
@@ -35,8 +35,8 @@ answer_09_3 = Masses
 
 
 # %% 09.4
-# One peer for a batch. The step comes first, so that the peer gets it; the put follows at once, in the middle of the
-# backward pass. `run.random(i)` is worker i's own source of random numbers, which makes a run repeatable.
+# Draw one peer per batch. Update each layer first, so that the message includes the update, and send it immediately,
+# during the backward pass. `run.random(i)` is worker i's random number generator, which makes the run reproducible.
 def my_layup(run, i, replicas):
     others = [j for j in range(len(replicas)) if j != i]
     peer = None

@@ -1,18 +1,18 @@
-"""Reference answers of lesson 10."""
+"""Reference solutions for lesson 10."""
 
 # %% 10.1
-# 1,500 samples a second are 1500 / 64 = 23.4 batches. Each takes 1.4 + 2.8 = 4.2 TFLOP, so the model needs 98.4 TFLOP a
-# second. The run computes in bfloat16, where the peak is 312 TFLOP/s: an MFU of 32 %. Whoever else computes on this GPU,
-# nothing goes beyond the peak, so 312 / 98.4 = 3.2 times as fast is the most; 2 workers will hardly get there.
+# 1,500 samples/s is 1500 / 64 = 23.4 batches/s. Each batch takes 1.4 + 2.8 = 4.2 TFLOP, which gives 98.4 TFLOP/s. The
+# bfloat16 peak is 312 TFLOP/s, so the model FLOPs utilization (MFU) is 32%. No number of workers can exceed the peak,
+# so the speedup is at most 312 / 98.4 = 3.2. Two workers are unlikely to reach that.
 needed = (1.4e12 + 2.8e12) * 1500 / 64
 answer_10_1 = {"mfu": needed / 312e12, "most": 312e12 / needed}
 
 
 # %% 10.2
-# Three things were missing: a first step that does not count, since it takes longer than all others; waiting for the GPU
-# before the clock is read first, since it may have work left from before; and waiting for it before the clock is read
-# again, since launching returns at once. Nothing waits between the steps: there the thread prepares the next batch while
-# the GPU computes, as in training.
+# Three things were missing: an untimed warmup step, because the first step is the slowest; a synchronization before
+# starting the timer, because earlier work may still be queued; and another before stopping it, because kernel launches
+# are asynchronous. Do not synchronize between steps: as in training, the CPU prepares the next batch while the GPU
+# computes.
 def ms_per_step(gpu, step, steps=50):
     step()
     gpu.synchronize()
@@ -26,7 +26,7 @@ def ms_per_step(gpu, step, steps=50):
 answer_10_2 = ms_per_step
 
 # %% 10.3
-# (40 - 6) GB are 680 rows of activations, for all workers together. One worker with all 680 leaves the GPU idle for 12 of
-# 82 ms. Two with 340 each keep it busy all the time: while one is away for 12 ms, the other computes for 36 ms. A third
-# has nothing left to fill, and makes the batches smaller, each of which costs 2 ms whatever its size.
+# (40 - 6) GB holds the activations of 680 samples across all workers. One worker with batch size 680 leaves the GPU
+# idle for 12 of every 82 ms. Two with 340 each keep it busy: while one spends 12 ms off the GPU, the other computes for
+# 36 ms. A third has no idle time to fill and shrinks the batches, each of which has a fixed overhead of 2 ms.
 answer_10_3 = (2, 340)

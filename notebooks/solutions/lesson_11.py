@@ -1,17 +1,17 @@
-"""Reference answers of lesson 11."""
+"""Reference solutions for lesson 11."""
 
 # %% 11.1
-# All weights are 124 million times 4 bytes: 0.496 GB. In a ring of n workers each sends 2 (n - 1) parts, and a part is
-# one nth of the weights, so all together send them 2 (n - 1) times: once a batch, or once in 50 batches.
-# LayUp's default exchanges after every other batch of each worker, and the peer answers with as much.
+# The model is 124 million parameters times 4 bytes, or 0.496 GB. In a ring all-reduce, each of n workers sends
+# 2 (n - 1) chunks of 1/n of the model, for a total of 2 (n - 1) model sizes. Synchronous SGD does this every batch, and
+# local SGD every 50. By default, a LayUp worker sends its model every other batch, and the reply is equally large.
 weights = 124e6 * 4 / 1e9
 ring = 2 * (8 - 1) * weights
 answer_11_1 = {"sync": 1_000 * ring, "local": 1_000 / 50 * ring, "layup": 8 * 1_000 * 0.5 * 2 * weights}
 
 # %% 11.2
-# exp(mean) is not mean(exp): batches that are hard count too much, and the smaller the batches, the more so. And the
-# last batch, which may be smaller, counted like a whole one. So: add up losses, each batch's as often as it has rows,
-# divide by all rows, and take exp once, at the end.
+# exp(mean) is not mean(exp): averaging per-batch perplexities overweights hard batches, especially at small batch
+# sizes. A partial last batch was also weighted like a full one. Instead, sum the losses weighted by batch size, divide
+# by the number of sequences, and apply exp once at the end.
 import math
 
 import torch
@@ -30,7 +30,7 @@ def perplexity(model, rows, batch_size):
 answer_11_2 = perplexity
 
 # %% 11.3
-# A ring all-reduce of 0.496 GB among 8 workers takes 2 (8 - 1) messages of an eighth, one after the other, at 1 GB/s:
-# 0.87 s. That is to be a tenth of the time at most, so the steps between take nine times as long: 7.8 s, 31.2 batches.
+# A ring all-reduce of 0.496 GB among 8 workers sends 2 (8 - 1) consecutive chunks of 1/8 each, or 0.87 s at 1 GB/s. For
+# that to be at most 10% of the time, the local steps must take nine times as long: 7.8 s, or 31.2 batches.
 all_reduce = 2 * (8 - 1) * 0.496 / 8 / 1.0
 answer_11_3 = math.ceil(9 * all_reduce / 0.25)

@@ -1,16 +1,16 @@
-"""Reference answers of lesson 12."""
+"""Reference solutions for lesson 12."""
 
 # %% 12.1
-# Count in passes of one part. The first block has its 8 parts after 8 steps, the last one begins 3 steps later and ends
-# 3 steps later: the line takes 8 + 3 steps, and each block works in 8 of them. The backward passes are the same picture
-# the other way round.
+# Take one block's pass over one micro-batch as a step. The first block finishes its 8 micro-batches in 8 steps, and the
+# last block starts and ends 3 steps later. The pipeline takes 8 + 3 steps, and each block is busy for 8 of them. The
+# backward passes follow the same schedule in reverse.
 blocks, parts = 4, 8
 answer_12_1 = (blocks - 1) / (parts + blocks - 1)
 
 # %% 12.2
-# Each block gets its input without the graph that made it, so its backward pass ends there. The output keeps its graph:
-# through it the loss reaches the block. `output @ feedback[k].weight` is a product with a weight, so the feedback layer
-# learns from the same loss. Each loss has a backward() of its own; their order does not matter.
+# Each block's input is detached, so its backward pass stops there. The output stays attached, so the local loss trains
+# the block. `output @ feedback[k].weight` involves the feedback layer's weight, so the same loss trains that layer too.
+# Each loss has its own backward() call, and their order does not matter.
 import torch.nn.functional as F
 
 
@@ -25,9 +25,9 @@ def learn(blocks, feedback, x, y):
 answer_12_2 = learn
 
 # %% 12.3
-# Four threads that never wait see four times as many samples as one. Hogwild! and PipeDream have four batches under way
-# whole, from the first layer to the last. A greedy block keeps the activations of its own layers alone, and lets go of
-# them at once. BLL(4, feedback="direct") fits, too, and so does SyncPipeline(4), whose parts are small.
+# Four threads that never wait process four times as many samples as one. Hogwild! and PipeDream keep four batches in
+# flight through the whole network. A greedy block stores only its own layers' activations and frees them immediately.
+# BLL(4, feedback="direct") also fits in memory, as does SyncPipeline(4), whose micro-batches are small.
 import minilayup as lu
 
 answer_12_3 = (lu.Greedy(4), 0.1)

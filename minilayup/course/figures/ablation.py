@@ -1,4 +1,4 @@
-"""Lesson 07: an ablation of decoupled passes and layer-wise updates at equal thread counts.
+"""Lesson 07: an ablation of separate forward/backward threads and layer-wise updates at equal thread counts.
 
 The figure displays virtual-clock measurements stored in ``data/results/lesson07.json``.
 """
@@ -28,7 +28,7 @@ AXES = {"samples": "samples", "updates": "updates", "seconds": "virtual seconds"
 
 
 class Ablation(Figure):
-    """A chart of accuracy, speedup, staleness, memory and critical learning rate for Hogwild! and PD-ASGD variants."""
+    """A chart of accuracy, speedup, staleness, memory and learning rate limit for Hogwild! and PD-ASGD variants."""
 
     title = "Decoupled or not, block or layer"
     finding = (
@@ -56,7 +56,7 @@ class Ablation(Figure):
         )
 
     def model(self, *, threads: str, weights: str, x: str) -> Data:
-        """Look up the stored results of the four variants and summarize their curves over three seeds."""
+        """Look up the stored results of the Hogwild! and PD-ASGD variants, and summarize their curves over seeds."""
         results = self._stored["threads"][f"t{threads}"]
         curves = self._stored["curves"]
         names = [name + ("_stashed" if weights == "stashed" else "") for name in VARIANTS]
@@ -114,7 +114,7 @@ class Ablation(Figure):
         below[2].set(title="Memory", xlabel="kB of batches in flight")
 
     def update(self, data: Data) -> None:
-        """Update the accuracy curves and the bar panels."""
+        """Update the accuracy curves and the bar charts that compare the training methods."""
         self._update_curves(data)
         self._update_bars(data)
 
@@ -155,7 +155,7 @@ class Ablation(Figure):
             self._error[k].set_data([value - std, value + std], [k, k])
 
     def read(self, data: Data) -> str:
-        """Describe the critical learning rates, and the speedup if the horizontal axis shows time."""
+        """Describe the largest usable learning rates, and the speedup if the horizontal axis shows time."""
         speed = data["speed_up"]
         rates = data["rate"]
         speedup_text = ""

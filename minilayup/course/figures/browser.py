@@ -85,7 +85,7 @@ class Living:
     """Base class for figures that JavaScript draws in the browser.
 
     Args:
-        state: A State line copied from the same figure, which sets the initial control values.
+        state: The initial control values, as the line of text under "Share this picture" in the same figure.
         data: JSON-serializable input for the figure's model, if it needs any.
 
     Attributes:
@@ -118,7 +118,7 @@ class Living:
         return self.page()
 
     def widget(self) -> Any:
-        """Return the figure as an ipywidget whose ``state`` attribute tracks the current State line."""
+        """Return the figure as an ipywidget whose ``state`` attribute tracks the current control values as text."""
         import anywidget
         import traitlets
 
@@ -152,8 +152,8 @@ class DelayMap(Living):
     """The browser figure of lesson 04: the learning rates at which descent with stale gradients converges.
 
     Args:
-        state: A State line that sets the initial control values.
-        own: Additional points to plot, as (workers, critical learning rate relative to one worker) pairs.
+        state: The initial control values, as the line of text under "Share this picture" in the figure.
+        own: Additional points to plot, as (workers, largest usable learning rate relative to one worker) pairs.
     """
 
     placeholder = (
@@ -167,7 +167,7 @@ class DelayMap(Living):
         super().__init__(state, {"network": network, "own": [list(point) for point in own]})
 
     def table(self) -> Table:
-        """Tabulate the stability threshold and the measured critical learning rates, scaled as in the figure."""
+        """Tabulate the theoretical and measured learning rate limits by gradient delay, scaled as in the figure."""
         measured = {workers - 1: f"{2 * share:.3f}" for workers, share in [*self.data["network"], *self.data["own"]]}
         rows = [[str(tau), f"{delay_border(tau):.3f}", measured.get(tau, "")] for tau in range(16)]
         return Table("The border, by how late a slope is", ["updates late", "learning rate × λ", "a network's"], rows)
@@ -190,7 +190,7 @@ class Vote(Living):
 
 
 class WriteAtOnce(Living):
-    """The browser figure of lesson 05: the staleness of layer-wise and block updates in Hogwild!."""
+    """The browser figure of lesson 05: the staleness of layer-wise and whole-model updates in Hogwild!."""
 
     placeholder = "Lesson 05: two Hogwild! threads write each layer at once, or all layers after the pass."
     module = "write_at_once"
@@ -211,7 +211,7 @@ class Machine(Living):
 
 
 class Locks(Living):
-    """The browser figure of lesson 12: the schedule of a four-block network as backpropagation's locks are removed."""
+    """The browser figure of lesson 12: a network's schedule as backpropagation's dependencies (locks) are removed."""
 
     placeholder = (
         "Lesson 12: a network in four blocks, each on a core of its own; locks make them wait, and can be opened."

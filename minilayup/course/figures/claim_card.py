@@ -24,7 +24,7 @@ from .verdict import describe_verdict, interval, verdict
 
 @dataclass(frozen=True)
 class Published:
-    """Our reading of a published claim: ``than`` takes ``times`` times as long as ``better`` to reach the target."""
+    """A published claim as we read it: ``than`` takes ``times`` times as long as ``better`` to a target accuracy."""
 
     better: str
     than: str
@@ -64,7 +64,7 @@ PUBLISHED = {
 
 
 class ClaimCard(Figure):
-    """A chart that tests a published claim against up to eight stored seeds, under one of six conditions."""
+    """A chart that tests a published speedup against stored runs, for a chosen data split and worker speeds."""
 
     title = "A claim card"
     finding = "One faster curve proves nothing: a claim holds only under conditions that can be stated."
@@ -91,7 +91,7 @@ class ClaimCard(Figure):
         )
 
     def model(self, *, claim: str, condition: str, metric: str, seeds: float) -> Data:
-        """Compute the two methods' cost ratio for each seed, its confidence interval and the verdict."""
+        """Compute the measured speedup for each seed, its confidence interval and whether the claimed speedup holds."""
         published = PUBLISHED[claim]
         baseline_costs = self._costs[published.than][condition][metric][: int(seeds)]
         candidate_costs = self._costs[published.better][condition][metric][: int(seeds)]
@@ -106,19 +106,19 @@ class ClaimCard(Figure):
         }
 
     def draw(self, canvas: SubFigure) -> None:
-        """Create the artists of the claim card."""
+        """Create the matplotlib artists that show the claimed and measured speedups."""
         self._artists = CardArtists(canvas)
 
     def update(self, data: Data) -> None:
-        """Update the claim card with ``data``."""
+        """Update the chart of claimed and measured speedups with ``data``."""
         self._artists.update(data)
 
     def read(self, data: Data) -> str:
-        """Describe the comparison, the claimed and measured ratios, and the verdict."""
+        """Describe the comparison, the claimed and measured speedups, and the verdict."""
         return f"{data['axis']}; {data['condition']}. {data['words']}"
 
     def table(self) -> Table:
-        """Return a table of the ratio measured with each seed."""
+        """Return a table of the speedup measured with each seed."""
         data = self.data()
         rows = [
             [str(seed), "never" if ratio is None else f"{ratio:.2f}"]
@@ -129,7 +129,7 @@ class ClaimCard(Figure):
 
 
 def make_labels(better: str, than: str, condition: str, metric: str) -> Data:
-    """Return the title, axis label and condition of a claim card."""
+    """Return the title, axis label and experimental condition for a `ClaimCard` chart."""
     return {
         "condition": condition,
         "title": f"{better} against {than}: {condition}",
@@ -138,7 +138,7 @@ def make_labels(better: str, than: str, condition: str, metric: str) -> Data:
 
 
 def summarize_ratios(ratios: Sequence[float | None], times: float) -> Data:
-    """Return the statistics of a claim card. The interval is empty if there is only one ratio or one is missing."""
+    """Summarize per-seed speedups for a `ClaimCard`. The confidence interval is empty with one seed or any None."""
     reached = [ratio for ratio in ratios if ratio is not None]
     has_interval = len(reached) == len(ratios) > 1
     return {
@@ -151,7 +151,7 @@ def summarize_ratios(ratios: Sequence[float | None], times: float) -> Data:
 
 
 def render_card(data: Data, caption: str) -> str:
-    """Render a claim card as an HTML ``<figure>``. See `CardArtists.update` for the contents of ``data``."""
+    """Render a `ClaimCard` chart as an HTML ``<figure>``. See `CardArtists.update` for the contents of ``data``."""
     with plotting.DRAW_LOCK, matplotlib.rc_context(plotting.STYLE):
         canvas = plotting.canvas(*ClaimCard.size)
         CardArtists(canvas).update(data)
@@ -160,7 +160,7 @@ def render_card(data: Data, caption: str) -> str:
 
 
 class CardArtists:
-    """The matplotlib artists of a claim card: a point per seed, the confidence interval, and a text summary."""
+    """The matplotlib artists of a `ClaimCard`: a point per seed, the confidence interval, and a text summary."""
 
     def __init__(self, canvas: SubFigure | Canvas) -> None:
         axes = canvas.add_axes((0.1, 0.15, 0.64, 0.73))

@@ -35,7 +35,7 @@ SEEN = (*range(8), 100, 101)  # The lessons show seeds 0 to 7. Seeds 100 and 101
 
 @dataclass(frozen=True)
 class Claim:
-    """A claim that ``than`` needs at least ``times`` times the seconds or samples of ``better`` to reach the target.
+    """A claim that ``than`` needs at least ``times`` times the seconds or samples of ``better`` to a target accuracy.
 
     Args:
         better: The method claimed to be faster, named as in ``data/results/baselines.md``.
@@ -82,7 +82,8 @@ class Card:
 
     Attributes:
         claim: The tested claim.
-        ratios: Per seed, the cost of ``claim.than`` over that of ``claim.better``, or None if a run missed the target.
+        ratios: Per seed, the speedup of ``claim.better`` over ``claim.than``, or None if a run missed the target
+            score.
     """
 
     claim: Claim
@@ -90,7 +91,7 @@ class Card:
 
     @property
     def verdict(self) -> str:
-        """The verdict on the claim: ``"holds"``, ``"does not hold"`` or ``"cannot be told"``."""
+        """The verdict on the `Claim`: ``"holds"``, ``"does not hold"`` or ``"cannot be told"`` (inconclusive)."""
         return verdict(self.ratios, self.claim.times)
 
     def __str__(self) -> str:
@@ -101,7 +102,7 @@ class Card:
 
 
 def render_result(card: Card) -> str:
-    """Render a tested claim as an HTML ``<figure>`` with its ratios, interval and verdict."""
+    """Render a tested `Claim` as an HTML ``<figure>`` with its speedups, confidence interval and verdict."""
     claim = card.claim
     labels = make_labels(claim.better, claim.than, claim.condition, claim.metric)
     data = {**labels, **summarize_ratios(card.ratios, claim.times), "seeds": claim.seeds}
@@ -109,14 +110,14 @@ def render_result(card: Card) -> str:
 
 
 class Register:
-    """An ordered record of claims, which ensures that each claim is registered before its runs are seen."""
+    """An ordered record of speedup claims, which ensures that each claim is registered before its runs are seen."""
 
     def __init__(self) -> None:
         self.claims: list[Claim] = []
         self._seen: set[tuple[str, str, int]] = set()  # method, condition, seed
 
     def write(self, claim: Claim) -> Claim:
-        """Register a claim, which cannot be changed afterward, and return it.
+        """Register a `Claim`, which cannot be changed afterward, and return it.
 
         Raises:
             ArgumentError: If the results of any of the claim's seeds have already been seen.
@@ -135,7 +136,7 @@ class Register:
 
         Args:
             claim: A claim previously passed to `write`.
-            race: Your own comparison, to use instead of new runs. It needs a target, and its title must equal the
+            race: Your own comparison, to use instead of new runs. It needs a target score, and its title must equal the
                 claim's condition.
 
         Raises:
@@ -154,7 +155,7 @@ class Register:
 
 
 def measure(claim: Claim) -> tuple[float | None, ...]:
-    """Run a claim's methods on the virtual clock. Return each seed's cost ratio, or None if the target was missed."""
+    """Simulate both methods of a `Claim`. Return each seed's speedup, or None if a run missed the target accuracy."""
     for name, method in (("better", claim.better), ("than", claim.than)):
         choose(name, method, methods())
 
@@ -169,7 +170,7 @@ def measure(claim: Claim) -> tuple[float | None, ...]:
 
 
 def measure_comparison(claim: Claim, race: Comparison) -> tuple[float | None, ...]:
-    """Return a claim's cost ratio for each seed from the runs of an existing comparison."""
+    """Return the measured speedup for each seed of a `Claim`, from the runs of an existing `Comparison`."""
     if race.title != claim.condition:
         raise ArgumentError(
             f"The claim has condition={claim.condition!r}, but the comparison has title={race.title!r}. "
@@ -198,19 +199,19 @@ def _compute_ratios(claim: Claim, get_cost: Callable[[str, int], float]) -> tupl
 
 @lru_cache(maxsize=1)
 def methods() -> dict[str, Method]:
-    """Return the methods that a claim can compare, by name."""
+    """Return the training methods that a `Claim` can compare, by name."""
     return baselines.contestants()
 
 
 @lru_cache(maxsize=1)
 def conditions() -> dict[str, dict[str, Any]]:
-    """Return the `train` arguments of each condition that a claim can use, by name."""
+    """Return the `train` arguments of each condition (data split and worker speeds) that a `Claim` can use, by name."""
     return baselines.conditions()
 
 
 @lru_cache(maxsize=1024)
 def needed(method: str, condition: str, seed: int) -> dict[str, float]:
-    """Run one method and return the seconds and samples it needs to reach the target, or infinity if it never does.
+    """Run one method and return the seconds and samples to the target accuracy, or infinity if it is never reached.
 
     An uncached call takes about half a second.
     """

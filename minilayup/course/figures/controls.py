@@ -133,7 +133,7 @@ class Choice:
 
 @dataclass
 class Moves:
-    """A control that builds a sequence of moves, with one button per move and an undo button.
+    """A figure control that builds a sequence of game moves, with one button per move and an undo button.
 
     Attributes:
         label: Name of the control.
@@ -206,7 +206,7 @@ class Prediction:
         question: The question, which should state its settings and the unit of the answer.
         answer: The control in which the reader enters the prediction.
         settings: The control values that the question is about. Other controls keep their initial values.
-        outcome: Function that extracts the correct answer from the model's data for those settings.
+        outcome: Function that extracts the correct answer from the result of `Figure.model` for those settings.
     """
 
     question: str

@@ -1,6 +1,6 @@
 """The base class of interactive matplotlib figures.
 
-Each figure is a `Figure` subclass in its own module. It declares its controls and a prediction, and implements::
+Each figure is a `Figure` subclass in its own module. It declares its controls and a `Prediction`, and implements::
 
     model(**settings)   compute the plotted data from the control values, without Jupyter or matplotlib
     draw(canvas)        create the empty artists, once
@@ -44,14 +44,14 @@ def _parse_number(text: str) -> float | str:
 
 
 class Figure(ABC):
-    """Base class for matplotlib figures that ask for a prediction and then respond to controls.
+    """Base class for matplotlib figures that ask the reader to predict a result and then respond to controls.
 
     Attributes:
         title: A short title.
         finding: The figure's conclusion in one sentence, which opens its caption.
         teaser: Control values for the preview at the top of the lesson. They must not reveal the answer.
         trains: Whether `model` runs training on the virtual clock.
-        size: Width and height in inches, excluding the prediction strip.
+        size: Width and height in inches, excluding the strip below the plot that marks the reader's prediction.
         controls: The controls by name.
         prediction: The question asked before the plot is shown.
         predicted: The reader's prediction, or None if there is none yet.
@@ -113,14 +113,14 @@ class Figure(ABC):
         self.told = True
 
     def state(self) -> str:
-        """Return the State line: the control values and prediction as one line of text that `restore` accepts."""
+        """Serialize the control values and the reader's prediction as one line of text that `restore` accepts."""
         pairs = self.settings
         if self.predicted is not None:
             pairs["predicted"] = self.predicted
         return " ".join([type(self).__name__, *(f"{k}={shlex.quote(str(v))}" for k, v in pairs.items())])
 
     def restore(self, line: str) -> None:
-        """Restore the control values and prediction from a line returned by `state`.
+        """Restore the control values and the reader's prediction from a line returned by `state`.
 
         Raises:
             ArgumentError: If the line is malformed or belongs to another figure.
@@ -174,17 +174,17 @@ class Figure(ABC):
         return self._get_data(self.settings)
 
     def outcome(self) -> float | str:
-        """Compute the correct answer to the prediction's question."""
+        """Compute the correct answer to the question that the figure asks the reader."""
         initial = {name: control.start for name, control in self.controls.items()}
         return self.prediction.outcome(self._get_data({**initial, **self.prediction.settings}))
 
     def text(self) -> str:
-        """Describe the plot and, once there is a prediction, compare it with the correct answer."""
+        """Describe the plot and, once the reader has made a prediction, compare it with the correct answer."""
         description = self.read(self.data())
         return description if self.predicted is None else f"{description} {self.verdict()}"
 
     def answer(self) -> str:
-        """Format the correct answer to the prediction's question, with its unit."""
+        """Format the correct answer to the question that the figure asks the reader, with its unit."""
         return self._format_answer(self.outcome())
 
     def verdict(self) -> str:
@@ -244,7 +244,7 @@ class Figure(ABC):
         self._strip_figure = lower
 
     def _update_strip(self) -> None:
-        """Mark the prediction and the outcome below the plot, or hide that strip if there is no prediction."""
+        """Mark the reader's prediction and the correct answer below the plot, or hide both without a prediction."""
         self._strip_figure.set_visible(self.predicted is not None)
         if self.predicted is None:
             return

@@ -1,4 +1,4 @@
-"""Throughput and staleness of F forward threads and B backward threads that share a pool of views.
+"""Throughput and staleness of F forward threads and B backward threads that share a pool of `View` objects.
 
 `ideal` is a closed form. `virtual_run` simulates PD-ASGD's threads on the virtual clock, without a model.
 """
@@ -43,7 +43,7 @@ class Ideal(NamedTuple):
 def limits(forward: int, backward: int, t_f: float, t_b: float, slack: int, cores: int) -> dict[str, float]:
     """Return the batches per second that each resource allows. The minimum is the throughput.
 
-    The arguments are those of `ideal`. A batch occupies a core and a view for t_f + t_b seconds. The pool is never the
+    The arguments are those of `ideal`. A batch holds a core and a `View` for t_f + t_b seconds. The pool is never the
     bottleneck: with one view per thread, (F + B) / (t_f + t_b) is between F / t_f and B / t_b.
     """
     return {
@@ -55,7 +55,7 @@ def limits(forward: int, backward: int, t_f: float, t_b: float, slack: int, core
 
 
 def ideal(forward: int, backward: int, t_f: float, t_b: float, slack: int, cores: int) -> Ideal:
-    """Compute the throughput, batches in flight and mean staleness of PD-ASGD with block updates in closed form.
+    """Compute the throughput, batches in flight and mean staleness of PD-ASGD with whole-model updates in closed form.
 
     If the backward threads are slower, every view is in use. If the forward threads are slower, the queue is empty and
     each batch is in flight for t_f + t_b. All batches in flight when a batch reads the weights are applied before it.
@@ -66,7 +66,7 @@ def ideal(forward: int, backward: int, t_f: float, t_b: float, slack: int, cores
         backward: Number of backward threads.
         t_f: Seconds per forward pass.
         t_b: Seconds per backward pass.
-        slack: Number of views in the pool beyond one per thread.
+        slack: Number of `View` objects (each holds one batch in flight) beyond one per thread.
         cores: Number of CPU cores.
     """
     allowed = limits(forward, backward, t_f, t_b, slack, cores)
@@ -122,7 +122,7 @@ class SimulatedRun:
         """Return None, because the simulation has no weights."""
 
     def view(self, *args: Any, **kwargs: Any) -> SimulatedView:
-        """Create a simulated view for the pool."""
+        """Create a `SimulatedView`, which holds one batch from its forward pass to its backward pass."""
         return SimulatedView(self)
 
     def batches(self, worker: int) -> Iterator[int]:

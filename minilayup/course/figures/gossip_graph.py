@@ -235,7 +235,7 @@ def _layout_nodes(graph: str) -> list[Position]:
 
 
 def _trace_packet(packet: Data, positions: list[Position]) -> tuple[Position, Position]:
-    """Return the segment that a message has traveled: one third of its edge, then two thirds."""
+    """Return the line segment that a gossip message has traveled: one third of its edge, then two thirds."""
     (x, y) = positions[packet["from"]]
     (to_x, to_y) = positions[packet["to"]]
     share = (1 + packet["age"]) / (1 + LATENCY)

@@ -200,7 +200,7 @@ def contraction(graph: str | networkx.Graph, workers: int) -> float:
 
 
 def exchanges_to_agree(graph: str | networkx.Graph, workers: int, left: float = 0.01) -> float:
-    """Estimate the pairwise averages that each worker initiates until the fraction ``left`` of the spread remains."""
+    """Estimate the pairwise averages per worker that shrink the replicas' standard deviation by the factor ``left``."""
     return 2 * math.log(left) / math.log(contraction(graph, workers)) / workers
 
 

@@ -136,7 +136,7 @@ class Panel:
         submit = w.Button(description="Bet, and see", button_style="primary", tooltip="Bet on this answer")
 
         def on_submit(_: Any) -> None:
-            """Record the prediction and reveal the plot with the settings that the question is about."""
+            """Record the reader's prediction and reveal the plot with the settings that the question is about."""
             self.figure.predict(box.value)
             self._body.layout.display = ""
             for name, control in self.figure.controls.items():
@@ -153,7 +153,7 @@ class Panel:
             self._redraw()
 
     def _on_paste(self, change: Any) -> None:
-        """Restore a pasted State line, or display why it is invalid."""
+        """Restore the controls from a pasted `Figure.state` string, or display why it is invalid."""
         if self._is_syncing:
             return
         try:

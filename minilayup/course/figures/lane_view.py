@@ -25,7 +25,7 @@ class LaneView(Figure):
     """A timeline of one, two or four workers that share a device, with their speedup over one worker.
 
     Args:
-        own: A result of `lanes.measure`. It is added to the selectable devices, and the prediction is about it.
+        own: A result of `lanes.measure`. It becomes a selectable device, and the reader's prediction is about it.
     """
 
     title = "Workers that share a device"
@@ -66,7 +66,7 @@ class LaneView(Figure):
         )
 
     def model(self, *, workers: str, load: str, device: str) -> Data:
-        """Return the selected recording in milliseconds or virtual seconds, and the speedup of each worker count."""
+        """Return the selected timeline in milliseconds or virtual seconds, and the speedup of each worker count."""
         chosen = self._recorded[device]
         recording = chosen["loads"][load][str(WORKER_COUNTS[workers])]
         speeds = speed_ups(chosen["loads"][load])
@@ -134,7 +134,7 @@ class LaneView(Figure):
         self._value.set(position=(data["workers"], data["speed_up"] - 0.75), text=f"{data['speed_up']:.2f}")
 
     def read(self, data: Data) -> str:
-        """Describe the device, the speedup and the device's utilization."""
+        """Describe the shared device, its utilization and the speedup over one worker."""
         subject = "One worker trains" if data["workers"] == 1 else f"{data['workers']} workers train"
         return (
             f"{data['banner']} {subject} {data['speed_up']:.2f} times as many samples a second as one; each "
@@ -143,7 +143,7 @@ class LaneView(Figure):
         )
 
     def table(self) -> Table:
-        """Tabulate the speedup for each load and worker count on the selected device."""
+        """Tabulate the speedup for each workload in `lanes.LOADS` and worker count on the selected device."""
         device = self.controls["device"].value
         rows = [
             [load, *(f"{speed:.2f}" for speed in speed_ups(recordings))]
@@ -154,7 +154,7 @@ class LaneView(Figure):
 
 
 def _find_waits(recording: Data, end: float) -> list[list[Any]]:
-    """Return [lane, start, end] for each gap in a virtual-clock recording, where every gap is a wait for the device."""
+    """Return [thread name, start, end] for each gap in a simulated timeline. Every gap is a wait for the device."""
     passes = [Pass(*fields) for fields in recording["passes"]]
     waits = []
     for lane in recording["lanes"]:
@@ -165,7 +165,7 @@ def _find_waits(recording: Data, end: float) -> list[list[Any]]:
 
 
 def _load_gpu_recordings() -> list[Any]:
-    """Load the GPU recordings of ``bench/lessons/lesson_10.py``, or return an empty list if there are none."""
+    """Load the GPU timelines recorded by ``bench/lessons/lesson_10.py``, or return an empty list if there are none."""
     try:
         recorded: list[Any] = stored("lesson10_gpu")["recorded"]
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""Timelines for lesson 10: the passes of each CPU thread and CUDA stream, on a common clock.
+"""Timelines for lesson 10: the forward and backward passes of each CPU thread and CUDA stream, on a common clock.
 
 On a GPU, a thread only launches a pass. `record` therefore enqueues a CUDA event before and after each pass, and
 converts the events to the run's clock when the run has ended.
@@ -105,7 +105,7 @@ class Sharing(Hogwild):
 
 
 class Pass(NamedTuple):
-    """An interval, in seconds, that a thread or stream spends on one batch: "forward", "backward" or "away"."""
+    """A thread's or CUDA stream's interval on one batch, in seconds: "forward", "backward" or "away" (off-device)."""
 
     lane: str
     kind: str
@@ -115,7 +115,7 @@ class Pass(NamedTuple):
 
 
 class _Marker(NamedTuple):
-    """A CUDA event recorded at the start or end of a pass."""
+    """A CUDA event recorded at the start or end of a forward or backward pass."""
 
     thread: int
     kind: str
@@ -124,7 +124,7 @@ class _Marker(NamedTuple):
 
 
 class PassTimer:
-    """A timer for a run's passes, which records CUDA events on a GPU and process time on the CPU.
+    """A timer for a run's forward and backward passes, which records CUDA events on a GPU and process time on the CPU.
 
     Attributes:
         cpu_seconds: Process time, summed over all cores, from the first pass to the last.
@@ -136,7 +136,7 @@ class PassTimer:
         self.cpu_seconds = 0.0
 
     def instrument(self, method: Method) -> Method:
-        """Return a copy of ``method`` whose passes this timer measures."""
+        """Return a copy of ``method`` whose forward and backward passes this timer measures."""
 
         def programs(run: Run) -> list[Program]:
             observer = run.observer
@@ -173,7 +173,7 @@ class PassTimer:
             self._markers.setdefault(stream, []).append(_Marker(view.program.index, kind, view.batch.index, event))
 
     def passes(self) -> list[Pass]:
-        """Return the passes of all CUDA streams on the run's clock. Streams are numbered in thread order."""
+        """Return the `Pass` intervals of all CUDA streams on the run's clock. Streams are numbered in thread order."""
         passes = []
         streams = sorted(self._markers, key=lambda stream: self._markers[stream][0].thread)
         for k, stream in enumerate(streams):
@@ -190,7 +190,7 @@ class PassTimer:
 
 
 def extract_thread_passes(trace: Trace) -> list[Pass]:
-    """Return the passes of all threads in a trace. On a GPU, these are the intervals spent launching kernels."""
+    """Return the `Pass` intervals of all threads in a `Trace`. On a GPU, they are the time spent launching kernels."""
     events = sorted(trace.events(), key=lambda event: (event.program, event.start, event.end))
     passes = []
     for (program, kind, batch), group in groupby(events, lambda event: (event.program, KINDS[event.kind], event.batch)):
@@ -272,7 +272,7 @@ def virtual(devices: int, load: str, workers: int) -> Data:
 
 
 def measure(task: Task, device: str, tries: int = 3, batches: int = 80, batch_size: int = 32) -> Data:
-    """Record real threads that share one device, cycling ``tries`` times through all loads and worker counts.
+    """Record real threads that share one device, cycling ``tries`` times through all `LOADS` and worker counts.
 
     On the CPU, the device is one core, and time taken by other processes is excluded.
 
@@ -309,7 +309,7 @@ def _merge_recordings(recordings: list[Data]) -> Data:
 
 
 def ratios(loads: Mapping[str, Data], workers: int) -> list[float]:
-    """Return the speedup of ``workers`` workers over one worker for each try of `measure`."""
+    """Return the speedup of ``workers`` workers over one worker for each repetition of `measure`."""
     return [many / one for many, one in zip(loads[str(workers)]["speeds"], loads["1"]["speeds"], strict=True)]
 
 

@@ -1,4 +1,4 @@
-"""Lesson 06: how thread counts, pool size and cores determine PD-ASGD's throughput, staleness and memory.
+"""Lesson 06: how thread counts, `View` pool size and cores determine PD-ASGD's throughput, staleness and memory.
 
 The figure compares the closed form `ideal`, the simulation `virtual_run`, and measurements on real threads stored by
 ``bench/lessons/lesson_06.py``.
@@ -25,7 +25,7 @@ ROWS = {"speed_up": "speed-up", "staleness": "staleness (writes)", "mb": "activa
 
 
 class RatioMachine(Figure):
-    """A chart of PD-ASGD's throughput by backward threads, and of throughput, staleness and memory by pool size.
+    """A chart of PD-ASGD's throughput, staleness and memory by backward threads and by `View` pool size.
 
     Args:
         t_f: Milliseconds per forward pass. Defaults to the stored measurement.
@@ -139,7 +139,7 @@ class RatioMachine(Figure):
         }
 
     def draw(self, canvas: SubFigure) -> None:
-        """Create the throughput and thread utilization panels on the left, and three pool size panels on the right."""
+        """Create throughput and thread utilization panels on the left, and three by `View` pool size on the right."""
         self._throughput = canvas.add_axes((0.085, 0.46, 0.42, 0.46))
         lanes = canvas.add_axes((0.155, 0.115, 0.35, 0.15))
         self._rows = {
@@ -160,7 +160,7 @@ class RatioMachine(Figure):
         self._rows["mb"].set_xlabel("slack of the pool (views)")
 
     def _create_series(self, axes: Any) -> dict[str, Any]:
-        """Create one panel's closed-form, simulated and measured series, error bars and selection ring."""
+        """Create one panel's closed-form, simulated and measured series, error bars and current-setting marker."""
         spread = axes.plot([], [], "-", color=plotting.COLORS[1], linewidth=1.2)[0]
         return {
             "closed": plotting.line(axes, 0, "closed form", marker="", linewidth=1.8),
@@ -214,7 +214,7 @@ class RatioMachine(Figure):
         )
 
     def update(self, data: Data) -> None:
-        """Update the throughput, pool size and thread utilization panels."""
+        """Update the throughput, `View` pool size and thread utilization panels."""
         forward = self.settings["forward"]
         backward = self.settings["backward"]
         slack = self.settings["slack"]
@@ -343,7 +343,7 @@ class RatioMachine(Figure):
 
 
 def _to_columns(cells: list[Data], x: str) -> Data:
-    """Convert stored runs into columns of speeds and of counts, each with the column ``x`` to plot against."""
+    """Convert stored runs into speedup columns and staleness and memory columns, each with ``x`` to plot against."""
     timed = [cell for cell in cells if "speed_up" in cell]  # Runs were timed only while the machine was idle.
     return {
         "speed": {key: [cell[key] for cell in timed] for key in (x, "speed_up", "low", "high")},

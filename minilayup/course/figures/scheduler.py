@@ -116,7 +116,7 @@ class Scheduler(Figure):
         )
 
     def model(self, *, write: str, moves: str) -> Data:
-        """Simulate the moves and count the written, lost and stale updates."""
+        """Simulate the chosen thread interleaving and count the written, lost and stale updates."""
         steps = interleave(moves, write)
         writes = [step for step in steps if step.kind == "write"]
         kept = steps[-1].kept if steps else frozenset()
@@ -140,11 +140,11 @@ class Scheduler(Figure):
 
     @property
     def _has_goals(self) -> bool:
-        """True once there is a prediction. Before that, the goals would reveal the answer and could not be reached."""
+        """Whether to show the game's goals. Before the reader's prediction, they would reveal the answer."""
         return self.predicted is not None
 
     def draw(self, canvas: SubFigure) -> None:
-        """Create the goals, the timelines of both threads and the plot of the shared weight."""
+        """Create the game's goal labels, the timelines of both threads and the plot of the shared weight."""
         self._goals_title = canvas.text(0.01, 0.93, "", fontweight="bold")
         self._goals = [canvas.text(x, 0.93, "") for x in (0.14, 0.36, 0.54)]
         self._draw_lanes(canvas.add_axes((0.06, 0.37, 0.915, 0.49)))
@@ -193,7 +193,7 @@ class Scheduler(Figure):
         )
 
     def update(self, data: Data) -> None:
-        """Update the goals, the timelines and the plot of the shared weight."""
+        """Update the game's goal labels, the thread timelines and the plot of the shared weight."""
         self._goals_title.set_text("Your goals:" if self._has_goals else "")
         for k, (label, goal, done) in enumerate(zip(self._goals, GOALS, data["goals"]), 1):
             text = f"{'✓' if done else k} {goal}" if self._has_goals else ""
@@ -256,7 +256,7 @@ class Scheduler(Figure):
             label.set(position=(x + 1.3, w + offset), text=f"{w:.2g}")
 
     def read(self, data: Data) -> str:
-        """Describe the final weight, the stale and lost updates, and the goals reached."""
+        """Describe the final weight, the stale and lost updates, and the game's goals that were reached."""
         reached = [str(k) for k, done in enumerate(data["goals"], 1) if done]
         goals = f" Reached: goal {' and '.join(reached)}." if reached and self._has_goals else ""
         return (
@@ -266,7 +266,7 @@ class Scheduler(Figure):
         )
 
     def table(self) -> Table:
-        """Return a table with one row per move."""
+        """Return a table with one row per read, compute or write step of a thread."""
         data = self.data()
         rows = []
         for i, kind in enumerate(data["kind"]):

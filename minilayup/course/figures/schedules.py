@@ -1,4 +1,4 @@
-"""Execution schedules for the figure of lesson 12: when each block computes, and with which weight version."""
+"""Execution schedules for lesson 12's figure: when each block of layers computes, and with which weight version."""
 
 from __future__ import annotations
 

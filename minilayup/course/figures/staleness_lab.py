@@ -77,10 +77,10 @@ def noisy_descent(a: float, tau: int, steps: int, seed: int = 0) -> list[float]:
 
 
 class StalenessLab(Figure):
-    """A chart of the stability threshold by delay, with one weight's trajectory at the selected learning rate.
+    """A chart of the largest stable learning rate by gradient delay, with one weight's trajectory.
 
     Args:
-        own: Additional points to plot, as (mean staleness, critical learning rate relative to no staleness) pairs.
+        own: Additional points to plot, as (mean staleness, maximum learning rate relative to no staleness) pairs.
     """
 
     title = "What a late gradient costs"
@@ -109,7 +109,7 @@ class StalenessLab(Figure):
         self._stored = stored("lesson04")["critical"].values()
 
     def model(self, *, tau: int, a: float) -> Data:
-        """Compute the thresholds and the trajectories of a weight with delayed and with noisy gradients."""
+        """Compute the stability thresholds and the trajectories of a weight with delayed and with noisy gradients."""
         steps = 12 * tau + 24  # More than three oscillation periods at the stability threshold.
         factor, oscillates = analyze_delay(a, tau)
         return {
@@ -129,7 +129,7 @@ class StalenessLab(Figure):
         }
 
     def draw(self, canvas: SubFigure) -> None:
-        """Create the stability map on the left and the trajectory plot on the right."""
+        """Create the plot of stable learning rates by delay on the left and the trajectory plot on the right."""
         chart, path = canvas.subplots(
             1,
             2,
@@ -214,7 +214,7 @@ class StalenessLab(Figure):
         chart.text(MAX_DELAY + 2.75, 0.224, "% of the largest at τ = 0", rotation=90, va="center")
 
     def update(self, data: Data) -> None:
-        """Update the marker on the map and both trajectories, which end where they leave the plot."""
+        """Mark the selected delay and learning rate, and redraw both weight trajectories until they leave the plot."""
         self._selection.set_data([data["tau"]], [data["a"]])
         for artist, values in ((self._delayed, data["path"]), (self._noisy, data["noisy"])):
             end = next((k + 1 for k, value in enumerate(values) if abs(value) > MAX_WEIGHT), len(values))
@@ -237,7 +237,7 @@ class StalenessLab(Figure):
         )
 
     def table(self) -> Table:
-        """Tabulate the thresholds by delay, with the measured points as notes."""
+        """Tabulate the learning rate's stability thresholds by gradient delay, with the measured points as notes."""
         delays = sorted({0, 1, 2, 4, 6, 8, 12, MAX_DELAY, int(self.controls["tau"].value)})
         rows = [
             [
@@ -267,7 +267,7 @@ def _describe_behavior(data: Data) -> str:
 
 
 def _check_point(k: int, point: tuple[float, float]) -> tuple[float, float]:
-    """Check that the user-supplied point ``own[k]`` is a pair within the map's range, and return it."""
+    """Check that the user-supplied point ``own[k]`` is a pair within the stability plot's axes, and return it."""
     if not isinstance(point, tuple | list) or len(point) != 2:
         raise ArgumentError(f"own[{k}]={point!r} is not a pair. Pass (mean staleness, relative learning rate).")
     staleness, rate = point

@@ -137,7 +137,7 @@ class StepDissector(Figure):
         self._values = [axes.text(0, k - 0.44, "", va="center", fontsize=9) for k in range(rows)]
 
     def update(self, data: Data) -> None:
-        """Update the timeline, the memory plot and the ratios."""
+        """Update the timeline, the memory plot and the backward-to-forward ratios."""
         timeline, memory, _ = self._axes
         rows = len(data["layers"])
         end = data["end"]
@@ -169,7 +169,7 @@ class StepDissector(Figure):
         self._update_ratios(data)
 
     def _update_ratios(self, data: Data) -> None:
-        """Plot the selected model's ratio. Hide the others until the answer, which is among them, is revealed."""
+        """Plot the selected model's backward-to-forward ratio. Hide the others until the reader may see the answer."""
         _, _, axes = self._axes
         chosen = self._names.index(data["model"])
         ratios = [_Ratios(*row) for row in data["all"]]
@@ -189,7 +189,7 @@ class StepDissector(Figure):
         axes.set_xticks(range(0, int(x_max) + 1, 1 if x_max < 5 else 2))
 
     def read(self, data: Data) -> str:
-        """Describe the pass times and activation memory, and the other models' ratios once the answer is revealed."""
+        """Describe the step's times and activation memory and, once revealed, other models' backward/forward ratios."""
         (phase, layer) = data["doing"]
         ms = data["ms"]
         others = "; ".join(

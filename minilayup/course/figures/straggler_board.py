@@ -28,7 +28,7 @@ RESEND_NOTE = "Sync and local SGD send a lost message again, which takes no time
 
 
 class StragglerBoard(Figure):
-    """A chart of five methods' accuracy, throughput, time to target and drift, and of worker contributions in LayUp."""
+    """A chart of each method's accuracy, throughput, time to accuracy and replica drift, and LayUp's worker shares."""
 
     title = "Straggler and drift board"
     finding = (
@@ -90,7 +90,7 @@ class StragglerBoard(Figure):
         }
 
     def draw(self, canvas: SubFigure) -> None:
-        """Create accuracy and contribution panels above, and throughput, time to target and drift panels below."""
+        """Create panels for accuracy, worker contributions, throughput, time to target accuracy and replica drift."""
         curves = canvas.add_axes((0.075, 0.545, 0.5, 0.335))
         steps = canvas.add_axes((0.74, 0.545, 0.235, 0.335))
         speed = canvas.add_axes((0.175, 0.085, 0.155, 0.3))
@@ -144,7 +144,7 @@ class StragglerBoard(Figure):
         self._steps = steps
 
     def update(self, data: Data) -> None:
-        """Update the curves and bars of all five panels."""
+        """Update the accuracy curves and the bar charts that compare methods and workers."""
         self._target.set_ydata([100 * data["target"]] * 2)
         self._accuracy.set_title(f"Accuracy of the mean model; line: {data['target']:.0%}")
         for k in range(5):
@@ -176,7 +176,7 @@ class StragglerBoard(Figure):
             text.set(x=1.4 * widest, text=f"{effective[k] / sum(effective):.0%}")
 
     def read(self, data: Data) -> str:
-        """Describe each method's throughput and time to target, and the fraction of steps in LayUp's averaged model."""
+        """Describe each method's throughput and time to accuracy, and the share of steps in LayUp's averaged model."""
         parts = [
             f"{name} {speed:.0f} samples/s and {'never' if time is None else f'{time:,.0f} s'}"
             for name, speed, time in zip(data["names"], data["speed"], data["time"])

@@ -26,7 +26,7 @@ GAP = 1.7  # Rows between the block and layer-wise halves of the plot.
 
 
 class UpdateWaterfall(Figure):
-    """A timeline of how long each layer's gradient waits to be applied and read, for block and layer-wise updates."""
+    """A timeline of how long each layer's gradient waits to be applied and read, by update granularity."""
 
     title = "Update waterfall: a second thread reads what the first one writes"
     finding = (
@@ -86,7 +86,7 @@ class UpdateWaterfall(Figure):
         return data
 
     def draw(self, canvas: SubFigure) -> None:
-        """Create the schedule on the left and the gradient ages on the right, with block above layer-wise updates."""
+        """Create a timeline and a plot of gradient ages for whole-model updates (top) and layer-wise ones (bottom)."""
         grid = {"left": 0.1, "right": 0.98, "bottom": 0.11, "top": 0.87, "wspace": 0.1, "width_ratios": [1.25, 1]}
         left, right = canvas.subplots(1, 2, sharey=True, gridspec_kw=grid)
         self._left = left
@@ -128,7 +128,7 @@ class UpdateWaterfall(Figure):
         )
 
     def update(self, data: Data) -> None:
-        """Update the schedule, the gradient ages and their labels."""
+        """Update the timeline, the gradient ages (time from computed to first read) and their labels."""
         count = len(data["ready"])
         step = data["step"]
         ready = data["ready"]
@@ -179,7 +179,7 @@ class UpdateWaterfall(Figure):
         self._right.set(xlim=(0, 2.75 * step), xlabel=f"age{scope}: s from ready to read")
 
     def read(self, data: Data) -> str:
-        """Describe which layers are read a step sooner at this offset, or the mean saving over all offsets."""
+        """Describe which layers a second thread sees a step sooner with layer-wise updates, or the mean time saved."""
         count = len(data["saved"])
         step = data["step"]
         saved = data["saved"]

@@ -1,4 +1,4 @@
-"""Confidence intervals and verdicts for a claimed ratio that was measured with a few seeds."""
+"""Confidence intervals and verdicts for a claimed speedup that was measured with a few seeds."""
 
 from __future__ import annotations
 
@@ -33,7 +33,11 @@ def interval(ratios: Sequence[float]) -> tuple[float, float, float]:
 
 
 def verdict(ratios: Sequence[float | None], times: float) -> str:
-    """Test whether the true ratio is at least ``times`` and return one of `VERDICTS`. None marks a missed target."""
+    """Test whether the true speedup is at least ``times``, given one measured ratio per seed.
+
+    A ratio is None if a run missed the target score. The result is "holds", "does not hold" or "cannot be told"
+    (inconclusive).
+    """
     reached = [ratio for ratio in ratios if ratio is not None]
     if len(reached) < len(ratios) or len(reached) < 2:
         return "cannot be told"
@@ -47,7 +51,7 @@ def verdict(ratios: Sequence[float | None], times: float) -> str:
 
 
 def describe_verdict(ratios: Sequence[float | None], times: float) -> str:
-    """Describe the claimed ratio, the measured ratio with its confidence interval, and the verdict."""
+    """Describe the claimed speedup, the measured speedup with its confidence interval, and the verdict."""
     reached = [ratio for ratio in ratios if ratio is not None]
     if len(reached) < len(ratios):
         measured = f"with {len(ratios) - len(reached)} of {len(ratios)} seeds a run never reached the target"

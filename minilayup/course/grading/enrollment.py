@@ -63,7 +63,7 @@ class Enrollment:
         return merged
 
     def list_class(self, records: Iterable[StudentRecord]) -> list[StudentRecord]:
-        """Return one record per roster entry, even without a submission, followed by the unmatched records."""
+        """Return one `StudentRecord` per roster entry, even without a submission, followed by the unmatched records."""
         records = self.merge(records)
         by_entry = {id(self.find(record)): record for record in records}
 

@@ -40,7 +40,7 @@ class Gradebook:
         return self._records.get((name, number))
 
     def add(self, record: StudentRecord) -> None:
-        """Add a record and flush it to disk, keeping the student's earlier results for other lessons."""
+        """Add a `StudentRecord` and flush it to disk, keeping the student's earlier results for other lessons."""
         previous = self.find(record.name, record.number)
         if previous is not None:
             record = record.carry_over(previous)

@@ -67,7 +67,7 @@ class StudentRecord:
         return digest == self.digest or any(notebook.digest == digest for notebook in self.books)
 
     def has_parameter_mismatch(self) -> bool:
-        """Return whether a notebook that counts was solved with exercise parameters other than the assigned ones."""
+        """Return whether a lesson's best notebook was solved with exercise parameters other than the assigned ones."""
         return any(
             template.format(lesson=lesson) in notebook.notes
             for lesson, notebook in self.best.items()

@@ -43,7 +43,8 @@ def kill_processes(tag: str) -> None:
     """Kill all processes started in a sandbox, including those that moved to a new session.
 
     Args:
-        tag: A sandbox's tag, or a prefix of it. `get_tag_prefix` selects all sandboxes of this process.
+        tag: A sandbox's value of the environment variable ``MINILAYUP_GRADES``, or a prefix of it.
+            `get_tag_prefix` selects all sandboxes of this process.
     """
     for process in psutil.process_iter():
         with suppress(psutil.Error):
@@ -52,7 +53,7 @@ def kill_processes(tag: str) -> None:
 
 
 def get_tag_prefix() -> str:
-    """Return the prefix shared by the tags of all sandboxes that this process creates."""
+    """Return the prefix of the ``MINILAYUP_GRADES`` environment value in every `Sandbox` of this process."""
     return f"{os.getpid()}-"
 
 

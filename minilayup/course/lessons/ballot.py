@@ -23,7 +23,7 @@ from ...transport import Link
 
 
 class Votes(nn.Module):
-    """A model with one vote counter per candidate (worker), initialized to zero."""
+    """A model with one parameter per worker that counts its SGD steps ("votes"), initialized to zero."""
 
     def __init__(self, candidates: int) -> None:
         super().__init__()
@@ -52,7 +52,7 @@ def _negative_votes(module: nn.Module, batch: Any) -> Tensor:
 def hold(
     method: Method, slow: Mapping[Any, float], samples: int = 1_200, seed: int = 0, link: Link | None = None
 ) -> Result:
-    """Train a method on the vote-counting task, with batch size 1 on the virtual clock.
+    """Train a method on the step-counting `ballot` task, with batch size 1 on the virtual clock.
 
     Args:
         method: The training method.
@@ -77,13 +77,13 @@ def hold(
 
 
 def made(run: Result) -> list[int]:
-    """Return the number of steps that each worker took in a vote-counting run."""
+    """Return the number of steps that each worker took in a run on the `ballot` task."""
     steps = Counter(event.worker for event in run.trace.events("write"))
     return [steps[worker] for worker in range(run.workers)]
 
 
 def counted(run: Result) -> list[float]:
-    """Return the effective number of each worker's steps in the averaged model of a vote-counting run.
+    """Return the effective number of each worker's steps in the averaged model of a run on the `ballot` task.
 
     A step in one of n replicas moves their average by 1/n, so the votes are multiplied by n. The result equals `made`
     if the exchange rule weights all steps equally.

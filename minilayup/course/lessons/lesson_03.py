@@ -139,7 +139,7 @@ HINTS = {
 
 
 def _draw_pairs(rng: random.Random) -> list[tuple[int, int]]:
-    """Draw the four pairs of distinct indices that one worker updates."""
+    """Draw the four pairs of distinct indices into `SharedNumbers` that one worker updates."""
     draws = [rng.sample(range(4), 2) for _ in range(4)]
     return [(i, j) for i, j in draws]
 

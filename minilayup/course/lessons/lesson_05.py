@@ -19,7 +19,7 @@ from .student_hook import check_momentum_hook, check_repaired_hook
 # -- 05.1 --------------------------------------------------------------------------------------------------------------
 # The notebook prints the source of this class as part of the exercise.
 class Stack(nn.Module):
-    """The network of exercise 05.1: its middle layer is used twice."""
+    """The MLP of exercise 05.1, which applies its middle layer twice."""
 
     def __init__(self, width: int = 100) -> None:
         super().__init__()
@@ -28,7 +28,7 @@ class Stack(nn.Module):
         self.last = nn.Linear(width, 10)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Logits [B, 10] of rows [B, 784]."""
+        """Map inputs of shape [B, 784] to logits of shape [B, 10]."""
         x = F.relu(self.first(x))
         for _ in range(2):
             x = F.relu(self.middle(x))
@@ -40,7 +40,7 @@ MEMORY_PARAMETERS = {"width": Asked("`Stack(width={:g})`", 100, (50, 80, 150, 20
 
 
 def _stack_peak(update: str, width: int) -> int:
-    """Measure the peak gradient bytes of a `Stack` with "block" or "layer" updates."""
+    """Measure the peak gradient bytes of a `Stack` with "block" (whole-model) or "layer" (layer-wise) updates."""
     with seeded(0):
         model = Stack(width)
         loss = F.cross_entropy(model(torch.randn(8, 784)), torch.randint(10, (8,)))
@@ -49,7 +49,7 @@ def _stack_peak(update: str, width: int) -> int:
 
 
 def _check_peak_memory(answer: Any, width: float) -> Verdict:
-    """Check exercise 05.1: the peak gradient bytes with block updates and with layer-wise updates."""
+    """Check exercise 05.1: the peak gradient bytes with whole-model updates and with layer-wise updates."""
     expected = "the peak of the gradients' bytes, {'block': …, 'layer': …}, to the byte"
     has_keys = isinstance(answer, dict) and answer.keys() == {"block", "layer"}
     if not has_keys or any(not is_number(v) for v in answer.values()):
@@ -107,7 +107,7 @@ def _check_peak_memory(answer: Any, width: float) -> Verdict:
 
 # -- 05.3 --------------------------------------------------------------------------------------------------------------
 def _check_middle_layers(answer: Any) -> Verdict:
-    """Check exercise 05.3: a figure state in which layer-wise updates benefit only the middle layers."""
+    """Check exercise 05.3: `UpdateWaterfall` settings in which layer-wise updates benefit only the middle layers."""
     expected = "a state line of the figure with 8 layers, in which layers gain, but neither layer 1 nor layer 8"
     if not isinstance(answer, str):
         return Verdict(False, expected, f"{answer!r}, which is no text", "Copy the line below the figure.")

@@ -16,7 +16,7 @@ SEEDS = range(3)
 
 
 def _simulate(forward: int, backward: int, slack: int, t_f: float, t_b: float) -> list[VirtualRun]:
-    """Simulate a thread layout once per seed, with forward and backward passes of ``t_f`` and ``t_b`` seconds."""
+    """Simulate PD-ASGD's threads once per seed, with forward and backward passes of ``t_f`` and ``t_b`` seconds."""
     return [virtual_run(forward, backward, slack, t_f, t_b, seed) for seed in SEEDS]
 
 
@@ -34,7 +34,7 @@ KEYS = ("batches/s", "in flight", "MB")
 
 
 def _check_prediction(answer: Any, backward_ms: float, slack: float, mb: float) -> Verdict:
-    """Check exercise 06.1: the throughput, batches in flight and activation memory of a thread layout."""
+    """Check exercise 06.1: the throughput, batches in flight and activation memory of a PD-ASGD configuration."""
     expected = "batches a second, batches in flight and MB of activations, each within 6 % of runs on the virtual clock"
     if not isinstance(answer, dict) or set(answer) != set(KEYS) or not all(map(is_number, answer.values())):
         return Verdict(False, expected, f"{answer!r}", f"Give a dict with a number for each of {', '.join(KEYS)}.")
@@ -88,7 +88,7 @@ def _in_flight_hint(predicted: float, slack: float) -> str:
 
 # -- 06.2 --------------------------------------------------------------------------------------------------------------
 class _Target(NamedTuple):
-    """The requirements for a thread layout on one machine in exercise 06.2."""
+    """The requirements for a PD-ASGD configuration on one machine in exercise 06.2."""
 
     cores: int
     min_rate: float  # Batches per second.
@@ -105,7 +105,7 @@ TARGETS = {
 
 
 def _check_layouts(answer: Any) -> Verdict:
-    """Check exercise 06.2: a layout (forward threads, backward threads, slack) for each of two machines."""
+    """Check exercise 06.2: (forward threads, backward threads, spare `View` objects) for each of two machines."""
     expected = (
         "for each machine (F, B, slack) that keeps to its budget of views and staleness and reaches its throughput"
     )
@@ -121,7 +121,7 @@ def _check_layouts(answer: Any) -> Verdict:
 
 
 def _evaluate_layout(machine: str, layout: Any) -> tuple[str, str]:
-    """Simulate a thread layout and return (summary, hint). The hint is empty if it meets the machine's target."""
+    """Simulate a PD-ASGD configuration and return (summary, hint). The hint is empty if it meets its `_Target`."""
     target = TARGETS[machine]
     is_triple = isinstance(layout, (tuple, list)) and len(layout) == 3 and all(type(part) is int for part in layout)
     if not is_triple or min(layout[:2]) < 1 or layout[2] < 0 or sum(layout) > 40:
@@ -154,11 +154,11 @@ def _evaluate_layout(machine: str, layout: Any) -> tuple[str, str]:
 
 # -- 06.3 --------------------------------------------------------------------------------------------------------------
 class ViewReused(RuntimeError):
-    """An error raised when a view is reused while an earlier batch still needs its activations."""
+    """An error raised when a `SiteView` is reused while an earlier batch still needs its activations."""
 
 
 class SiteView:
-    """A simulated view for exercise 06.3, whose passes take virtual time but compute nothing.
+    """A simulated `View` for exercise 06.3, whose passes take virtual time but compute nothing.
 
     It holds one batch from the start of the forward pass to the end of the backward pass.
     """
@@ -193,28 +193,31 @@ class SiteView:
 
 # The notebook prints the source of this class as part of the exercise.
 class Site:
-    """What the programs of exercise 06.3 are connected with: two forward and two backward ones, two views for each
-    forward program, sixty batches, and a virtual clock."""
+    """The simulated training run of exercise 06.3, with forward and backward threads on a virtual clock."""
 
-    forward, backward, each, count = 2, 2, 2, 60
+    forward = 2  # Number of forward threads.
+    backward = 2  # Number of backward threads.
+    each = 2  # Number of `SiteView` objects per forward thread.
+    count = 60  # Number of batches.
 
     def __init__(self) -> None:
         self.clock = VirtualClock()
         self.done: list[int] = []
-        self.flying = self.peak = 0
+        self.flying = 0  # Number of batches in flight.
+        self.peak = 0
         self._left = iter(range(self.count))
 
     def view(self) -> SiteView:
-        """A new view, with memory of its own for the activations of one batch."""
+        """Create a `SiteView`: a simulated model that holds the activations of one batch."""
         return SiteView(self)
 
     def batches(self) -> Iterator[int]:
-        """The next batches, shared by all who ask."""
+        """Yield batch indices from an iterator that all threads share."""
         yield from self._left
 
     def run(self, bodies: list[Callable[[], None]]) -> None:
-        """Run them to their end; raises `ProgramError` for what goes wrong in one of them."""
-        until = time.monotonic() + 4.0  # only so that a loop without end does not hang the notebook
+        """Run each function in its own thread until all finish. Raise `ProgramError` if one of them fails."""
+        until = time.monotonic() + 4.0  # Keeps an infinite loop from hanging the notebook.
 
         def tick() -> None:
             if time.monotonic() > until:

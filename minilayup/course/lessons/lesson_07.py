@@ -72,7 +72,7 @@ def _paired_test(larger: list[float], smaller: list[float], limit: float = T_LIM
 
 
 def _check_claims(answer: Any) -> Verdict:
-    """Check exercise 07.2: which of five claims about critical learning rates the stored results support."""
+    """Check exercise 07.2: which of five claims about maximum usable learning rates the stored results support."""
     expected = (
         f"for each of the claims a to e one of {', '.join(map(repr, ANSWERS))}, "
         f"by the rule of {T_LIMIT} standard errors"
@@ -126,7 +126,7 @@ LAST_EVALUATIONS = 5  # A single evaluation fluctuates by ten points, so the las
 
 
 def _check_method_design(answer: Any) -> Verdict:
-    """Check exercise 07.3: (method, learning rate) that reaches 70% in 120 virtual seconds on at most six threads."""
+    """Check exercise 07.3: (method, learning rate) for 70% accuracy in 120 virtual seconds on up to six threads."""
     expected = (
         f"{TARGET:.0%} on each of three seeds, the mean of the last {LAST_EVALUATIONS} evaluations, "
         f"{SECONDS:g} virtual seconds, "

@@ -25,7 +25,7 @@ QUANTITIES = {
 
 
 def _check_shares(answer: Any, slow_2: float, slow_3: float) -> Verdict:
-    """Check exercise 09.1: worker 3's share of the effective steps and of the push-sum weight, in percent.
+    """Check exercise 09.1: worker 3's share of the averaged model's steps and of the push-sum weight, in percent.
 
     Workers 0 and 1 run at full speed. ``slow_2`` and ``slow_3`` are the slowdown factors of workers 2 and 3.
     """
@@ -84,7 +84,7 @@ TARGET = 0.5
 
 
 def _check_method_design(answer: Any, megabytes: float) -> Verdict:
-    """Check exercise 09.2: (method, learning rate) that reaches the target while sending at most ``megabytes``.
+    """Check exercise 09.2: (method, learning rate) that reaches the target accuracy, sending at most ``megabytes``.
 
     Four workers train on shards sorted by label, and one of them is 10 times slower.
     """

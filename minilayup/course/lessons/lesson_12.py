@@ -66,7 +66,7 @@ SEEDS = (0, 1)  # A single seed could pass by chance.
 
 
 def _check_method_design(answer: Any) -> Verdict:
-    """Check exercise 12.3: (method, learning rate) that reaches the target within thread, memory and time limits."""
+    """Check exercise 12.3: (method, learning rate) that is accurate enough within thread, memory and time limits."""
     expected = (
         f"{TARGET:.0%} within {SECONDS:g} virtual seconds on each of two seeds, with at most {THREADS} threads "
         f"and {MEGABYTES:g} MB"

@@ -15,7 +15,7 @@ from ..figures.verdict import describe_verdict, half_width, verdict
 
 # -- 99.1 --------------------------------------------------------------------------------------------------------------
 def _check_seed_count(answer: Any, claimed: float, true: float, deviation: float) -> Verdict:
-    """Check exercise 99.1: the fewest seeds whose confidence interval separates the claimed and true ratios."""
+    """Check exercise 99.1: the fewest seeds whose confidence interval separates the claimed and true speedups."""
     expected = "the least whole number of seeds for which half of the interval is no longer than the distance"
     if not is_number(answer) or not 1 <= answer < 1e6 or answer != int(answer):
         return Verdict(
@@ -54,7 +54,7 @@ FIRST_SEED = 1000  # The check uses its own seeds, so cherry-picking seeds does 
 
 
 def _check_two_conditions(answer: Any) -> Verdict:
-    """Check exercise 99.2: a claim that holds under one condition and does not hold under another."""
+    """Check exercise 99.2: a speedup `Claim` that holds under one experimental condition and not under another."""
     expected = 'one claim, registered for two conditions: it "holds" under one and "does not hold" under the other'
     if not isinstance(answer, dict) or set(answer) != {"holds", "does not hold"}:
         return Verdict(False, expected, f"{answer!r}", 'Give {"holds": Claim(…), "does not hold": Claim(…)}.')
@@ -95,7 +95,7 @@ def _check_two_conditions(answer: Any) -> Verdict:
 
 
 def _replicate(expected: str, answer: dict[str, Claim]) -> Verdict:
-    """Measure both of a student's claims with fresh seeds, and compare the outcomes with the predicted ones."""
+    """Measure both of a student's speedup claims with fresh seeds, and compare the outcomes with the predicted ones."""
     register = Register()
     summaries = []
     hint = ""

@@ -150,7 +150,7 @@ class SharedNumbers(list[int]):
         self.stale = 0
 
     def begin(self, worker: int) -> None:
-        """Record which versions of the numbers a worker's computation starts from."""
+        """Record which versions of the shared numbers a worker's computation starts from."""
         for k in range(4):
             self._used[worker, k] = self._reads.pop((worker, k), self._versions[k])
 

@@ -36,7 +36,7 @@ AUTOGRAD_ERRORS = {  # {phrase in PyTorch's error message: (description, hint)}
 
 
 class BlockNet:
-    """A sequence of blocks with a feedback layer for every block but the last.
+    """A sequence of layer blocks. Each but the last has a feedback layer that maps its output to local logits.
 
     Args:
         widths: The input width, followed by the output width of each block. The last is the number of classes.

@@ -52,7 +52,7 @@ class InvalidCall(TypeError):
 
 
 class RecordingRun:
-    """A proxy for a `Run` that records every update and send."""
+    """A proxy for a `Run` that records every optimizer update and gossip send."""
 
     def __init__(self, run: Run, calls: list[LayerCall]) -> None:
         self._run = run
@@ -89,7 +89,7 @@ class RecordingRun:
 
 @dataclass(frozen=True)
 class RecordingMethod(StudentMethod):
-    """A `StudentMethod` that records its updates and sends in ``calls``."""
+    """A `StudentMethod` that records its optimizer updates and gossip sends in ``calls``."""
 
     calls: list[LayerCall] = field(default_factory=list)
 

@@ -52,7 +52,7 @@ class StudentMethod(Method):
 def train_with_straggler(
     method: Method, seconds: float, seed: int = 0, slow: float = SLOW, target: float | None = None
 ) -> Result:
-    """Train a four-worker method on non-IID shards of the small task, with worker 3 as a straggler.
+    """Train a four-worker method on non-IID shards of `small_task`, with worker 3 as a straggler.
 
     Args:
         method: The training method.

@@ -59,7 +59,7 @@ def _diagnose_error(error: BaseException | None) -> tuple[str, str] | None:
 
 
 def check_queues(answer: Any) -> Verdict:
-    """Check exercise 07.4: a function that takes a run and returns the thread functions (forward, backward)."""
+    """Check exercise 07.4: a function that takes a `Run` and returns the thread functions (forward, backward)."""
     expected = (
         f"{BATCHES} batches trained once each, at most {MAX_IN_FLIGHT} under way, and no thread that waits without need"
     )
