@@ -223,7 +223,7 @@ MOVED_MODULES = {
     "results.result": "runtime.results.result",
     "results.score": "runtime.results.score",
     "results.snapshot": "runtime.results.snapshot",
-    "results.stored": "course.stored",
+    "results.stored": "course.resources",
     "results.table": "runtime.results.table",
     "results.trace": "runtime.results.trace",
     "saved.checkpoint": "runtime.checkpoint.file",

@@ -129,7 +129,7 @@ MOVED_NAMES = {
         "whole": "replace_atomically",
     },
     "course.grading.text": {"decoded": "decode", "text_of": "read_text"},
-    "course.lesson": {"alone": "course.stored:alone", "small_task": "course.stored:small_task"},
+    "course.lesson": {"alone": "course.resources:alone", "small_task": "course.resources:small_task"},
     "course.lessons.lesson_03": {"repaired": "_check_locking", "worst_order": "_check_worst_order"},
     "course.lessons.lesson_05": {"Tied": "course.lessons.student_hook:TiedNet"},
     "course.lessons.lesson_06": {"Reused": "ViewReused"},

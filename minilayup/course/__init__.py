@@ -7,6 +7,6 @@
 
 from .exercise import Exercise, Verdict
 from .lesson import Lesson, open
-from .stored import alone, small_task, stored
+from .resources import alone, small_task, stored
 
 __all__ = ["Exercise", "Lesson", "Verdict", "alone", "open", "small_task", "stored"]

@@ -15,7 +15,7 @@ import torch
 
 from ..errors import choose
 from .exercise import Exercise, Verdict
-from .stored import stored
+from .resources import stored
 
 LESSONS = {
     "00": "start_here",

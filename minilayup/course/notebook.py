@@ -11,7 +11,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from .stored import stored
+from .resources import stored
 
 REQUIRED_CELLS = [  # (cell ID, cell type, required text), in order. {n} is the lesson number.
     ("title", "markdown", "# {n} · "),

@@ -10,7 +10,7 @@ from matplotlib.figure import SubFigure
 from ... import rules, tasks
 from ...course.figures.controls import Number, Prediction
 from ...course.figures.figure import Data, Figure
-from ...course.stored import small_task
+from ...course.resources import small_task
 from ...methods import Hogwild, LayUp, Method, SyncSGD
 from ...runtime.engines.in_process import Virtual
 from ...runtime.results import plotting

@@ -13,7 +13,7 @@ from matplotlib.ticker import MaxNLocator, StrMethodFormatter
 
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
-from ..stored import stored
+from ..resources import stored
 from .controls import Choice, Number, Prediction
 from .figure import Data, Figure
 

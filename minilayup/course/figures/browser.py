@@ -18,7 +18,7 @@ from uuid import uuid4
 
 from ...experiments.theory import delay_border
 from ...runtime.results.table import Table
-from ..stored import stored
+from ..resources import stored
 
 FOLDER = Path(__file__).parent
 IMPORT = re.compile(r'^import (\{[^}]*\}|\w+) from "\./(\w+)\.js";$', re.MULTILINE)

@@ -16,7 +16,7 @@ from matplotlib.ticker import FixedLocator, NullLocator
 
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
-from ..stored import stored
+from ..resources import stored
 from .controls import Choice, Number, Prediction
 from .figure import Data, Figure
 from .verdict import describe_verdict, interval, verdict

@@ -23,7 +23,7 @@ from ...methods import Method
 from ...rules import SGD
 from ...runtime.engines.preflight import check_seeds
 from ...runtime.results.result import Result
-from ..stored import stored
+from ..resources import stored
 from .claim_card import make_labels, render_card, summarize_ratios
 from .verdict import describe_verdict, half_width, interval, verdict
 

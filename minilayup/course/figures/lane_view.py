@@ -12,7 +12,7 @@ from matplotlib.figure import SubFigure
 
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
-from ..stored import stored
+from ..resources import stored
 from .controls import Choice, Number, Prediction
 from .figure import Data, Figure
 from .lanes import LOADS, WINDOW_SECONDS, WORKERS, Pass, speed_ups

@@ -22,7 +22,7 @@ from ...runtime.results import plotting
 from ...runtime.results.result import Result
 from ...task import Task
 from ...train import train
-from ..stored import alone
+from ..resources import alone
 from . import jupyter
 
 DRAW_EVERY = 0.5  # Seconds between redraws, each of which takes about 30 ms.

@@ -13,7 +13,7 @@ from matplotlib.ticker import MaxNLocator
 
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
-from ..stored import stored
+from ..resources import stored
 from .controls import Number, Prediction
 from .figure import Data, Figure
 from .forward_backward import VirtualRun, ideal, limits, virtual_run

@@ -19,7 +19,7 @@ from ...errors import ArgumentError, number, positive_int
 from ...experiments.theory import delay_border, delayed_descent
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
-from ..stored import stored
+from ..resources import stored
 from .controls import Number, Prediction
 from .figure import Data, Figure
 

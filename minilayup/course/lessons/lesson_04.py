@@ -21,7 +21,7 @@ from ...run import Diverged
 from ...runtime.engines.in_process import Virtual
 from ...train import train
 from ..exercise import Asked, Exercise, Verdict, is_number
-from ..stored import small_task
+from ..resources import small_task
 
 CLOCK = Virtual(jitter=0.3)  # Workers start in phase. This jitter desynchronizes them within about ten batches.
 BATCH = 32

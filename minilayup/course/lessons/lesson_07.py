@@ -13,7 +13,7 @@ from ...run import Diverged
 from ...runtime.engines.in_process import Virtual
 from ...train import train
 from ..exercise import Asked, Exercise, Verdict, is_method_with_rate, is_number
-from ..stored import small_task, stored
+from ..resources import small_task, stored
 from .student_queues import check_queues
 
 ANSWERS = ("holds", "does not hold", "not shown")

@@ -13,7 +13,7 @@ from ...run import Diverged
 from ...runtime.engines.in_process import Virtual
 from ...train import train
 from ..exercise import Asked, Exercise, Verdict, is_method_with_rate, is_number
-from ..stored import small_task
+from ..resources import small_task
 from .student_layup import check_layup
 
 # -- 09.1 --------------------------------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from ...runtime.engines.process_state import seeded
 from ...threads import preserve_torch_state
 from ..exercise import Verdict
-from ..stored import small_task
+from ..resources import small_task
 
 Learn = Callable[[Sequence[nn.Module], Sequence[nn.Linear], Tensor, Tensor], Any]
 

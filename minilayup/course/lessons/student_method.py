@@ -20,7 +20,7 @@ from ...runtime.results import plotting
 from ...runtime.results.result import Result
 from ...threads import Program, ProgramError
 from ...train import train
-from ..stored import small_task
+from ..resources import small_task
 
 WORKERS = 4
 SLOW = 4.0  # The slowdown factor of the last worker.

@@ -14,7 +14,7 @@ from ...runtime.engines.in_process import Virtual
 from ...threads import Deadlock, Program, ProgramError
 from ...train import train
 from ..exercise import Verdict
-from ..stored import small_task
+from ..resources import small_task
 
 BATCHES = 60
 BATCH_SIZE = 32

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from minilayup.course.stored import stored
+from minilayup.course.resources import stored
 
 A_LOCK = threading.Lock()
 
