@@ -43,7 +43,7 @@ def test_each_method_gets_at_most_one_device_per_replica() -> None:
     comparison = compare([lu.SGD(), lu.SyncSGD(2)], devices=["cpu", "cpu"], seeds=1)
     devices = {name: runs[0].settings["devices"] for name, runs in comparison.results.items()}
     assert devices == {"SGD()": ["cpu"], "SyncSGD()": ["cpu", "cpu"]}
-    with pytest.raises(ArgumentError, match="cuda:77"):
+    with pytest.raises(ArgumentError, match=r"cuda:77.*cannot be used on this machine"):
         compare([lu.SGD(), lu.SyncSGD(2)], devices=["cuda:77", "cuda:78"])
 
 

@@ -35,7 +35,7 @@ def code_blocks(page, language):
     [
         pytest.param(page, marks=[] if page in QUICK_PAGES else pytest.mark.slow)
         for page in PAGES
-        if code_blocks(page, "python")
+        if page in EXPECTED_OUTPUT or code_blocks(page, "python")
     ],
 )
 def test_python_examples_run(page, capsys, tmp_path, monkeypatch):

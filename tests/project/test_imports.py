@@ -66,6 +66,7 @@ def test_imports_follow_dependency_order():
         if position(other) > position(name)
     ]
     assert violations == []
+    assert {position(name) for name in FILES} == set(range(len(DEPENDENCY_ORDER)))
 
 
 def test_no_module_is_shadowed_by_an_old_path():

@@ -88,9 +88,10 @@ def _train(method, fault, worker):
         result = lu.train(
             task,
             METHODS[method],
+            samples=None if worker is None else 100_000,  # Survivors of a first-batch fault use up the budget.
             seconds=1.0 if fault == "hang" else 600.0,
             engine=lu.Processes(patience=2.0) if fault == "hang" else "processes",
-            watch=FaultInjector(fault if worker is None else None),
+            watch=FaultInjector(fault) if worker is None else None,
             progress=False,
             evaluate_every=10**9,
         )

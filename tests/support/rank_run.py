@@ -8,7 +8,8 @@ The options are those of `lu.train` and `lu.Torchrun`, and:
 * ``victim``: The rank that gets the fault.
 
 Faults depend only on progress. The victim fails at its step `FAULT_STEP`. A run with a fault has no budget that it
-could use up, so the other ranks cannot finish first. They stop `RECOVERY_STEPS` steps after they detect the failure.
+could use up, so the other ranks cannot finish first. Their time budget expires `RECOVERY_STEPS` steps after they
+detect the failure.
 """
 
 import gc
@@ -71,7 +72,7 @@ def compute_loss_with_fault(steps, fault, module, batch):
 
 
 class StopAfterRecovery:
-    """A ``watch=`` callback that stops the run once this rank has trained `RECOVERY_STEPS` steps without the victim."""
+    """A ``watch=`` callback that ends the time budget `RECOVERY_STEPS` steps after the victim is lost."""
 
     def __init__(self, rank, victim):
         self.rank = rank
@@ -86,7 +87,7 @@ class StopAfterRecovery:
         if self.last_step is None:
             self.last_step = step + RECOVERY_STEPS
         if step >= self.last_step:
-            watch.stop()
+            run.budget.seconds = run.clock.now()
 
 
 def train(name, rank, *, width=32, resume=None, fault=None, victim=None, **options):

@@ -1,7 +1,6 @@
 """The second part of ``make soak``: start two ranks with torchrun repeatedly, inject faults and check for leaks.
 
-Usage: ``python tests/support/soak_ranks.py [runs] [seed]``. The default 8 runs pair every fault with one asynchronous
-and one synchronous method, and 16 runs cover all combinations.
+Usage: ``python tests/support/soak_ranks.py [runs] [seed]``. The first 16 runs cover every method with every fault.
 """
 
 import itertools
@@ -99,7 +98,7 @@ def check_run(method, fault, folder):
     return f"exit code {exit_code}, ranks {sorted(report.get('error', 'finished') for report in reports)}"
 
 
-def main(runs=8, seed=0):
+def main(runs=20, seed=0):
     start = time.perf_counter()
     outcomes = Counter()
     for method, fault in itertools.islice(generate_cases(seed), runs):

@@ -221,7 +221,7 @@ class Site:
 
         def tick() -> None:
             if time.monotonic() > until:
-                raise TimeoutError("the programs go round and round: after 4 s they had not come to an end")
+                raise TimeoutError("the threads did not finish within 4 s, so one of them may loop forever")
 
         kinds = ["forward"] * self.forward + ["backward"] * self.backward
         programs = [Program(k, body, kind, k) for k, (body, kind) in enumerate(zip(bodies, kinds))]

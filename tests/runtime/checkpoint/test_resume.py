@@ -179,7 +179,7 @@ def test_first_ctrl_c_saves_a_checkpoint_and_stops(engine, tmp_path):
     stdout = run_interrupted(path, engine, signal.SIGINT, returncode=0)
 
     samples = read(path)["samples"]
-    assert f"after {samples:,} samples" in stdout
+    assert f"saved after {samples:,} samples" in stdout
     assert lu.resume(path, samples=samples + 800, progress=False).samples == samples + 800
 
 

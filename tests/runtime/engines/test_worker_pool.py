@@ -85,6 +85,7 @@ def test_killed_worker_is_blamed_even_if_a_peer_error_arrives_first(tmp_path):
 def test_crashed_worker_is_reported_with_its_exit_status(fault, reason):
     outcome = train_with_fault("average", fault, worker=2)
     assert reason in outcome["lost"][2]
+    assert outcome["samples"] >= 100_000 - 64  # The crashed worker had taken one batch.
 
 
 @pytest.mark.parametrize("method", ["average", pytest.param("sync-sgd", marks=pytest.mark.slow)])

@@ -41,8 +41,9 @@ def test_frozen_rank_is_evicted_and_raises_when_it_resumes():
     assert check_agreement(survivors)["lost"]["1"].startswith("sent no heartbeat for 3 s")
 
 
+@slow
 def test_hung_rank_notifies_its_peers_and_exits():
-    victim, survivors = run_with_fault("average", "hang", patience=[TIMEOUT, 2, TIMEOUT])
+    victim, survivors = run_with_fault("average", "hang", patience=2)
     assert victim["code"] == 1
     assert "Rank 1 is hung (no batch for 2 s)" in victim["stderr"]
     assert check_agreement(survivors)["lost"]["1"].startswith("is hung (no batch for 2 s)")
@@ -80,9 +81,9 @@ def test_evicted_synchronous_rank_exits_although_its_worker_is_blocked():
 
 @slow
 def test_synchronous_run_blames_the_hung_rank_and_not_the_waiting_ranks():
-    victim, survivors = run_with_fault("sync-sgd", "hang", patience=3)
-    assert "Rank 1 is hung (no batch for 3 s)" in victim["stderr"]
+    victim, survivors = run_with_fault("sync-sgd", "hang", patience=2)
+    assert "Rank 1 is hung (no batch for 2 s)" in victim["stderr"]
     for report in survivors:
-        assert "SyncSGD is synchronous and cannot continue: rank 1 is hung (no batch for 3 s)." in get_error_text(
+        assert "SyncSGD is synchronous and cannot continue: rank 1 is hung (no batch for 2 s)." in get_error_text(
             report
         )

@@ -7,7 +7,7 @@ import time
 
 import pytest
 import rank_run
-from ranks import TIMEOUT, format_options
+from ranks import format_options
 
 from minilayup.experiments.benchmarks import multinode
 from minilayup.experiments.benchmarks.network import Network, NoNetwork
@@ -138,14 +138,13 @@ def test_layup_survives_a_lost_host(network, exchange, victim, fault, expected_r
 @pytest.mark.parametrize("fault", ["kill", "unplug"])
 @pytest.mark.parametrize("method", ["sync-sgd", "ddp"])
 def test_synchronous_method_stops_and_names_the_lost_host(network, method, fault):
-    for rank in range(3):
-        start_rank(network, rank, method, fault="external", victim=1)
+    start_with_torchrun(network, rank_run.__file__, method, *format_options(fault="external", victim=1))
     survivors = fail_host(network, victim=1, fault=fault)
     failure_time = time.monotonic()
 
     for host in survivors:
         assert "rank 1 " in read_until(host, "cannot continue")
-        assert host.wait(TIMEOUT) == 1
+        assert read_until(host, "failed (exitcode: 1)")
     assert time.monotonic() - failure_time < MAX_SECONDS_TO_STOP
 
 
