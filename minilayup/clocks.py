@@ -142,7 +142,10 @@ class DeliveryThread:
             self._clock._fail("while delivering a message", error)
 
     def _next(self) -> Callable[[], None] | None:
-        """Wait for the next due message delivery. Return None once stopped, or closed with nothing left to deliver."""
+        """Wait until the next delayed message is due, and return the function that delivers it.
+
+        Return None if the clock has stopped, or if this thread is closing and no messages remain.
+        """
         with self._changed:
             while not self._clock.stopped:
                 if self._messages:
@@ -247,7 +250,11 @@ class VirtualClock(Clock):
             successor.baton.release()
 
     def _next(self) -> Program | None:
-        """Advance virtual time to the next due thread and return its `Program`, or None. Deliver earlier messages."""
+        """Advance virtual time to the next scheduled thread, delivering any messages that are due before it.
+
+        Returns:
+            That thread's `Program`, or None if no thread can run.
+        """
         while self._ready:
             self._time, _, entry = heapq.heappop(self._ready)
             if isinstance(entry, Program):

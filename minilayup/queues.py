@@ -33,7 +33,11 @@ class Queue(Generic[Item]):
         self._items: deque[Item] = deque()
 
     def put(self, item: Item) -> None:
-        """Append an item without blocking. Methods limit the batches in flight with a fixed pool of `View` objects."""
+        """Append an item without blocking.
+
+        The queue needs no size limit, because training methods limit the batches in flight with a fixed pool of `View`
+        objects.
+        """
         with self._clock.lock:
             self._items.append(item)
             self._clock.wake(self)

@@ -150,7 +150,10 @@ def _find_blocks(modules: dict[str, nn.Module], layers: str | list[str]) -> list
 
 
 def non_trainable_tensors(model: nn.Module) -> list[Tensor]:
-    """Return a model's buffers (such as BatchNorm statistics), then its frozen parameters, which it may also modify."""
+    """Return a model's buffers (such as BatchNorm statistics), followed by its frozen parameters.
+
+    Frozen parameters are included because a model may modify them in place, as it does its buffers.
+    """
     return [*model.buffers(), *(parameter for parameter in model.parameters() if not parameter.requires_grad)]
 
 

@@ -368,7 +368,11 @@ class Run:
 
     @property
     def updates(self) -> int:
-        """The number of model updates so far: one per batch, or per synchronization if replicas are identical."""
+        """The number of model updates so far.
+
+        Each batch counts as one update. If a method keeps its replicas identical, each synchronization counts as one
+        instead.
+        """
         return self._updates[0]
 
     # Engine interface

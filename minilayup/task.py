@@ -188,7 +188,10 @@ def _is_copyable(value: Any, memo: dict[int, Any]) -> bool:
 
 
 def _check_metric(name: str, function: Any) -> None:
-    """Reject a loss or accuracy that is not callable or is a PyTorch loss, which takes ``(predictions, labels)``."""
+    """Check that a loss or accuracy function is a callable other than a built-in PyTorch loss.
+
+    A task calls it with ``(module, batch)``, whereas PyTorch's losses take ``(predictions, labels)``.
+    """
     is_torch_module = isinstance(function, nn.Module) and type(function).__module__.startswith("torch.")
     is_torch_loss = is_torch_module or getattr(function, "__module__", "") == F.__name__
     if callable(function) and not is_torch_loss:

@@ -92,7 +92,11 @@ def refresh(path: Path, alt: str | None = None) -> bool:
 
 
 def reading_length(path: Path) -> tuple[int, int]:
-    """Count the words and the measured numbers before a notebook's first exercise, excluding collapsed sections."""
+    """Measure how much a student must read before a notebook's first exercise, excluding collapsed sections.
+
+    Returns:
+        The word count of the Markdown cells, and how many measured results they quote.
+    """
     cells = json.loads(path.read_text("utf-8"))["cells"]
     first = next(k for k, cell in enumerate(cells) if cell.get("id", "").startswith("exercise-"))
     text = COLLAPSED.sub("", "\n".join(source(cell) for cell in cells[:first] if cell["cell_type"] == "markdown"))

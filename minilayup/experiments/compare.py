@@ -139,7 +139,11 @@ def compare(
 
 
 def trial(task: Task, method: Method, **options: Any) -> Trial:
-    """Create one `Trial` of a comparison, dropping the stragglers and devices that the method has no worker for."""
+    """Create the `Trial` (the specification of one training run) for a method in a comparison.
+
+    Methods can differ in worker count, so entries of the ``slow`` and ``devices`` options that do not apply to this
+    method are dropped.
+    """
     options["slow"] = {key: factor for key, factor in options["slow"].items() if key in method.slowable()}
     if "devices" in options:
         options["devices"] = options["devices"][: method.replicas]

@@ -121,7 +121,10 @@ class Comparison:
         return f"{unit} to {self.format_target()}"
 
     def reached(self, method: str, axis: str = "seconds") -> str:
-        """Format `to_target` as mean ± standard deviation, with a count if only some runs reached the target score."""
+        """Format how long a method takes to reach the target score, as mean ± standard deviation in ``axis`` units.
+
+        If only some runs reached the target, append their count, such as "(2 of 3)". If none did, return "never".
+        """
         values = self.to_target(method, axis)
         reached = [value for value in values if math.isfinite(value)]
         if not reached:

@@ -98,7 +98,11 @@ def compare_with_best(values: Mapping[str, Sequence[float]], least: bool) -> tup
 
 @lru_cache(maxsize=4096)  # One evaluation takes 20 ms.
 def tukey_p_value(distance: float, groups: int, degrees_of_freedom: int) -> float:
-    """Return the probability that the means of ``groups`` identical methods span over ``distance`` standard errors."""
+    """Return the p-value of Tukey's range test.
+
+    This is the probability that, among ``groups`` equally good methods, the best and worst means differ by more than
+    ``distance`` standard errors.
+    """
     from scipy.stats import studentized_range
 
     return float(studentized_range.sf(distance, groups, degrees_of_freedom))

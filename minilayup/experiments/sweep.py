@@ -130,7 +130,11 @@ class Sweep:
         ]
 
     def summary(self) -> dict[str, dict[str, dict[str, Any]]]:
-        """Return the learning rate, and per-seed time to target score and final score, by method and condition."""
+        """Return the sweep's main results as nested dicts, indexed [method][condition].
+
+        Each entry has the learning rate "lr" and two lists with one value per seed: "seconds_to_target" and
+        "final_score".
+        """
         by_method: dict[str, dict[str, dict[str, Any]]] = {}
         for condition, comparison in self.comparisons.items():
             for name, runs in comparison.results.items():

@@ -35,7 +35,7 @@ class ControlSampler(Figure):
         )
 
     def model(self, *, start: float, size: str, steps: str) -> Data:
-        """Compute the positions that the walk on the number line visits, in order."""
+        """Compute the figure's data: the positions that the walk on the number line visits, in order."""
         positions = [float(start)]
         for step in steps:
             positions.append(positions[-1] + (SIZES[size] if step == "r" else -SIZES[size]))

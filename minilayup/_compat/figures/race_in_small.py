@@ -54,7 +54,12 @@ class RaceInSmall(Figure):
         self.prepare("factor")
 
     def model(self, *, factor: float) -> Data:
-        """Train each method and return its samples, accuracy and throughput relative to having no straggler."""
+        """Compute the figure's data by training each method with a straggler that is ``factor`` times slower.
+
+        Returns:
+            Each method's sample count, its test accuracy and the fraction of its throughput that it keeps despite the
+            straggler.
+        """
         runs = [
             train(
                 self._task,

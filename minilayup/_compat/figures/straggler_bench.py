@@ -95,7 +95,11 @@ class StragglerBench(Figure):
         )
 
     def model(self, *, factor: float, workers: float, jitter: float) -> Data:
-        """Compute the schedules with and without the barrier, and count the work finished in 36 virtual seconds."""
+        """Compute the figure's data by simulating workers with and without a barrier after each batch.
+
+        Returns:
+            Both timelines, the batches that each finishes in 36 virtual seconds and the fraction of time spent waiting.
+        """
         n = int(workers)
         work = schedule(n, factor, jitter, barrier=True)
         free = schedule(n, factor, jitter, barrier=False)

@@ -56,7 +56,12 @@ class Ablation(Figure):
         )
 
     def model(self, *, threads: str, weights: str, x: str) -> Data:
-        """Look up the stored results of the Hogwild! and PD-ASGD variants, and summarize their curves over seeds."""
+        """Compute the figure's data from stored runs of the Hogwild! and PD-ASGD variants.
+
+        Returns:
+            Each variant's speedup, staleness, memory use and largest usable learning rate, and its learning curve
+            summarized over seeds.
+        """
         results = self._stored["threads"][f"t{threads}"]
         curves = self._stored["curves"]
         names = [name + ("_stashed" if weights == "stashed" else "") for name in VARIANTS]

@@ -72,7 +72,12 @@ class BytesAndPerplexity(Figure):
         )
 
     def model(self, *, trained: str, tested: str) -> Data:
-        """Look up each stored run's megabytes sent and its perplexity or test error in percent."""
+        """Compute the figure's data from the stored runs of each method.
+
+        Returns:
+            The megabytes that each run sent and its score. The score is perplexity for the GPT and test error in
+            percent for the CNN.
+        """
         rows = self._stored[CASES[trained]]
         is_cnn = CASES[trained] != "gpt"
         scale = 100 if is_cnn else 1
@@ -201,7 +206,10 @@ def _place_label(
 
 
 def _shift(megabytes: float, factor: float) -> float:
-    """Shift an x coordinate right (``factor`` > 1) or left, by about the same screen distance at 0 as at 200 MB."""
+    """Shift a position on the megabytes axis to the right if ``factor`` > 1, or to the left if it is below 1.
+
+    The shift covers about the same distance on screen anywhere on the axis, including at 0 MB.
+    """
     return factor * (megabytes + 3) - 3
 
 

@@ -24,7 +24,10 @@ from .verdict import describe_verdict, interval, verdict
 
 @dataclass(frozen=True)
 class Published:
-    """A published claim as we read it: ``than`` takes ``times`` times as long as ``better`` to a target accuracy."""
+    """A speedup claimed in a paper, as this course interprets it.
+
+    The baseline method ``than`` takes ``times`` times as long as the method ``better`` to reach a target accuracy.
+    """
 
     better: str
     than: str
@@ -91,7 +94,12 @@ class ClaimCard(Figure):
         )
 
     def model(self, *, claim: str, condition: str, metric: str, seeds: float) -> Data:
-        """Compute the measured speedup for each seed, its confidence interval and whether the claimed speedup holds."""
+        """Compute the figure's data by testing a published speedup against stored runs.
+
+        Returns:
+            The speedup measured with each seed, the confidence interval of their geometric mean and the verdict on the
+            claim.
+        """
         published = PUBLISHED[claim]
         baseline_costs = self._costs[published.than][condition][metric][: int(seeds)]
         candidate_costs = self._costs[published.better][condition][metric][: int(seeds)]
@@ -138,7 +146,11 @@ def make_labels(better: str, than: str, condition: str, metric: str) -> Data:
 
 
 def summarize_ratios(ratios: Sequence[float | None], times: float) -> Data:
-    """Summarize per-seed speedups for a `ClaimCard`. The confidence interval is empty with one seed or any None."""
+    """Compare per-seed speedups with the claimed speedup ``times``, and return the data for a `ClaimCard`.
+
+    A speedup is None if a run missed the target accuracy. In that case, or with only one seed, the confidence interval
+    is an empty list.
+    """
     reached = [ratio for ratio in ratios if ratio is not None]
     has_interval = len(reached) == len(ratios) > 1
     return {

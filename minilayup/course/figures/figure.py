@@ -76,7 +76,11 @@ class Figure(ABC):
 
     @abstractmethod
     def model(self, *args: Any, **settings: Any) -> Data:
-        """Compute the plotted data for the given control values, as arrays, lists, strings and finite numbers."""
+        """Compute the figure's data for the given control values.
+
+        Returns:
+            A dict of the values to plot, made of arrays, lists, strings and finite numbers.
+        """
 
     @abstractmethod
     def draw(self, canvas: SubFigure) -> None:

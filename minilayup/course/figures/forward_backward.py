@@ -164,7 +164,11 @@ class VirtualRun:
         return 1 / sum(share * max(1.0, threads / cores) for threads, share in self.crowd.items())
 
     def speed_up(self, cores: int) -> float:
-        """Return the speedup over a single thread on ``cores`` cores: mean concurrency times `speed`."""
+        """Return the simulated run's speedup over a single thread when it has ``cores`` cores.
+
+        This is the mean number of threads that compute at once, reduced by the factor `speed` when they must share
+        cores.
+        """
         return self.speed(cores) * sum(share * threads for threads, share in self.crowd.items())
 
 

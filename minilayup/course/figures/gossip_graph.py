@@ -74,7 +74,12 @@ class GossipGraph(Figure):
         self.prepare("rule")
 
     def model(self, *, rule: str, graph: str, step: int, lost: int, draw: int) -> Data:
-        """Simulate gossip up to ``step`` and collect the final values of all seeds. Shares are in percent."""
+        """Compute the figure's data by simulating gossip up to ``step``.
+
+        Returns:
+            The workers' current values, the messages in flight, the history of the values' mean and spread, and the
+            final mean for each seed. A value is worker 0's share of a replica, in percent.
+        """
         states = _cached_history(rule, graph, WORKERS, STEPS, draw, lost)
         current = states[step]
         return {
@@ -235,7 +240,10 @@ def _layout_nodes(graph: str) -> list[Position]:
 
 
 def _trace_packet(packet: Data, positions: list[Position]) -> tuple[Position, Position]:
-    """Return the line segment that a gossip message has traveled: one third of its edge, then two thirds."""
+    """Return the (start, end) points of the line that shows how far a gossip message has traveled.
+
+    The line starts at the sender. It covers one third of the way to the receiver at first, and two thirds a step later.
+    """
     (x, y) = positions[packet["from"]]
     (to_x, to_y) = positions[packet["to"]]
     share = (1 + packet["age"]) / (1 + LATENCY)

@@ -66,7 +66,12 @@ class LaneView(Figure):
         )
 
     def model(self, *, workers: str, load: str, device: str) -> Data:
-        """Return the selected timeline in milliseconds or virtual seconds, and the speedup of each worker count."""
+        """Compute the figure's data from recordings of workers that share one device.
+
+        Returns:
+            The selected timeline of forward and backward passes, and each worker count's speedup over one worker. Times
+            are in milliseconds for real runs and in virtual seconds for simulated ones.
+        """
         chosen = self._recorded[device]
         recording = chosen["loads"][load][str(WORKER_COUNTS[workers])]
         speeds = speed_ups(chosen["loads"][load])

@@ -105,7 +105,10 @@ class Sharing(Hogwild):
 
 
 class Pass(NamedTuple):
-    """A thread's or CUDA stream's interval on one batch, in seconds: "forward", "backward" or "away" (off-device)."""
+    """A time interval, in seconds, that a thread or CUDA stream spends on one batch.
+
+    ``kind`` is "forward" or "backward" for a pass, or "away" for work that does not use the device.
+    """
 
     lane: str
     kind: str

@@ -81,7 +81,11 @@ class RatioMachine(Figure):
         return virtual_run(forward, backward, slack, 1.0, round(t_b / t_f, 3))
 
     def model(self, *, forward: int, backward: int, slack: int, cores: int, t_f: float, t_b: float) -> Data:
-        """Collect closed-form, simulated and measured values. Speedups are relative to a single thread."""
+        """Compute the figure's data: PD-ASGD's speedup, staleness and activation memory.
+
+        Each quantity comes from a formula, from a simulation and, where available, from stored measurements. Speedups
+        are relative to a single thread.
+        """
         current = ideal(forward, backward, t_f, t_b, slack, cores)
         run = self._simulate(forward, backward, slack, t_f, t_b)
         speed = run.speed(cores)
@@ -139,7 +143,11 @@ class RatioMachine(Figure):
         }
 
     def draw(self, canvas: SubFigure) -> None:
-        """Create throughput and thread utilization panels on the left, and three by `View` pool size on the right."""
+        """Create the figure's five panels.
+
+        The two on the left show throughput and thread utilization. The three on the right plot speedup, staleness and
+        memory against the number of spare `View` objects.
+        """
         self._throughput = canvas.add_axes((0.085, 0.46, 0.42, 0.46))
         lanes = canvas.add_axes((0.155, 0.115, 0.35, 0.15))
         self._rows = {
@@ -343,7 +351,12 @@ class RatioMachine(Figure):
 
 
 def _to_columns(cells: list[Data], x: str) -> Data:
-    """Convert stored runs into speedup columns and staleness and memory columns, each with ``x`` to plot against."""
+    """Convert stored runs into lists of values to plot against the setting named ``x``.
+
+    Returns:
+        Two groups of lists. "speed" has the speedups of the runs that were timed, and "counts" has the staleness and
+        memory of all runs.
+    """
     timed = [cell for cell in cells if "speed_up" in cell]  # Runs were timed only while the machine was idle.
     return {
         "speed": {key: [cell[key] for cell in timed] for key in (x, "speed_up", "low", "high")},
@@ -352,5 +365,5 @@ def _to_columns(cells: list[Data], x: str) -> Data:
 
 
 def _whiskers(xs: list[float], lows: list[float], highs: list[float]) -> tuple[list[float], list[float]]:
-    """Return the coordinates of vertical error bars as a single line with gaps."""
+    """Return the x and y lists that draw vertical error bars as one line, with NaN between the bars."""
     return plotting.segments(((x, low), (x, high)) for x, low, high in zip(xs, lows, highs))

@@ -116,7 +116,12 @@ class Scheduler(Figure):
         )
 
     def model(self, *, write: str, moves: str) -> Data:
-        """Simulate the chosen thread interleaving and count the written, lost and stale updates."""
+        """Compute the figure's data by simulating two threads that update one weight in the order ``moves``.
+
+        Returns:
+            The state after each move, the numbers of written, lost and stale updates, and which of the game's goals are
+            reached.
+        """
         steps = interleave(moves, write)
         writes = [step for step in steps if step.kind == "write"]
         kept = steps[-1].kept if steps else frozenset()

@@ -109,7 +109,13 @@ class StalenessLab(Figure):
         self._stored = stored("lesson04")["critical"].values()
 
     def model(self, *, tau: int, a: float) -> Data:
-        """Compute the stability thresholds and the trajectories of a weight with delayed and with noisy gradients."""
+        """Compute the figure's data for gradient descent on a quadratic loss with gradients ``tau`` updates old.
+
+        Returns:
+            The thresholds of ``a`` (learning rate times curvature) above which the weight oscillates or diverges, and
+            the weight's trajectory at the given ``a``. For comparison, it includes the divergence threshold and
+            trajectory when random noise replaces the delay.
+        """
         steps = 12 * tau + 24  # More than three oscillation periods at the stability threshold.
         factor, oscillates = analyze_delay(a, tau)
         return {

@@ -69,7 +69,12 @@ class StepDissector(Figure):
         )
 
     def model(self, *, model: str, batch: str, moment: float) -> Data:
-        """Select the model's step with the nearest batch size, and its state at ``moment`` percent of the step."""
+        """Compute the figure's data from the measured training step of ``model`` with the nearest batch size.
+
+        Returns:
+            The step's per-layer timeline and activation memory, the layer that is running ``moment`` percent into the
+            step, and every model's ratio of backward to forward cost.
+        """
         steps = [self._find_step(name, int(batch)) for name in self._names]
         step = steps[self._names.index(model)]
         _, end = step["update"][0]  # The first layer is updated last.

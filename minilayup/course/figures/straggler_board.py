@@ -58,7 +58,12 @@ class StragglerBoard(Figure):
         )
 
     def model(self, *, factor: str, exchange: str, messages: str, shares: str) -> Data:
-        """Look up the stored results of the methods in `NAMES`, and the steps that each LayUp worker contributes."""
+        """Compute the figure's data from stored runs with the selected straggler, network and data split.
+
+        Returns:
+            Each method's accuracy, throughput, time to target accuracy and replica drift, and the steps that each LayUp
+            worker contributes to the averaged model.
+        """
         settings = self._stored["settings"]
         cells = self._stored["cells"][SHARDS[shares]][FACTORS[factor]]
 

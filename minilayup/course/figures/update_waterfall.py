@@ -55,7 +55,12 @@ class UpdateWaterfall(Figure):
         )
 
     def model(self, *, offset: float, layers: float, beta: float, ages: str) -> Data:
-        """Compute when each layer's gradient is ready, applied and read, in seconds, starting at the input layer."""
+        """Compute the figure's data: one timeline for whole-model updates and one for layer-wise updates.
+
+        Returns:
+            The times in seconds at which each layer's gradient is ready, is applied and is first seen by a second
+            thread, and the delays between them. Each list starts at the input layer.
+        """
         count = int(layers)
         step = 1 + beta
         start = offset / 100 * step
@@ -179,7 +184,11 @@ class UpdateWaterfall(Figure):
         self._right.set(xlim=(0, 2.75 * step), xlabel=f"age{scope}: s from ready to read")
 
     def read(self, data: Data) -> str:
-        """Describe which layers a second thread sees a step sooner with layer-wise updates, or the mean time saved."""
+        """Describe how much sooner a second thread sees layer-wise updates than whole-model updates.
+
+        For one time offset between the threads, name the layers that gain. For the mean over all offsets, give the
+        seconds saved.
+        """
         count = len(data["saved"])
         step = data["step"]
         saved = data["saved"]

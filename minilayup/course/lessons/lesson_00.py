@@ -45,7 +45,11 @@ def _remaining_throughput(workers: int, factor: float) -> float:
 
 
 def _check_throughput(answer: Any, workers: float, factor: float) -> Verdict:
-    """Check exercise 00.1: the percentage of its throughput that Hogwild! keeps with one straggler."""
+    """Check exercise 00.1, in which the student predicts how much throughput Hogwild! keeps with one straggler.
+
+    The answer is a percentage of the throughput without a straggler. It passes within 2 percentage points of a
+    simulation in which one of ``workers`` workers is ``factor`` times slower.
+    """
     expected = f"the samples that are still trained, in per cent of {workers:g} equal workers', to the nearest 2"
     if not is_number(answer):
         return Verdict(False, expected, f"{answer!r}, which is no number", "Give one number, such as 50.")
@@ -70,7 +74,11 @@ def _check_throughput(answer: Any, workers: float, factor: float) -> Verdict:
 
 
 def _check_reproducible(answer: Callable[[], Result]) -> Verdict:
-    """Check exercise 00.2: a training function that yields bitwise identical weights on every call."""
+    """Check exercise 00.2, in which the student makes a training run reproducible.
+
+    The answer is a function without arguments that returns a `Result`. It passes if it trains with the requested
+    settings and two calls end with bitwise identical weights.
+    """
     expected = "a run of Hogwild! with 3 workers, worker 0 slowed 4 times, 640 samples, that is the same at each call"
     if not callable(answer):
         return Verdict(False, expected, f"{answer!r}, which cannot be called", "Give the function itself, without ().")
@@ -107,7 +115,11 @@ def _check_reproducible(answer: Callable[[], Result]) -> Verdict:
 
 
 def _check_straggler_design(answer: Any) -> Verdict:
-    """Check exercise 00.3: (workers, slowdown) that leaves under 20% throughput with a barrier, over 95% without."""
+    """Check exercise 00.3, in which the student designs a cluster where waiting for a straggler is costly.
+
+    The answer is (worker count, the straggler's slowdown factor). It passes if the workers keep under 20% of their
+    throughput with a barrier and over 95% without one.
+    """
     expected = "workers and a slowness with which waiting leaves less than 20 %, and not waiting more than 95 %"
     if not (isinstance(answer, (tuple, list)) and len(answer) == 2):
         return Verdict(False, expected, f"{answer!r}", "Give two numbers: (workers, times slower).")

@@ -37,7 +37,11 @@ def _mlp_task(width: int, hidden: int) -> tasks.Task:
 
 
 def _check_peak_memory(answer: Any, width: float, batch: float) -> Verdict:
-    """Check exercise 01.1: the peak bytes of live activations in an MLP with two hidden layers."""
+    """Check exercise 01.1, in which the student predicts the peak activation memory of an MLP.
+
+    The answer is a number of bytes. It passes within 1% of the peak measured for two hidden layers of ``width`` units
+    at batch size ``batch``.
+    """
     expected = "the bytes that are live when the backward pass begins, within 1 %"
     if not is_number(answer) or not answer >= 0 or math.isinf(answer):
         return Verdict(False, expected, f"{answer!r}, which is no number of bytes", "Give one number, such as 12_000.")
@@ -267,7 +271,11 @@ CASES = [
 
 
 def _check_sgd(answer: Any) -> Verdict:
-    """Check exercise 01.2: a training loop that follows the same trajectory as `torch.optim.SGD`."""
+    """Check exercise 01.2, in which the student repairs an SGD training loop.
+
+    The answer is the repaired function. It passes if its weights match those of `torch.optim.SGD` after every step,
+    with and without momentum and weight decay.
+    """
     expected = "after each of 4 steps the weights of torch.optim.SGD, to 9 digits, with and without momentum and decay"
     if not callable(answer):
         return Verdict(False, expected, f"{answer!r}, which is no function", "Put your repaired function here: sgd.")
@@ -319,7 +327,11 @@ MAX_WEIGHTS = 15_000_000
 
 
 def _check_mlp_design(answer: Any) -> Verdict:
-    """Check exercise 01.3: an MLP (width, hidden) with a high backward-to-forward FLOP ratio and little memory."""
+    """Check exercise 01.3, in which the student designs an MLP with an expensive backward pass.
+
+    The answer is (layer width, number of hidden layers). It passes if the ratio of backward to forward FLOPs is at
+    least `MIN_BETA` and the activations take at most `MAX_BYTES` at batch size 64.
+    """
     expected = (
         f"(width, hidden) with {MIN_BETA} times the operations in backward, "
         f"at most {MAX_BYTES:,} live bytes at batch 64"

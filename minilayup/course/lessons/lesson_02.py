@@ -119,7 +119,9 @@ def _mistakes(batch_size: int, seconds: float, slow: Sequence[float]) -> dict[st
 
 
 def _check_throughput(answer: Any, rows: float, seconds: float, slow_2: float, slow_5: float) -> Verdict:
-    """Check exercise 02.1: the update count and throughput of six workers, two of which are stragglers.
+    """Check exercise 02.1, in which the student predicts the update count and throughput of six workers.
+
+    Two of the workers are stragglers. The answer passes if each number is within 1% of the simulated value.
 
     Args:
         answer: A dict with the keys of `QUANTITIES`.
@@ -310,7 +312,11 @@ CASES = [
 
 
 def _check_worker(answer: Any) -> Verdict:
-    """Check exercise 02.2: a synchronous worker whose replicas match one model trained on the combined batch."""
+    """Check exercise 02.2, in which the student implements a worker of synchronous SGD.
+
+    The answer is the worker function. It passes if, in every test case, all replicas end with the weights of a single
+    model trained on the workers' combined batches.
+    """
     expected = "replicas that stay equal, and equal to one model that is given all workers' rows as one big batch"
     if not callable(answer):
         return Verdict(False, expected, f"{answer!r}, which cannot be called", "Give the function itself.")
@@ -360,7 +366,11 @@ SAMPLE_SECONDS = 0.05  # Virtual seconds per sample.
 
 
 def _check_batch_sizes(answer: Any) -> Verdict:
-    """Check exercise 02.3: per-worker batch sizes with which workers wait at most 2% of the time."""
+    """Check exercise 02.3, in which the student divides a batch among four workers of different speeds.
+
+    The answer is a list with one batch size per worker. It passes if the sizes sum to `GLOBAL_BATCH` and the workers
+    spend at most 2% of their time waiting at the barrier.
+    """
     expected = (
         f"four whole numbers of rows, {GLOBAL_BATCH} together, "
         "with which the workers wait for at most 2 % of their time"

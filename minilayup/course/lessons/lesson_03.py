@@ -54,7 +54,11 @@ def _mistakes(start: float, moves: int) -> dict[tuple[str, float], str]:
 
 
 def _check_interleavings(answer: Any, start: float, moves: float) -> Verdict:
-    """Check exercise 03.1: lost updates, stale updates and the final weight for interleavings of two threads."""
+    """Check exercise 03.1, in which the student predicts what happens when two threads update one weight.
+
+    The answer is a dict with a number for each question, "a" to "e": a count of lost updates, a count of stale updates
+    or the final weight. It passes if all five equal the simulated values.
+    """
     expected = "five numbers, {'a': …, 'b': …, 'c': …, 'd': …, 'e': …}"
     items = _items(int(moves))
     if not isinstance(answer, dict) or set(answer) != set(items):
@@ -92,7 +96,10 @@ SCHEDULES = 40
 
 
 def _check_locking(answer: Any) -> Verdict:
-    """Check exercise 03.2: an update function that locks two shared numbers correctly.
+    """Check exercise 03.2, in which the student protects an update of two shared numbers with locks.
+
+    The answer is a function ``update(i, j, w, locks, compute)``. It passes if no tested thread schedule causes a
+    deadlock, a lost or stale update, or unnecessary waiting.
 
     The function is tested in a daemon thread, which can be abandoned if the function never returns.
     """
@@ -177,7 +184,11 @@ def _run_schedules(answer: Update, expected: str) -> Verdict:
 
 
 def _check_worst_order(answer: Any) -> Verdict:
-    """Check exercise 03.3: the interleaving of two threads that loses the most updates."""
+    """Check exercise 03.3, in which the student interleaves two threads to lose as many updates as possible.
+
+    The answer is a string of nine "A" and nine "B" that gives the order of the threads' steps. It passes if no other
+    order loses more updates.
+    """
     expected = "18 letters, nine A and nine B, after which w holds as few updates as possible"
     if not isinstance(answer, str) or sorted(answer) != ["A"] * 9 + ["B"] * 9:
         yours = f"{answer!r}" if not isinstance(answer, str) else f"{answer.count('A')} A and {answer.count('B')} B"

@@ -144,12 +144,19 @@ STABILITY_PARAMETERS = {  # Every combination is at least 1% away from a stabili
 
 
 def _max_stable_workers(scaled_lr: float) -> int:
-    """Return the largest worker count N that is stable at staleness N - 1, given learning rate times curvature."""
+    """Return the largest number of asynchronous workers with which SGD converges on a quadratic loss.
+
+    ``scaled_lr`` is the learning rate times the curvature. N workers are assumed to cause a staleness of N - 1.
+    """
     return next(n for n in itertools.count(1) if scaled_lr >= theory.delay_border(n))
 
 
 def _check_worker_count(answer: Any, curvature: float, lr: float) -> Verdict:
-    """Check exercise 04.1: the largest number of workers at which a learning rate is stable on a quadratic."""
+    """Check exercise 04.1, in which the student predicts how many asynchronous workers can train stably.
+
+    The answer is a worker count. It passes if it is the largest at which learning rate ``lr`` converges on a quadratic
+    loss with the given ``curvature``.
+    """
     expected = "the largest whole number of workers for which the bowl's steepest direction is still stable"
     if not is_number(answer) or answer != answer or answer < 1:
         return Verdict(
@@ -188,7 +195,11 @@ BATCH_SIZES = (32, 64, 128, 256)
 
 
 def _check_learning_rate(answer: Any, goal: float) -> Verdict:
-    """Check exercise 04.2: a learning rate and batch size at which eight workers reach ``goal`` percent accuracy."""
+    """Check exercise 04.2, in which the student tunes Hogwild! for eight workers.
+
+    The answer is a dict with the keys "lr" and "batch_size". It passes if each of three seeds has at least ``goal``
+    percent test accuracy after `SAMPLES` samples.
+    """
     expected = f"with three seeds a test accuracy of at least {goal:g} % after {SAMPLES:,} samples, on 8 workers"
     usage = f'Give {{"lr": …, "batch_size": …}}, the batch size one of {BATCH_SIZES}.'
     if not isinstance(answer, dict) or set(answer) != {"lr", "batch_size"}:
@@ -226,7 +237,11 @@ def _check_learning_rate(answer: Any, goal: float) -> Verdict:
 
 # -- 04.3 --------------------------------------------------------------------------------------------------------------
 def _check_delayed_descent(answer: Any) -> Verdict:
-    """Check exercise 04.3: an implementation of gradient descent with gradients delayed by tau updates."""
+    """Check exercise 04.3, in which the student implements gradient descent with delayed gradients.
+
+    The answer is a function ``(gradient_fn, start, lr, tau, steps)`` that returns the initial weights and those after
+    each step. It passes if they match the reference for delays ``tau`` of 0, 2 and 6 updates.
+    """
     expected = "all weights of a descent whose gradients are tau updates late, as theory.delayed_descent has them"
     if not callable(answer):
         return Verdict(False, expected, f"{answer!r}, which is no function", "Hand over the function itself.")

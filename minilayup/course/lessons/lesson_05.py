@@ -49,7 +49,11 @@ def _stack_peak(update: str, width: int) -> int:
 
 
 def _check_peak_memory(answer: Any, width: float) -> Verdict:
-    """Check exercise 05.1: the peak gradient bytes with whole-model updates and with layer-wise updates."""
+    """Check exercise 05.1, in which the student predicts a model's peak gradient memory.
+
+    The answer is a dict of byte counts: "block" for whole-model updates and "layer" for layer-wise updates. It passes
+    if both equal the measured peaks.
+    """
     expected = "the peak of the gradients' bytes, {'block': …, 'layer': …}, to the byte"
     has_keys = isinstance(answer, dict) and answer.keys() == {"block", "layer"}
     if not has_keys or any(not is_number(v) for v in answer.values()):
@@ -107,7 +111,11 @@ def _check_peak_memory(answer: Any, width: float) -> Verdict:
 
 # -- 05.3 --------------------------------------------------------------------------------------------------------------
 def _check_middle_layers(answer: Any) -> Verdict:
-    """Check exercise 05.3: `UpdateWaterfall` settings in which layer-wise updates benefit only the middle layers."""
+    """Check exercise 05.3, in which the student finds a case where only middle layers gain from layer-wise updates.
+
+    The answer is the settings string of the `UpdateWaterfall` figure. It passes if a second thread reads the updates of
+    at least three of eight layers sooner, but not those of the first or last layer.
+    """
     expected = "a state line of the figure with 8 layers, in which layers gain, but neither layer 1 nor layer 8"
     if not isinstance(answer, str):
         return Verdict(False, expected, f"{answer!r}, which is no text", "Copy the line below the figure.")

@@ -34,7 +34,11 @@ KEYS = ("batches/s", "in flight", "MB")
 
 
 def _check_prediction(answer: Any, backward_ms: float, slack: float, mb: float) -> Verdict:
-    """Check exercise 06.1: the throughput, batches in flight and activation memory of a PD-ASGD configuration."""
+    """Check exercise 06.1, in which the student predicts the throughput and memory use of PD-ASGD.
+
+    The answer is a dict with the batches per second, the batches in flight and the megabytes of activations. It passes
+    if each number is within 6% of the simulated value.
+    """
     expected = "batches a second, batches in flight and MB of activations, each within 6 % of runs on the virtual clock"
     if not isinstance(answer, dict) or set(answer) != set(KEYS) or not all(map(is_number, answer.values())):
         return Verdict(False, expected, f"{answer!r}", f"Give a dict with a number for each of {', '.join(KEYS)}.")
@@ -105,7 +109,11 @@ TARGETS = {
 
 
 def _check_layouts(answer: Any) -> Verdict:
-    """Check exercise 06.2: (forward threads, backward threads, spare `View` objects) for each of two machines."""
+    """Check exercise 06.2, in which the student configures PD-ASGD for two machines.
+
+    The answer is a dict from machine name to (forward threads, backward threads, spare `View` objects). It passes if
+    each simulated machine meets its throughput, memory and staleness limits in `TARGETS`.
+    """
     expected = (
         "for each machine (F, B, slack) that keeps to its budget of views and staleness and reaches its throughput"
     )
@@ -121,7 +129,12 @@ def _check_layouts(answer: Any) -> Verdict:
 
 
 def _evaluate_layout(machine: str, layout: Any) -> tuple[str, str]:
-    """Simulate a PD-ASGD configuration and return (summary, hint). The hint is empty if it meets its `_Target`."""
+    """Simulate a student's PD-ASGD configuration and compare it with the limits for ``machine``.
+
+    Returns:
+        A summary of the configuration's performance, and a hint for the student. The hint is empty if the configuration
+        meets all limits.
+    """
     target = TARGETS[machine]
     is_triple = isinstance(layout, (tuple, list)) and len(layout) == 3 and all(type(part) is int for part in layout)
     if not is_triple or min(layout[:2]) < 1 or layout[2] < 0 or sum(layout) > 40:
@@ -229,7 +242,11 @@ class Site:
 
 
 def _check_view_pool(answer: Any) -> Verdict:
-    """Check exercise 06.3: a function that connects the forward and backward threads of a `Site` with queues."""
+    """Check exercise 06.3, in which the student connects forward and backward threads with queues.
+
+    The answer is a function that takes a simulated run (`Site`) and returns a list of four thread functions. It passes
+    if they backpropagate every batch once, with at most four in flight, at 0.85 or more batches per virtual second.
+    """
     expected = "all 60 batches back-propagated once, at most 4 in flight, about 1 batch a virtual second, no deadlock"
     if not callable(answer):
         return Verdict(False, expected, f"{answer!r}, which is no function", "Give the function itself, without ().")

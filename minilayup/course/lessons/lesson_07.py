@@ -30,7 +30,10 @@ CLAIMS = {  # Paths into the stored results: (rates claimed to be larger, rates 
 
 
 def _check_relative_throughput(answer: Any, forward: float, backward: float, beta: float) -> Verdict:
-    """Check exercise 07.1: the throughput of PD-ASGD relative to Hogwild! with the same number of threads.
+    """Check exercise 07.1, in which the student predicts the throughput of PD-ASGD relative to Hogwild!.
+
+    The answer is the ratio of the two throughputs at equal thread counts. It passes within 0.03 of the theoretical
+    ratio.
 
     ``beta`` is the duration of a backward pass divided by that of a forward pass.
     """
@@ -72,7 +75,11 @@ def _paired_test(larger: list[float], smaller: list[float], limit: float = T_LIM
 
 
 def _check_claims(answer: Any) -> Verdict:
-    """Check exercise 07.2: which of five claims about maximum usable learning rates the stored results support."""
+    """Check exercise 07.2, in which the student judges five claims about maximum usable learning rates.
+
+    The answer is a dict that maps each claim, "a" to "e", to one of `ANSWERS`. It passes if all five agree with a
+    paired significance test on the stored results.
+    """
     expected = (
         f"for each of the claims a to e one of {', '.join(map(repr, ANSWERS))}, "
         f"by the rule of {T_LIMIT} standard errors"
@@ -126,7 +133,11 @@ LAST_EVALUATIONS = 5  # A single evaluation fluctuates by ten points, so the las
 
 
 def _check_method_design(answer: Any) -> Verdict:
-    """Check exercise 07.3: (method, learning rate) for 70% accuracy in 120 virtual seconds on up to six threads."""
+    """Check exercise 07.3, in which the student chooses a method that trains quickly on at most six threads.
+
+    The answer is (method, learning rate). It passes if each of three seeds has at least 70% test accuracy, averaged
+    over the last evaluations of a run of 120 virtual seconds.
+    """
     expected = (
         f"{TARGET:.0%} on each of three seeds, the mean of the last {LAST_EVALUATIONS} evaluations, "
         f"{SECONDS:g} virtual seconds, "

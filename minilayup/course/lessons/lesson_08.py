@@ -42,7 +42,11 @@ def tug_of_war(workers: int) -> Task:
 
 # -- 08.1 --------------------------------------------------------------------------------------------------------------
 def _check_lost_message(answer: Any, x0: float, x1: float, x2: float) -> Verdict:
-    """Check exercise 08.1: the push-sum consensus after worker 0 sends to 1 and a message from 1 to 2 is lost."""
+    """Check exercise 08.1, in which the student predicts the result of push-sum after a lost message.
+
+    Three workers start at ``x0``, ``x1`` and ``x2``. Worker 0 sends to worker 1, whose message to worker 2 is then
+    lost. The answer is the value to which they converge. It passes within 0.02 of the simulated value.
+    """
     expected = "the number on which the three agree in the end, to within 0.02"
     start = [x0, x1, x2]
     if not is_number(answer):
@@ -72,7 +76,10 @@ SHARD_SIZES = [600, 200, 100, 100]
 
 
 def _check_weighted_exchange(answer: Any) -> Verdict:
-    """Check exercise 08.2: functions (receive, settle) that average two workers, weighted by shard size.
+    """Check exercise 08.2, in which the student implements pairwise averaging weighted by shard size.
+
+    The answer is a pair of functions: ``receive`` updates the receiver, and ``settle`` applies the reply to the sender.
+    To pass, repeated exchanges must bring four workers to the same value.
 
     The exchange must conserve the weighted sum, even if the sender trains while it waits for the reply.
     """
@@ -128,7 +135,11 @@ MAX_EXCHANGES = 40
 
 
 def _check_graph(answer: Any) -> Verdict:
-    """Check exercise 08.3: a graph of 16 workers with degree at most 3 on which pairwise averaging converges fast."""
+    """Check exercise 08.3, in which the student designs a communication graph for 16 workers.
+
+    The answer is the graph. It passes if no worker has more than three neighbors and pairwise averaging shrinks the
+    differences between replicas to 1% within `MAX_EXCHANGES` exchanges per worker.
+    """
     expected = (
         f"{WORKERS} workers with at most {MAX_DEGREE} neighbours each; "
         "a hundredth of the differences is left after at "

@@ -25,7 +25,10 @@ QUANTITIES = {
 
 
 def _check_shares(answer: Any, slow_2: float, slow_3: float) -> Verdict:
-    """Check exercise 09.1: worker 3's share of the averaged model's steps and of the push-sum weight, in percent.
+    """Check exercise 09.1, in which the student predicts a straggler's influence on the averaged model.
+
+    The answer is a dict of percentages for worker 3: its share of the model's steps under pairwise averaging and under
+    push-sum, and its share of the push-sum weight. It passes if each is within 2 points of the theoretical value.
 
     Workers 0 and 1 run at full speed. ``slow_2`` and ``slow_3`` are the slowdown factors of workers 2 and 3.
     """
@@ -84,7 +87,10 @@ TARGET = 0.5
 
 
 def _check_method_design(answer: Any, megabytes: float) -> Verdict:
-    """Check exercise 09.2: (method, learning rate) that reaches the target accuracy, sending at most ``megabytes``.
+    """Check exercise 09.2, in which the student chooses a method for a cluster with limited communication.
+
+    The answer is (method, learning rate). It passes if each of three seeds has at least 50% test accuracy after 300
+    virtual seconds and sends at most ``megabytes`` MB.
 
     Four workers train on shards sorted by label, and one of them is 10 times slower.
     """
@@ -178,7 +184,11 @@ def _simulate_gossip(rule: Any, layers: int, seed: int) -> tuple[list[list[float
 
 
 def _check_push_sum(answer: Any) -> Verdict:
-    """Check exercise 09.3: a push-sum class for scalar layers that conserves the mean of every layer."""
+    """Check exercise 09.3, in which the student implements layer-wise push-sum, with one number per layer.
+
+    The answer is a class with ``send`` and ``receive`` methods. It passes if four replicas converge to the mean of
+    their initial values in every layer.
+    """
     expected = "replicas that agree on the mean of what they began with, in each layer"
     if not isinstance(answer, type) or not all(hasattr(answer, part) for part in ("send", "receive")):
         return Verdict(False, expected, f"{answer!r}", "Give the class itself, with send and receive.")

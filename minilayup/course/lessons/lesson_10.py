@@ -47,7 +47,10 @@ FP32_PEAK = 19.5
 
 
 def _check_mfu(answer: Any, forward: float, backward: float, rows: float, speed: float) -> Verdict:
-    """Check exercise 10.1: the model FLOPs utilization (MFU) of a run and the largest possible speedup.
+    """Check exercise 10.1, in which the student computes a run's model FLOPs utilization (MFU).
+
+    The student also gives the largest speedup that more workers on the same GPU could achieve. The answer passes if
+    both numbers are within 3% of the correct values.
 
     Args:
         answer: A dict with the MFU as a fraction under "mfu" and the speedup under "most".
@@ -117,7 +120,11 @@ WORKLOADS = [
 
 
 class _RecordingGPU(PretendGPU):
-    """A simulated GPU that logs each call: "step", "wait" for a synchronization, "idle" or "busy" for a clock read."""
+    """A simulated GPU that logs the calls made by a student's timing function.
+
+    A training step logs "step" and a synchronization logs "wait". Reading the clock logs "busy" if GPU work is pending,
+    and "idle" otherwise.
+    """
 
     def __init__(self, workload: _Workload) -> None:
         super().__init__(workload.queued_ms)
@@ -142,7 +149,11 @@ class _RecordingGPU(PretendGPU):
 
 
 def _check_timing(answer: Any) -> Verdict:
-    """Check exercise 10.2: a function (gpu, step) that measures the steady-state milliseconds per step."""
+    """Check exercise 10.2, in which the student times a training step on a simulated GPU.
+
+    The answer is a function ``(gpu, step)`` that returns milliseconds per step. It passes if it is within 10% of the
+    steady-state time for each of three workloads.
+    """
     expected = "for three models, the ms that a step takes when many follow one another, within 10 %"
     if not callable(answer):
         return Verdict(False, expected, f"{answer!r}, which is no function", "Hand over the function: ms_per_step.")
@@ -197,7 +208,11 @@ TARGET = 9_300  # Samples per second.
 
 
 def _check_gpu_sharing(answer: Any) -> Verdict:
-    """Check exercise 10.3: (workers, batch size) that reaches the target throughput within the GPU's memory."""
+    """Check exercise 10.3, in which the student chooses how workers share one GPU.
+
+    The answer is (worker count, batch size). It passes if the simulated run fits in `MEMORY_GB` gigabytes and trains at
+    least `TARGET` samples per second.
+    """
     expected = f"(workers, rows) that train at least {TARGET:,} samples a second and take at most {MEMORY_GB:g} GB"
     if not are_counts(answer, 2) or answer[0] > 64:
         return Verdict(False, expected, f"{answer!r}", "Give two whole numbers, (workers, rows), at most 64 workers.")

@@ -62,7 +62,11 @@ def _traffic_hint(ratio: float, workers: float, steps: float) -> str:
 
 
 def _check_traffic(answer: Any, workers: float, weights: float, batches: float, steps: float) -> Verdict:
-    """Check exercise 11.1: the gigabytes that three methods send by ring all-reduce or pairwise averaging."""
+    """Check exercise 11.1, in which the student predicts the traffic of synchronous SGD, local SGD and LayUp.
+
+    The answer is a dict of the gigabytes that all workers send, with the keys "sync", "local" and "layup". It passes if
+    each number is within 2% of the correct value.
+    """
     expected = f"gigabytes that all {workers:g} workers together put, for 'sync', 'local' and 'layup', to within 2 %"
     correct = _gigabytes_sent(workers, weights, batches, steps)
     if not isinstance(answer, dict) or set(answer) != set(correct) or not all(map(is_number, answer.values())):
@@ -93,7 +97,10 @@ class BigramModel(nn.Module):
 
 
 def _check_perplexity(answer: Any) -> Verdict:
-    """Check exercise 11.2: a perplexity function whose result does not depend on the batch size.
+    """Check exercise 11.2, in which the student computes a language model's perplexity in batches.
+
+    The answer is a function ``(model, sequences, batch_size)``. It passes if it returns the perplexity of the whole
+    dataset to within 0.1%, regardless of the batch size.
 
     One of the three batch sizes tested leaves a partial last batch. About half of the sequences count upward, as the
     model predicts, and the rest are random.
@@ -146,7 +153,11 @@ def _wait_fraction(steps: float) -> float:
 
 
 def _check_local_steps(answer: Any) -> Verdict:
-    """Check exercise 11.3: the fewest local SGD steps H at which communication takes at most 10% of the time."""
+    """Check exercise 11.3, in which the student chooses how often local SGD synchronizes.
+
+    The answer is the number of local steps between all-reduces. It passes if it is the smallest for which communication
+    takes at most 10% of the time.
+    """
     expected = f"the smallest whole number of steps H with which local SGD waits {MAX_WAIT:.0%} of its time at most"
     if not is_number(answer) or not 1 <= answer < math.inf or answer != int(answer):
         return Verdict(

@@ -16,7 +16,11 @@ from .student_blocks import check_block_learning
 
 # -- 12.1 --------------------------------------------------------------------------------------------------------------
 def _check_bubble(answer: Any, blocks: float, parts: float) -> Verdict:
-    """Check exercise 12.1: the idle fraction of a synchronous pipeline with ``parts`` micro-batches."""
+    """Check exercise 12.1, in which the student predicts the idle time of a synchronous pipeline.
+
+    The answer is the fraction of the time that a stage waits, given ``blocks`` stages and ``parts`` micro-batches. It
+    passes within 0.005 of the exact fraction.
+    """
     expected = f"the share of the time in which one of {blocks:g} blocks waits, from 0 to 1, to within 0.005"
     if not is_number(answer):
         return Verdict(False, expected, f"{answer!r}, which is no number", "Give one number from 0 to 1, such as 0.5.")
@@ -66,7 +70,11 @@ SEEDS = (0, 1)  # A single seed could pass by chance.
 
 
 def _check_method_design(answer: Any) -> Verdict:
-    """Check exercise 12.3: (method, learning rate) that is accurate enough within thread, memory and time limits."""
+    """Check exercise 12.3, in which the student chooses a method under thread, memory and time limits.
+
+    The answer is (method, learning rate). It passes if each of two seeds reaches 77% test accuracy within 100 virtual
+    seconds, using at most four threads and `MEGABYTES` MB.
+    """
     expected = (
         f"{TARGET:.0%} within {SECONDS:g} virtual seconds on each of two seeds, with at most {THREADS} threads "
         f"and {MEGABYTES:g} MB"

@@ -15,7 +15,11 @@ from ..figures.verdict import describe_verdict, half_width, verdict
 
 # -- 99.1 --------------------------------------------------------------------------------------------------------------
 def _check_seed_count(answer: Any, claimed: float, true: float, deviation: float) -> Verdict:
-    """Check exercise 99.1: the fewest seeds whose confidence interval separates the claimed and true speedups."""
+    """Check exercise 99.1, in which the student computes how many seeds are needed to refute a claimed speedup.
+
+    The answer is a seed count. It passes if it is the smallest whose 95% confidence interval is narrow enough to tell
+    the ``claimed`` speedup from the ``true`` one.
+    """
     expected = "the least whole number of seeds for which half of the interval is no longer than the distance"
     if not is_number(answer) or not 1 <= answer < 1e6 or answer != int(answer):
         return Verdict(
@@ -54,7 +58,11 @@ FIRST_SEED = 1000  # The check uses its own seeds, so cherry-picking seeds does 
 
 
 def _check_two_conditions(answer: Any) -> Verdict:
-    """Check exercise 99.2: a speedup `Claim` that holds under one experimental condition and not under another."""
+    """Check exercise 99.2, in which the student shows that a speedup depends on the experimental condition.
+
+    The answer is a dict that maps "holds" and "does not hold" to two `Claim` objects, which may differ only in
+    condition and seeds. It passes if runs with unseen seeds give both predicted outcomes.
+    """
     expected = 'one claim, registered for two conditions: it "holds" under one and "does not hold" under the other'
     if not isinstance(answer, dict) or set(answer) != {"holds", "does not hold"}:
         return Verdict(False, expected, f"{answer!r}", 'Give {"holds": Claim(…), "does not hold": Claim(…)}.')
@@ -125,7 +133,11 @@ DEVIATION = 0.2
 
 
 def _check_significance_test(answer: Any) -> Verdict:
-    """Check exercise 99.3: a significance test with at most 5% false positives and at least 95% power."""
+    """Check exercise 99.3, in which the student implements a significance test for a claimed speedup.
+
+    The answer is a function ``(measure, claimed)`` that returns whether the claim holds, where ``measure(seed)`` gives
+    one speedup. It passes if it accepts at most 5% of simulated false claims and at least 95% of true ones.
+    """
     expected = (
         f"says True in at most 5 % of {SIMULATIONS} worlds where the claim is false by a hair, in 95 % where it is true"
     )

@@ -96,7 +96,7 @@ class Trial:
         calls = 0
 
         def compute(first: int, second: int) -> tuple[int, int]:
-            """Return the two new values after one virtual second, during which other workers run."""
+            """Decrement both numbers and return them. This takes one virtual second, in which other workers run."""
             nonlocal calls
             calls += 1
             self._numbers.begin(worker)

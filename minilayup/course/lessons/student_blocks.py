@@ -86,7 +86,11 @@ def _learn_by_imitation(blocks: Sequence[nn.Module], feedback: Sequence[nn.Linea
 
 
 def check_block_learning(answer: Any) -> Verdict:
-    """Check exercise 12.2: a function (blocks, feedback, x, y) that leaves block-local gradients in ``.grad``."""
+    """Check exercise 12.2, in which the student implements block-local learning.
+
+    The answer is a function ``(blocks, feedback, x, y)``. It passes if it changes no weights and leaves the gradient of
+    each block's own loss in the ``.grad`` of that block and its feedback layer.
+    """
     expected = "in each block and each feedback layer the gradient of that block's own loss, and no weight written"
     if not callable(answer):
         return Verdict(False, expected, f"{answer!r}, which is no function", "Give the function itself, without ().")

@@ -82,7 +82,13 @@ def _train(
 
 
 def _gradient_bytes(install: Install, batches: int) -> tuple[int, int]:
-    """Return the peak bytes in ``.grad`` when training with a student's hooks, and the bytes of all gradients."""
+    """Train with a student's hooks and measure how much gradient memory is in use at once.
+
+    Returns:
+        A tuple ``(peak, total)`` in bytes. ``peak`` is the most that the ``.grad`` tensors held at any one time.
+        ``total`` is what they would hold if every parameter had a gradient, so ``peak < total`` means that the hooks
+        free gradients early.
+    """
     model, peak = _train(install, tied=False, batches=batches, parts=1)
     return peak, sum(p.nbytes for p in model.parameters())
 
@@ -150,7 +156,12 @@ WRONG_HOOK_FEEDBACK = (
 
 
 def check_repaired_hook(answer: Any) -> Verdict:
-    """Check exercise 05.2: a function (model, lr, parts) whose hooks reproduce `torch.optim.SGD` bit for bit."""
+    """Check exercise 05.2, in which the student repairs hooks that apply SGD during the backward pass.
+
+    The answer is a function ``(model, lr, parts)`` that installs the hooks, where ``parts`` counts micro-batches. It
+    passes if training matches `torch.optim.SGD` bit for bit, frees every gradient and never holds all gradients at
+    once.
+    """
     expected = "the bits of torch.optim.SGD, each layer written during the backward pass and its gradient freed"
     if not callable(answer):
         return Verdict(False, expected, f"{answer!r}, which cannot be called", "Give the function itself.")
@@ -183,7 +194,11 @@ def check_repaired_hook(answer: Any) -> Verdict:
 
 
 def check_momentum_hook(answer: Any) -> Verdict:
-    """Check exercise 05.4: a function (model, lr, momentum) whose hooks apply SGD with momentum in ``backward()``."""
+    """Check exercise 05.4, in which the student writes hooks that apply SGD with momentum in ``backward()``.
+
+    The answer is a function ``(model, lr, momentum)`` that installs the hooks. It passes if training matches
+    `torch.optim.SGD`, frees every gradient and never holds all gradients at once.
+    """
     expected = "the weights of torch.optim.SGD with momentum, each written in its own hook and its gradient dropped"
     if not callable(answer):
         return Verdict(False, expected, f"{answer!r}, which cannot be called", "Give the function itself.")
@@ -207,7 +222,11 @@ def check_momentum_hook(answer: Any) -> Verdict:
 
 
 def _diagnose(model: nn.Module, tied: bool, batches: int) -> tuple[str, str]:
-    """Return (description, hint) if a trained model differs from SGD with momentum, or two empty strings."""
+    """Compare a model trained by a student's hooks with one trained by SGD with momentum.
+
+    Returns:
+        A description of the mistake and a hint for the student. Both are empty if there is no mistake.
+    """
 
     def matches_sgd(momentum: float, batches: int) -> bool:
         reference, _ = _train(None, tied, batches, parts=1, momentum=momentum)

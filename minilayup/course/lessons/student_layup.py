@@ -174,7 +174,11 @@ def sync_times() -> list[float]:
 
 
 def check_layup(answer: Any) -> Verdict:
-    """Check exercise 09.4: a worker loop that updates and sends like LayUp, and beats synchronous SGD."""
+    """Check exercise 09.4, in which the student implements LayUp's worker loop.
+
+    The answer is the worker function. It passes if its layer updates and sends follow LayUp and, with one straggler, it
+    reaches 65% test accuracy at least `MIN_SPEEDUP` times as fast as synchronous SGD.
+    """
     expected = (
         "each layer written once, then put to a random peer at once, while the backward pass goes on; and "
         f"{TARGET:.0%} reached {MIN_SPEEDUP:g} times as fast as by synchronous SGD, "

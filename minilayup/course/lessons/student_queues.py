@@ -59,7 +59,11 @@ def _diagnose_error(error: BaseException | None) -> tuple[str, str] | None:
 
 
 def check_queues(answer: Any) -> Verdict:
-    """Check exercise 07.4: a function that takes a `Run` and returns the thread functions (forward, backward)."""
+    """Check exercise 07.4, in which the student implements the forward and backward threads of PD-ASGD.
+
+    The answer is a function that takes a `Run` and returns the thread functions (forward, backward). It passes if all
+    batches are trained, at most `MAX_IN_FLIGHT` are in flight, and three threads are at least 2.4 times as fast as one.
+    """
     expected = (
         f"{BATCHES} batches trained once each, at most {MAX_IN_FLIGHT} under way, and no thread that waits without need"
     )

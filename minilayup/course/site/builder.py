@@ -211,7 +211,11 @@ def _render_cells(
 
 
 def _set_metadata(lesson: LessonPage, tokens: Sequence[Token]) -> str:
-    """Set a page's title and description from Markdown tokens, and return a fallback heading if they have none."""
+    """Set a lesson page's title and description from parsed Markdown.
+
+    Returns:
+        An ``<h1>`` element made from the file name if the Markdown has no heading, and "" otherwise.
+    """
     blocks = [
         (opening.type, extract_text(content)) for opening, content in pairwise(tokens) if content.type == "inline"
     ]

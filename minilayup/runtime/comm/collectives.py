@@ -91,7 +91,11 @@ class Collectives:
         return first, count
 
     def finish_round(self) -> bool:
-        """Record that a worker has finished a training round. Return True for the last, which counts the samples."""
+        """Record that a worker has finished a training round.
+
+        Returns:
+            Whether it is the last worker to finish. That worker must add the round's samples to the run's total.
+        """
         with self._lock:
             self._finished_rounds[0] += 1
             return self._finished_rounds[0] % self._workers == 0
@@ -240,7 +244,10 @@ class MultiNodeCollectives(ProcessGroupCollectives):
         self._scheduled: list[tuple[int, int]] = []
 
     def next_round(self, worker: int, budget: Budget, steps: Steps) -> tuple[int, int] | None:
-        """Return the next training round's first batch index and step count, or None at the end. May await rank 0."""
+        """Return the next training round as (index of its first batch, step count), or None if no rounds remain.
+
+        Rank 0 schedules the rounds, so this call may block until rank 0 broadcasts more of them.
+        """
         self._clock.check()
         if not self._scheduled:
             self._scheduled = self._broadcast_rounds(worker, budget, steps)

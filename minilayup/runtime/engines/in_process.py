@@ -68,6 +68,9 @@ def run_in_threads(
         progress: Whether to show a progress bar.
         watch: Callback that is invoked periodically during training.
         segment: The state to start from. Its clock time and RNG states are updated in place.
+
+    Returns:
+        The `Run` with its trained replicas, and the `Evaluator` that holds its weight snapshots and test scores.
     """
     if isinstance(engine, Virtual):
         return _run_virtual(plan, engine, progress, watch, segment)
@@ -88,7 +91,13 @@ def run_in_threads(
 def _run_virtual(
     plan: Plan, engine: Virtual, progress: bool, watch: Callable[[Watch], None] | None, segment: Segment
 ) -> tuple[Run, Evaluator]:
-    """Train up to the next checkpoint on the virtual clock, with per-thread RNGs for PyTorch and timing jitter."""
+    """Train on the virtual clock until the next checkpoint or the end of the run.
+
+    Each thread has its own PyTorch RNG state, and a separate RNG that varies its simulated compute times.
+
+    Returns:
+        The `Run` with its trained replicas, and the `Evaluator` that holds its weight snapshots and test scores.
+    """
     clock = VirtualClock()
     assembly = Assembly(plan, clock, until=segment.until)
     jitter_rngs = [make_jitter_rng(index, plan.seed) for index in range(plan.method.threads)]

@@ -68,6 +68,9 @@ def run_in_processes(
         watch: Callback that is invoked periodically during training.
         segment: The state to start from. Its clock time and RNG states are updated in place.
 
+    Returns:
+        The `Run` with its trained replicas, and the `Evaluator` that holds its weight snapshots and test scores.
+
     Raises:
         WorkerLost: If a worker fails to start, a synchronous method loses a worker, or all workers are lost.
     """

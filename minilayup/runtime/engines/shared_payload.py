@@ -104,7 +104,12 @@ class PayloadPickler(ForkingPickler):
         return NotImplemented
 
     def persistent_id(self, obj: Any) -> tuple[int, torch.dtype | None] | None:
-        """Replace a storage with ``(key, dtype)`` and a GPU tensor with ``(key, None)`` in the pickle."""
+        """Set tensor data aside and return the ID that replaces it in the pickle.
+
+        Returns:
+            ``(key, dtype)`` for a storage, ``(key, None)`` for a GPU tensor, or None for an object to pickle normally.
+            The key indexes ``self.storages`` or ``self.gpu_tensors``.
+        """
         if isinstance(obj, Tensor) and obj.device.type not in ("cpu", "meta"):
             self.gpu_tensors[id(obj)] = obj
             return id(obj), None

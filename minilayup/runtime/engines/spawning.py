@@ -98,7 +98,9 @@ def check_importable(name: str, part: Any) -> bool:
 
 @contextmanager
 def explain_shared_memory_errors(instead: str) -> Iterator[None]:
-    """Turn a failure to allocate shared memory into an `ArgumentError` with a fix. Docker's default is only 64 MB.
+    """Turn a failure to allocate shared memory into an `ArgumentError` that explains how to raise the limit.
+
+    The failure is common in containers, because Docker limits shared memory (``/dev/shm``) to 64 MB by default.
 
     Args:
         instead: An alternative to suggest in the error message, such as "use engine='threads'".

@@ -90,7 +90,11 @@ class GPUView(View):
 
     @contextmanager
     def computing(self) -> Iterator[None]:
-        """Launch the enclosed work on the `View`'s CUDA stream, ordered between the thread's earlier and later work."""
+        """Launch the enclosed GPU work on the `View`'s CUDA stream.
+
+        That stream first waits for the work queued on the calling thread's stream. On exit, the thread's stream waits
+        for the enclosed work.
+        """
         thread_stream = self._device_module.current_stream(self.device)
         self.stream.wait_stream(thread_stream)
         # Backward operations and hooks run on their forward operation's stream, but gradients are safe to use without

@@ -130,7 +130,11 @@ class RankRunner:
         self._first_failure_time: float | None = None  # Arrival of the last frame from the first lost rank.
 
     def run_segment(self, segment: Segment) -> tuple[Run, DistributedEvaluator]:
-        """Train until the next checkpoint or the end of the run, then gather every rank's state on the leader rank."""
+        """Train until the next checkpoint or the end of the run, then gather every rank's state on the leader rank.
+
+        Returns:
+            This rank's `Run`, and the evaluator that holds its weight snapshots and test scores.
+        """
         clock = RealClock()
         programs = self._set_up(segment, clock)
         self._check_peers()

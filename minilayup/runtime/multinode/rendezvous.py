@@ -170,6 +170,9 @@ def _connect_with_retries(ranks: Ranks, deadline: Deadline, silence: float) -> t
 
     If the launcher provides no store, rank 0 hosts a new one for each run. A rank that is early for the next run can
     reach the previous store just before it closes.
+
+    Returns:
+        The rendezvous store with its keys prefixed by this run's ID, and the `Mesh` of connections to the other ranks.
     """
     while True:
         try:
@@ -199,7 +202,11 @@ def open_store(ranks: Ranks, limit: float) -> Store:
 
 
 def connect_through_store(ranks: Ranks, store: Store, deadline: Deadline, silence: float) -> tuple[Store, Mesh]:
-    """Connect this rank to all other ranks through an open store, and return the run's namespace and `Mesh`."""
+    """Connect this rank to all other ranks, exchanging addresses through an open rendezvous store.
+
+    Returns:
+        The store with its keys prefixed by this run's ID, and the `Mesh` of connections to the other ranks.
+    """
     listener = Listener(find_local_address(ranks))
     try:
         nonce = secrets.token_hex(4)  # An earlier process may have used the same ports.

@@ -300,7 +300,11 @@ def _describe_divergence(view: View, batch: Batch, loss: float) -> str:
 
 
 def _measure_drift(snapshot: Snapshot, averaged: Replica) -> tuple[float, tuple[float, ...]]:
-    """Return the replicas' relative squared distance from the averaged model, overall and per layer (`Point`)."""
+    """Measure drift: the replicas' mean squared distance from the averaged model, divided by its squared norm.
+
+    Returns:
+        The drift of the whole model, and a tuple with the drift of each layer.
+    """
     # Lost workers have zero weight and are left out.
     replicas = [layers for layers, weights in zip(snapshot.layers, snapshot.weights) if any(weights)]
     distances = []
