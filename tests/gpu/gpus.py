@@ -94,3 +94,8 @@ def flatten_state(result):
 def limit_devices(method, devices):
     """Return at most one device per replica of the method."""
     return devices[: method.replicas]
+
+
+def skip_unsupported_ddp(name, devices):
+    if name == "DDP" and len(devices) == 1 and IS_SIMULATED:
+        pytest.skip("processes that share a GPU use Gloo, which does not support simulated GPUs")

@@ -4,7 +4,6 @@ import pytest
 import torch
 from gpus import (
     FORKSERVER,
-    IS_SIMULATED,
     LEARNING,
     MULTIPROCESS_METHODS,
     ONE_GPU,
@@ -13,6 +12,7 @@ from gpus import (
     gpu,
     placements,
     simulated_only,
+    skip_unsupported_ddp,
     small_task,
 )
 from ranks import outcome
@@ -21,11 +21,6 @@ from torch.nn.utils import parameters_to_vector
 
 import minilayup as lu
 from minilayup.runtime.gpu.streams import release_gpu_memory
-
-
-def skip_unsupported_ddp(name, devices):
-    if name == "DDP" and len(devices) == 1 and IS_SIMULATED:
-        pytest.skip("processes that share a GPU use Gloo, which does not support simulated GPUs")
 
 
 def linear_loss(module, batch):
