@@ -1,6 +1,5 @@
 """Complete runs on GPUs: agreement with the CPU, multiple workers and devices, formats, and memory use."""
 
-import inspect
 from dataclasses import dataclass, field
 
 import pytest
@@ -12,6 +11,7 @@ import minilayup as lu
 from minilayup.data.augment import flip_and_crop
 from minilayup.experiments.flops import Peak, utilisation
 from minilayup.experiments.footprint import allocated
+from tests.core.reference import SingleViewPDASGD
 
 LEARNING_STEPS = 200 if IS_SIMULATED else 400  # enough batches to exceed MIN_ACCURACY
 MIN_ACCURACY = 0.5  # chance is 0.1; a run reaches 0.6 even if machine load stalls one of its two workers
@@ -20,28 +20,12 @@ TOLERANCE = 1e-3  # relative distance to the CPU weights after STEPS steps; GPUs
 
 
 # -- equality with the CPU ---------------------------------------------------------------------------------------------
-@dataclass(frozen=True)
-class OneView(lu.PDASGD):
-    """PD-ASGD with a single view in its pool, so that the forward and backward threads alternate."""
-
-    forward: int = 1
-    backward: int = 1
-    slack: int = 0
-
-    def programs(self, run):
-        programs = super().programs(run)
-        free = inspect.getclosurevars(programs[0].body).nonlocals["free"]
-        while len(free._items) > 1:
-            free._items.pop()
-        return programs
-
-
 METHODS = {
     "SGD": lu.SGD(),
     "SGD by layer": lu.SGD("layer"),
     "SyncSGD, 2 workers": lu.SyncSGD(2),
     "Hogwild, 1 worker": lu.Hogwild(1),
-    "PD-ASGD, 1 view": OneView(),
+    "PD-ASGD, 1 view": SingleViewPDASGD(),
     "LayUp, 1 worker": lu.LayUp(1),
 }
 
