@@ -1,7 +1,7 @@
 """The import hook that resolves old module paths and adds old names to the current modules.
 
-An old path yields the same module object as the current path, so ``isinstance``, pickles and monkeypatching keep
-working. Nothing is imported before it is used.
+An old path yields the same module object as the current path, so ``isinstance`` and class references in pickles
+keep working. Monkeypatching a renamed function requires its current name. Nothing is imported before it is used.
 """
 
 from __future__ import annotations
