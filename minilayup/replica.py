@@ -23,6 +23,7 @@ class Layer:
         index: Position in the replica, counted from the input side.
         name: Name of the module, block or parameter that forms the layer.
         parameters: The layer's parameters in the replica's module.
+        names: Qualified name of each parameter, as in ``named_parameters()``. The `Replica` sets them.
         flat: 1-D storage of all parameters, each zero-padded to `ALIGNMENT`, so a merge is a single tensor operation.
         shapes: Shape and stride of each parameter.
         tensors: One tensor per parameter, in that parameter's shape, sharing the storage of ``flat``.
@@ -41,6 +42,7 @@ class Layer:
         self.index = index
         self.name = name
         self.parameters = parameters
+        self.names: list[str] = []
 
         alignment = ALIGNMENT // parameters[0].element_size()  # In elements.
         self.shapes: list[tuple[torch.Size, tuple[int, ...]]] = []
@@ -190,8 +192,10 @@ class Replica:
         self.layers: list[Layer] = []
         self._batches = memory.integers(1)
 
+        names = {parameter: name for name, parameter in model.named_parameters()}
         for index, (name, _, parameters) in enumerate(trainable(model, layers)):
             layer = Layer(index, name, parameters, writers, torch.device(device), memory)
+            layer.names = [names[parameter] for parameter in parameters]
             for parameter, tensor in zip(parameters, layer.tensors, strict=True):
                 parameter.data = tensor
             self.layers.append(layer)
