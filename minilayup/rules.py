@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim.adamw import adamw
 from torch.optim.sgd import sgd
 
@@ -69,6 +70,33 @@ class Rule(ABC):
         self._step(layer, grads, lr, layer.state if state is None else state)
         if layer.steps is not None:
             layer.steps.add_(layer.flat)
+
+    def step_all(
+        self, layers: Sequence[Layer], grads_per_layer: Sequence[Grads], lr: float, states: Sequence[Any] | None = None
+    ) -> None:
+        """Update several layers of one replica, with the same result as `step` on each."""
+        for layer, grads, state in zip(layers, grads_per_layer, states or [None] * len(layers), strict=True):
+            self.step(layer, grads, lr, state)
+
+    def at(self, samples: int) -> Rule:
+        """Return this optimizer with the hyperparameters that its scheduler sets after ``samples`` samples."""
+        return self
+
+    def with_lr(self, lr: float) -> Rule:
+        """Return this optimizer with another base learning rate."""
+        return replace(self, lr=lr)
+
+    def for_sparse(self, names: Collection[str]) -> Rule:
+        """Return this optimizer for a model in which the named parameters have sparse gradients.
+
+        Raises:
+            ArgumentError: If the optimizer does not support these gradients.
+        """
+        return self
+
+    def for_auxiliary(self, module: nn.Module) -> Rule:
+        """Return this optimizer for a network that is not part of the model, such as a block's local classifier."""
+        return self
 
     def _step(self, layer: Layer, grads: Grads, lr: float, state: Any) -> None:
         if all(grad is not None for grad in grads):  # `None in grads` would compare tensors, at 30 µs each.
