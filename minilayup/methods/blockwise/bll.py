@@ -15,6 +15,7 @@ from ...run import Run
 from .auxiliary import AuxiliaryNetwork
 from .bll_released import QUIRKS, make_released_teacher
 from .chain import Chain
+from .channel import Channel
 from .labels import count_classes, get_labels
 from .local import LocalLearning, Teacher
 
@@ -107,6 +108,20 @@ class BLL(LocalLearning):
             if run.memory.fresh:
                 label_vectors[k].copy_(feedback.weight.detach() @ feedback_input)
 
+            to_previous: Channel[Tensor] = Channel(run)
+
+            def publish(b: Tensor) -> None:
+                def deliver() -> None:
+                    label_vectors[k].copy_(b)
+
+                # The previous block never waits for the label vectors. It uses the latest that have arrived.
+                is_sent = self.feedback == "chained" and k > 0
+                delay = to_previous.transmit(b.nbytes) - run.clock.now() if is_sent else 0.0
+                if delay > 0:
+                    run.clock.call_later(delay, deliver)
+                else:
+                    deliver()
+
             def compute_gradient(batch: Batch, output: Tensor) -> Tensor:
                 batch_size = len(output)
                 a = pool_features(output.requires_grad_())
@@ -119,7 +134,7 @@ class BLL(LocalLearning):
                 a.backward(kl_gradient(self.distribution, a.detach(), message) / batch_size)
 
                 feedback.step(batch)
-                label_vectors[k].copy_(b.detach())
+                publish(b.detach())
                 assert output.grad is not None
                 return output.grad
 

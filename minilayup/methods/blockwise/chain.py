@@ -1,4 +1,4 @@
-"""A model's blocks, connected by queues that carry activations from each block to the next."""
+"""A model's blocks, connected by channels that carry activations from each block to the next."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from torch import Tensor
 from ...budget import Batch
 from ...data.batches import split
 from ...errors import ArgumentError
-from ...queues import Queue
 from ...run import Run
 from ...threads import Program
+from .channel import Channel
 from .partition import partition_model
 from .probe import probe_blocks
 from .stage import Stage, extract_model_input
 
 
 class Chain:
-    """The state that the threads of a block-wise method share: the replica, its blocks and the queues between them.
+    """The state that the threads of a block-wise method share: the replica, its blocks and the channels between them.
 
     Args:
         run: The current run.
@@ -53,15 +53,7 @@ class Chain:
 
         self.replica = run.replica()
         self.outputs = probe_blocks(run, self.blocks)
-        self._activations: list[Queue[tuple[Batch, Tensor]]] = [run.clock.queue() for _ in self.blocks]
-
-        # These queues act as semaphores, with one token per free slot in front of a block.
-        self._free_slots: list[Queue[None]] = []
-        if capacity:
-            self._free_slots = [run.clock.queue() for _ in self.blocks]
-            for slots in self._free_slots:
-                for _ in range(capacity):
-                    slots.put(None)
+        self._activations: list[Channel[tuple[Batch, Tensor]]] = [Channel(run, capacity) for _ in self.blocks]
 
     def stage(self, k: int, **options: Any) -> Stage:
         """Create a `Stage` for model block ``k``, passing ``options`` to its constructor."""
@@ -76,24 +68,19 @@ class Chain:
                 for data in micro_batches:
                     yield replace(batch, data=data), extract_model_input(self._run.task, data)
         else:
-            for batch, x in self._activations[k]:
-                if self._free_slots:
-                    self._free_slots[k].put(None)
-                yield batch, x
+            yield from self._activations[k]
 
         if k + 1 < len(self.blocks):
             self._activations[k + 1].close()
 
     def has_input(self, k: int) -> bool:
         """Return whether an input is ready for model block ``k``."""
-        return k == 0 or len(self._activations[k]) > 0
+        return k == 0 or self._activations[k].has_arrived()
 
     def send_forward(self, k: int, batch: Batch, output: Tensor) -> None:
         """Send the output of model block ``k`` to the next block, if any. Wait if that block's queue is full."""
         if k + 1 < len(self.blocks):
-            if self._free_slots:
-                self._free_slots[k + 1].get()
-            self._activations[k + 1].put((batch, output.detach()))
+            self._activations[k + 1].put((batch, output.detach()), output.nbytes)
 
     def run_1f1b(self, k: int, backward: Callable[[Stage, Tensor], None], **options: Any) -> None:
         """Run block ``k`` on the one-forward-one-backward schedule (Harlap, Narayanan et al. 2018, arXiv 1806.03377).

@@ -9,12 +9,12 @@ from math import prod
 import torch
 from torch import Tensor
 
-from ...queues import Queue
 from ...run import Run
 from ...threads import Program
 from .auxiliary import count_batch_dims, create_fixed_weights
 from .base import BlockwiseMethod
 from .chain import Chain
+from .channel import Channel
 from .stage import Stage
 
 
@@ -39,14 +39,14 @@ class DirectFeedbackAlignment(BlockwiseMethod):
         B = [
             create_fixed_weights(run, k, partial(draw_feedback_matrix, logits, h)) for k, h in enumerate(chain.outputs)
         ]
-        errors: list[Queue[Tensor]] = [run.clock.queue() for _ in chain.blocks]
+        errors: list[Channel[Tensor]] = [Channel(run) for _ in chain.blocks]
 
         def run_block(k: int) -> None:
             def backward(stage: Stage, output: Tensor) -> None:
                 if stage.block.last:
                     (error,) = torch.autograd.grad(output, stage.output, retain_graph=True)
-                    for queue in errors[:-1]:
-                        queue.put(error)
+                    for channel in errors[:-1]:
+                        channel.put(error, error.nbytes)
                     stage.backward(output)
                 else:
                     error = errors[k].get().float().reshape(-1, len(B[k]))

@@ -11,13 +11,13 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...errors import number
-from ...queues import Queue
 from ...rules import AdamW
 from ...run import Run
 from ...threads import Program
 from .auxiliary import AuxiliaryNetwork, seeded_rng
 from .base import BlockwiseMethod
 from .chain import Chain
+from .channel import Channel
 from .labels import count_classes, one_hot
 from .stage import PrecomputedModel, extract_model_input
 
@@ -56,7 +56,7 @@ class DNI(BlockwiseMethod):
         ]
         batch_size = run.budget.batch_size
         max_rms = measure_gradient_rms(run, chain)
-        input_gradients: list[Queue[Tensor]] = [run.clock.queue() for _ in chain.blocks]
+        input_gradients: list[Channel[Tensor]] = [Channel(run) for _ in chain.blocks]
 
         def run_block(k: int) -> None:
             stage = chain.stage(k)
@@ -64,7 +64,7 @@ class DNI(BlockwiseMethod):
             def backward(output: Tensor, output_gradient: Tensor | None = None) -> None:
                 input_gradient = stage.backward(output, output_gradient)
                 if input_gradient is not None:
-                    input_gradients[k].put(input_gradient)
+                    input_gradients[k].put(input_gradient, input_gradient.nbytes)
 
             for batch, x in chain.inputs(k):
                 output = stage.forward(batch, x)

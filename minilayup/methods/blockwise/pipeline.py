@@ -9,7 +9,6 @@ from torch import Tensor
 
 from ...errors import ArgumentError, choose
 from ...hooks import Grads
-from ...queues import Queue
 from ...replica import Layer
 from ...rules import SGD
 from ...run import Run
@@ -17,6 +16,7 @@ from ...threads import Program
 from ...view import View
 from .base import BlockwiseMethod
 from .chain import Chain
+from .channel import Channel
 from .stage import Stage
 
 
@@ -50,14 +50,14 @@ class Pipeline(BlockwiseMethod):
             )
 
         chain = Chain(run, self.blocks, capacity=None)  # The 1F1B schedule already limits the batches in flight.
-        input_gradients: list[Queue[Tensor]] = [run.clock.queue() for _ in chain.blocks]
+        input_gradients: list[Channel[Tensor]] = [Channel(run) for _ in chain.blocks]
 
         def run_block(k: int) -> None:
             def backward(stage: Stage, output: Tensor) -> None:
                 output_gradient = None if stage.block.last else input_gradients[k + 1].get()
                 input_gradient = stage.backward(output, output_gradient)
                 if input_gradient is not None:
-                    input_gradients[k].put(input_gradient)
+                    input_gradients[k].put(input_gradient, input_gradient.nbytes)
 
             staleness = self.blocks - 1 - k
             on_layer = partial(_update_with_spike, run, staleness) if self.compensated else None

@@ -10,12 +10,12 @@ from typing import NamedTuple
 from torch import Tensor
 
 from ...budget import Batch
-from ...queues import Queue
 from ...run import Run
 from ...threads import Program
 from ...view import INPUT_GRADIENTS
 from .base import BlockwiseMethod
 from .chain import Chain
+from .channel import Channel
 from .split_backward import SplitPoint, SplitPointRecorder, WeightGradientPass, backward_to_input
 from .stage import BackwardPass
 
@@ -41,7 +41,7 @@ class SyncPipeline(BlockwiseMethod):
     def programs(self, run: Run) -> list[Program]:
         # The 1F1B schedule already limits the micro-batches in flight.
         chain = Chain(run, self.blocks, capacity=None, allow_micro_batches=True)
-        input_gradients: list[Queue[Tensor]] = [run.clock.queue() for _ in chain.blocks]
+        input_gradients: list[Channel[Tensor]] = [Channel(run) for _ in chain.blocks]
 
         def run_block(k: int) -> None:
             _StageRunner(run, chain, k, input_gradients, split=self.split).train()
@@ -64,11 +64,11 @@ class _StageRunner:
         run: The current run.
         chain: The chain of blocks.
         k: Index of this block.
-        input_gradients: For each block, the queue that carries its input gradients to the previous block.
+        input_gradients: For each block, the channel that carries its input gradients to the previous block.
         split: Whether to defer weight gradients to idle time.
     """
 
-    def __init__(self, run: Run, chain: Chain, k: int, input_gradients: list[Queue[Tensor]], split: bool) -> None:
+    def __init__(self, run: Run, chain: Chain, k: int, input_gradients: list[Channel[Tensor]], split: bool) -> None:
         self.clock = run.clock
         self.micro_batches = run.plan.micro_batches
         self.chain = chain
@@ -109,7 +109,7 @@ class _StageRunner:
             self._run_deferred(until=lambda: False)
 
     def _has_output_gradient(self) -> bool:
-        return self.is_last or len(self.input_gradients[self.k + 1]) > 0
+        return self.is_last or self.input_gradients[self.k + 1].has_arrived()
 
     def _forward(self, micro_batch: Batch, x: Tensor) -> None:
         output = self.stage.compute(micro_batch, x)
@@ -131,7 +131,7 @@ class _StageRunner:
             self._accumulate(BackwardPass(output, gradient))
 
         if x.grad is not None:
-            self.input_gradients[self.k].put(x.grad)
+            self.input_gradients[self.k].put(x.grad, x.grad.nbytes)
 
     def _accumulate(self, backward_pass: BackwardPass | WeightGradientPass) -> None:
         """Accumulate one micro-batch's weight gradients, and update the weights after the batch's last one."""
