@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -17,6 +19,9 @@ class ForwardHooks:
 
     Submodules count because containers such as ``nn.ModuleList`` are never called themselves. Nested calls are ignored.
     The hooks are global, since hooks on the model would be copied and saved with it.
+
+    The hooks do nothing inside compiled code, where they would break the graph. A compiled module is observed from the
+    outside instead.
 
     Args:
         model: The model to observe.
@@ -41,22 +46,45 @@ class ForwardHooks:
             register_module_forward_pre_hook(self._on_call),
             register_module_forward_hook(self._on_return, with_kwargs=True, always_call=True),
         ]
+        # PyTorch warns that global hooks also fire for the wrapper of a compiled module, which these hooks rely on.
+        warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global hooks", append=True)
+
+        # `Module.compile` creates no wrapper module. It sets this attribute, which is neither copied nor saved.
+        self._compiled_calls = {module: call for module in self.modules if (call := module._compiled_call_impl)}
+        for module in self._compiled_calls:
+            module._compiled_call_impl = partial(self._call_compiled, module)
 
     def remove(self) -> None:
         """Unregister the forward hooks."""
         for handle in self._handles:
             handle.remove()
+        for module, call in self._compiled_calls.items():
+            module._compiled_call_impl = call
+
+    def _call_compiled(self, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        self._on_call(module, args)
+        try:
+            output = self._compiled_calls[module](*args, **kwargs)
+        except BaseException:
+            self._on_return(module, args)
+            raise
+        self._on_return(module, args, kwargs, output)
+        return output
 
     def _on_call(self, module: nn.Module, args: Any) -> None:
+        if torch.compiler.is_compiling():
+            return
         if torch._C._current_graph_task_id() != -1:  # Activation checkpointing is recomputing during backward.
             return
         # The module is still recorded if Ctrl-C interrupted its previous call, because PyTorch runs no hook then.
-        if module in self.modules and self._outermost in (None, module):
+        if self._outermost not in (None, module):
+            return
+        if module in self.modules or getattr(module, "_orig_mod", None) in self.modules:
             self._outermost = module
             self._before()
 
     def _on_return(self, module: nn.Module, args: Any, *rest: Any) -> None:
-        if module is not self._outermost:
+        if torch.compiler.is_compiling() or module is not self._outermost:
             return
         self._outermost = None
         if len(rest) == 2:  # After an exception, PyTorch omits the keyword arguments.

@@ -93,6 +93,7 @@ class layerwise:
         self._micro_batch = 0  # Index within the current step.
         self._was_entered = False
         self._is_in_backward = False
+        self._has_seen_forward = False  # Since the last backward pass. A compiled function hides the forward pass.
         self._has_parameter_grads = False  # Whether the current backward pass has reached a parameter.
         self._pass_through = PassThroughGuard(_find_owner, self._on_pass_through)
         self._previous_states: dict[str, ParameterState] = {}  # Optimizer state from before `_rebuild`, by name.
@@ -209,6 +210,10 @@ class layerwise:
             self._micro_batch = 0
             self._prepare_micro_batch()
 
+        self._has_seen_forward = True
+        self._pick_up_model_changes()
+
+    def _pick_up_model_changes(self) -> None:
         if mismatch := self._bindings.find_mismatch():
             self._rebuild(mismatch)
         self._bindings.rebind()
@@ -259,6 +264,10 @@ class layerwise:
             return
         if not self._has_parameter_grads:  # For example, torch.autograd.grad with respect to an input.
             return
+
+        if not self._has_seen_forward:
+            self._pick_up_model_changes()
+        self._has_seen_forward = False
 
         self._micro_batch = (self._micro_batch + 1) % self._micro_batches
         if self._micro_batch == 0:

@@ -6,9 +6,11 @@ import pickle
 
 import pytest
 import torch
+from torch import nn
 
 import minilayup as lu
-from tests.runtime.loops.common import assert_same_weights, make_batches, make_mlp, train
+from minilayup.runtime.loops.forward_hooks import ForwardHooks
+from tests.runtime.loops.common import OPTIMIZERS, assert_same_weights, make_batches, make_mlp, train
 
 
 def save_and_load(model):
@@ -58,14 +60,72 @@ def test_swa_averaged_model_tracks_the_weights():
     torch.testing.assert_close(averaged.module[0].weight.detach(), torch.stack(history).mean(0))
 
 
+def wrap_blocks(model, **options):
+    for index, block in enumerate(model):
+        model[index] = torch.compile(block, **options)
+    return model
+
+
+def compile_blocks_in_place(model, **options):
+    for block in model:
+        block.compile(**options)
+    return model
+
+
+def compile_in_place(model, **options):
+    model.compile(**options)
+    return model
+
+
+def compile_function(model, **options):
+    return torch.compile(lambda x: model(x), **options)
+
+
+class Stack(nn.ModuleList):
+    """``nn.Sequential`` as user code. `Module.compile` skips PyTorch's own modules."""
+
+    def forward(self, x):
+        for module in self:
+            x = module(x)
+        return x
+
+
 @pytest.mark.slow
-def test_compiled_model_matches_the_eager_model():
+@pytest.mark.filterwarnings("ignore:Applying torch.compile to the whole model")
+@pytest.mark.parametrize(
+    "compile_model", [wrap_blocks, compile_blocks_in_place, torch.compile, compile_in_place, compile_function]
+)
+def test_compiled_model_matches_torch_optim(compile_model, backend="aot_eager"):
+    torch.compiler.reset()
     torch.manual_seed(0)
-    model = make_mlp()
+    model = Stack(Stack([nn.Linear(12, 12), nn.Tanh()]) for _ in range(3))
+    model[0].requires_grad_(False)
     reference = copy.deepcopy(model)
-    with lu.layerwise(model) as context:
-        train(torch.compile(model, backend="eager"), make_batches(3))
-        assert context.steps == 3
-    with lu.layerwise(reference):
-        train(reference, make_batches(3))
-    assert_same_weights(model, reference, atol=1e-6)
+    rule, make_optimizer = OPTIMIZERS["momentum"]
+
+    def unfreeze_halfway(model):
+        yield from make_batches(2)
+        model.requires_grad_(True)
+        yield from make_batches(2)
+
+    compiled = compile_model(model, backend=backend, fullgraph=True)
+    with lu.layerwise(model, rule) as context:
+        train(compiled, unfreeze_halfway(model))
+    train(reference, unfreeze_halfway(reference), optimizer=make_optimizer(reference.parameters()))
+
+    assert context.steps == 4
+    torch.testing.assert_close(list(model.parameters()), list(reference.parameters()), rtol=0, atol=1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("compile_model", [torch.compile, compile_in_place])
+def test_hooks_run_once_around_a_compiled_model(compile_model):
+    torch.compiler.reset()
+    model = Stack([nn.Linear(2, 2)])
+    compiled = compile_model(model, backend="eager")
+    calls = []
+    hooks = ForwardHooks(model, lambda: calls.append("before"), lambda inputs, outputs: calls.append("after"))
+    compiled(torch.ones(2))
+    hooks.remove()
+    compiled(torch.ones(2))
+    assert calls == ["before", "after"]
