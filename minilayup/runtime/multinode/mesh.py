@@ -176,6 +176,7 @@ class Mesh:
             if not self.wait(partial(is_decided_or_replaced, leader), get_timeout()):
                 raise WorkerLost(f"Rank {leader} did not complete a collective within {limit:g} s. Check its output.")
         if sequence in self._decisions:  # Valid even if the leader has left since.
+            del self._reports[sequence]
             return self._decisions.pop(sequence)
 
         # This rank is the leader.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import io
 from typing import Any
 
@@ -19,6 +20,21 @@ def pack(value: Any) -> bytes:
 def unpack(packed: bytes) -> Any:
     """Deserialize the output of `pack` to the CPU without executing any code in it."""
     return torch.load(io.BytesIO(packed), weights_only=True, map_location="cpu")
+
+
+def hash_tensors(tensors: list[Tensor]) -> list[str]:
+    """Return a digest of each tensor's values, so that ranks can compare weights without sending them."""
+    digests = []
+    for tensor in tensors:
+        # Hash a temporary copy, because numpy() would permanently duplicate a copy-on-write tensor.
+        values = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor.detach().to_dense())
+        digests.append(hashlib.sha256(values.view(-1).view(torch.uint8).numpy().data).hexdigest())
+    return digests
+
+
+def find_differences(digests_by_rank: list[list[str]]) -> list[int]:
+    """Return the indices of the tensors that differ between ranks, given each rank's result of `hash_tensors`."""
+    return [index for index, digests in enumerate(zip(*digests_by_rank, strict=True)) if len(set(digests)) > 1]
 
 
 def list_weights(model: nn.Module) -> list[Tensor]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from inspect import signature
 from typing import Any
 
@@ -13,7 +12,7 @@ from ...methods import METHODS, Method
 from ...plan import Plan
 from ..checkpoint.config import serialize
 from .mesh import Mesh
-from .serialization import pack, unpack
+from .serialization import find_differences, hash_tensors, pack, unpack
 
 
 def check_method(method: Method, world_size: int) -> None:
@@ -75,7 +74,6 @@ def synchronize_ranks(mesh: Mesh, settings: dict[str, str], weights: list[Tensor
         ArgumentError: If a setting, or the shape or dtype of a weight, differs between ranks.
     """
     settings = {**settings, "model": repr([(tuple(weight.shape), weight.dtype) for weight in weights])}
-    digest = hashlib.sha256(pack([weight.cpu() for weight in weights])).hexdigest()
 
     def compare(payloads: dict[int, bytes]) -> bytes:
         reports = {rank: unpack(payload) for rank, payload in sorted(payloads.items())}
@@ -83,11 +81,11 @@ def synchronize_ranks(mesh: Mesh, settings: dict[str, str], weights: list[Tensor
             for rank, report in reports.items():
                 if report["settings"][name] != value:
                     return pack({"error": f"Rank {rank} was started with a different {name} than rank {mesh.rank}."})
-        weights_match = all(report["digest"] == digest for report in reports.values())
-        return pack({"weights": [] if weights_match else weights})
+        different = find_differences([report["digests"] for report in reports.values()])
+        return pack({"weights": {index: weights[index] for index in different}})
 
-    decision = unpack(mesh.decide(pack({"settings": settings, "digest": digest}), compare, timeout))
+    decision = unpack(mesh.decide(pack({"settings": settings, "digests": hash_tensors(weights)}), compare, timeout))
     if "error" in decision:
         raise ArgumentError(f"{decision['error']} Start all ranks with the same command.")
-    for weight, leader_weight in zip(weights, decision["weights"]):
-        weight.copy_(leader_weight)
+    for index, leader_weight in decision["weights"].items():
+        weights[index].copy_(leader_weight)
