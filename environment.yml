@@ -19,6 +19,7 @@ dependencies:
   - networkx >=3.2
   - scipy >=1.13
   - pyzmq >=25
+  - cloudpickle >=3.1
   - markdown-it-py >=3
   - pygments >=2.17
   - jupyterlab >=4

@@ -3,6 +3,9 @@
 PyTorch uses one file descriptor per shared storage, and Python can pass only about 250 to a new process. A deep model,
 or a Dataset that holds a list of tensors, can need more. The largest storages are therefore shared individually, and
 the rest are packed into one buffer.
+
+Sharing a storage individually moves it into shared memory. A model's weights are always packed instead, which only
+reads them, because they may be copy-on-write. Weights that are already in shared memory are not copied.
 """
 
 from __future__ import annotations
@@ -10,17 +13,18 @@ from __future__ import annotations
 import io
 import math
 import pickle
-from collections import OrderedDict
 from collections.abc import Callable
+from functools import cache
 from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.utils.parametrize import _inject_new_class, _inject_property, is_parametrized
 from torch.storage import TypedStorage, UntypedStorage
+from torch.utils.hooks import RemovableHandle
 
 from ...memory import ALIGNMENT
+from .code_pickler import CodePickler
 
 MAX_SEPARATE_STORAGES = 100  # these are shared individually, without a copy into the packed buffer
 
@@ -30,33 +34,39 @@ class SharedPayload:
 
     Args:
         obj: The object to send. If it cannot be pickled, pickle's exception propagates.
+        move_weights: Whether to treat the parameters and buffers of modules like other tensors, so that the sender
+            shares them with the receivers, as in ``torch.multiprocessing``.
     """
 
-    def __init__(self, obj: Any) -> None:
+    def __init__(self, obj: Any, move_weights: bool = False) -> None:
         file = io.BytesIO()
         pickler = PayloadPickler(file)
         pickler.dump(obj)
         self._pickled = file.getvalue()
         self._gpu_tensors = pickler.gpu_tensors
+        self._next_hook_id = RemovableHandle.next_id
 
         storages = pickler.storages
-        largest_first = sorted(storages, key=lambda key: storages[key].nbytes(), reverse=True)
-        self._separate = {key: storages[key] for key in largest_first[:MAX_SEPARATE_STORAGES]}
+        shareable = [key for key in storages if move_weights or key not in pickler.weights or storages[key].is_shared()]
+        shareable.sort(key=lambda key: storages[key].nbytes(), reverse=True)
+        self._separate = {key: storages[key] for key in shareable[:MAX_SEPARATE_STORAGES]}
 
         self._spans: dict[int, slice] = {}
         offset = 0
-        for key in largest_first[MAX_SEPARATE_STORAGES:]:
+        for key in storages.keys() - self._separate.keys():
             size = storages[key].nbytes()
             self._spans[key] = slice(offset, offset + size)
             offset += math.ceil(size / ALIGNMENT) * ALIGNMENT
 
-        self._packed = torch.zeros(offset, dtype=torch.uint8).share_memory_()
+        self._packed = _as_bytes(UntypedStorage._new_shared(max(offset, 1)))
         for key, span in self._spans.items():
-            self._packed[span] = torch.empty(0, dtype=torch.uint8).set_(storages[key])
+            self._packed[span] = _as_bytes(storages[key])
 
     def open(self) -> Any:
         """Unpickle the object. Its tensors share memory across all processes that open the payload."""
-        return PayloadUnpickler(io.BytesIO(self._pickled), self._look_up).load()
+        # Modules store their hooks by ID, so a hook that this process registers could replace one of the sender's.
+        RemovableHandle.next_id = max(RemovableHandle.next_id, self._next_hook_id)
+        return PayloadUnpickler(io.BytesIO(self._pickled), cache(self._look_up)).load()
 
     def _look_up(self, key: int) -> Any:
         if key in self._gpu_tensors:
@@ -69,6 +79,10 @@ class SharedPayload:
         return torch.frombuffer(buffer, dtype=torch.uint8).untyped_storage()
 
 
+def _as_bytes(storage: UntypedStorage) -> Tensor:
+    return torch.empty(0, dtype=torch.uint8).set_(storage)
+
+
 def pickle_without_tensors(obj: Any) -> bytes:
     """Pickle an object as `SharedPayload` does, but discard the tensor data. Pickle's exceptions propagate."""
     file = io.BytesIO()
@@ -76,32 +90,31 @@ def pickle_without_tensors(obj: Any) -> bytes:
     return file.getvalue()
 
 
-class PayloadPickler(ForkingPickler):
+class PayloadPickler(CodePickler):
     """A pickler that collects CPU storages and GPU tensors instead of serializing them.
 
     Attributes:
         storages: The collected CPU storages, by the key that replaces them in the pickle.
+        weights: The keys of the storages that hold parameters or buffers of modules.
         gpu_tensors: The collected GPU tensors, by the key that replaces them in the pickle.
     """
 
     def __init__(self, file: io.BytesIO) -> None:
-        super().__init__(file, pickle.HIGHEST_PROTOCOL)
         # Without torch.multiprocessing's reducers, tensors are pickled through their storages, as in torch.save.
-        self.dispatch_table = {
-            cls: reducer for cls, reducer in self.dispatch_table.items() if cls not in (Tensor, nn.Parameter)
-        }
+        reducers = {**ForkingPickler(file).dispatch_table, **CodePickler.dispatch_table}
+        self.dispatch_table = {cls: reducer for cls, reducer in reducers.items() if cls not in (Tensor, nn.Parameter)}
+        super().__init__(file)  # reads the dispatch table
         self.storages: dict[int, UntypedStorage] = {}
+        self.weights: set[int] = set()
         self.gpu_tensors: dict[int, Tensor] = {}
 
     def reducer_override(self, obj: Any) -> Any:
-        """Pickle parametrized modules (``weight_norm``, ``spectral_norm``), whose generated classes refuse pickling."""
-        if isinstance(obj, nn.Module) and is_parametrized(obj):
-            original_class = type(obj).__bases__[0]
-            names = list(obj.parametrizations)  # type: ignore[arg-type]
-            # The load hooks are local functions, which cannot be pickled. Workers never load a state dict.
-            state = {**obj.__dict__, "_load_state_dict_pre_hooks": OrderedDict()}
-            return _rebuild_parametrized, (original_class, names), state
-        return NotImplemented
+        """Record the storages of a module's weights, then proceed as `CodePickler` does."""
+        if isinstance(obj, nn.Module):
+            for tensor in (*obj._parameters.values(), *obj._buffers.values()):
+                if tensor is not None and tensor.layout == torch.strided and not nn.parameter.is_lazy(tensor):
+                    self.weights.add(tensor.untyped_storage()._cdata)
+        return super().reducer_override(obj)
 
     def persistent_id(self, obj: Any) -> tuple[int, torch.dtype | None] | None:
         """Set tensor data aside and return the ID that replaces it in the pickle.
@@ -111,22 +124,13 @@ class PayloadPickler(ForkingPickler):
             The key indexes ``self.storages`` or ``self.gpu_tensors``.
         """
         if isinstance(obj, Tensor) and obj.device.type not in ("cpu", "meta"):
-            self.gpu_tensors[id(obj)] = obj
+            self.gpu_tensors[id(obj)] = obj if obj.is_leaf else obj.detach()  # a hook may have stored an activation
             return id(obj), None
         if isinstance(obj, TypedStorage):
             storage = obj._untyped_storage
             self.storages[storage._cdata] = storage
             return storage._cdata, obj.dtype
         return None
-
-
-def _rebuild_parametrized(cls: type[nn.Module], names: list[str]) -> nn.Module:
-    """Create an uninitialized module of class ``cls`` with a property for each parametrized tensor in ``names``."""
-    module = cls.__new__(cls)
-    _inject_new_class(module)
-    for name in names:
-        _inject_property(module, name)
-    return module
 
 
 class PayloadUnpickler(pickle.Unpickler):

@@ -1,23 +1,29 @@
-"""Prerequisites for starting worker processes: a supported platform, importable code and enough shared memory."""
+"""Prerequisites for starting worker processes: a supported platform, picklable code and enough shared memory."""
 
 from __future__ import annotations
 
+import io
 import os
 import sys
 import types
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.multiprocessing as mp
 
 from ...errors import ArgumentError
 from ...plan import Plan
-from .shared_payload import pickle_without_tensors
+from .code_pickler import is_script_importable
+from .shared_payload import PayloadPickler
 
 IMPORT_HINT = "Move it to a separate file and import it from there (in a notebook, use %%writefile my_task.py)."
+UNPICKLABLE_HINT = (
+    "Create that object on first use, or make it a global variable of a separate file that also defines the code that "
+    "uses it (in a notebook, use %%writefile my_task.py)."
+)
 MAIN_GUARD_HINT = (
     "Each worker imports your script to find the classes and functions defined in it. If the script starts training "
     'on import, guard that code with: if __name__ == "__main__":'
@@ -49,11 +55,15 @@ def get_context(start: str) -> Any:
 def check_sendable(plan: Plan) -> bool:
     """Check that worker processes can unpickle every user-supplied part of a training `Plan`.
 
+    Workers import the running script if the plan uses only its top-level functions and classes. If the plan also uses
+    a lambda or a local definition of the script, or code from a notebook, workers get a copy of all that code instead.
+    Mixing the two would give them two sets of the script's global variables.
+
     Returns:
-        Whether any part is defined in the running script, which workers must then import.
+        Whether workers must import the running script. If not, pickle the plan under `hide_main_module`.
 
     Raises:
-        ArgumentError: If a part cannot be pickled or is defined in a notebook.
+        ArgumentError: If a part cannot be pickled.
     """
     parts = {
         "the model": plan.model,
@@ -61,39 +71,66 @@ def check_sendable(plan: Plan) -> bool:
         "the method": plan.method,
         "the optimizer": plan.rule,
         "the schedule": plan.schedule,
+        "the augmentation": plan.task.augment,
     }
     if plan.task.train.is_dataset:
         parts["the dataset"] = plan.task.train
-    defined_in_main = [check_importable(name, part) for name, part in parts.items()]
-    return any(defined_in_main)
+
+    pickles = [_try_pickling(name, part) for name, part in parts.items()]
+    if not any("__main__" in pickled.copied_from for pickled in pickles) and is_script_importable():
+        return any(pickled.uses_main for pickled in pickles)
+
+    with hide_main_module(True):
+        for (name, part), pickled in zip(parts.items(), pickles):
+            if pickled.uses_main:
+                _try_pickling(name, part)
+    return False
 
 
 def check_importable(name: str, part: Any) -> bool:
-    """Check that another process can unpickle an object.
+    """Check that another process can import the functions and classes that an object refers to.
 
     Args:
-        name: The object's description in error messages, such as "the model".
+        name: The object's description in error messages, such as "the function".
         part: The object.
 
     Returns:
         Whether the object refers to the running script, which the other process must then import.
 
     Raises:
-        ArgumentError: If the object cannot be pickled or is defined in a notebook.
+        ArgumentError: If the object cannot be pickled, or is defined in a notebook or inside a function.
     """
     subject = name.capitalize()
-    try:
-        pickled = pickle_without_tensors(part)
-    except Exception as error:
-        raise ArgumentError(f"{subject} cannot be sent to another process ({error}). {IMPORT_HINT}") from None
-
-    if b"__main__" not in pickled:
-        return False
-    if not hasattr(sys.modules["__main__"], "__file__"):
+    pickled = _try_pickling(name, part)
+    if pickled.uses_main and not is_script_importable():
         raise ArgumentError(
             f"{subject} is defined in the notebook, so worker processes cannot import it. {IMPORT_HINT}"
         )
-    return True
+    if pickled.copied_from & {"__main__", getattr(part, "__module__", None)}:
+        raise ArgumentError(
+            f"{subject} is a lambda or a local definition, so worker processes cannot import it. {IMPORT_HINT}"
+        )
+    return pickled.uses_main
+
+
+class _Pickled(NamedTuple):
+    """Whether a pickle mentions ``__main__``, and the names of the modules from which it contains copied code."""
+
+    uses_main: bool
+    copied_from: set[str]
+
+
+def _try_pickling(name: str, part: Any) -> _Pickled:
+    """Pickle an object without its tensor data, or raise an `ArgumentError` that calls it ``name``."""
+    file = io.BytesIO()
+    pickler = PayloadPickler(file)
+    try:
+        pickler.dump(part)
+    except Exception as error:
+        raise ArgumentError(
+            f"{name.capitalize()} cannot be sent to another process ({error}). {UNPICKLABLE_HINT}"
+        ) from None
+    return _Pickled(b"__main__" in file.getvalue(), pickler.copied_from)
 
 
 @contextmanager

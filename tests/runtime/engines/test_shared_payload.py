@@ -5,8 +5,13 @@ from multiprocessing.reduction import ForkingPickler
 
 import torch
 from torch import nn
+from torch.utils.hooks import RemovableHandle
 
 from minilayup.runtime.engines.shared_payload import SharedPayload
+
+
+def send(obj, **options):
+    return pickle.loads(ForkingPickler.dumps(SharedPayload(obj, **options))).open()
 
 
 def test_payload_preserves_values_dtypes_and_aliasing():
@@ -22,7 +27,7 @@ def test_payload_preserves_values_dtypes_and_aliasing():
         "flag": torch.tensor(True),
     }
 
-    received = pickle.loads(ForkingPickler.dumps(SharedPayload(sent))).open()
+    received = send(sent)
 
     assert received["flag"]
     assert received["bytes"] == b"x"
@@ -40,3 +45,43 @@ def test_payload_preserves_values_dtypes_and_aliasing():
     assert torch.equal(transposed, full.t())
     assert transposed.stride() == base.t().stride()
     assert torch.equal(sliced, full[1:3])
+
+
+def test_data_moves_to_shared_memory_but_weights_stay_copy_on_write():
+    original = torch.randn(4)
+    model = nn.BatchNorm1d(4)
+    model.weight.data = torch._lazy_clone(original)
+    data = torch.randn(8, 4)
+
+    received, _ = send((model, data))
+
+    assert data.is_shared()
+    assert torch._C._is_cow_tensor(model.weight)
+    assert not any(tensor.is_shared() for tensor in model.state_dict().values())
+    assert torch.equal(received.weight, original)
+
+
+def test_weights_in_shared_memory_are_not_copied():
+    block = torch.zeros(100).share_memory_()
+    model = nn.Linear(4, 4)
+    model.bias.data = block[16:20]
+    received = send(model)
+    block += 1
+    assert received.bias.tolist() == [1] * 4
+
+
+def test_moved_weights_are_shared_with_the_sender():
+    model = nn.Linear(4, 4)
+    send(model, move_weights=True).bias.data.fill_(1)
+    assert model.bias.tolist() == [1] * 4
+
+
+def test_hooks_of_the_receiver_do_not_replace_those_of_the_sender(monkeypatch):
+    model = nn.Identity()
+    handle = model.register_forward_hook(lambda module, inputs, output: output + 1)
+    payload = SharedPayload(model)
+
+    monkeypatch.setattr(RemovableHandle, "next_id", handle.id)  # a new process counts from the start
+    received = payload.open()
+    received.register_forward_hook(lambda module, inputs, output: output * 2)
+    assert received(1) == 4

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import threading
 from types import ModuleType
 
 import fault_task
@@ -29,6 +30,28 @@ if __name__ == "__main__":
     data = (torch.randn(64, 5), torch.randint(3, (64,)))
     task = lu.Task(lambda: Net(5, 3), data, data, lu.tasks.classification_loss)
     print(lu.train(task, lu.LayUp(2), samples=64, batch_size=8, engine="processes", progress=False).samples)
+"""
+
+FEATURE_HOOK_SCRIPT = """
+import torch
+import minilayup as lu
+
+features = {}
+
+class Net(torch.nn.Linear):
+    def __init__(self):
+        super().__init__(5, 3)
+        self.register_forward_hook(lambda module, inputs, output: features.update(output=output))
+
+def loss(module, batch):
+    module(batch[0])
+    return features["output"].square().mean()
+
+data = (torch.randn(64, 5), torch.randint(3, (64,)))
+task = lu.Task(Net, data, data, loss)
+options = dict(samples=64, batch_size=8, progress=False)
+results = [lu.train(task, lu.SGD(), engine=engine, **options) for engine in ("virtual", "processes")]
+print(torch.equal(*(result.model.weight for result in results)))
 """
 
 
@@ -61,17 +84,28 @@ def test_model_defined_in_an_unguarded_script_suggests_a_main_guard(tmp_path):
     assert 'if __name__ == "__main__":' in last_line
 
 
-def test_model_defined_in_a_notebook_is_rejected(monkeypatch):
+@pytest.mark.slow
+def test_lambda_and_top_level_function_share_the_globals_of_a_script(tmp_path):
+    assert run_script(FEATURE_HOOK_SCRIPT, tmp_path) == "True"
+
+
+def test_model_and_loss_defined_in_a_notebook_train(monkeypatch, capsys):
     notebook = ModuleType("__main__")  # like a kernel's main module, it has no __file__
     monkeypatch.setitem(sys.modules, "__main__", notebook)
-    with pytest.raises(ArgumentError, match=r"model is defined in the notebook.*%%writefile"):
-        exec(CUSTOM_MODEL_SCRIPT, vars(notebook))
+    exec(FEATURE_HOOK_SCRIPT, vars(notebook))
+    assert capsys.readouterr().out == "True\n"
 
 
 def test_unpicklable_loss_is_rejected():
+    lock = threading.Lock()
+
+    def loss(module, batch):
+        with lock:
+            return module(batch[0]).square().mean()
+
     task = fault_task.task()
-    task.loss = lambda module, batch: module(batch[0]).square().mean()
-    with pytest.raises(ArgumentError, match=r"loss cannot be sent.*separate file"):
+    task.loss = loss
+    with pytest.raises(ArgumentError, match=r"loss cannot be sent.*lock.*separate file"):
         train_in_processes(task)
 
 

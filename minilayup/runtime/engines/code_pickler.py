@@ -1,0 +1,143 @@
+"""Pickling of the code inside a model or a loss: local functions, tensor hooks and compiled modules."""
+
+from __future__ import annotations
+
+import inspect
+import io
+import os
+import pickle
+import sys
+from dataclasses import dataclass
+from types import CellType, FunctionType, ModuleType
+from typing import Any
+
+import cloudpickle
+from torch import nn
+from torch.nn.utils.parametrize import _inject_new_class, _inject_property, is_parametrized
+
+
+class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """A pickler that refers to importable functions and classes by name, and copies the others with cloudpickle.
+
+    Unlike in cloudpickle, the running script counts as importable, and functions that share a variable still share it
+    after unpickling. For example, a forward hook may store features that the loss reads.
+
+    Attributes:
+        copied_from: Names of the modules that define the functions and classes that were copied.
+    """
+
+    def __init__(self, file: io.BytesIO) -> None:
+        super().__init__(file, pickle.HIGHEST_PROTOCOL)
+        self.copied_from: set[str] = set()
+        self._cells: dict[int, CellType] = {}  # by the id of the original closure cell
+
+    def reducer_override(self, obj: Any) -> Any:
+        """Return how to rebuild an object, as ``__reduce__`` does, or NotImplemented to pickle it normally."""
+        if isinstance(obj, (FunctionType, type)):
+            return self._reduce_code(obj)
+        if isinstance(obj, nn.Module):
+            return _reduce_module(obj)
+        if isinstance(obj, nn.Parameter):
+            return _reduce_parameter(obj)
+        return NotImplemented
+
+    def _reduce_code(self, code: FunctionType | type) -> Any:
+        if _is_importable_from_script(code):
+            return NotImplemented
+        reduction = super().reducer_override(code)
+        if reduction is NotImplemented:
+            return reduction
+
+        self.copied_from.add(code.__module__)
+        if isinstance(code, type):
+            return reduction
+        if _is_compiled(code):
+            compiler = inspect.getclosurevars(code).nonlocals["self"]
+            return compiler, (vars(code)["_torchdynamo_orig_callable"],)
+        return self._share_variables(code, reduction)
+
+    def _share_variables(self, function: FunctionType, reduction: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Amend cloudpickle's reduction of a function, which gives it private copies of its variables."""
+        make, (bytecode, namespace, name, defaults, closure), (attributes, slots), *rest = reduction
+        if function.__closure__:
+            closure = tuple(self._cells.setdefault(id(cell), CellType()) for cell in function.__closure__)
+
+        module = sys.modules.get(function.__globals__.get("__name__", ""))
+        if module is not None and module.__name__ != "__main__" and vars(module) is function.__globals__:
+            namespace = _GlobalsOf(module)
+            slots = {**slots, "__globals__": {}}
+        return make, (bytecode, namespace, name, defaults, closure), (attributes, slots), *rest
+
+
+@dataclass(frozen=True)
+class _GlobalsOf:
+    """A placeholder that is unpickled as the global namespace of a Python module."""
+
+    module: ModuleType
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return vars, (self.module,)
+
+
+def is_script_importable() -> bool:
+    """Return whether another process can import ``__main__``. In a notebook, it cannot."""
+    return os.path.isfile(getattr(sys.modules["__main__"], "__file__", ""))
+
+
+def _is_importable_from_script(code: FunctionType | type) -> bool:
+    if code.__module__ != "__main__" or not is_script_importable():
+        return False
+    found: Any = sys.modules["__main__"]
+    for name in code.__qualname__.split("."):
+        found = getattr(found, name, None)
+    return found is code
+
+
+def _is_compiled(function: FunctionType) -> bool:
+    """Return whether `torch.compile` returned this function."""
+    # functools.wraps copies the attribute to other functions, which have other ids.
+    return vars(function).get("_torchdynamo_wrapper_id") == id(function) and "self" in function.__code__.co_freevars
+
+
+def _reduce_parameter(parameter: nn.Parameter) -> Any:
+    """Pickle a parameter together with its hooks, which PyTorch drops."""
+    gradient_hooks = list((parameter._backward_hooks or {}).values())
+    post_accumulate_hooks = list((parameter._post_accumulate_grad_hooks or {}).values())
+    if not gradient_hooks and not post_accumulate_hooks:
+        return NotImplemented
+    # As state, the hooks are unpickled after the parameter, so they may refer to it.
+    hooks = (gradient_hooks, post_accumulate_hooks)
+    return *parameter.__reduce_ex__(pickle.HIGHEST_PROTOCOL), hooks, None, None, _register_hooks
+
+
+def _register_hooks(parameter: nn.Parameter, hooks: tuple[list[Any], list[Any]]) -> None:
+    gradient_hooks, post_accumulate_hooks = hooks
+    requires_grad = parameter.requires_grad
+    parameter.requires_grad_(True)  # It may have been frozen after its hooks were registered.
+    for hook in gradient_hooks:
+        parameter.register_hook(hook)
+    for hook in post_accumulate_hooks:
+        parameter.register_post_accumulate_grad_hook(hook)
+    parameter.requires_grad_(requires_grad)
+
+
+def _reduce_module(module: nn.Module) -> Any:
+    """Pickle what PyTorch refuses or drops: parametrizations such as ``weight_norm``, and ``module.compile()``."""
+    # The wrapper that torch.compile returns forwards attributes, so it would pass for parametrized.
+    if "parametrizations" in module._modules and is_parametrized(module):
+        original_class = type(module).__bases__[0]
+        names = list(module.parametrizations)  # type: ignore[arg-type]
+        return _rebuild_parametrized, (original_class, names), vars(module)
+    if module._compiled_call_impl is not None:
+        state = {**module.__getstate__(), "_compiled_call_impl": module._compiled_call_impl}
+        return object.__new__, (type(module),), state
+    return NotImplemented
+
+
+def _rebuild_parametrized(cls: type[nn.Module], names: list[str]) -> nn.Module:
+    """Create an uninitialized module of class ``cls`` with a property for each parametrized tensor in ``names``."""
+    module = cls.__new__(cls)
+    _inject_new_class(module)
+    for name in names:
+        _inject_property(module, name)
+    return module
