@@ -51,7 +51,9 @@ class Budget:
 
     Attributes:
         segment_end: Sample count at which training pauses for the next checkpoint, or None. A segment is the part of a
-            run between two checkpoints.
+            run between two checkpoints. A round that has begun is completed first.
+        pause_every: Training pauses for a checkpoint only at multiples of this number of batches. A method raises it if
+            its communication spans several rounds.
     """
 
     def __init__(
@@ -76,6 +78,7 @@ class Budget:
         self.target = target
         self.batch_size = batch_size
         self.segment_end: int | None = None
+        self.pause_every = 1
 
         memory = Memory() if memory is None else memory
         self._taken = memory.integers(1)
@@ -105,7 +108,12 @@ class Budget:
 
     def is_spent(self, clock: Clock) -> bool:
         """Return whether no batch is left before the next checkpoint or the end of the run."""
-        if self.closed or self._taken[0] * self.batch_size >= self.limit:
+        taken = self._taken[0]
+        if self.samples is not None and taken * self.batch_size >= self.samples:
+            return True
+        if self.closed and self.target is not None:  # Further batches would add to the time to the target.
+            return True
+        if taken % self.pause_every == 0 and (self.closed or taken * self.batch_size >= self.limit):
             return True
         return self.seconds is not None and clock.now() >= self.seconds
 
@@ -123,10 +131,13 @@ class Budget:
         return min(math.inf if limit is None else limit for limit in (self.samples, self.segment_end))
 
     def steps_left(self, first: int, workers: int) -> float:
-        """Return how many batches each worker can take, from batch ``first`` on, before the sample limit."""
-        if self.limit == math.inf:
+        """Return how many batches each worker can take, from batch ``first`` on, before the end of the run.
+
+        Checkpoints do not count, because shortening a round would change the algorithm.
+        """
+        if self.samples is None:
             return math.inf
-        return math.ceil((self.limit / self.batch_size - first) / workers)
+        return math.ceil((self.samples / self.batch_size - first) / workers)
 
     @property
     def taken(self) -> int:

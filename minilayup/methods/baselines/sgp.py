@@ -50,6 +50,8 @@ class SGP(Method):
         n = self.workers
         replicas = [run.replica(i) for i in range(n)]
         hops = [2**k for k in range((n - 1).bit_length())]
+        if self.late:
+            run.budget.pause_every = n * self.late  # A checkpoint between two sends would merge a message early.
 
         def write(view: View, layer: Layer, grads: Grads) -> None:
             run.write(view, layer, grads, scale=1 / run.mass(view.replica.worker, layer))

@@ -88,13 +88,15 @@ def test_resumed_virtual_run_matches_uninterrupted_run(name, tmp_path):
         seed=3,
     )
     task = make_task()
+    # The end of a run shortens its last round, whereas a checkpoint does not. 288 samples are whole rounds.
+    part = 288 if name in ("local-sgd", "slowmo", "diloco", "streaming-diloco", "co2", "overlap-sgp") else 160
     uninterrupted = lu.train(
-        task, METHODS[name], samples=480, save=tmp_path / "uninterrupted", save_every=160, **options
+        task, METHODS[name], samples=3 * part, save=tmp_path / "uninterrupted", save_every=part, **options
     )
-    lu.train(task, METHODS[name], samples=160, save=tmp_path / "part", **options)
-    resumed = lu.resume(tmp_path / "part", task=task, samples=320, progress=False)
+    lu.train(task, METHODS[name], samples=part, save=tmp_path / "part", **options)
+    resumed = lu.resume(tmp_path / "part", task=task, samples=2 * part, progress=False)
     resumed.save(tmp_path / "later")
-    assert_same_result(uninterrupted, lu.resume(tmp_path / "later", task=task, samples=480, progress=False))
+    assert_same_result(uninterrupted, lu.resume(tmp_path / "later", task=task, samples=3 * part, progress=False))
 
 
 @pytest.mark.parametrize("engine", ["threads", "processes"])
