@@ -5,11 +5,24 @@ from __future__ import annotations
 import difflib
 import inspect
 import math
+import warnings
 from collections.abc import Callable, Iterable, Mapping
 from functools import wraps
 from typing import Any, ParamSpec, TypeVar
 
-__all__ = ["ArgumentError", "DataError", "WorkerLost", "answering", "check_type", "choose", "number", "positive_int"]
+__all__ = [
+    "ArgumentError",
+    "DataError",
+    "Diverged",
+    "SetupError",
+    "WorkerLost",
+    "answering",
+    "check_type",
+    "choose",
+    "number",
+    "positive_int",
+    "warn",
+]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -27,8 +40,26 @@ class DataError(RuntimeError):
     """A dataset or file that is missing, corrupt or unreachable."""
 
 
+class Diverged(RuntimeError):
+    """The error raised when a loss or a weight becomes NaN or infinite."""
+
+
+class SetupError(ArgumentError):
+    """An invalid argument that only a training thread can detect. Engines raise it without a `ProgramError` wrapper."""
+
+
 class WorkerLost(RuntimeError):
     """A worker process or node that has exited or hung, and without which training cannot continue."""
+
+
+def warn(message: str, category: type[Warning] = UserWarning) -> None:
+    """Issue a warning that points to the user's call rather than to a line of minilayup."""
+    frame = inspect.currentframe()
+    level = 1
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("minilayup."):
+        frame = frame.f_back
+        level += 1
+    warnings.warn(message, category, stacklevel=level)
 
 
 def choose(what: str, given: object, allowed: Iterable[str], other: str = "") -> str:

@@ -18,6 +18,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
+from .copying import address
 from .errors import DataError
 
 ALIGNMENT = 64  # Bytes, as in PyTorch's allocator. Matrix products can round differently at other alignments.
@@ -30,6 +31,7 @@ class Memory:
         fresh: Whether the caller must write the initial values of its buffers. False if another process has done so.
         buffers: All allocated tensors and lists of scalars, in allocation order.
         lock: Lock for counters that several threads increment.
+        optional_from: Positions in ``buffers`` at which a checkpoint may end, see `begin_optional`.
     """
 
     fresh = True
@@ -37,6 +39,7 @@ class Memory:
     def __init__(self) -> None:
         self.buffers: list[Tensor | list[Any]] = []
         self.lock: AbstractContextManager[Any] = threading.Lock()
+        self.optional_from: list[int] = []
 
     def zeros(
         self, shape: Sequence[int], dtype: torch.dtype = torch.float32, device: str | torch.device = "cpu"
@@ -48,6 +51,24 @@ class Memory:
         buffer = self._tensor(tuple(shape), dtype, device)
         self.buffers.append(buffer)
         return buffer
+
+    def clone(self, tensor: Tensor) -> Tensor:
+        """Allocate a contiguous tensor whose initial values are those of ``tensor``."""
+        buffer = self.zeros(tensor.shape, tensor.dtype, tensor.device)
+        if self.fresh:
+            buffer.copy_(tensor.detach())
+        return buffer
+
+    def adopt(self, tensor: Tensor) -> Tensor:
+        """Record an existing tensor, without copying it if possible. Use the returned tensor from then on."""
+        if tensor.is_meta or not tensor.is_contiguous():
+            return self.clone(tensor)
+        self.buffers.append(tensor)
+        return tensor
+
+    def begin_optional(self) -> None:
+        """Let checkpoints of earlier releases lack all buffers allocated from now on, which keep their values."""
+        self.optional_from.append(len(self.buffers))
 
     def integers(self, count: int) -> list[int]:
         """Allocate ``count`` integers, set to 0. Each needs a single writing thread or the protection of ``lock``."""
@@ -84,10 +105,10 @@ class Memory:
         for buffer in self.buffers:
             if not isinstance(buffer, Tensor):
                 saved.append(list(buffer))
-            elif buffer.data_ptr() in known:
+            elif address(buffer) in known:
                 saved.append(None)
             else:
-                saved.append(buffer.detach().cpu().clone())
+                saved.append(buffer.detach().to("cpu", copy=True))
         return saved
 
     def load(self, saved: list[Any]) -> None:
@@ -97,7 +118,7 @@ class Memory:
             DataError: If the saved buffers differ in number, shape or dtype.
         """
         matches = [values is None or is_compatible(buffer, values) for buffer, values in zip(self.buffers, saved)]
-        if len(saved) != len(self.buffers) or not all(matches):
+        if len(saved) not in (len(self.buffers), *self.optional_from) or not all(matches):
             raise DataError(
                 "The checkpoint does not match this model, worker count or optimizer. "
                 "Resume with the settings that it was saved with."
@@ -141,6 +162,9 @@ class SharedMemory(Memory):
         self._blocks = blocks
         self._used = dict.fromkeys(blocks, 0)
         self.lock = FileLock(lock)
+
+    def adopt(self, tensor: Tensor) -> Tensor:
+        return self.clone(tensor)
 
     def _tensor(self, shape: tuple[int, ...], dtype: torch.dtype, device: torch.device) -> Tensor:
         size = prod(shape) * dtype.itemsize

@@ -12,6 +12,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from .copying import copy_model
 from .data.batches import tensors
 from .data.sampler import Stream, shards
 from .data.samples import Rows
@@ -25,7 +26,7 @@ class Task:
     Attributes:
         model: Function without arguments that returns a new `nn.Module`. A module is also accepted and is copied for
             each run. A model in evaluation mode, as ``from_pretrained`` returns it, is switched to training mode
-            entirely. In a model in training mode, submodules frozen with ``.eval()`` stay frozen.
+            entirely. In a model in training mode, submodules in evaluation mode stay in it.
         train: Training data: tensors, a list of samples or a map-style Dataset. It is wrapped in `Rows`.
         test: Test data, in any of the same forms.
         loss: Function ``(module, batch)`` that returns the mean loss of the batch as a scalar tensor.
@@ -164,7 +165,7 @@ def _copy_module(module: nn.Module, memo: dict[int, Any]) -> nn.Module:
         ArgumentError: If an attribute cannot be copied. The message names it.
     """
     try:
-        return copy.deepcopy(module, dict(memo))
+        return copy_model(module, memo=memo)
     except Exception as error:
         for name, submodule in module.named_modules():
             for attribute, value in vars(submodule).items():

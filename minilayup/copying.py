@@ -1,0 +1,138 @@
+"""Copies of models that keep gradient hooks and compiled blocks, and share the weights that nothing modifies.
+
+Sharing uses PyTorch's copy-on-write storage: two tensors read the same memory until one of them is written, which
+first gives that tensor a private copy. ``Tensor.data_ptr()`` counts as a write, so use `address` instead.
+"""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import threading
+from collections.abc import Callable
+from functools import partial
+from types import CellType, FunctionType, MethodType
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+_LAZY_CLONE_LOCK = threading.Lock()  # The first lazy clone modifies its source's storage object.
+
+
+def lazy_clone(tensor: Tensor) -> Tensor:
+    """Return a copy-on-write clone, or an ordinary one if the tensor's memory cannot be shared.
+
+    The first write to either tensor is not thread-safe, so never use this on weights that several threads update.
+    """
+    tensor = tensor.detach()
+    if tensor.layout != torch.strided or tensor.device.type == "mps":
+        return tensor.clone()
+    storage = tensor.untyped_storage()
+    # A storage is not resizable if NumPy or a memory-mapped file refers to its address.
+    if not storage.resizable() or storage.nbytes() != tensor.nbytes:
+        return tensor.clone()
+    try:
+        with _LAZY_CLONE_LOCK:
+            return torch._lazy_clone(tensor)
+    except RuntimeError:  # The allocator does not support copy-on-write, as for shared or pinned memory.
+        return tensor.clone()
+
+
+def address(tensor: Tensor) -> int:
+    """Return ``tensor.data_ptr()`` without making a private copy of copy-on-write memory."""
+    start: int = torch._C._data_address(tensor)  # type: ignore[attr-defined]
+    return start + int(tensor.storage_offset()) * tensor.element_size()
+
+
+def has_same_values(tensor: Tensor, original: Tensor) -> bool:
+    """Return whether a copy still equals its original. This reads no values if both share their memory."""
+    if tensor.device == original.device and address(tensor) == address(original):
+        return True
+    return torch.equal(tensor, original.to(tensor.device))
+
+
+def copy_model(
+    model: nn.Module,
+    weights: Callable[[Tensor], Tensor] = lambda parameter: parameter.detach().clone(),
+    memo: dict[int, Any] | None = None,
+) -> nn.Module:
+    """Copy a model like `copy.deepcopy`, but share its frozen parameters and keep its tensor hooks and compilation.
+
+    Args:
+        model: Model to copy.
+        weights: Function from a trainable parameter to the tensor that holds its values in the copy.
+        memo: Objects to use instead of copies, keyed by the ``id`` of the originals.
+    """
+    memo = dict(memo or {})
+    for parameter in model.parameters():
+        if id(parameter) in memo:
+            continue
+        if type(parameter) is nn.Parameter:
+            values = weights(parameter) if parameter.requires_grad else lazy_clone(parameter)
+            memo[id(parameter)] = nn.Parameter(values, parameter.requires_grad)
+        elif parameter.requires_grad:  # A subclass may have its own constructor.
+            copy.deepcopy(parameter, memo).data = weights(parameter)
+    result = copy.deepcopy(model, memo)
+
+    for parameter in model.parameters():
+        copied = memo[id(parameter)]
+        if parameter.requires_grad and copied is not parameter:
+            for hook in (parameter._backward_hooks or {}).values():
+                copied.register_hook(_rebind(hook, memo))
+            for hook in (parameter._post_accumulate_grad_hooks or {}).values():
+                copied.register_post_accumulate_grad_hook(_rebind(hook, memo))
+    for module in model.modules():
+        if module._compiled_call_impl is not None:
+            compiler = inspect.getclosurevars(module._compiled_call_impl).nonlocals.get("self", torch.compile)
+            memo[id(module)].forward = CompiledForward(memo[id(module)], compiler)
+    return result
+
+
+def _rebind(value: Any, memo: dict[int, Any]) -> Any:
+    """Return a hook that refers to the copied parameters and modules, as in ``lambda grad, p=p: grad + 0.01 * p``."""
+
+    def find_copy(item: Any) -> Any:
+        return memo.get(id(item), item) if isinstance(item, (Tensor, nn.Module)) else item
+
+    def rebind_cell(cell: CellType) -> CellType:
+        try:
+            copied = find_copy(cell.cell_contents)
+        except ValueError:  # The variable has no value yet.
+            return cell
+        return cell if copied is cell.cell_contents else CellType(copied)
+
+    if isinstance(value, MethodType):
+        return MethodType(value.__func__, find_copy(value.__self__))
+    if isinstance(value, partial):
+        keywords = {name: find_copy(item) for name, item in value.keywords.items()}
+        return partial(_rebind(value.func, memo), *map(find_copy, value.args), **keywords)
+    if isinstance(value, FunctionType) and (value.__closure__ or value.__defaults__):
+        defaults = tuple(map(find_copy, value.__defaults__ or ()))
+        closure = tuple(map(rebind_cell, value.__closure__ or ()))
+        function = FunctionType(value.__code__, value.__globals__, value.__name__, defaults, closure)
+        function.__kwdefaults__ = value.__kwdefaults__
+        return function
+    return find_copy(value)
+
+
+class CompiledForward:
+    """A module's compiled ``forward``. Unlike the result of `nn.Module.compile`, it survives copying and pickling."""
+
+    def __init__(self, module: nn.Module, compiler: Callable[[Any], Any]) -> None:
+        self._module = module
+        self._compiler = compiler
+        self._forward: Callable[..., Any] | None = None
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        if self._forward is None:
+            self._forward = self._compiler(MethodType(type(self._module).forward, self._module))
+        return self._forward(*args, **kwargs)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_forward": None}
+
+
+def is_compiled(module: nn.Module) -> bool:
+    """Return whether calling a module from `copy_model` enters code compiled by `torch.compile`."""
+    return "_orig_mod" in module._modules or isinstance(vars(module).get("forward"), CompiledForward)

@@ -1,0 +1,33 @@
+"""Properties of a model and its loss that decide how workers can share weights and threads."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Traits:
+    """What `minilayup.runtime.engines.probe` has observed on a trial batch.
+
+    Attributes:
+        unused: Names of the trainable parameters that the loss does not depend on.
+        sparse: Names of the parameters with sparse gradients.
+        constant: Names of the frozen parameters that the batch did not write to. Replicas share these.
+        rewinds_rng: Whether the backward pass draws random numbers, as activation checkpointing does with dropout. It
+            rewinds the global RNG for that, so no other thread may draw in the meantime.
+        shared_hooks: Descriptions of the forward hooks, if they pass values to the loss through an object that all
+            copies of the model share. Forward passes must not overlap then.
+        counters: Names of the plain numeric attributes that the forward pass changes. Checkpoints do not store them.
+    """
+
+    unused: tuple[str, ...] = ()
+    sparse: tuple[str, ...] = ()
+    constant: frozenset[str] = frozenset()
+    rewinds_rng: bool = False
+    shared_hooks: tuple[str, ...] = ()
+    counters: tuple[str, ...] = ()
+
+    @property
+    def is_thread_safe(self) -> bool:
+        """Whether the threads of one process can compute forward and backward passes at the same time."""
+        return not self.rewinds_rng and not self.shared_hooks
