@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import math
 import os
 import threading
 import time
@@ -19,6 +20,7 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from .threads import Clock, Deadlock, Program, Stop
 
@@ -28,8 +30,15 @@ DEADLOCK_MESSAGE = (
 )
 
 
+def make_pause_state() -> Tensor:
+    """Create the shared memory for `RealClock.share_pauses`."""
+    state = torch.tensor([math.inf, 0.0], dtype=torch.float64)
+    state.share_memory_()
+    return state
+
+
 class RealClock(Clock):
-    """A clock that runs threads concurrently, in wall-clock time.
+    """A clock that runs threads concurrently, in wall-clock time without the pauses.
 
     Attributes:
         rng_state: State of PyTorch's default generator, which all threads share. It is restored when `run` starts
@@ -42,6 +51,7 @@ class RealClock(Clock):
         self.lock = self._mutex
         self._shared_start: float | None = None
         self._offset = 0.0
+        self._excluded = [0.0]  # Total length of the completed pauses.
         self._start = time.perf_counter()
         self.rng_state: Any = None
         self._stopping = threading.Event()
@@ -54,17 +64,40 @@ class RealClock(Clock):
         self._start = start
 
     def now(self) -> float:
-        return time.perf_counter() - self._start + self._offset
+        while True:
+            excluded = self._excluded[0]
+            running = time.perf_counter() - self._start + self._offset - excluded
+            paused_at = self._paused_at[0]
+            if excluded == self._excluded[0]:  # Otherwise a pause has ended between these reads.
+                return running if running < paused_at else paused_at
+
+    def share_pauses(self, state: Tensor) -> None:
+        """Pause and resume together with the clocks of other processes, given one `make_pause_state` tensor for all."""
+        values: Any = state.numpy().data
+        self._paused_at = values[:1]
+        self._excluded = values[1:]
+        self._poll_seconds = 0.001  # Another process cannot notify a waiting thread.
+
+    def resume(self) -> None:
+        if self.is_paused:
+            self._excluded[0] = time.perf_counter() - self._start + self._offset - self._paused_at[0]
+        super().resume()
 
     def continue_at(self, seconds: float) -> None:
         self._offset = seconds
 
     def sleep(self, seconds: float) -> None:
-        if self._stopping.wait(seconds):
-            raise Stop
+        end = self.now() + seconds
+        while True:
+            if self._stopping.wait(seconds):
+                raise Stop
+            self.wait_while_paused()
+            seconds = end - self.now()  # Positive if the clock was paused in the meantime.
+            if seconds <= 0:
+                return
 
     def call_later(self, seconds: float, action: Callable[[], None]) -> None:
-        self._delivery.send(time.perf_counter() + seconds, action)
+        self._delivery.send(self.now() + seconds, action)
 
     def block(self, key: object) -> None:
         self.check()
@@ -117,7 +150,7 @@ class DeliveryThread:
         self._closing = False
 
     def send(self, at: float, action: Callable[[], None]) -> None:
-        """Schedule ``action`` to run when ``time.perf_counter()`` reaches ``at``."""
+        """Schedule ``action`` to run when the clock reaches ``at``."""
         with self._changed:
             heapq.heappush(self._messages, (at, next(self._order), action))
             if self._thread is None:
@@ -150,11 +183,11 @@ class DeliveryThread:
             while not self._clock.stopped:
                 if self._messages:
                     due, _, action = self._messages[0]
-                    remaining = due - time.perf_counter()
+                    remaining = due - self._clock.now()
                     if self._closing or remaining <= 0:
                         heapq.heappop(self._messages)
                         return action
-                    self._changed.wait(remaining)
+                    self._changed.wait(max(remaining, 0.001) if self._clock.is_paused else remaining)
                 elif self._closing:
                     break
                 else:

@@ -7,6 +7,7 @@ Every wait is also a cancellation point: it raises `Stop` once the run is stoppe
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 import time
@@ -22,6 +23,7 @@ from .queues import Barrier, Queue
 
 # PyTorch's default generators are global to the process. Hold this lock to seed them or to rely on their state.
 RNG_LOCK = threading.RLock()
+TICK_SECONDS = 0.1
 
 
 class Stop(BaseException):
@@ -101,6 +103,7 @@ class Clock:
         error: First exception in any thread, or None.
         ended: Time at which the last thread ended, in this clock's seconds.
         thread_local: Thread-local storage whose ``program`` is the calling thread's `Program`.
+        on_pause: Callback that `run` invokes on its calling thread after `pause`. It must lead to a call of `resume`.
     """
 
     unit = "s"
@@ -117,6 +120,12 @@ class Clock:
         self._alive = 0
         self._done = threading.Event()  # Set when all programs have ended.
         self._aborted = False
+
+        self.on_pause: Callable[[], None] = self.resume
+        self._paused_at = [math.inf]  # Clock time of the current pause. Processes replace the list by shared memory.
+        self._poll_seconds = TICK_SECONDS
+        self._resumed = threading.Condition()
+        self._attention = threading.Event()  # Wakes the caller of run() for a pause or the end.
 
     @property
     def program(self) -> Program:
@@ -167,6 +176,31 @@ class Clock:
         self._barriers.append(barrier)
         return barrier
 
+    @property
+    def is_paused(self) -> bool:
+        """Whether time stands still, between `pause` and `resume`."""
+        return self._paused_at[0] != math.inf
+
+    def pause(self) -> None:
+        """Stop time, and have `run` call ``on_pause``. Each thread halts at its next `wait_while_paused`."""
+        if not self.is_paused:
+            self._paused_at[0] = self.now()
+        self._attention.set()
+
+    def resume(self) -> None:
+        """Let time and the halted threads continue where they were paused."""
+        with self._resumed:
+            self._paused_at[0] = math.inf
+            self._resumed.notify_all()
+
+    def wait_while_paused(self) -> None:
+        """Block the calling thread until the clock is no longer paused."""
+        while self._paused_at[0] != math.inf:
+            self.check()
+            with self._resumed:
+                if self.is_paused:
+                    self._resumed.wait(self._poll_seconds)
+
     def stop(self) -> None:
         """Stop the run: every thread raises `Stop` at its next wait."""
         self.stopped = True
@@ -212,9 +246,8 @@ class Clock:
 
         try:
             self._start_programs(programs)
-            while not self._done.wait(0.1):
-                tick()
-        except BaseException:  # Ctrl-C, or an exception in tick().
+            self._supervise(tick)
+        except BaseException:  # Ctrl-C, or an exception in a callback.
             self.stop()
             raise
         finally:
@@ -222,6 +255,18 @@ class Clock:
             self._on_run_end()
         if self.error is not None:
             raise self.error
+
+    def _supervise(self, tick: Callable[[], None]) -> None:
+        """Call ``on_pause`` and ``tick`` when they are due, until all programs have ended."""
+        next_tick = time.monotonic() + TICK_SECONDS
+        while not self._done.is_set():
+            self._attention.wait(next_tick - time.monotonic())
+            self._attention.clear()
+            if self.is_paused and not self.stopped:
+                self.on_pause()
+            if time.monotonic() >= next_tick and not self._done.is_set():
+                tick()
+                next_tick = time.monotonic() + TICK_SECONDS
 
     def _start_programs(self, programs: list[Program]) -> None:
         """Schedule the training threads, which have started and are suspended."""
@@ -295,3 +340,4 @@ class Clock:
             self._on_program_end()
         if self._alive == 0:
             self._done.set()
+            self._attention.set()
