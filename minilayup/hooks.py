@@ -24,6 +24,8 @@ class Gradients:
         computed: Optional callback that receives a layer's index as soon as its gradients are computed.
         write: Callback that receives a layer's index and gradients when the layer is due for its update.
         update: When to call ``write``: "layer" during the backward pass, or "block" after it, last layer first.
+        write_all: Optional callback that replaces ``write`` after the backward pass. It receives the gradients of all
+            remaining layers at once, keyed by layer index, last layer first.
 
     Attributes:
         accumulating: Whether another micro-batch follows, in which case gradients stay in ``.grad``.
@@ -36,11 +38,13 @@ class Gradients:
         computed: Callable[[int], None] | None,
         write: Callable[[int, Grads], None],
         update: str = "layer",
+        write_all: Callable[[dict[int, Grads]], None] | None = None,
     ) -> None:
         self._leaves = leaves
         self._names = names
         self._on_computed = computed
         self._write = write
+        self._write_all = write_all
         self._per_layer = update == "layer"
         self._missing = [len(layer_leaves) for layer_leaves in leaves]  # Gradients that each layer still waits for.
         self.accumulating = False
@@ -78,15 +82,15 @@ class Gradients:
         if self._on_computed is not None:
             self._on_computed(index)
         if self._per_layer and not self.accumulating:
-            self._flush(index)
+            self._write(index, self._take(index))
 
-    def _flush(self, index: int) -> None:
-        """Move a layer's gradients out of ``.grad`` and pass them to the ``write`` callback."""
+    def _take(self, index: int) -> Grads:
+        """Move a layer's gradients out of ``.grad`` and return them."""
         layer_leaves = self._leaves[index]
         grads: Grads = [leaf.grad for leaf in layer_leaves]
         for leaf in layer_leaves:
             leaf.grad = None
-        self._write(index, grads)
+        return grads
 
     def finish(self) -> None:
         """Flush the gradients that remain in ``.grad`` after a backward pass.
@@ -102,8 +106,11 @@ class Gradients:
         for index in reversed(pending):
             if self._missing[index] > 0 and self._on_computed is not None:
                 self._on_computed(index)
-        for index in reversed(pending):
-            self._flush(index)
+        if self._write_all is None:
+            for index in reversed(pending):
+                self._write(index, self._take(index))
+        elif pending:
+            self._write_all({index: self._take(index) for index in reversed(pending)})
 
     def rewind(self) -> None:
         """Reset the gradient counts for the next micro-batch, keeping ``.grad``."""

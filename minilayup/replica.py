@@ -6,13 +6,14 @@ Threads never run a replica's module directly. Each batch in flight uses a `mini
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from .errors import ArgumentError, choose
+from .gradients import LossScale
 from .memory import ALIGNMENT, Memory
 
 
@@ -169,11 +170,13 @@ class Replica:
         layers: How to divide the model into layers, see `trainable`.
         device: Device that stores the weights.
         memory: Allocator for weights and counters. Defaults to process-local memory.
+        constant: Names of frozen parameters that keep their storage, which other replicas may share.
 
     Attributes:
         module: The model, whose parameters share the storage of the layers.
         layers: The `Layer` objects, input side first.
         layer_spec: The ``layers`` argument.
+        loss_scale: The loss scale for float16 training, or None.
     """
 
     def __init__(
@@ -184,15 +187,17 @@ class Replica:
         layers: str | list[str] = "module",
         device: str | torch.device = "cpu",
         memory: Memory | None = None,
+        constant: Container[str | None] = (),
     ) -> None:
         memory = Memory() if memory is None else memory
         self.module = model.to(device)
         self.worker = worker
         self.layer_spec = layers
+        self.loss_scale: LossScale | None = None
         self.layers: list[Layer] = []
         self._batches = memory.integers(1)
 
-        names = {parameter: name for name, parameter in model.named_parameters()}
+        names: dict[Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
         for index, (name, _, parameters) in enumerate(trainable(model, layers)):
             layer = Layer(index, name, parameters, writers, torch.device(device), memory)
             layer.names = [names[parameter] for parameter in parameters]
@@ -201,10 +206,7 @@ class Replica:
             self.layers.append(layer)
 
         for buffer in self.buffers():
-            storage = memory.zeros(buffer.shape, buffer.dtype, buffer.device)
-            if memory.fresh:
-                storage.copy_(buffer)
-            buffer.data = storage
+            buffer.data = memory.adopt(buffer.data) if names.get(buffer) in constant else memory.clone(buffer)
 
     @property
     def batches(self) -> int:

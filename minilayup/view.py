@@ -6,14 +6,18 @@ one ``nn.Parameter`` between threads whose hooks update it can crash the interpr
 
 from __future__ import annotations
 
-import copy
+import threading
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 from torch import Tensor, nn
 
 from .budget import Batch
+from .copying import copy_model
 from .data.batches import split
+from .errors import SetupError
+from .gradients import GradientTransform
 from .hooks import Gradients, Grads
 from .replica import Layer, Replica
 from .threads import Program
@@ -21,6 +25,22 @@ from .threads import Program
 # Kinds of pass other than "forward" and "backward". Traces store these strings.
 AUXILIARY = "beside"  # An auxiliary computation, such as a local loss.
 INPUT_GRADIENTS = "inputs"  # A backward pass that computes only the gradients of the inputs.
+
+
+BACKWARD_MESSAGE = (
+    "The method called loss.backward(), so the batch would not be counted, timed or traced. "
+    "Call view.backward(loss) instead."
+)
+
+
+class NoLock(nullcontext[None]):
+    """A lock that never blocks, for models that any number of threads can run at once."""
+
+    def acquire(self) -> None:
+        """Do nothing."""
+
+    def release(self) -> None:
+        """Do nothing."""
 
 
 class Observer:
@@ -67,7 +87,8 @@ class View:
         on_layer: Callback ``(view, layer, grads)`` for each layer that is due for its update.
         done: Callback that receives the view when a batch is complete.
         observer: Observer to notify of each pass.
-        update: When to call ``on_layer``: "layer" during the backward pass, or "block" after it.
+        update: When to call ``on_layer``: "layer" during the backward pass, or "block" after it. "manual" is like
+            "layer", but the gradients are neither unscaled nor clipped until the method passes them to `Run.step`.
         weights: Which weights the backward pass uses. "live": the newest ones, because the parameters alias the
             replica's storage (LayUp, PD-ASGD). "stashed": those of the forward pass, copied by `begin` (PipeDream).
             The two cannot differ where autograd saves a copy anyway: under autocast or with weight normalization.
@@ -81,6 +102,10 @@ class View:
         block: Indices of the layers whose gradients are computed, or None for all. See `train_only`.
         program: `Program` of the thread that currently uses the view.
         stashed: Whether ``weights`` is "stashed".
+        update: The ``update`` argument.
+        transform: Loss scaling and clipping, applied before ``on_layer`` receives the gradients.
+        on_all_layers: Optional callback ``(view, grads by layer)`` that replaces ``on_layer`` after the backward pass.
+        pass_lock: Lock that the view holds while it computes, but not during its callbacks. See `Run.pass_lock`.
         observer_state: Per-view data that belongs to the observer.
     """
 
@@ -101,7 +126,14 @@ class View:
         self.layers = replica.layers
         self.micro_batches = micro_batches
         self._loss = loss
+        self._on_layer = on_layer
         self._on_done = done
+        self.update = update
+        self.transform = GradientTransform()
+        self.on_all_layers: Callable[[View, dict[Layer, Grads]], None] | None = None
+        self.pass_lock: threading.Lock | NoLock = NoLock()
+        self._is_open = False  # Whether a forward pass still awaits its backward pass.
+        self._in_backward = False
         self.observer = Observer() if observer is None else observer
 
         self.stashed = weights == "stashed"
@@ -116,8 +148,9 @@ class View:
             self.leaves,
             names=[layer.name for layer in self.layers],
             computed=self.observer.on_view_created(self),
-            write=lambda index, grads: on_layer(self, self.layers[index], grads),
-            update=update,
+            write=self._on_gradients,
+            update="layer" if update == "manual" else update,
+            write_all=self._on_remaining_gradients,
         )
 
     def _copy_module(self) -> tuple[nn.Module, list[list[nn.Parameter]]]:
@@ -137,7 +170,7 @@ class View:
             # .data has a separate version counter, so autograd tolerates updates between forward and backward.
             leaves.append([nn.Parameter(tensor.data) for tensor in tensors])
             memo.update((id(parameter), leaf) for parameter, leaf in zip(layer.parameters, leaves[-1], strict=True))
-        return copy.deepcopy(original, memo), leaves
+        return copy_model(original, memo=memo), leaves
 
     def wrap(self, kind: Callable[..., Callable[[Any], Tensor]]) -> None:
         """Compute the loss through a wrapper, such as DistributedDataParallel.
@@ -163,6 +196,7 @@ class View:
         """Start a batch: discard the state of the previous one, and stash the weights if ``weights="stashed"``."""
         self.batch = batch
         self._losses = []
+        self.transform.begin()
         self._gradients.clear()
         self.observer.on_batch_start(self)
         for stash, layer in zip(self._stash, self.layers):
@@ -170,6 +204,10 @@ class View:
 
     def forward(self, batch: Batch) -> Tensor:
         """Run the forward pass of a batch and return the scalar loss to pass to `backward`."""
+        is_unfinished = self._is_open and self.batch is not None and self.batch.index != batch.index
+        if is_unfinished and any(leaf.grad is not None for leaves in self.leaves for leaf in leaves):
+            raise SetupError(BACKWARD_MESSAGE)
+        self._is_open = True
         self.begin(batch)
         parts = split(batch.data, self.micro_batches) if self.micro_batches > 1 else [batch.data]
         for part in parts[:-1]:
@@ -181,7 +219,8 @@ class View:
     def compute(self, part: Any) -> Tensor:
         """Run the forward pass of one micro-batch and return its loss."""
         self.observer.on_pass_start(self, "forward")
-        loss = self._loss(self.module, part)
+        with self.pass_lock:
+            loss = self._loss(self.module, part)
         self._losses.append(loss.detach())
         self.observer.on_pass_end(self, "forward")
         return loss
@@ -189,8 +228,8 @@ class View:
     def accumulate(self, loss: Any) -> None:
         """Run the backward pass of a micro-batch other than the last, accumulating gradients without an update."""
         self._gradients.accumulating = True
-        self.observer.on_pass_start(self, "backward")
-        loss.backward()
+        self._backpropagate(loss)
+        self.observer.on_pass_end(self, "backward")
         self._gradients.accumulating = False
         self._gradients.rewind()
 
@@ -202,13 +241,48 @@ class View:
         """Run the backward pass, calling ``on_layer`` for each layer during it (or after it, with ``update="block"``).
 
         Args:
-            loss: Result of `forward`, or any object with a ``backward()`` method.
+            loss: Result of `forward`, or any object with a ``backward()`` method, which must then apply
+                ``transform.scale`` itself.
         """
-        self.observer.on_pass_start(self, "backward")
-        loss.backward()
+        self._backpropagate(loss)
         self._gradients.finish()
         self.observer.on_pass_end(self, "backward")
         self._finish_batch()
+
+    def _backpropagate(self, loss: Any) -> None:
+        self.observer.on_pass_start(self, "backward")
+        if isinstance(loss, Tensor):
+            loss = self.transform.scale_loss(loss)
+        self._is_open = False
+        self._in_backward = True
+        try:
+            with self.pass_lock:
+                loss.backward()
+        finally:
+            self._in_backward = False
+
+    def _on_gradients(self, index: int, grads: Grads) -> None:
+        """Pass one layer's gradients to ``on_layer``, in the middle of the backward pass."""
+        if not self._in_backward:
+            raise SetupError(BACKWARD_MESSAGE)
+        self.pass_lock.release()  # The callback may wait for another thread.
+        try:
+            if self.update != "manual":
+                self.transform([grads])
+            self._on_layer(self, self.layers[index], grads)
+        finally:
+            self.pass_lock.acquire()
+
+    def _on_remaining_gradients(self, by_index: dict[int, Grads]) -> None:
+        """Pass on the gradients that remain after the backward pass, last layer first."""
+        if self.update != "manual":
+            self.transform([by_index[index] for index in sorted(by_index)])
+        by_layer = {self.layers[index]: grads for index, grads in by_index.items()}
+        if self.on_all_layers is not None:
+            self.on_all_layers(self, by_layer)
+            return
+        for layer, grads in by_layer.items():
+            self._on_layer(self, layer, grads)
 
     def _finish_batch(self) -> None:
         """Report that the batch is complete."""
