@@ -67,6 +67,10 @@ class Exchange:
     waits = False
     in_order = False
 
+    def __repr__(self) -> str:
+        plain = [f"{name}={value!r}" for name, value in vars(self).items() if isinstance(value, (int, float, str))]
+        return f"{type(self).__name__}({', '.join(plain)})"
+
     def begin(self, layers: int, workers: int, memory: Memory) -> None:
         """Allocate the exchange rule's state for a run with the given numbers of layers and workers."""
         self.ledger = Ledger(layers, workers, memory)

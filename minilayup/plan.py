@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -12,6 +12,7 @@ from torch import nn
 from .methods.base import Method
 from .rules import Rule, Schedule
 from .task import Task
+from .traits import Traits
 from .transport import Link
 
 
@@ -24,6 +25,8 @@ class Plan:
     Attributes:
         model: Model with the initial weights.
         every: Number of samples between two evaluations.
+        optimizer_arguments: What `minilayup.resume` needs to rebuild ``rule`` from a torch optimizer or scheduler.
+        traits: What a trial batch has shown about the model.
     """
 
     task: Task
@@ -46,3 +49,8 @@ class Plan:
     layers: str | list[str]
     autocast: str | None
     channels_last: bool
+    max_grad_norm: float | None = None
+    max_layer_grad_norm: float | None = None
+    on_evaluation: Callable[[Any, nn.Module], object] | None = None
+    optimizer_arguments: dict[str, Any] | None = None
+    traits: Traits = field(default_factory=Traits)

@@ -9,17 +9,20 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch import nn
 
+from . import validation
 from .budget import Budget
 from .errors import ArgumentError, DataError, check_type, choose
 from .methods.base import Method
 from .rules import Rule, Schedule
-from .runtime.checkpoint.config import deserialize_plan, make_task
+from .runtime.checkpoint.config import deserialize, deserialize_plan, make_task
 from .runtime.checkpoint.file import read
 from .runtime.engines.devices import check_devices
 from .runtime.engines.in_process import Virtual
 from .runtime.engines.watch import Watch
 from .runtime.gpu.formats import model_to_channels_last
+from .runtime.results.evaluate import EvaluationCallback
 from .runtime.results.result import Result
 from .runtime.results.serialization import machine_info
 from .task import Task
@@ -36,11 +39,14 @@ def resume(
     method: Method | None = None,
     rule: Rule | None = None,
     schedule: Schedule | None = None,
+    optimizer: Any = None,
+    scheduler: Any = None,
     devices: Sequence[str] | None = None,
     save: str | Path | None = None,
     save_every: int | None = None,
     progress: bool = True,
     watch: Callable[[Watch], None] | None = None,
+    on_evaluation: EvaluationCallback | None = None,
 ) -> Result:
     """Resume training from a checkpoint.
 
@@ -61,11 +67,16 @@ def resume(
         method: The original training method. Required only for a custom method.
         rule: The original optimizer. Required only for a custom optimizer.
         schedule: The original learning rate schedule. Required only for a custom schedule.
+        optimizer: The original ``optimizer`` argument, if there was one.
+        scheduler: The original ``scheduler`` argument, if there was one. It continues at the checkpoint's step, and
+            receives the original run's total number of steps.
         devices: Devices for replicas and data. Default: those of the original run, which this machine may lack.
         save: Path of a new checkpoint. It is written at the end of the run, or after the first Ctrl-C.
         save_every: Training samples between intermediate checkpoints.
         progress: Whether to show a progress bar. Without a terminal, progress is printed as occasional lines.
         watch: Callback that receives a `Watch` about ten times per second, on the calling thread.
+        on_evaluation: Callback ``(point, model)`` that receives each evaluation and a copy of the averaged model, on
+            the calling thread while training is paused. If it returns True, the run stops.
 
     Returns:
         The result of the whole run, including the evaluations and counts from before the checkpoint.
@@ -75,6 +86,8 @@ def resume(
         ArgumentError: If a custom object was not passed again, the devices are unavailable, or the sample or time
             limit has already been reached.
     """
+    validation.check_checkpointing(save, save_every)
+    validation.check_callback(on_evaluation)
     state = read(path)
     if not isinstance(state, dict) or "what" not in state:
         raise DataError(f"{path} is not a minilayup checkpoint. Pass a file written by train(save=...) or Result.save.")
@@ -93,7 +106,9 @@ def resume(
     torch_devices = _resolve_devices(devices, config["devices"], engine)
 
     model = initialize_model(task, config["seed"], torch_devices)
-    overrides = {"method": method, "rule": rule, "schedule": schedule}
+    method = method or deserialize(config["method"], "method")
+    rule = _resolve_rule(config, task, model, method, rule=rule, optimizer=optimizer, scheduler=scheduler)
+    overrides = {"method": method, "rule": rule, "schedule": schedule, "on_evaluation": on_evaluation}
     plan = deserialize_plan(
         config,
         task=task,
@@ -102,8 +117,10 @@ def resume(
         samples=samples,
         seconds=seconds,
         target=target,
+        optimizer_arguments=config.get("optimizer_arguments"),
         **{name: value for name, value in overrides.items() if value is not None},
     )
+    plan = validation.dry_run(plan)
 
     settings = {
         **config,
@@ -115,6 +132,32 @@ def resume(
     }
     return run_plan(
         plan, engine, settings, save=save, save_every=save_every, state=state, progress=progress, watch=watch
+    )
+
+
+def _resolve_rule(
+    config: dict[str, Any], task: Task, model: nn.Module, method: Method, *, rule: Any, optimizer: Any, scheduler: Any
+) -> Rule | None:
+    """Rebuild the optimizer from the arguments of `resume`. Return None to use the one stored in the checkpoint."""
+    original = config.get("optimizer_arguments") or {}
+    for name, value in (("optimizer", optimizer), ("scheduler", scheduler)):
+        if original.get(name) and value is None:
+            raise ArgumentError(f"The run used {name}=, which a checkpoint cannot store. Pass it again as {name}=.")
+    if optimizer is None and scheduler is None:
+        return rule  # type: ignore[no-any-return]
+
+    if rule is None and optimizer is None:
+        rule = deserialize(original.get("rule", config["rule"]), "rule")
+    return validation.resolve_rule(
+        task,
+        model,
+        method,
+        samples=original.get("samples", config["samples"]),
+        batch_size=config["batch_size"],
+        rule=rule,
+        optimizer=optimizer,
+        scheduler=scheduler,
+        lr=original.get("lr"),
     )
 
 

@@ -2,26 +2,31 @@
 
 from __future__ import annotations
 
-import copy
 import math
 import random
-from collections.abc import Callable, Iterator, Sequence
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 import torch
 from torch import Tensor, nn
 
 from .budget import Batch, Budget
+from .copying import copy_model, lazy_clone
+from .errors import ArgumentError, SetupError, warn
+from .errors import Diverged as Diverged
 from .gossip import make_worker_rng
+from .gradients import GradientTransform, LossScale
 from .hooks import Grads
 from .memory import Memory
 from .replica import Layer, Replica
 from .rules import Rule, Schedule
 from .task import Task
 from .threads import Clock
+from .traits import Traits
 from .transport import Link, Transport
-from .view import Observer, View
+from .view import NoLock, Observer, View
 
 if TYPE_CHECKING:  # The engine supplies the collectives and the trace.
     from .runtime.comm.collectives import Collectives, MaybeTensor, Steps
@@ -34,8 +39,23 @@ def _noop() -> None:
     pass
 
 
-class Diverged(RuntimeError):
-    """The error raised when a loss or a weight becomes NaN or infinite."""
+def get_multiplier(schedule: Schedule, samples: int) -> float:
+    """Return a schedule's learning rate multiplier, and reject one that would cause gradient ascent."""
+    multiplier = schedule(samples)
+    if not -1e-12 < multiplier < math.inf:  # A decay to zero may end a rounding error below it.
+        raise SetupError(
+            f"schedule({samples}) is {multiplier}, but the learning rate multiplier must be finite and at least 0. "
+            "Limit it, as in max(0, 1 - samples / total)."
+        )
+    return max(multiplier, 0.0)
+
+
+def reject_global_clipping(method: object) -> NoReturn:
+    """Raise the error for ``max_grad_norm`` with a method that never has all gradients at once."""
+    raise SetupError(
+        f"max_grad_norm= needs the gradients of all layers, but {method} updates some layers before the others' "
+        "gradients exist. Pass max_layer_grad_norm= to clip each layer separately."
+    )
 
 
 @dataclass(frozen=True, match_args=False)  # Makes the fields read-only, so that a frozen dataclass conforms.
@@ -57,6 +77,9 @@ class RunConfig(Protocol):
     batch_size: int
     micro_batches: int
     autocast: str | None
+    max_grad_norm: float | None
+    max_layer_grad_norm: float | None
+    traits: Traits
 
 
 class Run:
@@ -86,6 +109,10 @@ class Run:
         synchronous: Whether workers wait for each other.
         identical: Whether all replicas are equal after each round.
         model: Model with the initial weights, which `replica` copies.
+        keeps_initial_weights: If False, ``model`` aliases the trainable weights of the first replica instead of
+            holding another copy. Engines choose this for built-in methods, which do not read it during training.
+        pass_lock: Lock for computations of a model that is not thread-safe (see `Traits`), otherwise a no-op. Never
+            hold it while waiting for another thread.
         replicas: Replicas created so far.
         writers: Length of per-thread counters: one entry per thread, and one for delayed message deliveries.
         observer: Observer that views notify of their passes.
@@ -131,7 +158,10 @@ class Run:
         self._devices = devices
         self._make_view = view
 
+        self.keeps_initial_weights = True
+        self.pass_lock: threading.Lock | NoLock = NoLock()
         self.replicas: list[Replica] = []
+        self._constants: dict[tuple[str, torch.device], Tensor] = {}  # Frozen weights that replicas share.
         self.failures: dict[int, str] = {}
         self.observer = Observer()
         self.on_progress: Callable[[], None] = _noop
@@ -152,15 +182,49 @@ class Run:
 
     def replica(self, worker: int = 0) -> Replica:
         """Create a worker's replica, with the run's initial weights and a new optimizer state. Call in worker order."""
-        model = copy.deepcopy(self.model)
+        if not 0 <= worker < self.workers:
+            raise ArgumentError(
+                f"run.replica({worker}) needs a worker index from 0 to {self.workers - 1}. "
+                "For weights that no worker trains, such as a center variable, use run.copy_of(replica)."
+            )
+        if len(self.replicas) == self.workers:
+            warn(
+                f"{self.plan.method.name} has more replicas than workers, and the averaged model includes them all. "
+                "For weights that no worker trains, such as a center variable, use run.copy_of(replica)."
+            )
+
+        device = self.device(worker)
         replica = Replica(
-            model, worker, writers=self.writers, layers=self.layers, device=self.device(worker), memory=self.memory
+            copy_model(self.model, Tensor.detach, self._share_constants(device)),  # Replica copies the weights.
+            worker,
+            writers=self.writers,
+            layers=self.layers,
+            device=device,
+            memory=self.memory,
+            constant=self.plan.traits.constant,
         )
+        if not self.keeps_initial_weights and not self.replicas:
+            for initial, parameter in zip(self.model.parameters(), replica.module.parameters(), strict=True):
+                if initial.requires_grad:
+                    initial.data = parameter.data
+
         for layer in replica.layers:
             layer.state = self.rule.begin(layer, self.memory)
+        if self.plan.autocast == "float16":
+            replica.loss_scale = LossScale(self.memory)
         self.transport.exchange.join(replica, self.memory)
         self.replicas.append(replica)
         return replica
+
+    def _share_constants(self, device: torch.device) -> dict[int, Any]:
+        """Return copy-on-write clones of the constant parameters on a device, keyed by the ``id`` of the originals."""
+        clones = {}
+        for name, parameter in self.model.named_parameters():
+            if name in self.plan.traits.constant:
+                if (name, device) not in self._constants:
+                    self._constants[name, device] = parameter.detach().to(device)
+                clones[id(parameter)] = nn.Parameter(lazy_clone(self._constants[name, device]), requires_grad=False)
+        return clones
 
     def view(
         self,
@@ -168,18 +232,24 @@ class Run:
         on_layer: Callable[[View, Layer, Grads], None],
         update: str = "layer",
         weights: str = "live",
+        loss: Callable[[nn.Module, Any], Tensor] | None = None,
     ) -> View:
         """Create a `View` of a replica, which runs the forward and backward pass of one batch at a time.
 
         Args:
             replica: Replica whose weights the view shares.
             on_layer: Callback ``(view, layer, grads)`` for each layer's gradients. Pass `write` for a plain update.
-            update: When to call ``on_layer``: "layer" during the backward pass, or "block" after it.
+            update: When to call ``on_layer``: "layer" during the backward pass, or "block" after it. "manual" is
+                like "layer", for methods that only collect the gradients there and later pass them to `step`.
             weights: Weights for the backward pass: "live" (the newest) or "stashed" (those of the forward pass).
+            loss: Function ``(module, data)`` to compute instead of the task's loss.
         """
-        return self._make_view(
+        if self.plan.max_grad_norm is not None and update == "layer":
+            reject_global_clipping(self.plan.method)
+
+        view = self._make_view(
             replica,
-            self.task.loss,
+            self.task.loss if loss is None else loss,
             on_layer,
             self.on_batch_done,
             self.observer,
@@ -187,6 +257,11 @@ class Run:
             weights,
             self.plan.micro_batches,
         )
+        view.transform = GradientTransform(replica.loss_scale, self.plan.max_grad_norm, self.plan.max_layer_grad_norm)
+        view.pass_lock = self.pass_lock
+        if update == "block" and on_layer == self.write:
+            view.on_all_layers = self.step
+        return view
 
     def device(self, worker: int) -> torch.device:
         """Return the device that stores a worker's replica and batches."""
@@ -205,11 +280,7 @@ class Run:
 
     def copy_of(self, replica: Replica) -> list[Tensor]:
         """Allocate a checkpointed copy of each layer's initial weights. See `zeros_like`."""
-        copies = self.zeros_like(replica)
-        for copied, flat in zip(copies, replica.flats):
-            if self.memory.fresh:
-                copied.copy_(flat)
-        return copies
+        return [self.memory.clone(flat) for flat in replica.flats]
 
     def own_state(self, replica: Replica) -> list[Any]:
         """Allocate checkpointed optimizer state for each layer, for a thread that does not share the replica's."""
@@ -248,8 +319,11 @@ class Run:
     def lr(self, batch: Batch) -> float:
         """Return the scheduled learning rate of a batch."""
         if math.isnan(batch.lr):  # The method constructed this batch itself.
-            return self.rule.lr * self.schedule(batch.samples)
+            return self._schedule_lr(batch.samples)
         return batch.lr
+
+    def _schedule_lr(self, samples: int) -> float:
+        return self.rule.at(samples).lr * get_multiplier(self.schedule, samples)
 
     def _load_batch(self, worker: int, index: int, samples: int, left: int = 0) -> Batch:
         """Load a batch onto a worker's device.
@@ -264,8 +338,9 @@ class Run:
             self._shard_positions[worker] += 1
 
         self.clock.program.step = index
-        data = self.task.batch(sample_indices, self.device(worker), self.seed, index)
-        return Batch(index, samples, data, left=left, lr=self.rule.lr * self.schedule(samples))
+        with self.pass_lock:  # A Dataset may draw random numbers.
+            data = self.task.batch(sample_indices, self.device(worker), self.seed, index)
+        return Batch(index, samples, data, left=left, lr=self._schedule_lr(samples))
 
     # Layer updates
 
@@ -280,8 +355,31 @@ class Run:
             state: The layer's entry from `own_state`. Defaults to the shared optimizer state.
         """
         assert view.batch is not None
-        self.rule.step(layer, grads, self.lr(view.batch) * scale, state)
+        self.rule.at(view.batch.samples).step(layer, grads, self.lr(view.batch) * scale, state)
         layer.writes[view.program.index] += 1
+
+    def step(self, view: View, grads: Mapping[Layer, Grads], scale: float = 1.0, states: Any = None) -> None:
+        """Update several layers with one optimizer call. On a GPU, this launches fewer kernels than `write` for each.
+
+        Args:
+            view: View that computed the gradients. With ``update="manual"``, they are unscaled and clipped here.
+            grads: Gradients by layer, which are not modified.
+            scale: Multiplier of the learning rate.
+            states: The result of `own_state`. Defaults to the shared optimizer state.
+        """
+        assert view.batch is not None
+        layers = list(grads)
+        values = list(grads.values())
+        if view.update == "manual" and view.transform.is_active:
+            # Workers may share the results of an all-reduce.
+            values = [[None if grad is None else grad.clone() for grad in layer_grads] for layer_grads in values]
+            view.transform(values)
+        if states is not None:
+            states = [states[layer.index] for layer in layers]
+
+        self.rule.at(view.batch.samples).step_all(layers, values, self.lr(view.batch) * scale, states)
+        for layer in layers:
+            layer.writes[view.program.index] += 1
 
     def overwrite(self, layer: Layer, flat: Tensor) -> None:
         """Replace a layer's weights with a tensor in the layout of ``layer.flat``, and increment `Layer.version`."""
@@ -314,20 +412,40 @@ class Run:
         """Return the push-sum weight of a worker's layer."""
         return self.transport.exchange.ledger.mass(layer.index, worker)
 
-    # Collectives
+    # Other communication
+
+    def transfer(self, worker: int, tensors: Sequence[Tensor]) -> None:
+        """Account for one message to or from shared state, such as a parameter server. This copies nothing.
+
+        The bytes count toward `Result.bytes_put`, and the calling thread waits for the simulated link, if any.
+        """
+        start = self.clock.now()
+        size = sum(tensor.nbytes for tensor in tensors)
+        with self.counter_lock:
+            self.collectives.bytes[worker % self.workers] += size
+        if self.link is not None:
+            self.clock.sleep(self.link.latency + size / self.link.bandwidth)
+        self.record("transfer", start)
+
+    def record(self, kind: str, start: float) -> None:
+        """Add the calling thread's communication from clock time ``start`` until now to the trace, if it is on."""
 
     def all_reduce(self, worker: int, tensors: Sequence[MaybeTensor]) -> list[MaybeTensor]:
         """Return the mean of each tensor over all workers, blocking until all have called this.
 
         None counts as zeros. If all workers pass None for a tensor, its result is None.
         """
-        return self.collectives.all_reduce(worker, tensors)
+        start = self.clock.now()
+        means = self.collectives.all_reduce(worker, tensors)
+        self.record("all-reduce", start)
+        return means
 
     def begin_all_reduce(self, worker: int, tensors: Sequence[Tensor]) -> Reduction:
         """Start a non-blocking `all_reduce` and return a handle whose ``wait()`` returns the result.
 
         Do not modify the tensors until ``wait()`` has returned.
         """
+        self.record("all-reduce", self.clock.now())
         return self.collectives.begin_all_reduce(worker, tensors)
 
     def push(self, worker: int, to: int, source: int) -> Push:
@@ -344,6 +462,7 @@ class Run:
             A handle whose ``merge()`` waits for the incoming message and merges it.
         """
         replica = self.replicas[worker]
+        self.record("transfer", self.clock.now())
         return self.collectives.push(self.transport.exchange, replica, to, source, self.clock.program.index)
 
     def wait_until(self, true: Callable[[], bool]) -> None:

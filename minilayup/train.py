@@ -12,11 +12,12 @@ import torch
 from torch import nn
 
 from . import validation
-from .errors import answering, choose, positive_int
+from .copying import copy_model
+from .errors import answering, choose, positive_int, warn
 from .methods.base import Method
 from .plan import Plan
 from .rules import Rule, Schedule
-from .runtime.checkpoint.config import summarize_plan
+from .runtime.checkpoint.config import serialize_optimizer_arguments, summarize_plan
 from .runtime.engines.devices import check_devices
 from .runtime.engines.in_process import Threads, Virtual, run_in_threads
 from .runtime.engines.preflight import check_formats, check_model
@@ -27,6 +28,7 @@ from .runtime.engines.watch import Watch
 from .runtime.gpu.formats import backward_weights, model_to_channels_last
 from .runtime.gpu.streams import release_gpu_memory
 from .runtime.multinode.engine import Torchrun, run_on_hosts
+from .runtime.results.evaluate import EvaluationCallback
 from .runtime.results.result import Result
 from .runtime.results.serialization import machine_info
 from .task import Task
@@ -55,6 +57,10 @@ def train(
     lr: float | None = None,
     rule: Rule | None = None,
     schedule: Schedule | None = None,
+    optimizer: Any = None,
+    scheduler: Any = None,
+    max_grad_norm: float | None = None,
+    max_layer_grad_norm: float | None = None,
     engine: str | Engine = "threads",
     devices: Sequence[str] | None = None,
     seed: int = 0,
@@ -71,6 +77,7 @@ def train(
     save_every: int | None = None,
     progress: bool = True,
     watch: Callable[[Watch], None] | None = None,
+    on_evaluation: EvaluationCallback | None = None,
 ) -> Result:
     """Train a task's model with a training method.
 
@@ -86,9 +93,15 @@ def train(
         target: Stop when the averaged model reaches this test accuracy (0 to 1), or this test loss if the task has
             no accuracy function.
         batch_size: Samples per batch, for each worker.
-        lr: Learning rate. Overrides the learning rate of ``rule``.
-        rule: The optimizer, from `minilayup.rules`. Default: ``rules.SGD(lr=0.05)``.
+        lr: Learning rate. Overrides the learning rate of ``rule`` or ``optimizer``.
+        rule: A built-in optimizer, from `minilayup.rules`. Default: ``rules.SGD(lr=0.05)``.
         schedule: Function from the number of samples seen to a learning rate multiplier. Default: constant.
+        optimizer: A `torch.optim` optimizer instead of ``rule``: a class, a function that takes the model and returns
+            an optimizer or a list of them, or an instance built on the module that was passed to the `Task`.
+        scheduler: Function that takes the optimizer, and optionally the total number of steps, and returns a
+            `torch.optim.lr_scheduler` scheduler. In one step, each replica trains on one batch.
+        max_grad_norm: Limit on the L2 norm of the whole gradient. Only for methods that update after the backward pass.
+        max_layer_grad_norm: Limit on the L2 norm of each layer's gradient.
         engine: How the workers are executed: "threads", "virtual" (on a simulated clock), "processes" or "torchrun"
             (in a script launched by torchrun). To set options, pass an instance such as ``Virtual(jitter=0)``.
         devices: Devices for replicas and data. Worker ``w`` uses ``devices[w % len(devices)]``. Default: the CPU.
@@ -103,14 +116,16 @@ def train(
         micro_batches: Number of equal parts to split each batch into. Their gradients accumulate into one update.
         layers: How to group parameters into layers, the units that are updated and sent: "module", "parameter",
             "block" (for example, one layer per GPT block), or a list of the names of the blocks.
-        autocast: Pass "bfloat16" to compute under `torch.autocast`. The backward pass then uses the copy of the
-            weights that the forward pass made, not the latest weights.
+        autocast: "bfloat16", or "float16" with dynamic loss scaling, to compute under `torch.autocast`. The backward
+            pass then uses the copy of the weights that the forward pass made, not the latest weights.
         channels_last: Whether to use `torch.channels_last` for inputs and weights.
         save: Path of a checkpoint for `resume`. It is written at the end of the run, or after the first Ctrl-C.
         save_every: Training samples between intermediate checkpoints. At each one, all threads finish their
-            batches and are restarted.
+            batches, or their round, and are restarted.
         progress: Whether to show a progress bar. Without a terminal, progress is printed as occasional lines.
         watch: Callback that receives a `Watch` about ten times per second, on the calling thread.
+        on_evaluation: Callback ``(point, model)`` that receives each evaluation and a copy of the averaged model, on
+            the calling thread while training is paused. If it returns True, the run stops.
 
     Returns:
         The averaged model, evaluation history, counters and trace.
@@ -124,7 +139,7 @@ def train(
     """
     # Validate the arguments and fill in defaults.
     validation.check_types(task=task, method=method, link=link, slow=slow)
-    rule = validation.resolve_rule(rule, lr)
+    validation.check_callback(on_evaluation)
     samples = validation.resolve_samples(task, epochs=epochs, samples=samples)
     schedule = validation.resolve_schedule(schedule)
     engine = _resolve_engine(engine)
@@ -136,9 +151,21 @@ def train(
     budget = validation.resolve_budget(task, samples=samples, seconds=seconds, target=target, batch_size=batch_size)
     evaluate_every = validation.resolve_evaluation_interval(task, budget, evaluate_every)
 
+    if task.skew > 0 and method.workers == 1:
+        warn(
+            f"The task's skew={task.skew} has no effect, because {method} has one worker, whose shard is the whole set."
+        )
+
     # Build the plan.
     model = initialize_model(task, seed, torch_devices)
-    check_model(model)
+    optimizer_arguments: dict[str, Any] = {
+        "rule": rule,
+        "optimizer": optimizer,
+        "scheduler": scheduler,
+        "lr": lr,
+        "samples": samples,
+    }
+    rule = validation.resolve_rule(task, model, method, batch_size=batch_size, **optimizer_arguments)
     plan = Plan(
         task=task,
         method=method,
@@ -160,6 +187,10 @@ def train(
         layers=layers,
         autocast=autocast,
         channels_last=channels_last,
+        max_grad_norm=validation.resolve_max_norm("max_grad_norm", max_grad_norm),
+        max_layer_grad_norm=validation.resolve_max_norm("max_layer_grad_norm", max_layer_grad_norm),
+        on_evaluation=on_evaluation,
+        optimizer_arguments=serialize_optimizer_arguments(**optimizer_arguments),
     )
     plan = validation.dry_run(plan)
 
@@ -176,11 +207,14 @@ def train(
 
 
 def initialize_model(task: Task, seed: int, devices: list[torch.device]) -> nn.Module:
-    """Create the task's model from ``seed``, on the first device, without changing the caller's RNG state."""
+    """Create and check the task's model, on the first device, without changing the caller's RNG state."""
     seed = positive_int("seed", seed, at_least=0)
     # The global RNG is locked because other threads may be starting runs too.
     with RNG_LOCK, seeded(seed, devices):
-        return task.model().to(devices[0])
+        model = task.model()
+    check_model(model)
+    # The run replaces this model's storage, and the factory may have returned modules that the caller still uses.
+    return copy_model(model, torch.Tensor.detach).to(devices[0])
 
 
 def run_plan(
@@ -205,6 +239,11 @@ def run_plan(
         progress: Whether to show progress.
         watch: Callback that receives a `Watch` about ten times per second.
     """
+    if save_every is not None or state is not None:
+        validation.check_resumable(plan)
+    if isinstance(engine, (Threads, Virtual)) or plan.method.threads > plan.method.workers:
+        validation.warn_about_serial_passes(plan, is_virtual=isinstance(engine, Virtual))
+
     path = None if save is None else Path(save)
     # A virtual run is reproducible only if no other run draws from the global RNG, so it holds the lock throughout.
     rng_lock = RNG_LOCK if isinstance(engine, Virtual) else nullcontext()
@@ -226,6 +265,11 @@ def run_plan(
                 plan, repr(engine), settings, run_segment, save=path, save_every=save_every, state=state
             )
 
+    if plan.link is not None and result.samples and not result.bytes_put:
+        warn(
+            f"link= had no effect, because {plan.method} sent no messages. Shared memory is not simulated; "
+            "a custom method can declare its traffic with run.transfer()."
+        )
     release_gpu_memory(plan.devices)
     return result
 

@@ -6,30 +6,39 @@ return the value to use. The checks of models, losses and data are in `minilayup
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import inspect
+import math
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import torch
+from torch import nn
 
 from .budget import Budget
 from .clocks import RealClock
-from .errors import ArgumentError, check_type, number, positive_int
+from .errors import ArgumentError, check_type, number, positive_int, warn
 from .methods.base import Method
 from .methods.baselines.ddp import DDP
+from .methods.sync_sgd import SyncSGD
+from .optimizers import resolve_optimizer
 from .plan import Plan
-from .rules import SGD, Constant, Rule, Schedule
+from .rules import Constant, Rule, Schedule
+from .run import get_multiplier, reject_global_clipping
 from .runtime.engines.assembly import Assembly
-from .runtime.engines.preflight import check_data, check_loss, check_rule, check_schedule, check_score
+from .runtime.engines.custom_state import check_rule_state, is_builtin
+from .runtime.engines.preflight import check_data, check_rule, check_schedule, check_score
+from .runtime.engines.probe import probe_model
 from .runtime.results.score import eval_batch_size
 from .task import Task
 from .transport import Link
 
 # Keywords from other training libraries, and what to pass to `train` instead.
 KEYWORD_HINTS = {
-    "optimizer": "rule=, such as rule=lu.rules.AdamW(lr=1e-3)",
     "learning_rate": "lr=",
-    "scheduler": "schedule=, such as schedule=lu.rules.Cosine(60_000)",
+    "lr_scheduler": "scheduler=",
+    **dict.fromkeys(("clip", "clip_grad_norm", "gradient_clip_val"), "max_grad_norm= or max_layer_grad_norm="),
     "num_epochs": "epochs=",
     "max_epochs": "epochs=",
     "steps": "samples=, the number of steps times batch_size",
@@ -38,10 +47,10 @@ KEYWORD_HINTS = {
     "device": "devices=, such as devices=['cuda:0'] or devices=lu.gpus()",
     "model": "it to the task, as in lu.Task(model, train, test, loss)",
     "loss": "it to the task, as in lu.Task(model, train, test, loss)",
-    "callbacks": "watch=, a callback that runs about ten times per second",
+    "callbacks": "on_evaluation=, which gets the metrics and the model, or watch=",
     "verbose": "progress=",
     "gradient_accumulation_steps": "micro_batches=, the number of parts to split each batch into",
-    "fp16": "autocast='bfloat16'",
+    "fp16": "autocast='float16'",
     "bf16": "autocast='bfloat16'",
 }
 
@@ -59,12 +68,51 @@ def check_types(*, task: object, method: object, link: object, slow: object) -> 
     check_type("slow", slow, (Mapping, type(None)), "slowdown factors by worker or thread group, such as {0: 4.0}")
 
 
-def resolve_rule(rule: Rule | None, lr: float | None) -> Rule:
-    """Return the optimizer (SGD by default), with its learning rate replaced by ``lr`` unless that is None."""
-    if rule is None:
-        rule = SGD()
-    check_rule(rule)
-    return rule if lr is None else replace(rule, lr=number("lr", lr, low=0))
+def resolve_rule(
+    task: Task,
+    model: nn.Module,
+    method: Method,
+    *,
+    samples: int | None,
+    batch_size: int,
+    rule: Rule | None,
+    optimizer: Any,
+    scheduler: Any,
+    lr: float | None,
+) -> Rule:
+    """Combine the optimizer arguments of `minilayup.train` into one `Rule`, which is SGD by default."""
+    if rule is not None:
+        check_rule(rule)
+    source = getattr(task.model, "source", None)
+    samples_per_step = int(batch_size) * method.replicas
+    return resolve_optimizer(
+        model,
+        template=source if isinstance(source, nn.Module) else None,
+        rule=rule,
+        optimizer=optimizer,
+        scheduler=scheduler,
+        lr=lr,
+        samples_per_step=samples_per_step,
+        total_steps=None if samples is None else math.ceil(samples / samples_per_step),
+    )
+
+
+def resolve_max_norm(name: str, value: float | None) -> float | None:
+    """Return a gradient clipping threshold as a positive float, or None for no clipping."""
+    return None if value is None else number(name, value, low=0, open_low=True)
+
+
+def check_callback(on_evaluation: Any) -> None:
+    """Check that an evaluation callback, if any, takes a point and a model."""
+    if on_evaluation is None:
+        return
+    check_type("on_evaluation", on_evaluation, Callable, "a function that takes (point, model)")
+    try:
+        inspect.signature(on_evaluation).bind(None, None)
+    except TypeError as error:
+        raise ArgumentError(f"on_evaluation cannot be called as on_evaluation(point, model): {error}.") from None
+    except ValueError:  # Some callables have no signature to inspect.
+        pass
 
 
 def resolve_schedule(schedule: Schedule | None) -> Schedule:
@@ -137,18 +185,64 @@ def dry_run(plan: Plan) -> Plan:
     """Assemble the run and try the loss and the test metric on copies of the model, to fail before training starts.
 
     Returns:
-        The `Plan` to run. It is unchanged, except that `DDP` gets ``find_unused_parameters=True`` if the loss does not
-        use all parameters. DDP would otherwise wait for their gradients.
+        The `Plan` to run, with the model's `Traits`. `DDP` gets ``find_unused_parameters=True`` if the loss does not
+        use all parameters, because it would otherwise wait for their gradients.
     """
-    task = plan.task
+    method = plan.method
     Assembly(plan, RealClock())  # The components of a run validate their arguments on construction.
-    check_data(task, plan.model, plan.batch_size)
+    if plan.max_grad_norm is not None and not method.whole_model_update:
+        reject_global_clipping(method)
+    if plan.autocast == "float16":
+        _check_master_weights(plan.model)
+    if plan.samples is not None and plan.seconds is None and plan.target is None:
+        step = plan.batch_size * (method.workers if method.synchronous else 1)
+        get_multiplier(plan.schedule, (plan.samples - 1) // step * step)  # A decay is lowest at the last step.
 
-    first_batch = task.batch(torch.arange(plan.batch_size), plan.devices[0], plan.seed, 0)
-    is_stashed = getattr(plan.method, "weights", "live") == "stashed"
-    unused_parameters = check_loss(task, plan.model, first_batch, autocast=plan.autocast, stashed=is_stashed)
-    check_score(task, plan.model, eval_batch_size(task, plan.batch_size // plan.micro_batches))
+    check_data(plan.task, plan.model, plan.batch_size)
+    traits = probe_model(plan)
+    check_score(plan.task, plan.model, eval_batch_size(plan.task, plan.batch_size // plan.micro_batches))
 
-    if unused_parameters and isinstance(plan.method, DDP):
-        return replace(plan, method=replace(plan.method, find_unused_parameters=True))
-    return plan
+    if traits.sparse and isinstance(method, SyncSGD):
+        raise ArgumentError(
+            f"'{traits.sparse[0]}' has sparse gradients, which {method.name} cannot all-reduce. "
+            "Use a method that applies gradients locally, such as Hogwild, or create the layer with sparse=False."
+        )
+    if traits.unused and isinstance(method, DDP):
+        method = replace(method, find_unused_parameters=True)
+    return replace(plan, method=method, rule=plan.rule.for_sparse(traits.sparse), traits=traits)
+
+
+def _check_master_weights(model: nn.Module) -> None:
+    """Reject trainable float16 parameters, as `torch.amp.GradScaler` does: their unscaled gradients would underflow."""
+    for name, parameter in model.named_parameters():
+        if parameter.requires_grad and parameter.dtype == torch.float16:
+            raise ArgumentError(
+                f"autocast='float16' needs the trainable parameters in float32, but '{name}' is float16. "
+                "Convert them with .float(). Frozen parameters can stay in float16."
+            )
+
+
+def check_resumable(plan: Plan) -> None:
+    """Check that a run has no state that continuing from a checkpoint would reset."""
+    if not is_builtin(plan.rule):
+        check_rule_state(plan)
+    if plan.traits.counters:
+        warn(
+            f"The model changes its attribute '{plan.traits.counters[0]}' during the forward pass. Checkpoints do not "
+            "store it, so save_every= and resume() reset it. If it affects training, use register_buffer()."
+        )
+
+
+def warn_about_serial_passes(plan: Plan, *, is_virtual: bool) -> None:
+    """Explain why the threads of one process will take turns, if the model needs that."""
+    if plan.traits.shared_hooks:
+        warn(
+            f"A forward hook ({', '.join(plan.traits.shared_hooks[:3])}) passes values to the loss through an object "
+            "that all workers share, so their passes run one at a time. To overlap them, store the values on the "
+            "hook's module argument, or use engine='processes'."
+        )
+    elif plan.traits.rewinds_rng and not is_virtual and plan.devices[0].type == "cpu":
+        warn(
+            "Activation checkpointing rewinds the RNG that all threads share, so their passes run one at a time to "
+            "keep dropout masks correct. To use several cores, pass engine='processes'."
+        )

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import inspect
+import math
 import random
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import wraps
 from typing import Any
 
@@ -24,7 +26,7 @@ from ..runtime.gpu.formats import Loss, apply_formats, backward_weights
 from ..runtime.gpu.streams import SideStreams, wait_for
 from ..runtime.results.evaluate import Evaluator
 from ..runtime.results.observers import RealObserver, TracedRun, VirtualObserver
-from ..runtime.results.result import Result
+from ..runtime.results.result import Point, Result
 from ..runtime.results.score import score
 from ..runtime.results.trace import Trace
 from ..task import Task
@@ -34,6 +36,7 @@ from ..view import Observer, View
 from .device import GPU, Place, place
 
 ViewCallback = Callable[[View], None]
+KEEP_AT_MOST = 2**30  # Bytes of snapshots that could wait for evaluation. None wait now.
 
 
 class ComputedAttribute:
@@ -63,6 +66,13 @@ def test_score(model: nn.Module, task: Task, chunk: int = 500) -> float:
     return score(model, task, chunk)
 
 
+def fill_missing_losses(points: list[Point]) -> None:
+    """Replace each NaN training loss with the previous evaluation's loss, in place."""
+    for index in range(1, len(points)):
+        if math.isnan(points[index].loss):
+            points[index] = replace(points[index], loss=points[index - 1].loss)
+
+
 def write_off(ledger: Ledger, lost: int, living: list[int]) -> float:
     """Rescale the push-sum weights after a worker failure. Release ce1e980 had `Ledger.write_off` as a function."""
     return ledger.write_off(lost, living)
@@ -83,6 +93,7 @@ def install() -> None:
         (View, "place"): ComputedAttribute(get_place),
         (View, "weights"): ComputedAttribute(get_weights),
         (Evaluator, "note"): note,
+        (Evaluator, "settle"): lambda evaluator: None,  # No evaluation is ever pending.
         (Replica, "bring"): bring,
     }
     for (cls, name), member in members.items():

@@ -402,12 +402,14 @@ MOVED_NAMES = {
     "runtime.multinode.transport": {"Wire": "MeshTransport"},
     "runtime.results.auxiliary_cost": {"Beside": "AuxiliaryCostMeter", "Operations": "ThreadFlopCounter"},
     "runtime.results.evaluate": {
-        "KEEP_AT_MOST": "MAX_SNAPSHOT_BYTES",
+        "KEEP_AT_MOST": "_compat.adapters:KEEP_AT_MOST",
+        "load": "runtime.results.snapshot:load",
+        "mean_layers": "runtime.results.snapshot:mean_layers",
         "in_shares": "normalize_weights",
         "not_finite": "find_non_finite_layers",
-        "squares": "squared_norm",
+        "squares": "runtime.results.snapshot:squared_norm",
         "test_score": "_compat.adapters:test_score",
-        "with_losses": "fill_missing_losses",
+        "with_losses": "_compat.adapters:fill_missing_losses",
     },
     "runtime.results.observers": {
         "Notes": "PassState",
@@ -505,7 +507,6 @@ RENAMED_MEMBERS = {
             "crossed": "snapshot_if_due",
             "model_here": "create_scratch_replica",
             "note": "record_loss",
-            "settle": "evaluate_pending",
             "take": "take_snapshot",
             "trained": "loss_totals",
         }

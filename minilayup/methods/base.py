@@ -13,7 +13,7 @@ from ..threads import Program
 class Method(ABC):
     """A training method: a set of threads that operate on a `Run`.
 
-    Subclass it as a frozen dataclass whose fields are the hyperparameters, and implement `programs`.
+    Subclass it, preferably as a frozen dataclass of the hyperparameters, and implement `programs`.
     `minilayup.methods.sgd` is the shortest example. A method never starts a thread, takes a lock or selects a device;
     the engine does.
 
@@ -30,6 +30,11 @@ class Method(ABC):
     identical = False
     common_memory = False
     needs_processes = False
+
+    @property
+    def whole_model_update(self) -> bool:
+        """Whether all gradients of a batch exist before its first update, as clipping by global norm requires."""
+        return getattr(self, "update", "block") != "layer"
 
     @property
     def threads(self) -> int:
@@ -58,11 +63,18 @@ class Method(ABC):
         """The method's display name."""
         return type(self).__name__
 
+    def __repr__(self) -> str:
+        return Method.__str__(self)
+
     def __str__(self) -> str:
         """Format the method as a constructor call, omitting arguments that have their default values."""
+        if not dataclasses.is_dataclass(self):
+            plain = {name: value for name, value in vars(self).items() if isinstance(value, (int, float, str))}
+            return f"{self.name}({', '.join(f'{name}={value!r}' for name, value in plain.items())})"
+
         arguments = []
-        for field in dataclasses.fields(self):  # type: ignore[arg-type]
+        for field in dataclasses.fields(self):
             value = getattr(self, field.name)
-            if value != field.default:
+            if getattr(value, "ndim", 0) or value != field.default:  # An array would compare element by element.
                 arguments.append(f"{field.name}={value!r}")
         return f"{self.name}({', '.join(arguments)})"

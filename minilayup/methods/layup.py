@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import random
 from dataclasses import dataclass
 from functools import partial
@@ -47,7 +48,7 @@ class LayUp(Method):
         workers: Number of workers, each with one replica.
         exchange: Exchange rule, a key of `minilayup.gossip.EXCHANGES`: "average" (both layers move to their midpoint),
             "push-sum", "relaxed" (push-sum whose weights decay toward 1), "increment" or "cumulative" (both send
-            optimizer steps instead of weights).
+            optimizer steps instead of weights). Or an instance of your own `Exchange` subclass.
         peer: How to draw a peer: "uniform", or "by-rate" in proportion to the batches that each peer has completed.
         probability: Probability of an exchange, per batch or per layer depending on ``draw``.
         topology: "complete", "ring", "exponential", "star" or a networkx graph, see `minilayup.topology`.
@@ -55,21 +56,25 @@ class LayUp(Method):
     """
 
     workers: int = 2
-    exchange: str = "average"
+    exchange: str | Exchange = "average"
     peer: str = "uniform"
     probability: float = 0.5
     topology: str | networkx.Graph = "complete"
     draw: str = "batch"
+    whole_model_update = False
 
     def __post_init__(self) -> None:
         positive_int("workers", self.workers)
-        choose("exchange", self.exchange, EXCHANGES)
+        if not isinstance(self.exchange, Exchange):
+            choose("exchange", self.exchange, EXCHANGES, "an Exchange instance")
         choose("peer", self.peer, ("uniform", "by-rate"))
         number("probability", self.probability, 0, 1)
         choose("draw", self.draw, ("batch", "layer"))
         peers_of(self.topology, self.workers)  # Validates the topology.
 
     def exchange_rule(self) -> Exchange:
+        if isinstance(self.exchange, Exchange):
+            return copy.deepcopy(self.exchange)  # Each run needs its own state.
         return EXCHANGES[self.exchange]()
 
     def choose_or_skip(self, peers: list[int], source: random.Random, rates: list[float] | None = None) -> int | None:

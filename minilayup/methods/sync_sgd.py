@@ -41,17 +41,16 @@ class SyncSGD(Method):
             def on_layer(view: View, layer: Layer, grads: Grads) -> None:
                 local_grads[layer.index] = grads
 
-            view = run.view(replicas[i], on_layer)
+            view = run.view(replicas[i], on_layer, update="manual")
             for batch in run.rounds(i):
-                local_grads.clear()
                 loss = view.forward(batch)
                 view.backward(loss)
 
                 grads: Grads = []
                 for layer in replicas[i].layers:
-                    grads += local_grads.get(layer.index, [None] * len(layer.tensors))  # None for an unused layer.
+                    grads += local_grads.pop(layer.index, [None] * len(layer.tensors))  # None for an unused layer.
                 mean = iter(run.all_reduce(i, grads))
-                for layer in replicas[i].layers:
-                    run.write(view, layer, [next(mean) for _ in layer.tensors])
+                run.step(view, {layer: [next(mean) for _ in layer.tensors] for layer in replicas[i].layers})
+                del grads, mean  # Free them before the next backward pass.
 
         return [Program(i, partial(worker, i)) for i in range(self.workers)]

@@ -17,10 +17,10 @@ FILES = {
 
 # At run time, a module imports only from its own entry and from earlier ones. The longest matching entry applies.
 DEPENDENCY_ORDER = """
-    errors schedules memory queues data models task tasks
-    threads clocks budget replica hooks rules topology gossip transport view run
+    errors copying traits schedules memory queues data models task tasks
+    threads clocks budget hooks gradients replica rules topology gossip transport view run
     runtime.gpu runtime.comm methods plan
-    runtime.checkpoint runtime.results runtime.engines runtime.multinode
+    runtime.engines.process_state runtime.checkpoint runtime.results runtime.engines runtime.multinode
     validation train resume runtime
     experiments course course.grading experiments.benchmarks commands cli
     _compat one_page one_page_pd_asgd one_page_bll __init__ __main__

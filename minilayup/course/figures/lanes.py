@@ -194,7 +194,8 @@ class PassTimer:
 
 def extract_thread_passes(trace: Trace) -> list[Pass]:
     """Return the `Pass` intervals of all threads in a `Trace`. On a GPU, they are the time spent launching kernels."""
-    events = sorted(trace.events(), key=lambda event: (event.program, event.start, event.end))
+    events = [event for event in trace.events() if event.kind in KINDS]
+    events.sort(key=lambda event: (event.program, event.start, event.end))
     passes = []
     for (program, kind, batch), group in groupby(events, lambda event: (event.program, KINDS[event.kind], event.batch)):
         layers = list(group)

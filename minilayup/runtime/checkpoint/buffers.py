@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
+from ...copying import address, has_same_values
 from ...run import Run
 
 
@@ -19,8 +19,8 @@ def save_buffers(run: Run) -> list[Any]:
     unchanged = set()
     for module in _get_local_modules(run):
         for parameter, initial in zip(_get_frozen_parameters(module), initial_parameters, strict=True):
-            if torch.equal(parameter, initial.to(parameter.device)):
-                unchanged.add(parameter.data_ptr())
+            if has_same_values(parameter, initial):
+                unchanged.add(address(parameter))
     return run.memory.save(unchanged)
 
 
@@ -32,13 +32,14 @@ def load_buffers(run: Run, saved: list[Any]) -> None:
     """
     frozen_pointers: set[int] = set()
     for module in _get_local_modules(run):
-        frozen_pointers.update(parameter.data_ptr() for parameter in _get_frozen_parameters(module))
-    frozen_mask = [isinstance(buffer, Tensor) and buffer.data_ptr() in frozen_pointers for buffer in run.memory.buffers]
+        frozen_pointers.update(address(parameter) for parameter in _get_frozen_parameters(module))
+    frozen_mask = [isinstance(buffer, Tensor) and address(buffer) in frozen_pointers for buffer in run.memory.buffers]
 
     # Checkpoints in format 1 have no entries for frozen parameters.
-    if len(saved) == frozen_mask.count(False):
+    required = frozen_mask[: min(run.memory.optional_from, default=None)]
+    if len(saved) == required.count(False):
         entries = iter(saved)
-        saved = [None if is_frozen else next(entries) for is_frozen in frozen_mask]
+        saved = [None if is_frozen else next(entries) for is_frozen in required]
     run.memory.load(saved)
 
 

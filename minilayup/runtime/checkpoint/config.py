@@ -99,6 +99,24 @@ def serialize_plan(plan: Plan) -> dict[str, Any]:
         "slow": [[key, float(factor)] for key, factor in plan.slow.items()],
         "task": plan.task.recipe,
         "task_name": plan.task.name,
+        "optimizer_arguments": plan.optimizer_arguments,
+    }
+
+
+def serialize_optimizer_arguments(
+    rule: rules.Rule | None, optimizer: Any, scheduler: Any, lr: float | None, samples: int | None
+) -> dict[str, Any] | None:
+    """Record whether a run uses ``optimizer=`` and ``scheduler=``, and the arguments they depend on."""
+    if isinstance(optimizer, rules.Rule):
+        rule, optimizer = optimizer, None
+    if optimizer is None and scheduler is None:
+        return None
+    return {
+        "optimizer": optimizer is not None,
+        "scheduler": scheduler is not None,
+        "rule": serialize(rule),
+        "lr": None if lr is None else float(lr),
+        "samples": None if samples is None else int(samples),
     }
 
 
@@ -161,5 +179,5 @@ def make_task(recipe: dict[str, Any] | None, name: str) -> Task:
 
 def _get_simple_fields(plan: Plan) -> dict[str, Any]:
     """Return the fields of a `Plan` that need no special handling to be serialized or summarized."""
-    special = ("task", "method", "model", "devices", "slow")
+    special = ("task", "method", "model", "devices", "slow", "on_evaluation", "optimizer_arguments", "traits")
     return {field.name: getattr(plan, field.name) for field in dataclasses.fields(Plan) if field.name not in special}

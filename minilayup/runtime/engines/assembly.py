@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -9,6 +10,8 @@ from typing import Any
 import torch
 
 from ...budget import Budget
+from ...clocks import RealClock
+from ...errors import warn
 from ...memory import Memory
 from ...plan import Plan
 from ...replica import Replica, trainable
@@ -24,6 +27,7 @@ from ..gpu.view import GPUState, GPUView
 from ..results.evaluate import Evaluator
 from ..results.observers import RealObserver, TracedRun
 from ..results.trace import Trace
+from .custom_state import Storages, adopt_tensors, find_storages, is_builtin, walk
 from .preflight import check_slow
 from .reassignment import ReassignmentGuard
 
@@ -86,7 +90,12 @@ class Assembly:
             transport=self._choose_transport(clock, transport),
             view=partial(_make_view, plan, self._gpu_state),
         )
-        self.evaluator = evaluator(self.run, plan.every, on_the_fly=plan.target is not None)
+        self.evaluator = evaluator(self.run, plan.every, on_the_fly=True)
+        self.evaluator.on_evaluation = plan.on_evaluation
+        if not plan.traits.is_thread_safe and isinstance(clock, RealClock):
+            self.run.pass_lock = threading.Lock()
+        self._custom_roots: list[Any] = []
+        self._adopted: Storages = {}
 
     def programs(self, observer: MakeObserver = make_real_observer) -> list[Program]:
         """Create the method's threads, each with an index, a seed, a slowdown factor and, on a GPU, a CUDA stream.
@@ -100,7 +109,7 @@ class Assembly:
         # The observer must exist before the method creates views, so this list is filled in afterward.
         slowdowns = [1.0] * plan.method.threads
         run.set_observer(observer(run, self.evaluator, slowdowns), self.evaluator.snapshot_if_due)
-        programs = plan.method.programs(run)
+        programs = self._create_programs()
         run.trace.programs = programs
         check_slow(plan.slow, {key for program in programs for key in (program.worker, program.group)})
         slowdowns[:] = [float(plan.slow.get(p.worker, 1)) * float(plan.slow.get(p.group, 1)) for p in programs]
@@ -113,6 +122,31 @@ class Assembly:
                 body = partial(self._run_and_report_losses, program.body, index)
                 program.body = bind_to_stream(body, self._gpu_state.streams.new(device), plan.devices)
         return programs
+
+    def _create_programs(self) -> list[Program]:
+        """Call `Method.programs`, and add the tensors that user-defined code creates there to the run's memory."""
+        plan = self._plan
+        run = self.run
+        exchange = run.transport.exchange
+        if all(map(is_builtin, (plan.method, plan.rule, exchange))):
+            return plan.method.programs(run)
+
+        data = [samples.source for samples in (plan.task.train, plan.task.test) if not samples.is_dataset]
+        existing = find_storages([plan.method.programs, plan.rule, list(plan.model.state_dict().values()), data])
+        programs = plan.method.programs(run)
+        states = [layer.state for replica in run.replicas for layer in replica.layers]
+        self._custom_roots = [states, exchange, [program.body for program in programs]]
+        self._adopted = adopt_tensors(self._custom_roots, existing, run.memory)
+        return programs
+
+    def warn_about_replaced_state(self) -> None:
+        """Warn after training if user-defined code has replaced a tensor that the run checkpoints and shares."""
+        reachable = {id(value) for value in walk(self._custom_roots)} if self._adopted else set()
+        if any(id(tensor) not in reachable for tensors in self._adopted.values() for tensor in tensors):
+            warn(
+                f"{self._plan.method.name} or its optimizer replaced a state tensor during training. The new tensor is "
+                "outside the run's memory, so checkpoints and other processes do not see it. Update it in place."
+            )
 
     def _choose_transport(self, clock: Clock, custom: Callable[..., Transport] | None) -> Callable[..., Transport]:
         """Return a factory for the engine's ``custom`` gossip transport, or the simplest one that fits the `Plan`."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import math
 import time
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from ...copying import copy_model
 from ...replica import trainable
 from ...task import Task
 
@@ -75,7 +75,7 @@ def count_flops(task: Task, model: nn.Module, data: Any, layers: str | list[str]
     """Count the FLOPs of training on the batch ``data``, using a copy of the model."""
     from torch.utils.flop_counter import FlopCounterMode  # deferred because it imports Triton
 
-    model = copy.deepcopy(model)
+    model = copy_model(model)
     with torch.random.fork_rng(devices=[]), FlopCounterMode(display=False) as forward:
         loss = task.loss(model, data)
     with FlopCounterMode(display=False) as backward:
@@ -111,7 +111,7 @@ def measure(
     Returns:
         Seconds per layer, under the keys "forward" and "backward". Unused layers take 0 seconds.
     """
-    model = copy.deepcopy(model)
+    model = copy_model(model)
     model_layers = list(trainable(model, layers))
     timestamps: list[tuple[int, float]] = []
 

@@ -10,9 +10,9 @@ from functools import partial
 import torch
 
 from ...clocks import RealClock, VirtualClock
-from ...errors import choose, number
+from ...errors import Diverged, SetupError, choose, number
 from ...plan import Plan
-from ...run import Diverged, Run
+from ...run import Run
 from ...threads import Program, ProgramError
 from ...view import Observer
 from ..checkpoint.file import random_state, set_random_state
@@ -21,6 +21,8 @@ from ..results.evaluate import Evaluator
 from ..results.observers import VirtualObserver, make_jitter_rng
 from .assembly import Assembly
 from .costs import count_flops, layer_costs
+from .custom_state import is_builtin
+from .process_state import get_library_rng_states, set_library_rng_states
 from .progress import progress_bar
 from .segments import Segment
 from .watch import Watch
@@ -70,13 +72,14 @@ def run_in_threads(
         segment: The state to start from. Its clock time and RNG states are updated in place.
 
     Returns:
-        The `Run` with its trained replicas, and the `Evaluator` that holds its weight snapshots and test scores.
+        The `Run` with its trained replicas, and the `Evaluator` that holds its test scores.
     """
     if isinstance(engine, Virtual):
         return _run_virtual(plan, engine, progress, watch, segment)
 
     clock = RealClock()
     assembly = Assembly(plan, clock, until=segment.until)
+    assembly.run.keeps_initial_weights = not is_builtin(plan.method)
     programs = assembly.programs()
     segment.begin(assembly.run, assembly.evaluator)
     clock.rng_state = segment.rng_states.get("process")
@@ -84,7 +87,7 @@ def run_in_threads(
     _run_programs(plan, assembly, programs, progress, watch, segment)
 
     segment.seconds = clock.ended
-    segment.rng_states = {"process": clock.rng_state}
+    segment.rng_states = {"process": clock.rng_state, "libraries": get_library_rng_states()}
     return assembly.run, assembly.evaluator
 
 
@@ -96,10 +99,11 @@ def _run_virtual(
     Each thread has its own PyTorch RNG state, and a separate RNG that varies its simulated compute times.
 
     Returns:
-        The `Run` with its trained replicas, and the `Evaluator` that holds its weight snapshots and test scores.
+        The `Run` with its trained replicas, and the `Evaluator` that holds its test scores.
     """
     clock = VirtualClock()
     assembly = Assembly(plan, clock, until=segment.until)
+    assembly.run.keeps_initial_weights = not is_builtin(plan.method)
     jitter_rngs = [make_jitter_rng(index, plan.seed) for index in range(plan.method.threads)]
     programs = assembly.programs(partial(_make_virtual_observer, plan, engine, jitter_rngs))
     segment.begin(assembly.run, assembly.evaluator)
@@ -114,6 +118,7 @@ def _run_virtual(
     segment.rng_states = {
         "programs": [program.rng_state for program in programs],
         "jitter": [random_state(rng) for rng in jitter_rngs],
+        "libraries": get_library_rng_states(),
     }
     return assembly.run, assembly.evaluator
 
@@ -137,7 +142,7 @@ def _make_virtual_observer(
         flops = count_flops(run.task, run.model, data, layers)
         return flops.forward + flops.backward
 
-    return VirtualObserver(
+    observer = VirtualObserver(
         clock=run.clock,
         trace=run.trace,
         slow=slowdowns,
@@ -148,6 +153,8 @@ def _make_virtual_observer(
         randoms=jitter_rngs,
         operations=count_batch_flops,
     )
+    observer.atomic_forward = bool(plan.traits.shared_hooks)
+    return observer
 
 
 def _run_programs(
@@ -170,13 +177,16 @@ def _run_programs(
         if watch is not None:
             watch(handle)
 
+    set_library_rng_states(segment.rng_states.get("libraries"))
     try:
         run.clock.run(programs, on_tick)
         synchronize(plan.devices)  # messages still in flight were merged after the threads synchronized
         on_tick()
     except ProgramError as error:
-        if isinstance(error.__cause__, Diverged):
+        if isinstance(error.__cause__, (Diverged, SetupError)):
             raise error.__cause__ from None
         raise
     finally:
         bar.close()
+    if segment.until is not None or segment.state is not None:
+        assembly.warn_about_replaced_state()

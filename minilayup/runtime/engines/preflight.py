@@ -6,9 +6,7 @@ and leave the RNG state unchanged.
 
 from __future__ import annotations
 
-import copy
 import math
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from typing import Any
@@ -17,24 +15,21 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from ...copying import copy_model, is_compiled, lazy_clone
 from ...data.batches import describe_batch, tensors, to_device
-from ...errors import ArgumentError, check_type, choose, number, positive_int
+from ...errors import ArgumentError, check_type, choose, number, positive_int, warn
 from ...rules import Rule
 from ...task import Task
-from ..gpu.formats import AUTOCAST_DTYPES, autocasting
+from ..gpu.formats import AUTOCAST_DTYPES, Loss, apply_formats
 from ..results.score import call_metric, device_of, eval_mode, score_batch, split_indices
 from .process_state import preserve_global_state
 
 
 def check_rule(rule: Any) -> None:
-    """Check that an optimizer is a `Rule`, and suggest a replacement for a `torch.optim` optimizer."""
+    """Check that an optimizer is a `Rule`."""
     cls = rule if isinstance(rule, type) else type(rule)
     if issubclass(cls, torch.optim.Optimizer):
-        replacement = "AdamW(lr=1e-3)" if "Adam" in cls.__name__ else "SGD(lr=0.05, momentum=0.9)"
-        raise ArgumentError(
-            f"rule={cls.__name__} is a torch.optim optimizer, which updates all weights after the backward pass, but "
-            f"minilayup updates each layer as soon as its gradient is ready. Pass minilayup.rules.{replacement}."
-        )
+        raise ArgumentError(f"rule={cls.__name__} is a torch.optim optimizer. Pass it as optimizer= instead.")
     check_type("rule", rule, Rule, "an optimizer, such as minilayup.rules.SGD(lr=0.05)")
 
 
@@ -77,29 +72,41 @@ def check_formats(autocast: str | None, channels_last: bool) -> None:
 
 
 def check_model(model: nn.Module) -> None:
-    """Check that a model supports layer-wise updates, and warn if it was compiled as a whole."""
+    """Check that a model supports layer-wise updates, and warn about settings that change its training."""
     if any(is_lazy(tensor) for tensor in (*model.parameters(), *model.buffers())):
         raise ArgumentError("The model has uninitialized lazy modules. Run one batch through it first.")
     if not any(parameter.requires_grad for parameter in model.parameters()):
         raise ArgumentError("The model has no trainable parameters. It needs at least one with requires_grad=True.")
 
     for name, module in model.named_modules():
-        if getattr(module, "sparse", False):
-            raise ArgumentError(
-                f"Module '{name}' produces sparse gradients, which minilayup's optimizers do not support. "
-                "Create it with sparse=False."
-            )
         if any(type(hook).__name__ == "WeightNorm" for hook in module._forward_pre_hooks.values()):
             raise ArgumentError(
                 f"Module '{name}' uses the deprecated torch.nn.utils.weight_norm, whose weight is not a parameter. "
                 "Use torch.nn.utils.parametrizations.weight_norm."
             )
 
-    if hasattr(model, "_orig_mod"):
-        warnings.warn(
+    _warn_about_evaluation_mode(model)
+    if is_compiled(model) or model._compiled_call_impl is not None:
+        warn(
             "Applying torch.compile to the whole model delays all gradient hooks until the end of the backward pass, "
-            "which prevents layer-wise updates. Compile the model's blocks separately instead.",
-            stacklevel=3,
+            "which prevents layer-wise updates. Compile the model's blocks separately instead."
+        )
+
+
+def _warn_about_evaluation_mode(model: nn.Module) -> None:
+    """Name the parts of a model that will train in evaluation mode, except for individually frozen norm layers."""
+    names: list[str] = []
+    for name, module in model.named_modules():
+        is_inside = any(name.startswith(f"{outer}.") for outer in names)
+        is_dropout = isinstance(module, nn.modules.dropout._DropoutNd)
+        if not module.training and not is_inside and (module._modules or is_dropout):
+            names.append(name)
+    if names:
+        listed = ", ".join(map(repr, names[:5])) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
+        warn(
+            f"These modules are in evaluation mode, so they train without dropout or batch statistics: {listed}. "
+            "This happens when a pretrained model is wrapped, as by get_peft_model(). Unless you called .eval() on "
+            "purpose, call .train() on the whole model."
         )
 
 
@@ -125,7 +132,7 @@ def check_data(task: Task, model: nn.Module, batch_size: int) -> None:
         batch = to_device(samples.batch(indices), device)
 
         with _trial_call(f"the loss of {split} samples with NaN or infinite values", batch, device):
-            loss = float(call_metric(task.loss, copy.deepcopy(model), batch))
+            loss = float(call_metric(task.loss, copy_model(model, lazy_clone), batch))
         if not math.isfinite(loss):
             raise ArgumentError(
                 f"The {split} data has NaN or infinite values, first in sample {indices[0]}, and they make the loss "
@@ -134,34 +141,31 @@ def check_data(task: Task, model: nn.Module, batch_size: int) -> None:
             )
 
 
-def check_loss(
-    task: Task, model: nn.Module, data: Any, autocast: str | None = None, stashed: bool = False
-) -> list[str]:
+def try_loss(loss_function: Loss, model: nn.Module, data: Any, stashed: bool = False) -> tuple[nn.Module, Tensor]:
     """Compute the loss of one batch on a copy of the model, and check that the model can be trained with it.
 
     Exceptions from the loss function propagate.
 
     Args:
-        task: The task that provides the loss function.
+        loss_function: Function from a module and a batch to the loss.
         model: The initial model.
         data: One training batch.
-        autocast: Name of the run's autocast dtype, or None.
         stashed: Whether the run uses weight stashing, where each batch computes on a separate copy of the weights.
 
     Returns:
-        The names of the trainable parameters that the loss does not depend on.
+        The copy of the model and its loss.
 
     Raises:
         ArgumentError: If the loss is not a finite scalar tensor, does not depend on the model, or depends on trainable
             tensors outside it. Also if the forward pass replaces a parameter, or modifies a stashed one.
     """
-    model_copy = copy.deepcopy(model)
+    model_copy = copy_model(model, lazy_clone)
     parameter_ids = {id(parameter) for parameter in model_copy.parameters()}
     device = device_of(model)
 
     def compute_loss(description: str) -> Tensor:
-        with _trial_call(description, data, device), autocasting(device, autocast):
-            return task.loss(model_copy, data)
+        with _trial_call(description, data, device):
+            return loss_function(model_copy, data)
 
     loss = compute_loss("the loss of the first batch")
     _check_loss_value(loss, data)
@@ -184,17 +188,27 @@ def check_loss(
             "updated. Make them parameters of the model, or call .detach() on them if they should not be trained."
         )
 
-    return [
-        name
-        for name, parameter in model_copy.named_parameters()
-        if parameter.requires_grad and id(parameter) not in used
-    ]
+    return model_copy, loss
+
+
+def find_unused(model: nn.Module, loss: Tensor) -> list[str]:
+    """Return the names of the trainable parameters that a loss does not depend on."""
+    used = set(leaves(loss))
+    return [name for name, parameter in model.named_parameters() if parameter.requires_grad and parameter not in used]
+
+
+def check_loss(
+    task: Task, model: nn.Module, data: Any, autocast: str | None = None, stashed: bool = False
+) -> list[str]:
+    """Run `try_loss` on a task's loss, and return the names of the trainable parameters that it does not use."""
+    loss_function = apply_formats(task.loss, device_of(model), autocast, channels_last=False)
+    return find_unused(*try_loss(loss_function, model, data, stashed))
 
 
 def check_score(task: Task, model: nn.Module, batch_size: int) -> None:
     """Evaluate a copy of the model on one test batch of each size that evaluation will use.
 
-    Evaluation normally runs after training, so a broken metric would otherwise be noticed only at the end.
+    Later evaluations report errors as NaN scores, so that they never lose a trained model.
 
     Args:
         task: The task that provides the test data and the metric.
@@ -205,7 +219,7 @@ def check_score(task: Task, model: nn.Module, batch_size: int) -> None:
         ArgumentError: If the accuracy is not a fraction between 0 and 1.
     """
     device = device_of(model)
-    model_copy = copy.deepcopy(model)
+    model_copy = copy_model(model, lazy_clone)
     metric = "loss" if task.accuracy is None else "accuracy"
 
     test_batches = split_indices(len(task.test), batch_size)
@@ -221,18 +235,19 @@ def check_score(task: Task, model: nn.Module, batch_size: int) -> None:
 
 def leaves(loss: Tensor) -> list[Tensor]:
     """Return the leaf tensors whose gradients ``loss.backward()`` would compute."""
-    result = []
-    visited = set()
+    return [node.variable for node in graph_nodes(loss) if hasattr(node, "variable")]
+
+
+def graph_nodes(loss: Tensor) -> list[Any]:
+    """Return the nodes of the autograd graph that ends in a loss."""
+    visited: dict[Any, None] = {}
     stack = [loss.grad_fn]
     while stack:
         node = stack.pop()
-        if node is None or node in visited:
-            continue
-        visited.add(node)
-        if hasattr(node, "variable"):
-            result.append(node.variable)
-        stack += [next_node for next_node, _ in node.next_functions]
-    return result
+        if node is not None and node not in visited:
+            visited[node] = None
+            stack += [next_node for next_node, _ in node.next_functions]
+    return list(visited)
 
 
 def has_nonfinite_values(data: Any) -> bool:
@@ -294,11 +309,10 @@ def _warn_about_resized_buffers(before: nn.Module, after: nn.Module) -> None:
     new = {(name, buffer.shape, buffer.dtype) for name, buffer in after.named_buffers()}
     if old != new:
         changed = min(name for name, _, _ in old ^ new)
-        warnings.warn(
+        warn(
             f"The model's buffer '{changed}' changes its shape or dtype during the forward pass. Each worker keeps a "
             "separate copy, and the trained model gets the initial one. Unless the buffer is only a cache, create it "
-            "with its final shape and dtype.",
-            stacklevel=3,
+            "with its final shape and dtype."
         )
 
 

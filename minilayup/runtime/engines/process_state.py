@@ -7,6 +7,7 @@ import os
 import random
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import numpy as np
 import torch
@@ -48,6 +49,22 @@ def preserve_global_state(devices: Iterable[torch.device] = ()) -> Iterator[None
         with RNG_LOCK:
             random.setstate(python_state)
             np.random.set_state(numpy_state)
+
+
+def get_library_rng_states() -> list[Any]:
+    """Return the global RNG states of Python and NumPy, which Datasets often use, as plain values for a checkpoint."""
+    version, words, gauss = random.getstate()
+    numpy_state: Any = np.random.get_state()
+    name, keys, *rest = numpy_state
+    return [[version, list(words), gauss], [name, keys.tolist(), *rest]]
+
+
+def set_library_rng_states(states: list[Any] | None) -> None:
+    """Restore the result of `get_library_rng_states`. None changes nothing."""
+    if states is not None:
+        (version, words, gauss), numpy_state = states
+        random.setstate((version, tuple(words), gauss))
+        np.random.set_state(tuple(numpy_state))
 
 
 def inherit_environment(variables: dict[str, str]) -> None:

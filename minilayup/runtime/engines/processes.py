@@ -7,7 +7,6 @@ continue without it.
 
 from __future__ import annotations
 
-import copy
 import gc
 import tempfile
 from collections.abc import Callable
@@ -17,6 +16,7 @@ from pathlib import Path
 import torch
 
 from ...clocks import RealClock
+from ...copying import copy_model
 from ...errors import ArgumentError, WorkerLost, choose, number
 from ...memory import SharedMemory
 from ...methods.base import Method
@@ -25,6 +25,7 @@ from ...run import Run
 from ..gpu.streams import is_gpu, synchronize
 from ..results.evaluate import Evaluator
 from .assembly import Assembly
+from .custom_state import check_process_programs, is_builtin
 from .progress import progress_bar
 from .segments import Segment
 from .shared_payload import SharedPayload
@@ -69,7 +70,7 @@ def run_in_processes(
         segment: The state to start from. Its clock time and RNG states are updated in place.
 
     Returns:
-        The `Run` with its trained replicas, and the `Evaluator` that holds its weight snapshots and test scores.
+        The `Run` with its trained replicas, and the `Evaluator` that holds its test scores.
 
     Raises:
         WorkerLost: If a worker fails to start, a synchronous method loses a worker, or all workers are lost.
@@ -81,8 +82,8 @@ def run_in_processes(
     worker_plan = _make_worker_plan(plan, on_gpu)
     imports_main = check_sendable(worker_plan)
 
-    gc.collect()  # finished runs contain reference cycles, which keep their shared memory alive
     sizes = _assemble(plan).run.memory.sizes()  # a dry run in private memory
+    gc.collect()  # that run and finished ones contain reference cycles, which keep their memory alive
     blocks = {device: torch.zeros(size, dtype=torch.uint8, device=device) for device, size in sizes.items()}
     with explain_shared_memory_errors(ALTERNATIVE):
         blocks["cpu"].share_memory_()
@@ -94,14 +95,14 @@ def run_in_processes(
         segment.begin(run, evaluator)
         synchronize(plan.devices)  # workers cannot wait on this process's CUDA streams
 
-        pool = WorkerPool(run, evaluator, Path(folder), patience=engine.patience, imports_main=imports_main)
+        pool = WorkerPool(run, Path(folder), patience=engine.patience, imports_main=imports_main)
         bar = progress_bar(run.budget.samples, "samples", plan.method.name, progress)
         handle = Watch(run, evaluator)
         try:
             # Sending the plan moves the dataset into shared memory.
             with hide_main_module(not imports_main), explain_shared_memory_errors(ALTERNATIVE):
                 payload = SharedPayload(worker_plan)
-                pool.start_processes(context, payload, blocks, segment)
+                pool.start_processes(context, payload, blocks, segment, is_watched=watch is not None)
             pool.start_training(segment.seconds)
             while pool.active:
                 pool.poll()
@@ -113,7 +114,6 @@ def run_in_processes(
         finally:
             bar.close()
             pool.shutdown()
-        pool.collect_snapshots()
 
     if len(run.failures) == plan.method.workers:
         reasons = " ".join(f"Worker {rank} {reason}." for rank, reason in run.failures.items())
@@ -135,14 +135,16 @@ def _check_gpu_merge_order(method: Method) -> None:
 
 
 def _make_worker_plan(plan: Plan, on_gpu: bool) -> Plan:
-    """Return the `Plan` to send to worker processes, without the model factory, test set and accuracy function."""
+    """Return the `Plan` to send to worker processes, without the model factory and what only evaluation needs."""
     # A CPU copy is enough, because workers find the weights in shared memory.
-    model = copy.deepcopy(plan.model).cpu() if on_gpu else plan.model
+    model = copy_model(plan.model, lambda weight: weight.detach().cpu()).cpu() if on_gpu else plan.model
     task = replace(plan.task, model=model, accuracy=None, test=plan.task.train)
-    return replace(plan, model=model, task=task)
+    return replace(plan, model=model, task=task, on_evaluation=None)
 
 
 def _assemble(plan: Plan, memory: SharedMemory | None = None, until: int | None = None) -> Assembly:
     assembly = Assembly(plan, RealClock(), memory, until)
-    assembly.programs()  # allocates the replicas; the parent never starts these threads
+    programs = assembly.programs()  # allocates the replicas; the parent never starts these threads
+    if not is_builtin(plan.method):
+        check_process_programs(plan, programs)
     return assembly

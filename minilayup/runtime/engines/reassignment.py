@@ -17,11 +17,10 @@ from ..gpu.formats import Loss
 
 
 class _ParameterSlot(NamedTuple):
-    """A parameter, the tensor that it must alias, and that tensor's address."""
+    """A parameter and the tensor that it must alias."""
 
     parameter: nn.Parameter
     original: Tensor
-    address: int
 
 
 class _BufferSlot(NamedTuple):
@@ -50,7 +49,7 @@ class ReassignmentGuard:
         loss = self._loss(model, data)
 
         for slot in self._parameters:
-            if slot.parameter.data_ptr() != slot.address:
+            if not torch._C._is_alias_of(slot.parameter, slot.original):  # type: ignore[attr-defined]
                 _restore_parameter(slot.parameter, slot.original)
 
         # The backward pass may need a buffer's old values, so buffers are overwritten only after it.
@@ -62,7 +61,7 @@ class ReassignmentGuard:
 
     def _record_slots(self, model: nn.Module) -> None:
         self._model = model
-        self._parameters = [_ParameterSlot(p, p.data, p.data_ptr()) for p in model.parameters()]
+        self._parameters = [_ParameterSlot(p, p.data) for p in model.parameters()]
         self._buffers = [
             _BufferSlot(module, name, buffer)
             for module in model.modules()

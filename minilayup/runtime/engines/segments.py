@@ -6,6 +6,7 @@ Resuming from a file takes the same path, so on the virtual clock a resumed run 
 
 from __future__ import annotations
 
+import gc
 import signal
 import threading
 from collections.abc import Callable, Iterator
@@ -23,6 +24,9 @@ from ..checkpoint.file import random_state, set_random_state, write
 from ..gpu.streams import is_gpu
 from ..results.evaluate import Evaluator, find_non_finite_layers
 from ..results.result import Point, Result
+from ..results.trace import Trace
+
+COLLECT_ABOVE_BYTES = 2**25  # A full garbage collection takes too long to be worthwhile for smaller runs.
 
 
 @dataclass
@@ -37,6 +41,9 @@ class Segment:
         stopped: Whether the user has pressed Ctrl-C to request a graceful stop.
         points: The evaluation history up to the end of the segment.
         ranks: The state that each rank resumes from, in multi-node runs.
+        trace: The previous segment's trace, whose events a checkpoint does not store.
+        watched: The previous segment's `Evaluator.watched`.
+        unscored: The previous segment's `Evaluator.unscored`.
     """
 
     state: dict[str, Any] | None
@@ -46,9 +53,12 @@ class Segment:
     stopped: bool = False
     points: list[dict[str, Any]] = field(default_factory=list)
     ranks: dict[str, Any] = field(default_factory=dict)
+    trace: Trace | None = None
+    watched: tuple[float, int] | None = None
+    unscored: str = ""
 
     def begin(self, run: Run, evaluator: Evaluator) -> None:
-        """Load the checkpoint into a newly assembled run. Without one, snapshot the initial weights for evaluation."""
+        """Load the checkpoint into a newly assembled run. Without one, evaluate the initial weights."""
         state = self.state
         if state is None:
             evaluator.take_snapshot()
@@ -60,6 +70,10 @@ class Segment:
         for worker, rng_state in enumerate(state["workers"]):
             set_random_state(run.random(worker), rng_state)
         evaluator.points = [_load_point(fields) for fields in state["points"]]
+        evaluator.watched = self.watched or evaluator.loss_totals()
+        evaluator.unscored = self.unscored
+        if self.trace is not None:
+            run.trace.continue_from(self.trace)
         run.failures.update(state["lost"])
 
         self.rng_states = dict(state["streams"])
@@ -95,39 +109,39 @@ def run_segments(
     Raises:
         KeyboardInterrupt: After Ctrl-C. With ``save``, the batches in flight finish and a checkpoint is saved first.
     """
+    segment = Segment(state, until=None)
     while True:
-        samples = 0 if state is None else int(state["samples"])
-        segment = Segment(state, until=(samples // save_every + 1) * save_every if save_every else None)
+        samples = 0 if segment.state is None else int(segment.state["samples"])
+        segment.until = (samples // save_every + 1) * save_every if save_every else None
         with stop_gracefully_on_sigint(segment, active=save is not None):
             run, evaluator = run_segment(segment)
-        get_state = partial(collect_state, plan, engine, run, evaluator, segment)
-
-        # Save before evaluating too: evaluation takes time, during which the process could be killed.
+        segment.state = state = None
         segment.points = [asdict(point) for point in evaluator.points]
-        has_diverged = any(find_non_finite_layers(replica.layers) for replica in run.replicas if replica.is_local)
-        if save is not None and evaluator.complete and not has_diverged:
-            write(save, get_state())
-        evaluator.evaluate_pending()
-        segment.points = [asdict(point) for point in evaluator.points]
+        for program in run.trace.programs:
+            program.body = _noop  # the original closure keeps views and their weights alive
 
+        if save is not None:
+            state = collect_state(plan, engine, run, evaluator, segment)
+            has_diverged = any(find_non_finite_layers(replica.layers) for replica in run.replicas if replica.is_local)
+            if evaluator.complete and not has_diverged:
+                write(save, state)
+            if segment.stopped and not has_diverged:
+                raise KeyboardInterrupt(f"Checkpoint saved after {run.samples:,} samples in {save}")
         is_last = run.budget.is_run_finished(segment.seconds) or segment.until is None or run.samples < segment.until
-        if is_last and not segment.stopped:
+        if is_last or segment.stopped:
             break
 
-        assert save is not None
-        state = get_state()
-        if evaluator.complete:
-            write(save, state)
-        if segment.stopped:
-            raise KeyboardInterrupt(f"Checkpoint saved after {run.samples:,} samples in {save}")
+        segment = Segment(state, None, trace=run.trace, watched=evaluator.watched, unscored=evaluator.unscored)
+        size = sum(run.memory.sizes().values())
+        del run, evaluator
+        if size > COLLECT_ABOVE_BYTES:
+            gc.collect()  # runs contain reference cycles
 
+    del state
     result = evaluator.result(plan.method, settings)
+    get_state = partial(collect_state, plan, engine, run, evaluator, segment)
     # On GPUs, copy the state now, so that keeping the result does not keep the run's GPU memory allocated.
     result.state = partial(dict, get_state()) if is_gpu(plan.devices[0]) else get_state
-    for program in run.trace.programs:
-        program.body = _noop  # the original closure keeps views and their weights alive
-    if save is not None and evaluator.complete:
-        write(save, result.state())
     return result
 
 

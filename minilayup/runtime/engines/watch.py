@@ -14,8 +14,6 @@ class Watch:
     def __init__(self, run: Run, evaluator: Evaluator) -> None:
         self._run = run
         self._evaluator = evaluator
-        self._reported_loss = 0.0
-        self._reported_batches = 0
 
     @property
     def samples(self) -> int:
@@ -24,16 +22,16 @@ class Watch:
 
     @property
     def seconds(self) -> float:
-        """The time since the run started, in wall-clock or virtual seconds depending on the engine."""
+        """The training time so far, in wall-clock or virtual seconds depending on the engine."""
         return self._run.clock.now()
 
     def loss(self) -> float | None:
         """Return the mean training loss since the previous call, or None if there are no new batches."""
         total_loss, total_batches = self._evaluator.loss_totals()
-        new_loss = total_loss - self._reported_loss
-        new_batches = total_batches - self._reported_batches
-        self._reported_loss = total_loss
-        self._reported_batches = total_batches
+        reported_loss, reported_batches = self._evaluator.watched
+        self._evaluator.watched = (total_loss, total_batches)
+        new_loss = total_loss - reported_loss
+        new_batches = total_batches - reported_batches
         return new_loss / new_batches if new_batches else None
 
     def staleness(self) -> Counter[int]:

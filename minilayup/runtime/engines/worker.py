@@ -6,7 +6,6 @@ Any further message from the parent stops training.
 
 from __future__ import annotations
 
-import contextlib
 import gc
 import os
 import pickle
@@ -14,9 +13,10 @@ import shutil
 import signal
 import socket
 import traceback
+import warnings
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NoReturn
@@ -31,11 +31,10 @@ from ...memory import SharedMemory
 from ...plan import Plan
 from ...run import Diverged
 from ...threads import ProgramError
-from ..comm.collectives import Collectives, ProcessGroupCollectives
+from ..comm.collectives import POLL_INTERVAL, Collectives, ProcessGroupCollectives
 from ..comm.pending import choose_backend
-from ..results.snapshot import Snapshot
 from .assembly import Assembly
-from .process_state import inherit_environment, seeded
+from .process_state import get_library_rng_states, inherit_environment, seeded, set_library_rng_states
 from .shared_payload import SharedPayload
 
 
@@ -48,10 +47,14 @@ class WorkerConfig:
         environment: The parent's environment variables.
         payload: The pickled `Plan`.
         blocks: The shared memory that holds the run's state, as one uint8 tensor per device.
-        folder: Temporary directory for the lock file, the process group's store and weight snapshots.
+        folder: Temporary directory for the lock file and the process group's store.
         until: Total sample count at which to pause for a checkpoint, or None to use up the budget.
         torch_rng_state: The PyTorch RNG state to resume from, or None in a new run.
+        library_rng_states: The same for Python and NumPy.
         peer_rng_state: The state of the RNG that selects this worker's peers.
+        pause_state: The shared memory through which all clocks of the run pause together.
+        trace_counts: The result of `Trace.save` before this segment.
+        is_watched: Whether to send `Progress` about ten times per second.
     """
 
     rank: int
@@ -61,11 +64,22 @@ class WorkerConfig:
     folder: Path
     until: int | None
     torch_rng_state: bytes | None
+    library_rng_states: list[Any] | None
     peer_rng_state: tuple[Any, ...]
+    pause_state: Tensor
+    trace_counts: list[Any]
+    is_watched: bool
 
 
 class Ready:
     """A worker's message to the parent process that it is ready to train."""
+
+
+@dataclass(frozen=True)
+class Progress:
+    """A worker's message during training, with `Trace.export_counts` by thread. It also announces a pause."""
+
+    traces: dict[int, Any]
 
 
 @dataclass(frozen=True)
@@ -76,12 +90,16 @@ class Finished:
         seconds: The clock time at which the worker's last thread ended.
         traces: Each thread's exported trace, keyed by thread index.
         torch_rng_state: The final PyTorch RNG state. Unlike a tensor, bytes can be received after the sender exits.
+        library_rng_states: The same for Python and NumPy.
         peer_rng_state: The final state of the RNG that selects the worker's peers.
+        warnings: Messages for the parent to issue as warnings.
     """
 
     seconds: float
     traces: dict[int, Any]
+    warnings: list[str]
     torch_rng_state: bytes
+    library_rng_states: list[Any]
     peer_rng_state: tuple[Any, ...]
 
 
@@ -98,6 +116,14 @@ class Failed:
     message: str
     cause: BaseException | None
     traceback: str
+
+
+class PollingCollectives(Collectives):
+    """The collectives of an asynchronous method's worker process, whose threads other processes cannot wake."""
+
+    def wait_until(self, true: Callable[[], bool]) -> None:
+        while not true():
+            self._clock.sleep(POLL_INTERVAL)
 
 
 def main(config: WorkerConfig, pipe: Connection) -> None:
@@ -140,14 +166,16 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection) -> Finished:
     memory = SharedMemory(config.blocks, str(config.folder / "lock"), fresh=False)
     if plan.method.synchronous:
         _init_process_group(rank, plan, config.folder)
-    collectives = ProcessGroupCollectives if plan.method.synchronous else Collectives
+    collectives = ProcessGroupCollectives if plan.method.synchronous else PollingCollectives
 
     assembly = Assembly(plan, clock, memory, config.until, meeting=collectives)
-    assembly.evaluator.keep = partial(_save_snapshot, config.folder, rank)
     run = assembly.run
+    run.trace.load(config.trace_counts)
+    clock.share_pauses(config.pause_state)
     programs = [program for program in assembly.programs() if program.worker % run.workers == rank]
     if config.torch_rng_state is not None:
         clock.rng_state = torch.frombuffer(bytearray(config.torch_rng_state), dtype=torch.uint8)
+    set_library_rng_states(config.library_rng_states)
     run.random(rank).setstate(config.peer_rng_state)
 
     def on_tick() -> None:
@@ -155,36 +183,40 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection) -> Finished:
             if pipe.poll():
                 pipe.recv()
                 clock.stop()
+            elif config.is_watched and not clock.is_paused:
+                pipe.send(Progress({program.index: run.trace.export_counts(program.index) for program in programs}))
         except (EOFError, OSError):
             _exit_as_orphan(config.folder)
 
+    announced = None
+
+    def on_pause() -> None:
+        nonlocal announced
+        if announced != clock.now():  # Once per pause, because the parent does not read while it evaluates.
+            announced = clock.now()
+            pipe.send(Progress({}))
+
+    clock.on_pause = on_pause
     pipe.send(Ready())
     clock.start_at(pipe.recv())
     clock.run(programs, on_tick)
 
+    with warnings.catch_warnings(record=True) as caught:
+        assembly.warn_about_replaced_state()
     assert clock.rng_state is not None
     return Finished(
         seconds=clock.ended,
+        warnings=[str(warning.message) for warning in caught],
         traces={program.index: run.trace.export(program.index) for program in programs},
         torch_rng_state=clock.rng_state.numpy().tobytes(),
+        library_rng_states=get_library_rng_states(),
         peer_rng_state=run.random(rank).getstate(),
     )
 
 
-def _save_snapshot(folder: Path, rank: int, snapshot: Snapshot) -> None:
-    """Save a weight snapshot atomically, for the parent process to evaluate."""
-    temporary = folder / f"{snapshot.samples}-{rank}.part"
-    torch.save(vars(snapshot), temporary)
-    temporary.rename(folder / f"{snapshot.samples:015}-{rank}.snapshot")
-
-
 def _exit_as_orphan(folder: Path) -> NoReturn:
     """Delete the run's temporary directory and exit, after the parent process has died."""
-    # Rename it first, so that no thread can save another snapshot into it during the removal.
-    renamed = folder.with_name(f"{folder.name}-orphaned")
-    with contextlib.suppress(OSError):
-        folder.rename(renamed)
-        shutil.rmtree(renamed, ignore_errors=True)
+    shutil.rmtree(folder, ignore_errors=True)
     os._exit(1)
 
 
@@ -201,7 +233,7 @@ def _init_process_group(rank: int, plan: Plan, folder: Path) -> None:
         store=FileStore(str(folder / "store"), workers),
         rank=rank,
         world_size=workers,
-        timeout=timedelta(minutes=10),
+        timeout=timedelta(days=1),  # A collective waits during evaluations. The parent detects hung workers.
     )
     if plan.method.needs_processes:
         # The first DDP instance spends seconds on imports, which must not count as training time.

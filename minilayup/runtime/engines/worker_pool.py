@@ -10,15 +10,12 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any, NoReturn
 
-import torch
 from torch import Tensor
 
-from ...clocks import RealClock
-from ...errors import WorkerLost
-from ...run import Diverged, Run
+from ...clocks import RealClock, make_pause_state
+from ...errors import Diverged, SetupError, WorkerLost, warn
+from ...run import Run
 from ...threads import ProgramError
-from ..results.evaluate import Evaluator
-from ..results.snapshot import Snapshot
 from . import worker
 from .segments import Segment
 from .shared_payload import SharedPayload
@@ -38,21 +35,19 @@ class WorkerPool:
 
     Args:
         run: The parent's instance of the run, built over the shared memory.
-        evaluator: Evaluates the weight snapshots that workers save.
         folder: Temporary directory shared with the workers.
         patience: Seconds without a heartbeat after which a worker is considered hung.
         imports_main: Whether workers import the user's script. Used to explain startup failures.
 
     Attributes:
         active: Ranks that have neither finished nor been lost.
-        rng_states: The final PyTorch RNG state of each finished worker, keyed by ``str(rank)``.
+        rng_states: The final RNG states of the finished workers, for `Segment.rng_states`.
     """
 
-    def __init__(self, run: Run, evaluator: Evaluator, folder: Path, patience: float, imports_main: bool) -> None:
+    def __init__(self, run: Run, folder: Path, patience: float, imports_main: bool) -> None:
         self.active: set[int] = set()
         self.rng_states: dict[str, Any] = {}
         self._run = run
-        self._evaluator = evaluator
         self._folder = folder
         self._patience = patience
         self._imports_main = imports_main
@@ -62,7 +57,7 @@ class WorkerPool:
         self._is_training = False
 
     def start_processes(
-        self, context: Any, payload: SharedPayload, blocks: dict[str, Tensor], segment: Segment
+        self, context: Any, payload: SharedPayload, blocks: dict[str, Tensor], segment: Segment, is_watched: bool
     ) -> None:
         """Start a process for every worker that has not failed earlier in the run.
 
@@ -71,7 +66,11 @@ class WorkerPool:
             payload: The pickled `Plan`.
             blocks: The shared memory that holds the run's state, as one uint8 tensor per device.
             segment: The RNG states to resume from and the sample count to stop at.
+            is_watched: Whether workers report their staleness during training.
         """
+        pause_state = make_pause_state()
+        assert isinstance(self._run.clock, RealClock)
+        self._run.clock.share_pauses(pause_state)
         for rank in range(self._run.workers):
             if rank in self._run.failures:
                 continue
@@ -84,7 +83,11 @@ class WorkerPool:
                 folder=self._folder,
                 until=segment.until,
                 torch_rng_state=None if rng_state is None else bytes(rng_state),
+                library_rng_states=segment.rng_states.get(f"libraries {rank}"),
                 peer_rng_state=self._run.random(rank).getstate(),
+                pause_state=pause_state,
+                trace_counts=self._run.trace.save(),
+                is_watched=is_watched,
             )
             parent_pipe, child_pipe = context.Pipe()
             process = context.Process(target=worker.main, args=(config, child_pipe), name=f"minilayup-{rank}")
@@ -119,21 +122,15 @@ class WorkerPool:
             self._send(rank, origin)
 
     def poll(self) -> None:
-        """Wait briefly for worker messages, detect dead or hung workers, and collect new weight snapshots."""
+        """Wait briefly for worker messages, detect dead or hung workers, and evaluate the run if it is paused."""
         ranks = {self._pipes[rank]: rank for rank in self.active}
         for pipe in wait(list(ranks), timeout=0.05):
             assert isinstance(pipe, Connection)
             self._receive(ranks[pipe])
         if self._is_training:
             self._check_heartbeats()
-        self.collect_snapshots()
-
-    def collect_snapshots(self) -> None:
-        """Pass the weight snapshots that workers have saved to the evaluator, and delete their files."""
-        for path in sorted(self._folder.glob("*.snapshot")):
-            snapshot = Snapshot(**torch.load(path, weights_only=True))
-            path.unlink()
-            self._evaluator.evaluate(snapshot)
+            if self._run.clock.is_paused:
+                self._run.clock.on_pause()
 
     def shutdown(self) -> None:
         """Stop and join all worker processes, killing those that do not exit in time."""
@@ -164,6 +161,9 @@ class WorkerPool:
 
         if isinstance(message, worker.Ready):
             self._ready.add(rank)
+        elif isinstance(message, worker.Progress):
+            for thread_index, trace in message.traces.items():
+                self._run.trace.absorb(thread_index, trace)
         elif isinstance(message, worker.Finished):
             self._on_finished(rank, message)
         else:
@@ -174,9 +174,12 @@ class WorkerPool:
         self.active.discard(rank)
         for thread_index, trace in report.traces.items():
             run.trace.absorb(thread_index, trace)
+        for warning in report.warnings:
+            warn(warning)
         run.clock.ended = max(run.clock.ended, report.seconds)
         run.random(rank).setstate(report.peer_rng_state)
         self.rng_states[str(rank)] = list(report.torch_rng_state)
+        self.rng_states[f"libraries {rank}"] = report.library_rng_states
 
     def _on_failed(self, rank: int, report: worker.Failed) -> NoReturn:
         """Raise a worker's exception in the parent, or `WorkerLost` if a dead peer made its collective fail."""
@@ -190,7 +193,7 @@ class WorkerPool:
                 time.sleep(0.02)
 
         cause = report.cause
-        if isinstance(cause, Diverged):
+        if isinstance(cause, (Diverged, SetupError)):
             raise cause
         if cause is None:
             cause = RuntimeError(f"Traceback of the worker process:\n{report.traceback}")

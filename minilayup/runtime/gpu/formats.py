@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from ...data.batches import map_tensors
 
-AUTOCAST_DTYPES = {"bfloat16": torch.bfloat16}  # float16 is missing because it would need loss scaling
+AUTOCAST_DTYPES = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 
 Loss = Callable[[nn.Module, Any], Tensor]
 

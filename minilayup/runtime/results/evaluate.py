@@ -1,8 +1,8 @@
-"""Periodic evaluation that does not slow down training.
+"""Periodic evaluation of the averaged model, outside the measured time.
 
-The thread that completes an evaluation interval takes a timestamped snapshot of the replicas. Snapshots are scored
-after training. If they would use too much memory, or if the run stops at a target score, they are scored immediately
-("on the fly"). Wall-clock time then includes evaluation, and `Result.evaluated` records that.
+The thread that completes an evaluation interval pauses the run's clock, which halts all training threads. The thread
+that called `minilayup.train` then scores the replicas and resumes the clock. An evaluation needs one temporary copy of
+the trainable weights, and keeps only its `Point`.
 """
 
 from __future__ import annotations
@@ -14,46 +14,55 @@ from dataclasses import replace
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from ...budget import Batch
+from ...copying import copy_model, has_same_values, lazy_clone
+from ...errors import Diverged
 from ...methods.base import Method
 from ...replica import Layer, Replica, non_trainable_tensors
-from ...run import Diverged, Run
+from ...run import Run
 from ...view import View
+from ..engines.process_state import preserve_global_state
 from ..gpu.streams import synchronize
 from .result import Point, Result
 from .score import eval_batch_size, score
-from .snapshot import Snapshot, load, mean_buffers, mean_layers, normalize_weights
+from .snapshot import Snapshot, average_into, mean_buffers, normalize_weights
 
-MAX_SNAPSHOT_BYTES = 2**30  # Total size of the snapshots that may wait for evaluation.
+EvaluationCallback = Callable[[Point, nn.Module], object]
 
 
 class Evaluator:
-    """The evaluator of one run. It tracks the training loss, takes weight snapshots and scores them.
+    """The evaluator of one run. It tracks the training loss and scores the replicas.
 
     Args:
         run: The run to evaluate.
         every: Evaluation interval, in training samples.
-        on_the_fly: Whether to score each snapshot immediately instead of after training.
+        on_the_fly: Unused. Every evaluation takes place as soon as it is due.
 
     Attributes:
-        points: The evaluations computed so far.
-        keep: Callback for each new snapshot. Defaults to `evaluate`; a worker process writes to a file instead.
+        points: The evaluations so far.
+        on_evaluation: Callback for each point and its averaged model, or None. A true result stops the run.
+        keep: Receiver of each snapshot. Defaults to `evaluate`. Any other function gets a copy of the weights.
         unscored: The first error raised while scoring, or an empty string.
+        watched: The `loss_totals` at the last call of `Watch.loss`.
         complete: Whether this process holds the whole state of the run. In a multi-node run only one rank does, and
             only at the end.
     """
 
-    def __init__(self, run: Run, every: int, on_the_fly: bool) -> None:
+    def __init__(self, run: Run, every: int, on_the_fly: bool = True) -> None:
         self.run = run
         self.every = every
         self.on_the_fly = on_the_fly
         self.points: list[Point] = []
+        self.on_evaluation: EvaluationCallback | None = None
         self.keep: Callable[[Snapshot], None] = self.evaluate
         self.unscored = ""
+        self.watched = (0.0, 0)
         self.complete = True
-        self._snapshots: list[Snapshot] = []
+        self._reported: Point | None = None  # The last point that on_evaluation has received.
+        self._last_checksum: object = None  # Of the weights behind the last point, if the run was about to end.
+        run.clock.on_pause = self.on_pause
 
         self._due = run.memory.integers(1)  # Sample count of the next snapshot. The initial 0 stands for `every`.
         self._losses = run.memory.floats(run.writers)  # Loss sums, one per thread so that no lock is needed.
@@ -77,65 +86,77 @@ class Evaluator:
         """Return the sum of the training losses so far and the number of batches in that sum."""
         return sum(self._losses), sum(self._batches)
 
+    @property
+    def is_due(self) -> bool:
+        """Whether the sample count has passed a multiple of ``every`` since the last evaluation."""
+        return self.run.samples >= (self._due[0] or self.every)
+
     def snapshot_if_due(self) -> None:
-        """Take a weight snapshot if the sample count has passed a multiple of ``every``. Called after each batch."""
-        with self.run.counter_lock:
-            if self.run.samples < (self._due[0] or self.every):
-                return
-            self._due[0] = (self.run.samples // self.every + 1) * self.every
-        self.take_snapshot()
+        """Pause the run for an evaluation if one is due, and wait for it. Training threads call this after a batch."""
+        run = self.run
+        while self.is_due:
+            synchronize(replica.device for replica in run.replicas)  # Queued GPU work belongs to the training time.
+            with run.pass_lock:  # Evaluation runs the model too.
+                with run.counter_lock:
+                    run.clock.pause()
+                run.clock.wait_while_paused()
+
+    def on_pause(self) -> None:
+        """Evaluate the paused run and resume it."""
+        if self.is_due:
+            self.take_snapshot()
+        self.run.clock.resume()
 
     def take_snapshot(self) -> None:
-        """Copy the replicas' current weights and pass the snapshot to `keep`."""
-        self.keep(self._snapshot())
+        """Pass the replicas' current weights to `keep`, and start the next evaluation interval."""
+        snapshot = self._snapshot()
+        self._due[0] = (snapshot.samples // self.every + 1) * self.every
+        self.keep(snapshot if self.keep == self.evaluate else copy.deepcopy(snapshot))
 
     def evaluate(self, snapshot: Snapshot) -> None:
-        """Queue a weight snapshot for evaluation after training, or evaluate it now if ``on_the_fly`` is set."""
-        if not self.on_the_fly and snapshot.nbytes * (len(self._snapshots) + 1) <= MAX_SNAPSHOT_BYTES:
-            self._snapshots.append(snapshot)
-            return
+        """Score a snapshot, add it to `points`, and stop the run if the target or the callback says so."""
+        budget = self.run.budget
+        is_last = snapshot.samples >= (budget.samples or math.inf)
+        self._last_checksum = _checksum(snapshot) if is_last else None
 
-        self.on_the_fly = True
-        self.points.append(self._evaluate(snapshot))
-        if self._has_reached_target(self.points[-1]):
-            self.run.budget.close()
-
-    def evaluate_pending(self) -> None:
-        """Evaluate all queued weight snapshots, so that a checkpoint can include their test scores."""
-        self._sort_snapshots()
-        self.points += [self._evaluate(snapshot) for snapshot in self._snapshots]
-        self._snapshots = []
+        point, model = self._evaluate(snapshot)
+        self.points.append(point)
+        if self._has_reached_target(point):
+            budget.close()
+        if not is_last:  # The weights may still change in a final synchronization, so result() reports that point.
+            self._report(point, model)
+        synchronize(replica.device for replica in self.run.replicas)  # Finish reading before training resumes.
 
     def copy_changed_buffers(self, replica: Replica) -> list[Tensor | None]:
-        """Copy a replica's buffers and frozen parameters, with None for each that still has its initial value.
-
-        Skipping unchanged tensors avoids copying a large frozen model into every snapshot.
-        """
+        """Copy a replica's buffers and frozen parameters, with None for each that still has its initial value."""
         return [
-            None if torch.equal(buffer, initial.to(buffer.device)) else buffer.detach().clone()
+            None if has_same_values(buffer, initial) else buffer.detach().clone()
             for buffer, initial in zip(replica.buffers(), non_trainable_tensors(self.run.model), strict=True)
         ]
 
     def create_scratch_replica(self) -> Replica:
-        """Return a new local replica with the initial weights, into which a snapshot can be loaded."""
+        """Return a new local replica, into which a snapshot can be loaded."""
         template = self._local_replicas()[0]
-        return Replica(copy.deepcopy(self.run.model), layers=template.layer_spec, device=template.device)
+        model = copy_model(self.run.model, Tensor.detach)
+        return Replica(
+            model, layers=template.layer_spec, device=template.device, constant=self.run.plan.traits.constant
+        )
 
     def result(self, method: Method, settings: dict[str, Any]) -> Result:
-        """Evaluate the queued weight snapshots and the final weights, and build the run's `Result`.
+        """Evaluate the final weights and build the run's `Result`.
 
         Raises:
-            Diverged: If the averaged model has non-finite weights.
+            Diverged: If a replica has non-finite weights.
         """
         run = self.run
         transport = run.transport
-
+        for replica in self._local_replicas():
+            if names := find_non_finite_layers(replica.layers):
+                raise Diverged(
+                    f"The weights of layer '{names[0]}' are not finite at the end of training. "
+                    "Try a smaller learning rate."
+                )
         final = self._finish_evaluations()
-        averaged = self._averaged_model(final.materialize(self._local_replicas()[0].device, run.model))
-        if names := find_non_finite_layers(averaged.layers):
-            raise Diverged(
-                f"The weights of layer '{names[0]}' are not finite at the end of training. Try a smaller learning rate."
-            )
 
         return Result(
             method=str(method),
@@ -152,43 +173,51 @@ class Evaluator:
             merges=sum(transport.merges),
             skipped=sum(transport.skipped),
             lost=sum(transport.lost),
-            evaluated="on the fly" if self.on_the_fly else "afterwards",
+            evaluated="on the fly",
             waiting=run.trace.waiting(run.clock.ended) if run.trace.on else [],
             masses=self._masses(),
             settings=settings,
-            model=averaged.module,
+            model=self._average(final)[0],
             trace=run.trace,
             lost_workers=dict(run.failures),
             unscored=self.unscored,
+            overflows=sum(replica.loss_scale.overflows for replica in run.replicas if replica.loss_scale),
         )
 
     def _finish_evaluations(self) -> Snapshot:
-        """Evaluate the queued weight snapshots and the final weights into `points`, and return the final snapshot."""
+        """Evaluate the final weights into `points`, and return the final snapshot."""
         # Restore the loss totals: a resumed run must behave as if it had not been evaluated here.
         totals = tuple(self._before)
         final = self._snapshot()
         self._before[0], self._before[1] = totals
         final.seconds = self.run.clock.ended
 
-        self._sort_snapshots()
-        previous = self._snapshots[-1] if self._snapshots else self.points[-1]
-        is_duplicate = previous.samples == self.run.samples
+        previous = self.points[-1]
+        is_duplicate = previous.samples == final.samples
         if is_duplicate:
             final.loss = previous.loss
-        final_point = self._evaluate(final)
+        if is_duplicate and self._last_checksum is not None and self._last_checksum == _checksum(final):
+            point = replace(previous, seconds=final.seconds)
+        else:
+            point = self._evaluate(final)[0]
 
         # The final point replaces one at the same sample count, unless late updates moved the score across the target.
-        if is_duplicate and self._has_reached_target(final_point) == self._has_reached_target(previous):
-            (self._snapshots or self.points).pop()
+        if is_duplicate and self._has_reached_target(point) == self._has_reached_target(previous):
+            self.points.pop()
+        self.points.append(point)
 
-        self.points += [*map(self._evaluate, self._snapshots), final_point]
-        self._snapshots = []
-        fill_missing_losses(self.points)
+        is_known = self._reported is previous and is_duplicate and point.score == previous.score
+        if self.on_evaluation is not None and not is_known:
+            self._report(point, self._average(final)[0])
         return final
 
-    def _sort_snapshots(self) -> None:
-        # Two threads that take snapshots at nearly the same time may queue them out of order.
-        self._snapshots.sort(key=lambda snapshot: snapshot.samples)
+    def _report(self, point: Point, model: nn.Module) -> None:
+        """Pass an evaluation to the user's callback, which may keep or modify the model."""
+        if self.on_evaluation is not None:
+            self._reported = point
+            with preserve_global_state(replica.device for replica in self.run.replicas):
+                if self.on_evaluation(point, model):
+                    self.run.budget.close()
 
     def _has_reached_target(self, point: Any) -> bool:
         """Return whether the run has a target score and the evaluation meets it."""
@@ -208,19 +237,16 @@ class Evaluator:
         self._before[0] = loss_sum
         self._before[1] = float(batches)
 
-        devices = [replica.device for replica in replicas]
-        synchronize(devices)  # Updates that are already counted may still be queued on the GPU.
-        snapshot = Snapshot(
+        synchronize(replica.device for replica in replicas)  # Counted updates may still be queued on the GPU.
+        return Snapshot(
             samples=run.samples,
             updates=run.updates,
             seconds=run.clock.now() if run.updates else 0.0,
             loss=loss,
-            layers=[[layer.flat.clone() for layer in replica.layers] for replica in replicas],
+            layers=[replica.flats for replica in replicas],
             buffers=[self.copy_changed_buffers(replica) for replica in replicas],
             weights=self._averaging_weights(),
         )
-        synchronize(devices)  # Finish the copies before the weights are updated again.
-        return snapshot
 
     def _local_replicas(self) -> list[Replica]:
         return [replica for replica in self.run.replicas if replica.is_local]
@@ -240,46 +266,94 @@ class Evaluator:
         fractions = iter(normalize_weights(self._averaging_weights()))
         return [next(fractions) if replica.is_local else [0.0] * len(replica.layers) for replica in self.run.replicas]
 
-    def _evaluate(self, snapshot: Snapshot) -> Point:
-        snapshot = snapshot.materialize(self._local_replicas()[0].device, self.run.model)
-        averaged = self._averaged_model(snapshot)
-        averaged_score = self._score(averaged)
-        drift, drift_layers = _measure_drift(snapshot, averaged)
+    def _evaluate(self, snapshot: Snapshot) -> tuple[Point, nn.Module]:
+        """Score worker 0's replica and then the averaged model, in the same temporary memory."""
+        scratch = worker0_score = None
+        if not _are_replicas_equal(snapshot):
+            scratch = [flat.to(self._device, copy=True) for flat in snapshot.layers[0]]
+            worker0_score = self._score(self._build_model(scratch, snapshot.buffers[0]))
+        model, drift, drift_layers = self._average(snapshot, scratch)
+        averaged_score = self._score(model)
 
-        worker0_score = averaged_score
-        if len(snapshot.layers) > 1:
-            # `averaged` cannot be reused, because a model may reassign its parameters during the forward pass.
-            worker0 = self.create_scratch_replica()
-            load(worker0, snapshot.layers[0], snapshot.buffers[0])
-            worker0_score = self._score(worker0)
-
-        return Point(
+        # A batch's loss is recorded before its update. When several updates complete close together, the first
+        # evaluation therefore includes all of their losses, and the following ones have none.
+        has_no_loss = math.isnan(snapshot.loss) and self.points
+        point = Point(
             samples=snapshot.samples,
             updates=snapshot.updates,
             seconds=snapshot.seconds,
-            loss=snapshot.loss,
+            loss=self.points[-1].loss if has_no_loss else snapshot.loss,
             score=averaged_score,
-            score_worker0=worker0_score,
+            score_worker0=averaged_score if worker0_score is None else worker0_score,
             drift=drift,
             drift_layers=drift_layers,
         )
+        return point, model
 
-    def _score(self, replica: Replica) -> float:
-        """Return a replica's test score, or NaN on failure so that an evaluation error never loses a trained model."""
+    @property
+    def _device(self) -> torch.device:
+        return self._local_replicas()[0].device
+
+    def _average(
+        self, snapshot: Snapshot, scratch: list[Tensor] | None = None
+    ) -> tuple[nn.Module, float, tuple[float, ...]]:
+        """Return the averaged model, its drift and each layer's drift. The model takes over ``scratch``, if given."""
+        first = snapshot.layers[0]
+        if len(snapshot.layers) == 1:
+            # Copy-on-write is safe only if a single thread, and no CUDA stream, writes to the replica.
+            can_share = len(self.run.trace.programs) == 1 and self.run.workers == 1 and self._device.type == "cpu"
+            flats = [lazy_clone(flat) if can_share else flat.to(self._device, copy=True) for flat in first]
+            return self._build_model(flats, snapshot.buffers[0]), 0.0, (0.0,) * len(flats)
+
+        flats = scratch or [torch.empty_like(flat, device=self._device) for flat in first]
+        drift, drift_layers = average_into(flats, snapshot)
+        means = mean_buffers(replace(snapshot, layers=[]).materialize(self._device, self.run.model))
+        is_changed = [any(buffer is not None for buffer in copies) for copies in zip(*snapshot.buffers)]
+        buffers = [mean if changed else None for mean, changed in zip(means, is_changed)]
+        return self._build_model(flats, buffers), drift, drift_layers
+
+    def _build_model(self, flats: list[Tensor], buffers: list[Tensor | None]) -> nn.Module:
+        """Create a model that aliases flat layers. A buffer that is None keeps its initial value."""
+        parameters = dict(self.run.model.named_parameters())
+        weights: dict[Tensor, Tensor] = {}
+        for layer, flat in zip(self._local_replicas()[0].layers, flats, strict=True):
+            weights.update(zip((parameters[name] for name in layer.names), layer.over(flat)))
+
+        model = copy_model(self.run.model, lambda parameter: weights[parameter].data)
+        for target, buffer in zip(non_trainable_tensors(model), buffers, strict=True):
+            if buffer is not None:
+                target.data.copy_(buffer)
+        return model
+
+    def _score(self, model: nn.Module) -> float:
+        """Return a model's test score, or NaN on failure so that an evaluation error never loses a trained model."""
         run = self.run
         batch_size = eval_batch_size(run.task, run.budget.batch_size // run.plan.micro_batches)
         try:
-            return score(replica.module, run.task, batch_size)
+            with preserve_global_state([self._device]):
+                return score(model, run.task, batch_size)
         except Exception as error:
             self.unscored = self.unscored or f"{type(error).__name__}: {error}"
             if run.budget.target is not None:
                 run.budget.close()  # Without scores, the run cannot detect that it has reached the target.
             return math.nan
 
-    def _averaged_model(self, snapshot: Snapshot) -> Replica:
-        replica = self.create_scratch_replica()
-        load(replica, mean_layers(snapshot), mean_buffers(snapshot))
-        return replica
+
+def _are_replicas_equal(snapshot: Snapshot) -> bool:
+    """Return whether all replicas of a snapshot have the same weights and buffers."""
+    first, *others = [[*layers, *buffers] for layers, buffers in zip(snapshot.layers, snapshot.buffers)]
+    for tensors in others:
+        for mine, theirs in zip(first, tensors):
+            if mine is not theirs and (mine is None or theirs is None or not has_same_values(mine, theirs)):
+                return False
+    return True
+
+
+def _checksum(snapshot: Snapshot) -> object:
+    """Return a value that changes with a snapshot's weights, and is much cheaper than an evaluation."""
+    layers = [int(flat.view(torch.int64).sum()) for flats in snapshot.layers for flat in flats if len(flat)]
+    buffers = [buffer.sum().item() for buffers in snapshot.buffers for buffer in buffers if buffer is not None]
+    return layers, buffers, snapshot.weights
 
 
 def _describe_divergence(view: View, batch: Batch, loss: float) -> str:
@@ -299,43 +373,10 @@ def _describe_divergence(view: View, batch: Batch, loss: float) -> str:
     return f"Training diverged: the loss is {loss} at {location}. {advice}"
 
 
-def _measure_drift(snapshot: Snapshot, averaged: Replica) -> tuple[float, tuple[float, ...]]:
-    """Measure drift: the replicas' mean squared distance from the averaged model, divided by its squared norm.
-
-    Returns:
-        The drift of the whole model, and a tuple with the drift of each layer.
-    """
-    # Lost workers have zero weight and are left out.
-    replicas = [layers for layers, weights in zip(snapshot.layers, snapshot.weights) if any(weights)]
-    distances = []
-    norms = []
-    for layer in averaged.layers:
-        distances.append(sum(squared_norm(layers[layer.index] - layer.flat) for layers in replicas) / len(replicas))
-        norms.append(max(squared_norm(layer.flat), 1e-30))
-
-    per_layer = tuple(distance / norm for distance, norm in zip(distances, norms))
-    return sum(distances) / sum(norms), per_layer
-
-
-def fill_missing_losses(points: list[Point]) -> None:
-    """Replace each NaN training loss with the previous evaluation's loss, in place.
-
-    A batch's loss is recorded before its update is applied. When several updates complete close together, the first
-    evaluation therefore includes all of their losses, and the following ones have none.
-    """
-    for index in range(1, len(points)):
-        if math.isnan(points[index].loss):
-            points[index] = replace(points[index], loss=points[index - 1].loss)
-
-
 def find_non_finite_layers(layers: list[Layer]) -> list[str]:
     """Return the names of the layers whose weights contain NaN or infinity."""
-    return [layer.name for layer in layers if not bool(torch.isfinite(layer.flat).all())]
+    # The sum needs no extra memory, so test it first. It can also overflow, so confirm element by element.
+    return [layer.name for layer in layers if not layer.flat.sum().isfinite() and not layer.flat.isfinite().all()]
 
 
-def squared_norm(flat: Tensor) -> float:
-    """Return the squared L2 norm of a real or complex tensor."""
-    real = torch.view_as_real(flat) if flat.is_complex() else flat
-    if real.dtype == torch.float16:
-        real = real.float()  # Squares below 6e-8 would underflow.
-    return float(real.square().sum())
+MAX_SNAPSHOT_BYTES = 2**30  # Total size of the snapshots that a rank of a multi-node run may keep.

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -18,6 +18,7 @@ from typing import Any
 from torch import nn
 
 from ...budget import Batch
+from ...copying import is_compiled
 from ...hooks import Grads
 from ...replica import Layer, trainable
 from ...run import Run
@@ -31,19 +32,32 @@ LossCallback = Callable[[View, Batch, float], None]
 
 
 class TracedRun(Run):
-    """A `Run` that records every layer update and every gossip send in its trace."""
+    """A `Run` that records every layer update and all communication in its trace."""
 
     def write(self, view: View, layer: Layer, grads: Grads, scale: float = 1.0, state: Any = None) -> None:
         start = self.clock.now()
         super().write(view, layer, grads, scale, state)
+        self._record_updates(view, [layer], start)
 
+    def step(self, view: View, grads: Mapping[Layer, Grads], scale: float = 1.0, states: Any = None) -> None:
+        start = self.clock.now()
+        super().step(view, grads, scale, states)
+        self._record_updates(view, grads, start)
+
+    def _record_updates(self, view: View, layers: Iterable[Layer], start: float) -> None:
         assert view.batch is not None
         program = view.program
         batch = view.batch.index
-        read = view.observer_state.read[view.layers.index(layer)]
-        version = layer.version
+        first = view.layers[0].index
         end = self.clock.now()
-        self.trace.record((program.worker, program.index, "write", layer.index, batch, read, version, start, end))
+        for layer in layers:
+            read = view.observer_state.read[layer.index - first]
+            version = layer.version
+            self.trace.record((program.worker, program.index, "write", layer.index, batch, read, version, start, end))
+
+    def record(self, kind: str, start: float) -> None:
+        program = self.clock.program
+        self.trace.record((program.worker, program.index, kind, NO_LAYER, program.step, 0, 0, start, self.clock.now()))
 
     def put(self, worker: int, peer: int, layer: Layer) -> None:
         start = self.clock.now()
@@ -90,6 +104,7 @@ class Recorder(Observer):
 
     Attributes:
         by_layer: Whether passes are observed layer by layer. With tracing on, layer versions are recorded too.
+        atomic_forward: Whether a forward pass reads all layers at its start, so that no other thread runs within it.
     """
 
     def __init__(self, clock: Clock, trace: Trace, slow: Sequence[float], check: LossCallback) -> None:
@@ -97,7 +112,8 @@ class Recorder(Observer):
         self.trace = trace
         self.slow = slow
         self.check = check
-        self.by_layer = trace.on
+        self.by_layer = trace.on or len(slow) > 1  # Other threads must halt soon after one has paused the clock.
+        self.atomic_forward = False
 
     def on_view_created(self, view: View) -> Callable[[int], None] | None:
         view.observer_state = PassState(read=[0] * len(view.layers))
@@ -106,8 +122,12 @@ class Recorder(Observer):
 
         first = view.layers[0].index
         modules = [module for _, module, _ in trainable(view.module, view.replica.layer_spec)]
-        for index, module in enumerate(modules[first : first + len(view.layers)]):
-            module.register_forward_pre_hook(partial(self._on_enter_layer, view, index))
+        # A hook inside a compiled block would break its graph or be skipped, so the block reads its layers on entry.
+        blocks = [block for block in view.module.modules() if is_compiled(block)]
+        enclosing = {module: block for block in reversed(blocks) for module in block.modules()}
+        if not self.atomic_forward:
+            for index, module in enumerate(modules[first : first + len(view.layers)]):
+                enclosing.get(module, module).register_forward_pre_hook(partial(self._on_enter_layer, view, index))
         return partial(self.on_layer_computed, view, "backward")
 
     def on_batch_start(self, view: View) -> None:
@@ -212,7 +232,7 @@ class RealObserver(Recorder):
     """The `Observer` of forward and backward passes for runs in wall-clock time.
 
     A straggler with slowdown factor f sleeps after each pass for f - 1 times the CPU time of the pass. On a GPU, the
-    time until the GPU finishes is used instead.
+    time until the GPU finishes is used instead. While the clock is paused, each thread halts after its current layer.
     """
 
     def __init__(self, clock: Clock, trace: Trace, slow: Sequence[float], check: LossCallback) -> None:
@@ -220,18 +240,23 @@ class RealObserver(Recorder):
         self._pass_start = [0.0] * len(slow)
         self._overslept = [0.0] * len(slow)  # Subtracted from the thread's next sleep.
 
+    def advance_clock(self, view: View, kind: str, layer: int) -> None:
+        self.clock.wait_while_paused()
+
     def on_pass_start(self, view: View, kind: str) -> None:
+        self.clock.wait_while_paused()
         super().on_pass_start(view, kind)
         if self.slow[view.program.index] != 1:
-            self._pass_start[view.program.index] = read_compute_timer(view)
+            self._pass_start[view.program.index] = read_compute_timer(view, self.clock)
 
     def on_pass_end(self, view: View, kind: str) -> None:
         super().on_pass_end(view, kind)
         thread = view.program.index
         if self.slow[thread] == 1:
+            self.clock.wait_while_paused()
             return
 
-        duration = read_compute_timer(view) - self._pass_start[thread]
+        duration = read_compute_timer(view, self.clock) - self._pass_start[thread]
         delay = (self.slow[thread] - 1) * duration - self._overslept[thread]
         start = self.clock.now()
         self.clock.sleep(max(delay, 0.0))
@@ -241,9 +266,12 @@ class RealObserver(Recorder):
         self._record_interval(view, "slowed", start, end)
 
 
-def read_compute_timer(view: View) -> float:
-    """Return the calling thread's CPU time, or a `GPUView`'s timer, in seconds. Only differences are meaningful."""
-    return view.seconds() if isinstance(view, GPUView) else time.thread_time()
+def read_compute_timer(view: View, clock: Clock | None = None) -> float:
+    """Return the calling thread's CPU time, or the clock's time once a `GPUView`'s work has completed, in seconds."""
+    if not isinstance(view, GPUView):
+        return time.thread_time()
+    seconds = view.seconds()
+    return seconds if clock is None else clock.now()
 
 
 class VirtualObserver(Recorder):

@@ -60,15 +60,14 @@ class Result:
         unit: Unit of ``seconds``: "s" for wall-clock time or "virtual s" for the virtual clock.
         samples: Total number of training samples processed.
         updates: Total number of updates applied.
-        seconds: Training time. Evaluation after training is not included.
+        seconds: Training time, without setup, evaluation and checkpoints.
         points: Evaluation history, one `Point` per evaluation.
         metric: Meaning of the scores: "accuracy" or "loss".
         bytes_put: Bytes sent between replicas, including replies and all-reduces.
         merges: Number of messages merged into a replica.
         skipped: Number of sends that were skipped.
         lost: Number of messages that were lost.
-        evaluated: "afterwards" if snapshots were scored after training, or "on the fly" if they were scored during
-            training, in which case wall-clock times include evaluation.
+        evaluated: "on the fly". Results stored by earlier releases may also say "afterwards".
         waiting: Fraction of time that each thread was idle (see `Trace.waiting`). Empty with ``trace=False``.
         masses: Each replica's weight in the averaged model, as set by the exchange rule, indexed [worker][layer].
         settings: The settings needed to reproduce the run.
@@ -78,6 +77,7 @@ class Result:
             excludes these workers.
         unscored: The evaluation error that made the scores NaN, or an empty string.
         state: Function that builds the checkpoint for `save`.
+        overflows: Number of batches whose float16 gradients overflowed, and whose remaining updates were skipped.
     """
 
     method: str
@@ -103,6 +103,7 @@ class Result:
     lost_workers: dict[int, str] = field(default_factory=dict)
     unscored: str = ""
     state: Callable[[], dict[str, Any]] | None = field(default=None, repr=False)
+    overflows: int = 0
 
     @property
     def score(self) -> float:
@@ -153,12 +154,11 @@ class Result:
         last = self.points[-1]
         score_format = ".1%" if self.metric == "accuracy" else ".4g"
         threads = "1 thread" if self.threads == 1 else f"{self.threads} threads"
-        evaluated = "during training" if self.evaluated == "on the fly" else "after training"
         lines = [
             f"{self.method} on {self.task}: test {self.metric} {last.score:{score_format}} (averaged model) "
             f"after {self.samples:,} samples",
             f"  {self.seconds:.2f} {self.unit}, {self.samples_per_second:,.0f} samples/{self.unit}, "
-            f"{threads}, {self.updates:,} updates; evaluated {evaluated}",
+            f"{threads}, {self.updates:,} updates",
         ]
 
         if self.workers > 1 and len(self.masses) > 1:
@@ -168,6 +168,8 @@ class Result:
             )
         if self.trace.on:
             lines.append(f"  staleness: mean {self.trace.mean_staleness():.2f}, max {self.trace.max_staleness()}")
+        if self.overflows:
+            lines.append(f"  float16 gradients overflowed in {self.overflows:,} batches, which skipped updates")
         if self.unscored:
             lines.append(f"  the trained model is in .model, but evaluation failed: {self.unscored}")
         lines += [f"  lost: worker {worker} {cause}" for worker, cause in self.lost_workers.items()]

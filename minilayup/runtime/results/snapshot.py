@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from itertools import chain
+from functools import reduce
 from typing import Any
 
 import torch
@@ -11,10 +11,14 @@ from torch import Tensor, nn
 
 from ...replica import Replica, non_trainable_tensors
 
+# Elements per step of an average. Chunks bound the temporary memory, and on the CPU they stay in the cache.
+CPU_CHUNK = 2**17
+GPU_CHUNK = 2**24
+
 
 @dataclass
 class Snapshot:
-    """A copy of the local replicas at one point during training.
+    """The local replicas at one point during training. Its tensors may alias them, so use it before training resumes.
 
     Attributes:
         samples: Training samples processed so far.
@@ -33,11 +37,6 @@ class Snapshot:
     layers: list[list[Tensor]]
     buffers: list[list[Any]]
     weights: list[list[float]]
-
-    @property
-    def nbytes(self) -> int:
-        """Total size of the snapshot's tensors, in bytes."""
-        return sum(tensor.nbytes for tensor in chain(*self.layers, *self.buffers) if tensor is not None)
 
     def materialize(self, device: torch.device, model: nn.Module) -> Snapshot:
         """Return the snapshot with all tensors on one device and the omitted buffers filled in.
@@ -59,14 +58,43 @@ def mean_layers(snapshot: Snapshot) -> list[Tensor]:
     """Average each layer over the replicas. This is the weighted mean that the exchange rule conserves."""
     if len(snapshot.layers) == 1:
         return snapshot.layers[0]
-
-    weights_by_layer = zip(*normalize_weights(snapshot.weights))
-    copies_by_layer = zip(*snapshot.layers)
-    means = []
-    for weights, copies in zip(weights_by_layer, copies_by_layer):
-        terms = (weight * flat for weight, flat in zip(weights, copies))
-        means.append(sum(terms, start=next(terms)))
+    means = [torch.empty_like(flat) for flat in snapshot.layers[0]]
+    average_into(means, snapshot)
     return means
+
+
+def average_into(means: list[Tensor], snapshot: Snapshot) -> tuple[float, tuple[float, ...]]:
+    """Write each layer's weighted mean over the replicas into ``means``, and measure drift along the way.
+
+    Drift is the replicas' mean squared distance from the averaged model, divided by its squared norm. Lost workers
+    have zero weight and are left out.
+
+    Returns:
+        The drift of the whole model, and a tuple with the drift of each layer.
+    """
+    weights = normalize_weights(snapshot.weights)
+    included = [index for index, row in enumerate(weights) if any(row)]
+    distances = []
+    norms = []
+    for layer, mean in enumerate(means):
+        dtype = torch.promote_types(mean.dtype, torch.float32)  # A sum in bfloat16 would change identical replicas.
+        size = CPU_CHUNK if mean.is_cpu else GPU_CHUNK
+        distance = norm = 0.0
+        for start in range(0, len(mean), size):
+            chunks = [snapshot.layers[index][layer][start : start + size].to(mean.device, dtype) for index in included]
+            terms = (weights[index][layer] * chunk for index, chunk in zip(included, chunks))
+            target = mean[start : start + size].copy_(reduce(Tensor.add_, terms))
+            distance += sum(squared_norm(chunk - target) for chunk in chunks)
+            norm += squared_norm(target)
+        distances.append(distance / len(included))
+        norms.append(max(norm, 1e-30))
+    return sum(distances) / sum(norms), tuple(distance / norm for distance, norm in zip(distances, norms))
+
+
+def squared_norm(flat: Tensor) -> float:
+    """Return the squared L2 norm of a real or complex tensor, computed in at least float32."""
+    real = torch.view_as_real(flat) if flat.is_complex() else flat
+    return float(real.to(torch.promote_types(real.dtype, torch.float32)).square().sum())
 
 
 def normalize_weights(weights: list[list[float]]) -> list[list[float]]:

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from ...threads import Program
 
 NO_LAYER = -1
+WAITING_KINDS = ("all-reduce", "transfer")  # A thread is idle during these events.
 
 
 class Event(NamedTuple):
@@ -28,6 +29,8 @@ class Event(NamedTuple):
             * "forward", "backward": one layer's part of a pass.
             * "write": an update of a layer.
             * "put": a send of a layer to a peer.
+            * "all-reduce", "transfer": a collective or another message, including the wait for it. If the call does
+              not block, the event marks only its start.
             * "inputs": the input gradients of a split backward pass. "backward" then covers only weight gradients.
             * "beside": an auxiliary computation, such as a local loss.
             * "slowed": the sleep of a simulated straggler after a pass, in wall-clock runs.
@@ -98,6 +101,14 @@ class Trace:
         events, self._counts[program], self._staleness[program] = recorded
         self._rings[program].extend(events)
 
+    def export_counts(self, program: int) -> tuple[list[RawEvent], int, list[Counter[int]]]:
+        """Return `export` without the events. Another thread may call this during training."""
+        return [], self._counts[program], [Counter(dict(histogram)) for histogram in self._staleness[program]]
+
+    def continue_from(self, earlier: Trace) -> None:
+        """Take over the events that the same run recorded before its last checkpoint."""
+        self._rings = earlier._rings
+
     def save(self) -> list[Any]:
         """Return each thread's event count and staleness histograms in serializable form, without the events."""
         saved = []
@@ -149,7 +160,10 @@ class Trace:
         Args:
             end: End of the measurement, in seconds on the run's clock.
         """
-        timelines = [sorted((begin, finish) for *_, begin, finish in tuple(ring)) for ring in self._rings]
+        timelines = [
+            sorted((begin, finish) for _, _, kind, *_, begin, finish in tuple(ring) if kind not in WAITING_KINDS)
+            for ring in self._rings
+        ]
         first_intervals = [timeline[0] for timeline in timelines if timeline]
         start = max((begin for begin, _ in first_intervals), default=0.0)
 

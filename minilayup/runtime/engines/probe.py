@@ -1,0 +1,163 @@
+"""Trial passes that check the loss and find a model's `Traits`. They run on copies and restore the RNG state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from ...copying import address, copy_model, is_compiled, lazy_clone
+from ...plan import Plan
+from ...traits import Traits
+from ..gpu.formats import apply_formats
+from ..gpu.streams import get_device_module, is_gpu
+from .preflight import find_unused, graph_nodes, leaves, try_loss
+from .process_state import preserve_global_state
+
+ComputeLoss = Callable[[nn.Module, int], Tensor]  # Takes a model and the index of a trial batch, 0 or 1.
+
+
+def probe_model(plan: Plan) -> Traits:
+    """Check the loss on the first micro-batch and return what the model needs from an engine.
+
+    For a large model each pass is expensive, so further passes run only if the first one gives a reason.
+    """
+    task = plan.task
+    device = plan.devices[0]
+    size = plan.batch_size // plan.micro_batches
+    loss_function = apply_formats(task.loss, device, plan.autocast, plan.channels_last)
+    has_threads = plan.method.threads > 1
+    has_compiled_blocks = any(map(is_compiled, plan.model.modules()))
+    is_random = False
+
+    def load_batch(index: int) -> Any:
+        return task.batch((torch.arange(size) + index) % len(task.train), device, plan.seed, 0)
+
+    def watch_rng(module: nn.Module, data: Any) -> Tensor:
+        nonlocal is_random
+        before = _get_rng_state(device)
+        loss = loss_function(module, data)
+        is_random = not torch.equal(before, _get_rng_state(device))
+        return loss
+
+    with preserve_global_state([device]):
+        if has_compiled_blocks:  # Compile now, outside the measured time, for the thread count of the workers.
+            torch.set_num_threads(1)
+        is_stashed = getattr(plan.method, "weights", "live") == "stashed"
+        model, loss = try_loss(watch_rng, plan.model, load_batch(0), stashed=is_stashed)
+        unused = find_unused(model, loss)
+        counters = _find_changed_numbers(plan.model, model)
+        nodes = graph_nodes(loss)
+        rewinds_rng = has_threads and is_random and any(map(_is_checkpointed, nodes))
+
+        frozen = {name: p for name, p in plan.model.named_parameters() if not p.requires_grad}
+        if frozen or has_compiled_blocks or any(map(_may_be_sparse, nodes)):
+            loss.backward()
+        copies = dict(model.named_parameters())
+        sparse = [name for name, p in copies.items() if p.grad is not None and p.grad.is_sparse]
+        constant = [name for name, p in frozen.items() if address(p) == address(copies[name])]
+        del model, loss, nodes, copies
+
+        hooks = _describe_forward_hooks(plan.model) if has_threads else {}
+        if hooks and not _do_passes_interfere(plan, lambda module, k: loss_function(module, load_batch(k)), hooks):
+            hooks = {}
+    return Traits(
+        unused=tuple(unused),
+        sparse=tuple(sparse),
+        constant=frozenset(constant),
+        rewinds_rng=rewinds_rng,
+        shared_hooks=tuple(hooks.values()),
+        counters=tuple(counters),
+    )
+
+
+def _find_changed_numbers(before: nn.Module, after: nn.Module) -> list[str]:
+    """Return the names of the int and float attributes that differ between two copies of a model."""
+    return [
+        f"{name}.{key}".lstrip(".")
+        for (name, original), module in zip(before.named_modules(), after.modules())
+        for key, value in vars(original).items()
+        if type(value) in (int, float) and repr(value) != repr(vars(module).get(key))
+    ]
+
+
+def _get_rng_state(device: torch.device) -> Tensor:
+    states = [torch.get_rng_state()]
+    if is_gpu(device):
+        states.append(get_device_module(device).get_rng_state(device))
+    return torch.cat(states)
+
+
+def _is_checkpointed(node: Any) -> bool:
+    """Return whether an autograd node recomputes activations, with or without ``use_reentrant``."""
+    if "Checkpoint" in type(node).__name__:
+        return True
+    if "Compiled" in type(node).__name__:  # The compiler turns checkpoints into graph nodes that restore the RNG.
+        graph = getattr(getattr(node._forward_cls, "_lazy_backward_info", None), "bw_module", None)
+        if "run_with_rng_state" in getattr(graph, "code", ""):
+            return True
+    for name in dir(node):
+        if name.startswith("_raw_saved_"):
+            saved = getattr(node, name)
+            for tensor in saved if isinstance(saved, tuple) else [saved]:
+                if "checkpoint" in getattr(getattr(tensor, "unpack_hook", None), "__module__", ""):
+                    return True
+    return False
+
+
+def _may_be_sparse(node: Any) -> bool:
+    """Return whether an autograd node produces sparse gradients, or is a custom function, which might."""
+    is_custom = isinstance(node, torch.autograd.function.BackwardCFunction)
+    return is_custom or getattr(node, "_saved_sparse", False) or getattr(node, "_saved_sparse_grad", False)
+
+
+def _describe_forward_hooks(model: nn.Module) -> dict[str, str]:
+    """Describe the forward hooks that are not PyTorch's own, keyed by the name of their module."""
+    descriptions = {}
+    for name, module in model.named_modules():
+        for hook in (*module._forward_pre_hooks.values(), *module._forward_hooks.values()):
+            if not (getattr(hook, "__module__", None) or "").startswith("torch."):
+                descriptions[name] = f"{getattr(hook, '__name__', type(hook).__name__)} on module '{name}'"
+    return descriptions
+
+
+def _do_passes_interfere(plan: Plan, compute_loss: ComputeLoss, hooks: dict[str, str]) -> bool:
+    """Return whether a loss changes if another thread runs another copy of the model right after a forward hook."""
+    other = copy_model(plan.model, lazy_clone)
+    calls = 0  # Of modules with hooks, in the latest pass.
+
+    def run_pass(interrupt_at: tuple[int, ...]) -> Tensor:
+        nonlocal calls
+        calls = 0
+        model = copy_model(plan.model, lazy_clone)
+
+        def interrupt(*_: Any) -> None:
+            nonlocal calls
+            calls += 1
+            if calls in interrupt_at:
+                with preserve_global_state(plan.devices), ThreadPoolExecutor(1) as pool:
+                    pool.submit(compute_loss, other, 1).result()
+
+        for name in hooks:
+            model.get_submodule(name).register_forward_hook(interrupt)
+        with preserve_global_state(plan.devices):
+            return compute_loss(model, 0)
+
+    def compare() -> bool:
+        expected = run_pass(()).detach()
+        try:
+            loss = run_pass((1, calls))
+        except Exception:  # The same pass has just succeeded on its own, so the interruption is the cause.
+            return True
+        if set(leaves(loss)) & set(other.parameters()):
+            return True
+        # Detached features change only the value, which proves nothing if the loss is not repeatable anyway.
+        return not torch.equal(loss, expected) and torch.equal(run_pass(()), expected)
+
+    if not any(map(is_compiled, plan.model.modules())):
+        return compare()
+    with torch.compiler.set_stance("force_eager"):  # Compiled code would not notice the added hooks.
+        return compare()
