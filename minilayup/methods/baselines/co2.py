@@ -24,7 +24,8 @@ class CO2(Method):
         m = clip(beta * m + (x_(t-1) - y_(t-1)) / gap, -phi, phi)
         x_(t+1) = x_t - alpha * m
 
-    At the end of the run, workers wait for the last round's mean and apply it too.
+    At the end of the run, workers wait for the last round's mean and apply it too. A checkpoint keeps that mean as
+    still to be applied, so a resumed run continues with the usual delay.
 
     The paper's full text was not available. This is our reconstruction from its abstract and the released code. In that
     code, clipping has no effect (``phi=None``) and the penalty for the gap between x_t and x_(t-1) is the constant
@@ -63,36 +64,49 @@ class CO2(Method):
         replicas = [run.replica(i) for i in range(self.workers)]
         starts = [run.copy_of(replica) for replica in replicas]
         momenta = [run.zeros_like(replica) for replica in replicas]
+        run.memory.begin_optional()
+        # A delta holds x_(t-1) while its all-reduce is running, and x_(t-1) - y_(t-1) afterward.
+        deltas = [run.zeros_like(replica) for replica in replicas]
+        has_delta = run.memory.integers(self.workers)
 
         def worker(i: int) -> None:
             view = run.view(replicas[i], run.write, update="block")
-            previous_starts = [x.clone() for x in starts[i]]
+            layers = list(zip(replicas[i].layers, starts[i], momenta[i], deltas[i]))
             pending: Reduction | None = None
 
-            def outer_step(previous_means: list[Tensor]) -> None:
-                for x, previous_x, y, m in zip(starts[i], previous_starts, previous_means, momenta[i]):
-                    m.mul_(self.beta).add_(previous_x - y, alpha=1 / self.gap)
-                    if self.phi is not None:
-                        m.clamp_(-self.phi, self.phi)
-                    previous_x.copy_(x)
-                    x.sub_(m, alpha=self.alpha)
+            def receive_means() -> None:
+                if pending is not None:
+                    for delta, y in zip(deltas[i], pending.wait()):
+                        delta.sub_(y)
+                    has_delta[i] = 1
 
-            def load_outer_weights() -> None:
-                for layer, x in zip(replicas[i].layers, starts[i]):
+            if has_delta[i]:  # The run continues from a checkpoint, so undo the final outer step below.
+                for layer, x, _, _ in layers:
                     run.overwrite(layer, x)
 
             for batch in run.rounds(i, self.steps):
                 loss = view.forward(batch)
                 view.backward(loss)
                 if batch.last:
-                    y = [flat.clone() for flat in replicas[i].flats]
-                    if pending is not None:
-                        outer_step(pending.wait())
-                    pending = run.begin_all_reduce(i, y)
-                    load_outer_weights()
+                    receive_means()
+                    pending = run.begin_all_reduce(i, [flat.clone() for flat in replicas[i].flats])
+                    for layer, x, m, delta in layers:
+                        next_x = self._outer_step(x, m, delta) if has_delta[i] else x
+                        delta.copy_(x)
+                        x.copy_(next_x)
+                        run.overwrite(layer, x)
 
-            if pending is not None:
-                outer_step(pending.wait())
-                load_outer_weights()
+            # The final outer step changes only the replica, and leaves x and m as the next round would need them.
+            receive_means()
+            if has_delta[i]:
+                for layer, x, m, delta in layers:
+                    run.overwrite(layer, self._outer_step(x, m.clone(), delta))
 
         return [Program(i, partial(worker, i)) for i in range(self.workers)]
+
+    def _outer_step(self, x: Tensor, m: Tensor, delta: Tensor) -> Tensor:
+        """Update a layer's outer momentum ``m`` in place, and return the weights that follow ``x``."""
+        m.mul_(self.beta).add_(delta, alpha=1 / self.gap)
+        if self.phi is not None:
+            m.clamp_(-self.phi, self.phi)
+        return x.sub(m, alpha=self.alpha)

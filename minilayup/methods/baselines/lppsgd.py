@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
@@ -10,6 +11,7 @@ from ...errors import positive_int
 from ...hooks import Grads
 from ...replica import Layer, Replica
 from ...run import Run
+from ...threads import Program
 from ...view import View
 from .lapsgd import LAPSGD
 
@@ -39,18 +41,27 @@ class LPPSGD(LAPSGD):
         super().__post_init__()
         positive_int("full_until", self.full_until, at_least=0)
 
-    def train(self, run: Run, x: Replica, momentum: list[Any], p: int) -> None:
+    def programs(self, run: Run) -> list[Program]:
+        programs = super().programs(run)
+        run.memory.begin_optional()
+        for trainer in programs[: self.workers * self.trainers]:
+            trainer.body = partial(trainer.body, is_partial=run.memory.integers(1))  # type: ignore[call-arg]
+        return programs
+
+    def train(self, run: Run, x: Replica, momentum: list[Any], p: int, is_partial: list[int] | None = None) -> None:
+        """Run one trainer thread. ``is_partial`` holds a checkpointed flag for whether its next pass is partial."""
+
         def write(view: View, layer: Layer, grads: Grads) -> None:
             run.write(view, layer, grads, state=momentum[layer.index])
 
         view = run.view(x, write, update="block")
         block = partition_layers(x, self.trainers)[p]
-        is_partial = False
+        is_partial = is_partial or [0]
         for batch in run.batches(x.worker):
-            view.train_only(block if is_partial else None)
+            view.train_only(block if is_partial[0] else None)
             loss = view.forward(batch)
             view.backward(loss)
-            is_partial = not is_partial and batch.samples >= self.full_until and len(block) > 0
+            is_partial[0] = int(not is_partial[0] and batch.samples >= self.full_until and len(block) > 0)
 
 
 def partition_layers(replica: Replica, count: int) -> list[range]:
