@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 import torch.distributed as dist
@@ -69,16 +69,53 @@ class SharedReduction:
 
         # Sum in worker order, so that rounding does not depend on the order of arrival.
         inputs = [handoff.take(device) for handoff in self._inputs if handoff is not None]
-        means = []
-        for per_worker in zip(*inputs, strict=True):
-            present = [tensor for tensor in per_worker if tensor is not None]
-            means.append(sum(present[1:], present[0]) / len(per_worker) if present else None)
+        means = _average(inputs)
+        self._inputs = []  # Frees the workers' tensors, since a handle can outlive them by a round.
 
         if link is not None:
             self._completion_time = self._clock.now() + link.all_reduce_time(count_bytes(means), len(inputs))
         self._means = TensorHandoff(means)
         self._clock.wake(self)
         return True
+
+
+def _average(inputs: list[list[Any]]) -> list[Tensor | None]:
+    """Return the mean of each tensor over the workers, in about one operation per worker and dtype.
+
+    Args:
+        inputs: The tensors of each worker. None counts as zeros, and the mean is None if no worker has a tensor.
+    """
+    terms = [[tensor for tensor in per_worker if tensor is not None] for per_worker in zip(*inputs, strict=True)]
+    groups: dict[tuple[torch.dtype, int], list[int]] = {}
+    for index, present in enumerate(terms):
+        if present:
+            groups.setdefault((present[0].dtype, len(present)), []).append(index)
+
+    means: dict[int, Tensor] = {}
+    for (dtype, _), indices in groups.items():
+        first, *others = zip(*(terms[index] for index in indices))
+        sum_dtype = _get_sum_dtype(dtype)
+        sums = torch._foreach_add(first, others.pop(0)) if others and sum_dtype == dtype else _copy(first, sum_dtype)
+        for tensors in others:
+            torch._foreach_add_(sums, tensors)
+        if dtype.is_floating_point:
+            torch._foreach_div_(sums, len(inputs))
+        else:
+            sums = torch._foreach_div(sums, len(inputs))  # The mean of integers has another dtype.
+        means.update(zip(indices, sums if sum_dtype == dtype else _copy(sums, dtype)))
+    return [means.get(index) for index in range(len(terms))]
+
+
+def _get_sum_dtype(dtype: torch.dtype) -> torch.dtype:
+    """Return the dtype to sum in. In 16 bits, even the mean of identical replicas would round or overflow."""
+    return torch.float32 if dtype in (torch.float16, torch.bfloat16) else dtype
+
+
+def _copy(tensors: tuple[Tensor, ...], dtype: torch.dtype) -> tuple[Tensor, ...]:
+    """Copy tensors to ``dtype`` in one operation."""
+    copies = tuple(torch.empty_like(tensor, dtype=dtype) for tensor in tensors)
+    torch._foreach_copy_(copies, tensors)
+    return copies
 
 
 class QueuedMessage(NamedTuple):
@@ -130,6 +167,7 @@ class GroupReduction:
         self._buckets: dict[torch.dtype, Tensor] = {}
         for dtype in dict.fromkeys(tensor.dtype for tensor in tensors):
             bucket = torch.cat([tensor.flatten() for tensor in tensors if tensor.dtype == dtype])
+            bucket = bucket.to(_get_sum_dtype(dtype))
             self._buckets[dtype] = bucket if has_backend_for(bucket.device) else bucket.cpu()
         self._works = [dist.all_reduce(bucket, async_op=True) for bucket in self._buckets.values()]
 
@@ -141,9 +179,10 @@ class GroupReduction:
         chunks = {}
         for dtype, bucket in self._buckets.items():
             bucket /= self._workers
-            sizes = [tensor.numel() for tensor in self._tensors if tensor.dtype == dtype]
-            chunks[dtype] = iter(bucket.split(sizes))
-        return [next(chunks[tensor.dtype]).view(tensor.shape).to(tensor.device) for tensor in self._tensors]
+            tensors = [tensor for tensor in self._tensors if tensor.dtype == dtype]
+            mean = bucket.to(tensors[0].device, dtype)
+            chunks[dtype] = iter(mean.split([tensor.numel() for tensor in tensors]))
+        return [next(chunks[tensor.dtype]).view(tensor.shape) for tensor in self._tensors]
 
 
 class GroupDelivery:
