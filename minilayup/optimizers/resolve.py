@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from functools import partial
 from typing import Any
-from warnings import warn
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ..errors import ArgumentError, check_type, number
+from ..errors import ArgumentError, check_type, number, warn
 from ..rules import SGD, Rule
 from .blueprint import Blueprint, capture, get_arguments
 from .schedulers import add_scheduler
