@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from ...budget import Batch
+from ...gradients import GradientTransform
 from ...replica import Replica
 from ...rules import Rule
 from ...run import Run
@@ -19,13 +20,14 @@ class AuxiliaryNetwork:
     """A small network, such as a block's local classifier, that a single thread trains and uses.
 
     Create it in `Method.programs`, before the threads start, so that checkpoints include its weights and optimizer
-    state. It computes in float32 regardless of the model's dtype.
+    state. It computes in float32 regardless of the model's dtype and of autocast, so it needs no loss scaling.
 
     Args:
         run: The current run.
         index: Identifier that, together with the run's seed, determines the initial weights.
         make: Function that builds the network.
-        rule: The network's optimizer. Defaults to the run's. The run's learning rate schedule applies in either case.
+        rule: The network's optimizer. Defaults to the run's. The run's learning rate schedule and per-layer clipping
+            apply in either case.
     """
 
     def __init__(self, run: Run, index: int, make: Callable[[], nn.Module], rule: Rule | None = None) -> None:
@@ -33,7 +35,9 @@ class AuxiliaryNetwork:
             module = make()
 
         self._run_rule = run.rule
-        self._rule = run.rule if rule is None else rule
+        self._has_own_rule = rule is not None and rule is not run.rule
+        self._rule = run.rule.for_auxiliary(module) if rule is None else rule
+        self._clip = GradientTransform(max_layer_norm=run.plan.max_layer_grad_norm)
         self._replica = Replica(module, memory=run.memory)
         for layer in self._replica.layers:
             layer.state = self._rule.begin(layer, run.memory)
@@ -51,13 +55,11 @@ class AuxiliaryNetwork:
 
     def step(self, batch: Batch) -> None:
         """Take an optimizer step at the batch's scheduled learning rate, and clear the gradients."""
-        if self._rule is self._run_rule:
-            lr = batch.lr
-        else:
-            lr = self._rule.lr * batch.lr / (self._run_rule.lr or 1.0)
-
-        for layer in self._replica.layers:
-            self._rule.step(layer, [parameter.grad for parameter in layer.parameters], lr)
+        lr = self._rule.lr * batch.lr / (self._run_rule.lr or 1.0) if self._has_own_rule else batch.lr
+        layers = self._replica.layers
+        grads = [[parameter.grad for parameter in layer.parameters] for layer in layers]
+        self._clip(grads)
+        self._rule.at(batch.samples).step_all(layers, grads, lr)
         self.module.zero_grad()
 
 
@@ -71,10 +73,7 @@ def create_fixed_weights(run: Run, index: int, draw: Callable[[], Tensor]) -> Te
     """
     with seeded_rng(run, index):
         initial = draw()
-    weights = run.memory.zeros(initial.shape, initial.dtype, run.device(0))
-    if run.memory.fresh:
-        weights.copy_(initial)
-    return weights
+    return run.memory.clone(initial.to(run.device(0)))
 
 
 def count_batch_dims(output: Tensor, logits: Tensor) -> int:

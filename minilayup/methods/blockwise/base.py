@@ -25,6 +25,10 @@ class BlockwiseMethod(Method):
                 check_type(field.name, getattr(self, field.name), bool, "True or False")
 
     @property
+    def whole_model_update(self) -> bool:
+        return self.blocks == 1  # Otherwise each block updates without waiting for the others' gradients.
+
+    @property
     def threads(self) -> int:
         return self.blocks
 

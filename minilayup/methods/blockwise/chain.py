@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -18,7 +19,8 @@ from ...threads import Program
 from .channel import Channel
 from .partition import partition_model
 from .probe import probe_blocks
-from .stage import Stage, extract_model_input
+from .stage import BlockLossScale, Stage, extract_model_input
+from .stale_weights import StaleWeights
 
 
 class Chain:
@@ -54,10 +56,20 @@ class Chain:
         self.replica = run.replica()
         self.outputs = probe_blocks(run, self.blocks)
         self._activations: list[Channel[tuple[Batch, Tensor]]] = [Channel(run, capacity) for _ in self.blocks]
+        scale = self.replica.loss_scale
+        self._loss_scales = [None if scale is None else BlockLossScale(scale, run.memory) for _ in self.blocks]
+        self._stale_weights: dict[int, StaleWeights] = {}
+
+    def keep_staleness(self) -> None:
+        """Make `run_1f1b` continue after a checkpoint as if the pipeline had stayed full. Allocate this state last."""
+        self._run.memory.begin_optional()
+        for k, block in enumerate(self.blocks[:-1]):
+            layers = [self.replica.layers[index] for index in block.layers]
+            self._stale_weights[k] = StaleWeights(layers, k, len(self.blocks) - 1 - k, self._run.memory)
 
     def stage(self, k: int, **options: Any) -> Stage:
         """Create a `Stage` for model block ``k``, passing ``options`` to its constructor."""
-        return Stage(self._run, self.replica, self.blocks[k], **options)
+        return Stage(self._run, self.replica, self.blocks[k], loss_scale=self._loss_scales[k], **options)
 
     def inputs(self, k: int) -> Iterator[tuple[Batch, Tensor]]:
         """Yield each batch that reaches model block ``k`` with the block's input, then close the next block's queue."""
@@ -66,7 +78,9 @@ class Chain:
             for batch in self._run.batches(0):
                 micro_batches = split(batch.data, count) if count > 1 else [batch.data]
                 for data in micro_batches:
-                    yield replace(batch, data=data), extract_model_input(self._run.task, data)
+                    with self._run.pass_lock:
+                        x = extract_model_input(self._run.task, data)
+                    yield replace(batch, data=data), x
         else:
             yield from self._activations[k]
 
@@ -92,6 +106,7 @@ class Chain:
         """
         idle_stages = deque(self.stage(k, **options) for _ in range(len(self.blocks) - k))
         in_flight: deque[tuple[Stage, Tensor]] = deque()
+        stale_weights = self._stale_weights.get(k)
 
         def backward_oldest() -> None:
             stage, output = in_flight.popleft()
@@ -100,13 +115,17 @@ class Chain:
 
         for batch, x in self.inputs(k):
             stage = idle_stages.popleft()
-            output = stage.forward(batch, x)
+            with stale_weights.restored(batch) if stale_weights else nullcontext():
+                output = stage.forward(batch, x)
             self.send_forward(k, batch, output)
             in_flight.append((stage, output))
             if not idle_stages:
                 backward_oldest()
 
         while in_flight:
+            oldest, _ = in_flight[0]
+            if stale_weights and oldest.view.batch:
+                stale_weights.save(oldest.view.batch)
             backward_oldest()
 
     def programs(self, body: Callable[[int], None]) -> list[Program]:

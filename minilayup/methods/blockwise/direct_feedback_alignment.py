@@ -39,17 +39,18 @@ class DirectFeedbackAlignment(BlockwiseMethod):
         B = [
             create_fixed_weights(run, k, partial(draw_feedback_matrix, logits, h)) for k, h in enumerate(chain.outputs)
         ]
+        chain.keep_staleness()
         errors: list[Channel[Tensor]] = [Channel(run) for _ in chain.blocks]
 
         def run_block(k: int) -> None:
             def backward(stage: Stage, output: Tensor) -> None:
                 if stage.block.last:
-                    (error,) = torch.autograd.grad(output, stage.output, retain_graph=True)
+                    error = stage.compute_output_gradient(output)
                     for channel in errors[:-1]:
-                        channel.put(error, error.nbytes)
+                        channel.put(error, stage.output.nbytes)
                     stage.backward(output)
                 else:
-                    error = errors[k].get().float().reshape(-1, len(B[k]))
+                    error = errors[k].get().reshape(-1, len(B[k]))
                     stage.backward(output, (error @ B[k]).view_as(output))
 
             chain.run_1f1b(k, backward)

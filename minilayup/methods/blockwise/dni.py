@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import copy
 from dataclasses import dataclass
 from functools import partial
 
-import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
@@ -14,12 +12,12 @@ from ...errors import number
 from ...rules import AdamW
 from ...run import Run
 from ...threads import Program
-from .auxiliary import AuxiliaryNetwork, seeded_rng
+from .auxiliary import AuxiliaryNetwork
 from .base import BlockwiseMethod
 from .chain import Chain
 from .channel import Channel
 from .labels import count_classes, one_hot
-from .stage import PrecomputedModel, extract_model_input
+from .probe import run_first_batch
 
 
 @dataclass(frozen=True)
@@ -55,7 +53,12 @@ class DNI(BlockwiseMethod):
             for k, output in enumerate(chain.outputs[:-1])
         ]
         batch_size = run.budget.batch_size
-        max_rms = measure_gradient_rms(run, chain)
+
+        run.memory.begin_optional()
+        max_rms = run.memory.floats(self.blocks)  # Checkpointed, because the untrained model is not kept.
+        if run.memory.fresh:
+            for k, rms in enumerate(measure_gradient_rms(run, chain)):
+                max_rms[k] = rms
         input_gradients: list[Channel[Tensor]] = [Channel(run) for _ in chain.blocks]
 
         def run_block(k: int) -> None:
@@ -64,7 +67,7 @@ class DNI(BlockwiseMethod):
             def backward(output: Tensor, output_gradient: Tensor | None = None) -> None:
                 input_gradient = stage.backward(output, output_gradient)
                 if input_gradient is not None:
-                    input_gradients[k].put(input_gradient, input_gradient.nbytes)
+                    input_gradients[k].put(input_gradient, stage.x.nbytes)
 
             for batch, x in chain.inputs(k):
                 output = stage.forward(batch, x)
@@ -83,22 +86,21 @@ class DNI(BlockwiseMethod):
                 with stage.time_auxiliary():
                     predictor_loss = (predicted - batch_size * target).square().sum() / (2 * batch_size)
                     predictor_loss.backward()
-                    predictors[k].step(batch)
+                    if target.isfinite().all():
+                        predictors[k].step(batch)
+                    else:  # The next block has overflowed in float16.
+                        predictors[k].module.zero_grad()
 
         return chain.programs(run_block)
 
 
 def measure_gradient_rms(run: Run, chain: Chain) -> list[float]:
     """Return the root mean square of the true gradient at each block's output, for the untrained model."""
-    model = copy.deepcopy(run.model)
-    data = run.task.batch(torch.arange(run.budget.batch_size), run.device(0), run.seed, 0)
-    outputs = [extract_model_input(run.task, data)]
-    with seeded_rng(run, 0):
-        for block in chain.blocks:
-            outputs.append(block.extract(model)(outputs[-1]))
-        loss = run.task.loss(PrecomputedModel(outputs[-1]), data)
-        gradients = torch.autograd.grad(loss, outputs[1:])
-    return [float(gradient.square().mean().sqrt()) for gradient in gradients]
+    with run_first_batch(run, chain.blocks) as (outputs, loss):
+        for output in outputs:
+            output.retain_grad()
+        loss.backward()  # Reentrant activation checkpointing does not support autograd.grad().
+    return [0.0 if output.grad is None else float(output.grad.square().mean().sqrt()) for output in outputs]
 
 
 def clip_rms(gradient: Tensor, max_rms: float) -> Tensor:

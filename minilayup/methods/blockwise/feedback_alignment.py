@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -51,13 +52,16 @@ class FeedbackAlignment(Method):
             view = run.view(replica, run.write, update="block")
             for name, B in feedback_weights.items():
                 layer = view.module.get_submodule(name)
-                layer.forward = partial(self.aligned, layer, B)
+                layer.forward = self._make_forward(layer, B)
 
             for batch in run.batches(0):
                 loss = view.forward(batch)
                 view.backward(loss)
 
         return [Program(0, worker)]
+
+    def _make_forward(self, layer: nn.Module, B: Tensor) -> Callable[[Tensor], Tensor]:
+        return lambda x: self.aligned(layer, B, x)  # torch.compile would recompile for every functools.partial.
 
     def aligned(self, layer: Any, B: Tensor, x: Tensor) -> Tensor:
         """Compute ``layer(x)`` so that the input gradient uses the feedback weights ``B`` instead of the layer's."""

@@ -43,13 +43,14 @@ class Pipeline(BlockwiseMethod):
         choose("weights", self.weights, ("stashed", "live"))
 
     def programs(self, run: Run) -> list[Program]:
-        if self.compensated and not isinstance(run.rule, SGD):
+        if self.compensated and not isinstance(run.rule.at(0), SGD):
             raise ArgumentError(
                 f"compensated=True corrects SGD momentum and does not support {run.rule}. "
                 "Pass rule=rules.SGD(...) or compensated=False."
             )
 
         chain = Chain(run, self.blocks, capacity=None)  # The 1F1B schedule already limits the batches in flight.
+        chain.keep_staleness()
         input_gradients: list[Channel[Tensor]] = [Channel(run) for _ in chain.blocks]
 
         def run_block(k: int) -> None:
@@ -57,7 +58,7 @@ class Pipeline(BlockwiseMethod):
                 output_gradient = None if stage.block.last else input_gradients[k + 1].get()
                 input_gradient = stage.backward(output, output_gradient)
                 if input_gradient is not None:
-                    input_gradients[k].put(input_gradient, input_gradient.nbytes)
+                    input_gradients[k].put(input_gradient, stage.x.nbytes)
 
             staleness = self.blocks - 1 - k
             on_layer = partial(_update_with_spike, run, staleness) if self.compensated else None
@@ -68,14 +69,15 @@ class Pipeline(BlockwiseMethod):
 
 def _update_with_spike(run: Run, staleness: int, view: View, layer: Layer, grads: Grads) -> None:
     """Apply an SGD update with spike compensation: ``v = momentum * v + g``, then ``x -= lr * (a * v + b * g)``."""
-    rule = run.rule
-    assert isinstance(rule, SGD)
     assert view.batch is not None
+    rule = run.rule.at(view.batch.samples)
+    assert isinstance(rule, SGD)
     a = rule.momentum**staleness
     b = (1 - rule.dampening) * sum(rule.momentum**step for step in range(staleness))
 
     # Weight decay must use the weights from before the update.
-    spikes = [(x, g + rule.weight_decay * x) for x, g in zip(layer.tensors, grads) if g is not None]
+    decay = rule.weight_decay
+    spikes = [(x, decay * x + g if decay else g) for x, g in zip(layer.tensors, grads) if g is not None]
     run.write(view, layer, grads, scale=a)
     for x, g in spikes:
         x.add_(g, alpha=-view.batch.lr * b)

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from ...errors import ArgumentError
+from ...copying import copy_model, is_compiled
+from ...errors import ArgumentError, warn
 from ...run import Run
 from .auxiliary import seeded_rng
-from .partition import Block
+from .partition import Block, sequential_modules
 from .stage import PrecomputedModel, extract_model_input
 
 LOSS_REQUIREMENT = (
@@ -36,11 +36,11 @@ def probe_blocks(run: Run, blocks: Sequence[Block]) -> list[Tensor]:
 
     # All three passes use the same seed, so that they draw the same dropout masks.
     with seeded_rng(run, 0):
-        expected_loss = run.task.loss(copy.deepcopy(run.model), load_batch())
+        expected_loss = run.task.loss(copy_model(run.model), load_batch()).detach()
     with seeded_rng(run, 0), _as_argument_error(f"The loss failed without the real model. {LOSS_REQUIREMENT}"):
-        expected_output: Any = copy.deepcopy(run.model)(extract_model_input(run.task, load_batch()))
+        expected_output: Any = copy_model(run.model)(extract_model_input(run.task, load_batch()))
 
-    model = copy.deepcopy(run.model)
+    model = copy_model(run.model)
     data = load_batch()
     outputs = []
     with seeded_rng(run, 0):
@@ -65,7 +65,32 @@ def probe_blocks(run: Run, blocks: Sequence[Block]) -> list[Tensor]:
         raise ArgumentError(
             f"The loss is {expected_loss:g} with the model but {loss:g} with only its output. {LOSS_REQUIREMENT}"
         )
+    _warn_about_skipped_containers(model)
     return outputs
+
+
+@contextmanager
+def run_first_batch(run: Run, blocks: Sequence[Block]) -> Iterator[tuple[list[Tensor], Tensor]]:
+    """Run one batch through a copy of the model, and yield each block's output and the loss with their graph."""
+    model = copy_model(run.model)
+    data = run.task.batch(torch.arange(run.budget.batch_size), run.device(0), run.seed, 0)
+    outputs = [extract_model_input(run.task, data)]
+    with seeded_rng(run, 0):
+        for block in blocks:
+            outputs.append(block.extract(model)(outputs[-1]))
+        yield outputs[1:], run.task.loss(PrecomputedModel(outputs[-1]), data)
+
+
+def _warn_about_skipped_containers(model: nn.Module) -> None:
+    """Warn about hooks and compilation on containers, because the blocks call the modules inside them directly."""
+    called = set(nn.ModuleList(sequential_modules(model)).modules())
+    for name, module in model.named_modules():
+        hooks = (module._forward_pre_hooks, module._forward_hooks, module._backward_pre_hooks, module._backward_hooks)
+        if module not in called and (any(hooks) or is_compiled(module)):
+            warn(
+                f"Hooks and torch.compile have no effect on '{name or type(model).__name__}' during training, because "
+                "block-wise methods call its submodules directly. Apply them to the submodules."
+            )
 
 
 @contextmanager

@@ -7,6 +7,7 @@ and W passes of zero-bubble pipelines (Qi, Wan, Huang and Lin 2024, arXiv 2401.1
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -74,6 +75,21 @@ class WeightGradientPass:
             torch.autograd.backward(point.edge, gradient, inputs=point.parameters)
 
 
+def _replace_gradient(index: int, gradient: Tensor, gradients: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+    return (*gradients[:index], gradient, *gradients[index + 1 :])
+
+
+def is_splittable(loss: Tensor) -> bool:
+    """Return whether no node of a loss's graph always computes its input and weight gradients together."""
+    nodes = [get_gradient_edge(loss).node]
+    visited = set(nodes)
+    for node in nodes:
+        unvisited = {parent for parent, _ in node.next_functions if parent is not None} - visited
+        visited |= unvisited
+        nodes += unvisited
+    return not any(node.name() in ("CompiledFunctionBackward", "CheckpointFunctionBackward") for node in nodes)
+
+
 def backward_to_input(
     output: Tensor, gradient: Tensor | None, x: Tensor, points: list[SplitPoint]
 ) -> WeightGradientPass:
@@ -92,4 +108,8 @@ def backward_to_input(
     gradients = list(torch.autograd.grad(output, edges, gradient, retain_graph=True))
     if x.requires_grad:
         x.grad = gradients.pop(0)
+    elif edges:
+        # autograd.grad() returns a gradient from before the tensor's hooks, except at the node where the pass ends.
+        # The weight-gradient pass calls the hooks again, which must not change that gradient twice.
+        edges[0].node.register_prehook(partial(_replace_gradient, edges[0].output_nr, gradients[0]))
     return WeightGradientPass(points, gradients)

@@ -3,21 +3,35 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from ...budget import Batch
 from ...errors import ArgumentError
+from ...gradients import GradientTransform, LossScale
 from ...hooks import Grads
+from ...memory import Memory
 from ...replica import Layer, Replica
 from ...run import Run
-from ...runtime.gpu.formats import autocasting
 from ...task import Task
 from ...view import AUXILIARY, View
 from .partition import Block
+
+
+class BlockLossScale(LossScale):
+    """The loss scale of one block, which counts its overflows with those of the replica.
+
+    Blocks that update independently cannot agree on one scale without waiting for each other.
+    """
+
+    def __init__(self, replica_scale: LossScale, memory: Memory) -> None:
+        super().__init__(memory)
+        self._overflows = replica_scale._overflows
 
 
 class Stage:
@@ -30,11 +44,12 @@ class Stage:
         on_layer: Callback that applies a layer's gradients. Defaults to `Run.write`.
         update: When gradients are applied: "layer" or "block". See `View`.
         weights: Which weights the backward pass uses: "live" or "stashed". See `View`.
+        loss_scale: The block's loss scale for float16. Defaults to the replica's.
 
     Attributes:
         view: The underlying view.
         module: The block's modules in that view.
-        x: Input of the last forward pass. After the backward pass, ``x.grad`` holds its gradient.
+        x: Input of the last forward pass.
         output: Output of the last forward pass. For the last block, this is the model's output, not the loss.
     """
 
@@ -46,27 +61,25 @@ class Stage:
         on_layer: Callable[[View, Layer, Grads], None] | None = None,
         update: str = "block",
         weights: str = "live",
+        loss_scale: LossScale | None = None,
     ) -> None:
         block_replica = copy.copy(replica)
         block_replica.layers = replica.layers[block.layers.start : block.layers.stop]
+        block_replica.loss_scale = loss_scale or replica.loss_scale
 
         self.block = block
-        self.view = run.view(block_replica, run.write if on_layer is None else on_layer, update=update, weights=weights)
+        self._loss = run.task.loss
+        self.view = run.view(block_replica, on_layer or run.write, update=update, weights=weights, loss=self._run_block)
         self.module = block.extract(self.view.module)
+        self._transform = self.view.transform
 
-        def restrict_to_block(model: nn.Module, loss: Callable[[nn.Module, Any], Tensor]) -> Callable[[Any], Tensor]:
-            def compute(data: tuple[Tensor, Any]) -> Tensor:
-                self.x, batch_data = data
-                with autocasting(run.device(0), run.plan.autocast):
-                    self.output: Tensor = self.module(self.x)
-                return loss(PrecomputedModel(self.output), batch_data) if block.last else self.output
-
-            return compute
-
-        self.view.wrap(restrict_to_block)
+    def _run_block(self, model: nn.Module, data: dict[str, Any]) -> Tensor:
+        self.output: Tensor = self.module(data.get("input", self.x))
+        return self._loss(PrecomputedModel(self.output), data["batch"]) if self.block.last else self.output
 
     def forward(self, batch: Batch, x: Tensor) -> Tensor:
         """Start a batch and return the block's output for input ``x``. The last block returns the loss."""
+        self.view.transform = GradientTransform()  # Until `_begin_backward`.
         self.view.begin(batch)
         output = self.compute(batch, x)
         if self.block.last:
@@ -75,11 +88,18 @@ class Stage:
 
     def compute(self, part: Batch, x: Tensor) -> Tensor:
         """Run the forward pass for the micro-batch ``part`` of a batch that the `View` has already started."""
-        x = x.detach().requires_grad_(self.block.index > 0)
-        return self.view.compute((x, part.data))
+        self.x: Tensor = x.detach().requires_grad_(self.block.index > 0)
+        # The view applies channels_last to its data. Activations between blocks keep the format that they have.
+        data = {"batch": part.data} if self.block.last else {}
+        if self.block.index == 0:
+            data["input"] = self.x
+        return self.view.compute(data)
 
     def backward(self, output: Tensor, gradient: Tensor | None = None) -> Tensor | None:
         """Backpropagate through the block and update its weights.
+
+        The gradients that enter and leave are unscaled. With float16 they have dtype float32, so that they cannot
+        underflow, and a gradient that is not finite means that the rest of the backward pass is skipped.
 
         Args:
             output: The tensor that `forward` returned.
@@ -88,14 +108,43 @@ class Stage:
         Returns:
             The gradient with respect to the block's input, or None for the first block.
         """
-        self.view.backward(BackwardPass(output, gradient))
-        return self.x.grad
+        transform = self._begin_backward()
+        if transform.loss_scale is None:
+            self.view.backward(BackwardPass(output, gradient))
+            return self.x.grad
+
+        if gradient is None:
+            self.view.backward(output)
+        else:
+            transform.overflowed = not gradient.isfinite().all()  # A later block's overflow leaves this scale alone.
+            self.view.backward(BackwardPass(output, gradient.float() * transform.scale))
+        if self.x.grad is None:
+            return None
+
+        if not transform.overflowed and not self.x.grad.isfinite().all():
+            transform.loss_scale.on_overflow(transform.scale)
+        return self.x.grad.float() / (math.nan if transform.overflowed else transform.scale)
+
+    def compute_output_gradient(self, loss: Tensor) -> Tensor:
+        """Return the last block's gradient of the loss with respect to the model's output, unscaled and in float32."""
+        transform = self._begin_backward()
+        with self.view.pass_lock:
+            (gradient,) = torch.autograd.grad(transform.scale_loss(loss), self.output, retain_graph=True)
+        return gradient.float() / transform.scale
+
+    def _begin_backward(self) -> GradientTransform:
+        """Choose the batch's loss scale. At its forward pass, earlier batches in flight could still overflow."""
+        if self.view.transform is not self._transform:
+            self.view.transform = self._transform
+            self._transform.begin()
+        return self._transform
 
     @contextmanager
     def time_auxiliary(self) -> Iterator[None]:
-        """Trace and time the enclosed code as an auxiliary computation, such as a local loss."""
+        """Trace and time the enclosed code as an auxiliary computation, such as a local loss. It must not wait."""
         self.view.observer.on_pass_start(self.view, AUXILIARY)
-        yield
+        with self.view.pass_lock:
+            yield
         self.view.observer.on_pass_end(self.view, AUXILIARY)
 
 

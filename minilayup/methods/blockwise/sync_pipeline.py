@@ -10,13 +10,17 @@ from typing import NamedTuple
 from torch import Tensor
 
 from ...budget import Batch
+from ...errors import warn
+from ...gradients import GradientTransform
 from ...run import Run
 from ...threads import Program
 from ...view import INPUT_GRADIENTS
 from .base import BlockwiseMethod
 from .chain import Chain
 from .channel import Channel
-from .split_backward import SplitPoint, SplitPointRecorder, WeightGradientPass, backward_to_input
+from .joint_update import JointUpdate
+from .probe import run_first_batch
+from .split_backward import SplitPoint, SplitPointRecorder, WeightGradientPass, backward_to_input, is_splittable
 from .stage import BackwardPass
 
 
@@ -29,6 +33,8 @@ class SyncPipeline(BlockwiseMethod):
     passes therefore use the same weights and activations. While the pipeline fills and drains, each of the N blocks is
     idle for a fraction (N - 1) / (M + N - 1) of the time, known as the pipeline bubble.
 
+    With ``max_grad_norm=`` or float16, the blocks wait for each other before they update. See `JointUpdate`.
+
     Args:
         blocks: Number of pipeline stages, N.
         split: Whether to use the zero-bubble schedule ZB-H1 (Qi, Wan, Huang and Lin 2024, arXiv 2401.10241). A block
@@ -38,15 +44,32 @@ class SyncPipeline(BlockwiseMethod):
 
     split: bool = False
 
+    whole_model_update = True
+
     def programs(self, run: Run) -> list[Program]:
         # The 1F1B schedule already limits the micro-batches in flight.
         chain = Chain(run, self.blocks, capacity=None, allow_micro_batches=True)
         input_gradients: list[Channel[Tensor]] = [Channel(run) for _ in chain.blocks]
+        split = self.split and _check_split(run, chain)
+        needs_all_gradients = run.plan.max_grad_norm is not None or chain.replica.loss_scale is not None
+        joint_update = JointUpdate(run, chain) if needs_all_gradients else None
 
         def run_block(k: int) -> None:
-            _StageRunner(run, chain, k, input_gradients, split=self.split).train()
+            _StageRunner(run, chain, k, input_gradients, split=split, joint_update=joint_update).train()
 
         return chain.programs(run_block)
+
+
+def _check_split(run: Run, chain: Chain) -> bool:
+    """Return whether the model's backward pass can be split, and warn if it cannot."""
+    with run_first_batch(run, chain.blocks) as (_, loss):
+        if is_splittable(loss):
+            return True
+    warn(
+        "split=True has no effect, because compiled modules and reentrant activation checkpointing compute input and "
+        "weight gradients together. Remove torch.compile, or checkpoint with use_reentrant=False."
+    )
+    return False
 
 
 class _InFlight(NamedTuple):
@@ -66,9 +89,18 @@ class _StageRunner:
         k: Index of this block.
         input_gradients: For each block, the channel that carries its input gradients to the previous block.
         split: Whether to defer weight gradients to idle time.
+        joint_update: The update that all blocks take together, or None if each updates as soon as it can.
     """
 
-    def __init__(self, run: Run, chain: Chain, k: int, input_gradients: list[Channel[Tensor]], split: bool) -> None:
+    def __init__(
+        self,
+        run: Run,
+        chain: Chain,
+        k: int,
+        input_gradients: list[Channel[Tensor]],
+        split: bool,
+        joint_update: JointUpdate | None,
+    ) -> None:
         self.clock = run.clock
         self.micro_batches = run.plan.micro_batches
         self.chain = chain
@@ -79,6 +111,11 @@ class _StageRunner:
         self.view = self.stage.view
         self.is_last = self.stage.block.last
         self.recorder = SplitPointRecorder(self.stage.module) if split else None
+
+        self.joint_update = joint_update
+        if joint_update:
+            self.view.transform = GradientTransform()
+            self.view.on_all_layers = joint_update.collect
 
         self.in_flight: deque[_InFlight] = deque()
         self.deferred: deque[WeightGradientPass] = deque()
@@ -92,6 +129,8 @@ class _StageRunner:
         # The outer loop receives the first micro-batch of each batch, and the inner loop receives the rest.
         for batch, first_x in inputs:
             self.view.begin(batch)
+            if self.joint_update and self.is_last:
+                self.joint_update.transform.begin()
             self.remaining = self.micro_batches
             for step in range(self.micro_batches + warmup_steps):
                 if step >= warmup_steps:
@@ -107,6 +146,8 @@ class _StageRunner:
                 if self.is_last and step == self.micro_batches - 1:
                     self.view.report_loss(batch)
             self._run_deferred(until=lambda: False)
+            if self.joint_update and self.k > 0:
+                self.joint_update.step(self.view)
 
     def _has_output_gradient(self) -> bool:
         return self.is_last or self.input_gradients[self.k + 1].has_arrived()
@@ -117,6 +158,8 @@ class _StageRunner:
 
         if self.is_last and self.micro_batches > 1:
             output = output / self.micro_batches
+        if self.is_last and self.joint_update:
+            output = self.joint_update.transform.scale_loss(output)
         split_points = self.recorder.take() if self.recorder else []
         self.in_flight.append(_InFlight(self.stage.x, output, split_points))
 
@@ -125,7 +168,8 @@ class _StageRunner:
         gradient = None if self.is_last else self.input_gradients[self.k + 1].get()
         if self.recorder:
             self.view.observer.on_pass_start(self.view, INPUT_GRADIENTS)
-            self.deferred.append(backward_to_input(output, gradient, x, split_points))
+            with self.view.pass_lock:
+                self.deferred.append(backward_to_input(output, gradient, x, split_points))
             self.view.observer.on_pass_end(self.view, INPUT_GRADIENTS)
         else:
             self._accumulate(BackwardPass(output, gradient))

@@ -65,3 +65,9 @@ def test_chained_feedback_is_counted_and_delayed():
 def test_link_on_threads_delivers_every_message_in_order(method):
     actual = train(method, link=lu.Link(latency=1e-3, bandwidth=1e6), engine="threads")
     assert torch.equal(flatten(actual.model), flatten(train(method).model))
+
+
+def test_global_clipping_adds_an_all_reduce_of_the_norm():
+    plain, clipped = (train(lu.SyncPipeline(BLOCKS), link=LINK, max_grad_norm=norm) for norm in (None, 1.0))
+    assert clipped.seconds - plain.seconds == pytest.approx(BATCHES * LINK.all_reduce_time(4, BLOCKS))
+    assert clipped.bytes_put - plain.bytes_put == BATCHES * 2 * HOPS * 4

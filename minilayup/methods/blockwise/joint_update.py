@@ -1,0 +1,51 @@
+"""An update for which all blocks wait, as clipping by global norm and skipping a step after an overflow require."""
+
+from __future__ import annotations
+
+from ...gradients import GradientTransform
+from ...hooks import Grads
+from ...replica import Layer
+from ...run import Run
+from ...view import View
+from .chain import Chain
+
+NORM_BYTES = 4  # The blocks only have to agree on one float32, the gradient norm.
+
+
+class JointUpdate:
+    """The optimizer step of a synchronous pipeline whose gradients are unscaled and clipped together.
+
+    Attributes:
+        transform: Loss scaling and clipping for the whole model. Gradients stay scaled between blocks.
+    """
+
+    def __init__(self, run: Run, chain: Chain) -> None:
+        plan = run.plan
+        self.transform = GradientTransform(chain.replica.loss_scale, plan.max_grad_norm, plan.max_layer_grad_norm)
+        self._run = run
+        self._layers = chain.replica.layers
+        self._blocks = len(chain.blocks)
+        self._barrier = run.clock.barrier(self._blocks)
+        self._grads: dict[Layer, Grads] = {}
+
+    def collect(self, view: View, grads: dict[Layer, Grads]) -> None:
+        """Keep a block's gradients. Each block but the first must then send its input gradient and call `step`."""
+        self._grads.update(grads)
+        if view.layers[0].index == 0:  # On return, the first block counts the batch, which may start an evaluation.
+            self.step(view)
+
+    def step(self, view: View) -> None:
+        """Wait for the gradients of all blocks, update the view's block, and wait until the others have done so."""
+        run = self._run
+        start = run.clock.now()
+        self._barrier.wait(self._transform_all)
+        if run.link is not None:
+            run.clock.sleep(run.link.all_reduce_time(NORM_BYTES, self._blocks))
+        run.record("all-reduce", start)
+
+        run.step(view, {layer: self._grads.pop(layer) for layer in view.layers if layer in self._grads})
+        self._barrier.wait()
+
+    def _transform_all(self) -> None:
+        self._run.transport.bytes[self._run.clock.program.index] += 2 * (self._blocks - 1) * NORM_BYTES
+        self.transform([self._grads[layer] for layer in self._layers if layer in self._grads])
