@@ -28,8 +28,13 @@ from ...runtime.results.serialization import machine_info, replace_non_finite
 from ...task import Task
 from ...threads import Clock
 from .accuracy import measure_time_to_accuracy
+from .call_cost import METHODS as CALL_METHODS
+from .call_cost import measure_call, measure_in_processes
 from .memory import measure_gradient_memory
 from .multinode import measure_multinode
+from .operations import METHODS as GPU_METHODS
+from .operations import measure_operations
+from .plain_loop import WORKLOADS, measure_one_worker, measure_two_workers
 from .processes import measure_hogwild, measure_send, measure_throughput
 from .timing import BATCH_SIZES, LR, BenchmarkResult, Timed, make_run, make_task, ratios, run_in_thread, time_run
 
@@ -189,6 +194,13 @@ BENCHMARKS: dict[str, Callable[[int, bool], BenchmarkResult]] = {
     **{f"slow-{slow:g}": partial(measure_throughput, "cnn", "itself", slow=slow) for slow in SLOWDOWNS},
     **{f"ddp-slow-{slow:g}": partial(measure_throughput, "cnn", "ddp", slow=slow) for slow in SLOWDOWNS},
     **{f"accuracy-slow-{slow:g}": partial(measure_time_to_accuracy, slow=slow) for slow in SLOWDOWNS},
+    **{f"cost-memory-{method}": partial(measure_call, method, "memory") for method in CALL_METHODS},
+    **{f"cost-cpu-{method}": partial(measure_call, method, "cpu") for method in CALL_METHODS},
+    **{f"cost-one-{model}": partial(measure_one_worker, model) for model in WORKLOADS},
+    **{f"cost-two-{model}": partial(measure_two_workers, model) for model in WORKLOADS},
+    **{f"cost-ops-{method}": partial(measure_operations, method) for method in GPU_METHODS},
+    **{f"1gb-memory-{method}": partial(measure_call, method, "memory", large=True) for method in CALL_METHODS},
+    **{f"1gb-cpu-{method}": partial(measure_call, method, "cpu", large=True) for method in CALL_METHODS},
     "accuracy": measure_time_to_accuracy,
     "gradient-memory": measure_gradient_memory,
     "hogwild-recipe": measure_hogwild,
@@ -209,7 +221,8 @@ def run_all(
 
     Args:
         pairs: Number of paired timings per benchmark. Slow benchmarks use fewer.
-        only: Run only the benchmarks whose name contains this text.
+        only: Run only the benchmarks whose name contains this text. Those with a 1 GB model need about 8 GB of
+            memory, and run only if the text starts with "1gb".
         progress: Called with each benchmark's name before it runs.
         tiny: Use minimal workloads as a smoke test. The timings are then meaningless.
 
@@ -218,9 +231,12 @@ def run_all(
     """
     positive_int("pairs", pairs)
     names = [name for name in BENCHMARKS if only is None or only in name]
+    if only is None or not only.startswith("1gb"):
+        names = [name for name in names if not name.startswith("1gb")]
     if not names:
         choose("only", only, BENCHMARKS)  # Raises an error that suggests valid names.
 
+    measure_in_processes.cache_clear()
     results = []
     for name in names:
         progress(name)
@@ -230,17 +246,18 @@ def run_all(
 
 def main_table(results: list[BenchmarkResult]) -> str:
     """Format benchmark results as a text table."""
-    lines = [f"{'benchmark':<16} {'median':>9} {'IQR':>9} {'bound':>11}  met  description"]
+    width = max([16, *(len(result.name) for result in results)])
+    lines = [f"{'benchmark':<{width}} {'median':>9} {'IQR':>9} {'bound':>11}  met  description"]
     for result in results:
         if result.met is None:
-            lines.append(f"{result.name:<16} {result.what}")
+            lines.append(f"{result.name:<{width}} {result.what}")
             continue
 
         spec = ",.0f" if result.bound >= 1000 else ".3f"
         bound = f"{result.direction} {result.bound:{spec}}"
         met = "yes" if result.met else "NO"
         numbers = f"{result.median:>9{spec}} {result.spread:>9{spec}} {bound:>11}"
-        lines.append(f"{result.name:<16} {numbers}  {met:<3}  {result.what}")
+        lines.append(f"{result.name:<{width}} {numbers}  {met:<3}  {result.what}")
 
     lines.append("Median and interquartile range (IQR) over pairs of workloads timed alternately.")
     return "\n".join(lines)

@@ -114,7 +114,7 @@ def make_task(model: str, width: int = 256) -> Task:
 
 
 def make_run(task: Task, method: Method, samples: int, rows: int, clock: Clock, trace: bool = False) -> Run:
-    """Build a CPU run as `minilayup.train` does, but without evaluation snapshots. ``rows`` is the batch size."""
+    """Build a CPU run as `minilayup.train` does, but without evaluations. ``rows`` is the batch size."""
     plan = Plan(
         task=task,
         method=method,

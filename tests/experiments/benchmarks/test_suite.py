@@ -12,20 +12,20 @@ from minilayup.errors import ArgumentError
 from minilayup.experiments.benchmarks import suite
 from minilayup.experiments.benchmarks.timing import BenchmarkResult
 
-QUICK = {"step-mlp", "layup-mlp", "gradient-memory", "put", "trace", "virtual-rate", "virtual-scale"}
+QUICK = {"step-mlp", "layup-mlp", "gradient-memory", "put", "trace", "virtual-rate", "virtual-scale", "cost-one-mlp"}
 
 
 def select_representatives():
     """Return one name from each group of benchmarks that differ only in model, lesson or slowdown factor.
 
-    The "hosts" benchmark is tested in tests/runtime/multinode.
+    The "hosts" benchmark is tested in tests/runtime/multinode, and the operation counts in tests/gpu.
     """
     names = {}
     for name, benchmark in suite.BENCHMARKS.items():
         function = getattr(benchmark, "func", benchmark)
         baseline = getattr(benchmark, "args", ())[1:]
         names.setdefault((function, baseline), name)
-    return [name for name in names.values() if name != "hosts"]
+    return [name for name in names.values() if name not in ("hosts", "cost-ops-sgd")]
 
 
 REPRESENTATIVES = select_representatives()
@@ -86,6 +86,19 @@ def test_unavailable_benchmark_reports_the_reason(monkeypatch):
     results = suite.run_all(pairs=1, only="hosts", tiny=True)
     assert "hosts            not measured: setpriv was not found" in suite.main_table(results)
     assert json.loads(suite.as_json(results))["figures"][0]["median"] is None
+
+
+def test_operation_counts_are_skipped_without_a_gpu(monkeypatch):
+    monkeypatch.setattr("minilayup.experiments.benchmarks.operations.gpus", list)
+    assert suite.main_table(suite.run_all(only="cost-ops")).count("not measured: PyTorch finds no usable GPU") == 3
+
+
+@pytest.mark.parametrize(("only", "count"), [(None, 0), ("memory", 0), ("1gb", 4), ("1gb-cpu", 2)])
+def test_large_model_runs_only_on_request(only, count, monkeypatch):
+    monkeypatch.setattr(suite, "BENCHMARKS", dict.fromkeys(suite.BENCHMARKS, lambda pairs, tiny: None))
+    names = []
+    suite.run_all(only=only, progress=names.append)
+    assert sum(name.startswith("1gb") for name in names) == count
 
 
 def test_run_all_filters_by_name_and_validates_arguments():

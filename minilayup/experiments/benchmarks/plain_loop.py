@@ -1,0 +1,136 @@
+"""Benchmarks of the throughput of `minilayup.train` against a plain PyTorch loop. Both use fused optimizers."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from importlib.util import find_spec
+
+import torch
+from torch import nn
+
+from ... import models, rules
+from ...methods import DDP, SGD, LayUp, Method
+from ...tasks import Task, classification_loss, python_source
+from ...threads import preserve_torch_state
+from ...train import train
+from .timing import BenchmarkResult
+
+MAX_PAIRS = 5  # Each timing takes seconds.
+
+
+@dataclass(frozen=True)
+class Workload:
+    """A model with its optimizer ("AdamW" or "momentum"), batch size and number of steps per timing."""
+
+    model: Callable[[], nn.Module]
+    optimizer: str
+    batch_size: int
+    steps: int
+
+    def make_task(self) -> Task:
+        """Create the task, with a test set so small that evaluation is negligible."""
+        if self.model is models.gpt:
+            text = python_source()
+            return Task(text.model, text.train.batch(torch.arange(512)), text.train.batch(torch.arange(16)), text.loss)
+        generator = torch.Generator().manual_seed(0)
+        images = torch.randn(2048, 1, 28, 28, generator=generator)
+        labels = torch.randint(10, (2048,), generator=generator)
+        return Task(self.model, (images, labels), (images[:32], labels[:32]), classification_loss)
+
+
+WORKLOADS = {
+    "mlp": Workload(models.mlp, "AdamW", batch_size=64, steps=300),
+    "cnn": Workload(models.cnn, "momentum", batch_size=64, steps=150),
+    "resnet18": Workload(models.resnet18, "momentum", batch_size=8, steps=12),
+    "gpt": Workload(models.gpt, "AdamW", batch_size=8, steps=16),
+}
+
+# For each optimizer: PyTorch's class, the equivalent rule, and the arguments of both.
+OPTIMIZERS = {
+    "AdamW": (torch.optim.AdamW, rules.AdamW, {"lr": 1e-3, "fused": True}),
+    "momentum": (torch.optim.SGD, rules.SGD, {"lr": 0.01, "momentum": 0.9, "weight_decay": 5e-4, "fused": True}),
+}
+
+
+@preserve_torch_state()
+def time_plain_loop(task: Task, workload: Workload, *, threads: int) -> float:
+    """Return the wall-clock seconds of a standard training loop with ``threads`` intra-op threads."""
+    torch.set_num_threads(threads)
+    model = task.model()
+    optimizer_class, _, arguments = OPTIMIZERS[workload.optimizer]
+    optimizer = optimizer_class(model.parameters(), **arguments)
+
+    start = time.perf_counter()
+    for _ in range(workload.steps):
+        indices = torch.randint(len(task.train), (workload.batch_size,))
+        optimizer.zero_grad()
+        task.loss(model, tuple(tensor[indices] for tensor in task.train.source)).backward()
+        optimizer.step()
+    return time.perf_counter() - start
+
+
+def time_training(task: Task, workload: Workload, *, method: Method, engine: str) -> float:
+    """Return `Result.seconds` of a run with default settings, which include tracing."""
+    _, rule_class, arguments = OPTIMIZERS[workload.optimizer]
+    samples = workload.steps * workload.batch_size
+    return train(
+        task,
+        method,
+        samples=samples,
+        batch_size=workload.batch_size,
+        rule=rule_class(**arguments),
+        engine=engine,
+        evaluate_every=samples,
+        progress=False,
+    ).seconds
+
+
+def measure_speedups(
+    workload: Workload, runs: dict[str, tuple[Method, str]], *, threads: int, pairs: int, tiny: bool
+) -> dict[str, list[float]]:
+    """Time a plain loop and each ``(method, engine)`` in turns, and return their throughputs relative to the loop."""
+    task = workload.make_task()
+    timers = {"plain": partial(time_plain_loop, task, threads=threads)}
+    for name, (method, engine) in runs.items():
+        timers[name] = partial(time_training, task, method=method, engine=engine)
+
+    warm_up = replace(workload, steps=2)
+    if tiny:
+        workload = warm_up
+    else:
+        for timer in timers.values():
+            timer(warm_up)
+
+    rounds = []
+    for index in range(min(pairs, MAX_PAIRS)):
+        order = reversed(timers) if index % 2 else iter(timers)
+        rounds.append({name: timers[name](workload) for name in order})
+    return {name: [seconds["plain"] / seconds[name] for seconds in rounds] for name in runs}
+
+
+def measure_one_worker(model: str, pairs: int, tiny: bool = False) -> BenchmarkResult:
+    """Measure the throughput of ``SGD()`` relative to a plain loop, with one thread each."""
+    workload = WORKLOADS[model]
+    speedups = measure_speedups(workload, {"SGD": (SGD(), "threads")}, threads=1, pairs=pairs, tiny=tiny)
+    description = f"samples/s, fused {workload.optimizer}, 1 thread: SGD() / plain loop"
+    return BenchmarkResult.of(f"cost-one-{model}", description, speedups["SGD"], 0.95, ">=")
+
+
+def measure_two_workers(model: str, pairs: int, tiny: bool = False) -> BenchmarkResult:
+    """Measure the throughput of ``LayUp(2)`` on its faster engine relative to a plain loop with two threads."""
+    workload = WORKLOADS[model]
+    runs: dict[str, tuple[Method, str]] = {"threads": (LayUp(2), "threads")}
+    if find_spec("fcntl"):  # Windows has no process engine.
+        runs |= {"processes": (LayUp(2), "processes"), "DDP": (DDP(2), "processes")}
+    speedups = measure_speedups(workload, runs, threads=2, pairs=pairs, tiny=tiny)
+
+    best = max((values for name, values in speedups.items() if name != "DDP"), key=statistics.median)
+    details = ", ".join(f"{name} {statistics.median(values):.2f}" for name, values in speedups.items())
+    description = (
+        f"samples/s, fused {workload.optimizer}: LayUp(2) on its faster engine / plain loop with 2 threads ({details})"
+    )
+    return BenchmarkResult.of(f"cost-two-{model}", description, best, 1.10, ">=")
