@@ -6,7 +6,7 @@ layer by layer.
 
 from __future__ import annotations
 
-import copy
+import math
 import statistics
 import time
 from dataclasses import dataclass
@@ -15,7 +15,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ..copying import copy_model
 from ..errors import positive_int
+from ..gradients import GradientTransform
 from ..hooks import Grads
 from ..methods.base import Method
 from ..replica import Layer, trainable
@@ -72,6 +74,7 @@ def gradient_bias(task: Task, method: Method, *, every: int = 10, **options: Any
 
     A batch's gradients are recomputed once, at its first layer update. Updates that other workers make during the rest
     of its backward pass are therefore not reflected. If a method averages gradients, they are measured before that.
+    Both gradients are clipped alike, and gradients that overflow in float16 are skipped.
 
     Args:
         task: The model, data and loss.
@@ -95,10 +98,12 @@ def gradient_bias(task: Task, method: Method, *, every: int = 10, **options: Any
             recomputed[batch] = recompute_gradients(task, view)
         applied = flatten_gradients(grads)
         fresh = flatten_gradients(recomputed[batch].pop(layer.index))
+        if view.update == "manual":  # The method unscales its gradients later.
+            applied /= view.transform.scale
 
         applied_norm = float(applied.norm())
         fresh_norm = float(fresh.norm())
-        if applied_norm and fresh_norm:  # A zero gradient has no direction.
+        if 0 < applied_norm < math.inf and fresh_norm:  # A zero gradient has no direction.
             cosine = float(applied @ fresh) / (applied_norm * fresh_norm)
             samples.append(Sample(batch, layer.index, cosine=cosine, norm=applied_norm / fresh_norm))
         durations.append(time.perf_counter() - start)
@@ -110,16 +115,21 @@ def gradient_bias(task: Task, method: Method, *, every: int = 10, **options: Any
 def recompute_gradients(task: Task, view: View) -> dict[int, Grads]:
     """Compute the gradients of a `View`'s batch at the replica's current weights, keyed by layer index."""
     assert view.batch is not None
-    model = copy.deepcopy(view.replica.module)
+    model = copy_model(view.replica.module)
     layers = [parameters for _, _, parameters in trainable(model, view.replica.layer_spec)]
     with torch.enable_grad(), torch.random.fork_rng(devices=[]):  # Grad mode is off inside a backward hook.
         loss = task.loss(model, view.batch.data)
 
     inputs = [parameter for parameters in layers for parameter in parameters]
-    grads = iter(torch.autograd.grad(loss, inputs, allow_unused=True))
-    return {index: [next(grads) for _ in parameters] for index, parameters in enumerate(layers)}
+    # Autograd may return one tensor for several inputs, and clipping works in place.
+    grads = (None if grad is None else grad.clone() for grad in torch.autograd.grad(loss, inputs, allow_unused=True))
+    by_layer: list[Grads] = [[next(grads) for _ in parameters] for parameters in layers]
+    if view.update != "manual":
+        GradientTransform(max_norm=view.transform.max_norm, max_layer_norm=view.transform.max_layer_norm)(by_layer)
+    return dict(enumerate(by_layer))
 
 
 def flatten_gradients(grads: Grads) -> Tensor:
     """Concatenate a layer's gradients into one float64 vector."""
-    return torch.cat([grad.double().flatten() for grad in grads if grad is not None])
+    vectors = [grad.to_dense().double().flatten() for grad in grads if grad is not None]
+    return torch.cat(vectors) if vectors else torch.zeros(0, dtype=torch.float64)

@@ -42,9 +42,9 @@ DATA_SHEETS: dict[str, dict[str, float]] = {
     "RTX A6000": {"float32": 38.7e12, "tensorfloat32": 77.4e12, "bfloat16": 154.8e12},
     "RTX 4090": {"float32": 82.6e12, "tensorfloat32": 82.6e12, "bfloat16": 165.2e12},
     "RTX 3090": {"float32": 35.6e12, "tensorfloat32": 35.6e12, "bfloat16": 71e12},
-    "V100-PCIE": {"float32": 14e12},
-    "V100": {"float32": 15.7e12},
-    "T4": {"float32": 8.1e12},
+    "V100-PCIE": {"float32": 14e12, "float16": 112e12},
+    "V100": {"float32": 15.7e12, "float16": 125e12},
+    "T4": {"float32": 8.1e12, "float16": 65e12},
 }
 
 
@@ -79,7 +79,7 @@ def stated_peak(gpu: str, numbers: str = "float32") -> Peak:
 
     Args:
         gpu: Device name from `torch.cuda.get_device_name`.
-        numbers: Number format: "float32", "tensorfloat32" or "bfloat16".
+        numbers: Number format: "float32", "tensorfloat32", "float16" or "bfloat16".
 
     Raises:
         ArgumentError: If the GPU is unknown, or is a Multi-Instance GPU (MIG) partition, which has no data sheet.
@@ -90,6 +90,8 @@ def stated_peak(gpu: str, numbers: str = "float32") -> Peak:
         if re.search(rf"\b{name}\b(?! (Ti|D|Laptop)\b)", gpu):  # "RTX 3090" must not match "RTX 3090 Ti".
             if numbers == "tensorfloat32" and numbers not in rates:
                 numbers = "float32"
+            if "bfloat16" in rates:  # Tensor cores run both 16-bit formats at the same rate.
+                rates = {**rates, "float16": rates["bfloat16"]}
             return Peak(rates[choose("numbers", numbers, rates)], f"data sheet: {name}, {numbers}, dense")
     raise ArgumentError(f"The peak FLOP/s of {gpu!r} is not known. Pass peak=Peak(rate, source) from its data sheet.")
 

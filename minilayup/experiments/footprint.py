@@ -6,7 +6,6 @@ allocator instead.
 
 from __future__ import annotations
 
-import copy
 import time
 from collections import Counter
 from collections.abc import Callable, Container, Iterable
@@ -19,6 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 
+from ..copying import address, copy_model
 from ..data.batches import tensors
 from ..errors import check_type
 from ..hooks import Gradients, Grads
@@ -75,13 +75,17 @@ class Saved:
 
     def outside(self, known: Iterable[Tensor]) -> saved_tensors_hooks:
         """Return a context manager that counts saved activations, excluding the storage of the ``known`` tensors."""
-        return self.excluding({tensor.untyped_storage().data_ptr() for tensor in known})
+        return self.excluding({_get_storage_address(tensor) for tensor in known})
 
     def excluding(self, addresses: Container[int]) -> saved_tensors_hooks:
         """Return a context manager that counts saved activations, excluding a growing set of storage addresses."""
+        return self.unless(lambda tensor: _get_storage_address(tensor) in addresses)
+
+    def unless(self, is_excluded: Callable[[Tensor], bool]) -> saved_tensors_hooks:
+        """Return a context manager that counts the saved tensors for which ``is_excluded`` is false."""
 
         def pack(tensor: Tensor) -> Tensor | _Held:
-            return tensor if tensor.untyped_storage().data_ptr() in addresses else _Held(self, tensor)
+            return tensor if is_excluded(tensor) else _Held(self, tensor)
 
         def unpack(packed: Tensor | _Held) -> Tensor:
             return packed.tensor if isinstance(packed, _Held) else packed
@@ -100,12 +104,21 @@ class Saved:
     def add(self, tensor: Tensor, holders: int) -> None:
         """Change the reference count of a tensor's storage by ``holders`` (1 or -1) and update the byte count."""
         storage = tensor.untyped_storage()
-        before = self._ref_counts[storage.data_ptr()]
-        self._ref_counts[storage.data_ptr()] = before + holders
+        before = self._ref_counts[storage._cdata]
+        self._ref_counts[storage._cdata] = before + holders
         if (before == 0) != (before + holders == 0):
             self.live += holders * storage.nbytes()
             self.peak = max(self.peak, self.live)
             self._on_change(self.live)
+
+
+def _get_storage_address(tensor: Tensor) -> int:
+    """Return the address of a tensor's storage, without making a private copy of copy-on-write memory."""
+    return address(tensor) - int(tensor.storage_offset()) * tensor.element_size()
+
+
+def _count_bytes(grad: Tensor) -> int:
+    return grad._indices().nbytes + grad._values().nbytes if grad.is_sparse else grad.nbytes
 
 
 class _Held:
@@ -131,7 +144,7 @@ def live_activations(task: Task, model: nn.Module, data: Any, layers: str | list
         data: One batch.
         layers: How to group parameters into layers, as in `minilayup.train`.
     """
-    model = copy.deepcopy(model)
+    model = copy_model(model)
     marks: list[tuple[int, float]] = []
     changes: list[tuple[float, int]] = []
     saved = Saved(lambda live: changes.append((time.perf_counter(), live)))
@@ -178,7 +191,7 @@ def gradient_memory(
     def on_accumulate(leaf: Tensor) -> None:
         nonlocal live_bytes, peak
         assert leaf.grad is not None
-        live_bytes += leaf.grad.nbytes
+        live_bytes += _count_bytes(leaf.grad)
         peak = max(peak, live_bytes)
 
     def on_ready(index: int) -> None:
@@ -186,7 +199,7 @@ def gradient_memory(
 
     def on_update(index: int, grads: Grads) -> None:
         nonlocal live_bytes
-        live_bytes -= sum(grad.nbytes for grad in grads if grad is not None)
+        live_bytes -= sum(_count_bytes(grad) for grad in grads if grad is not None)
         events.append((names[index], "written", live_bytes))
 
     handles = [leaf.register_post_accumulate_grad_hook(on_accumulate) for layer in leaves for leaf in layer]
@@ -231,15 +244,14 @@ def footprint(task: Task, method: Method, *, engine: Virtual | None = None, **op
     saved = Saved()
     views: dict[int, View] = {}
     delivered: list[ref[Tensor]] = []  # Gradients passed to the method. Synchronous methods hold them until all-reduce.
-    persistent: dict[int, int] = {}  # Bytes by storage address.
+    persistent: dict[int, Tensor] = {}  # By storage object, because copy-on-write memory can change its address.
     gradient_peak = 0
     combined_peak = 0
 
     def on_setup(run: Run, view: View | None) -> saved_tensors_hooks | None:
         buffers = [leaf for leaves in view.leaves for leaf in leaves] if view else run.memory.buffers
-        storages = [tensor.untyped_storage() for tensor in buffers if isinstance(tensor, Tensor)]
-        persistent.update((storage.data_ptr(), storage.nbytes()) for storage in storages)
-        return None if view else saved.excluding(persistent)
+        persistent.update((tensor.untyped_storage()._cdata, tensor) for tensor in buffers if isinstance(tensor, Tensor))
+        return None if view else saved.unless(lambda tensor: tensor.untyped_storage()._cdata in persistent)
 
     def on_gradients(view: View, layer: Layer, grads: Grads) -> None:
         # Gradient memory only falls when the method releases gradients, so sampling just before that finds the peak.
@@ -251,23 +263,24 @@ def footprint(task: Task, method: Method, *, engine: Virtual | None = None, **op
         held = [reference() for reference in delivered]
         for other in views.values():
             held += [leaf.grad for leaves in other.leaves for leaf in leaves]
-        gradient_bytes = sum(grad.nbytes for grad in held if grad is not None)
+        gradient_bytes = sum(_count_bytes(grad) for grad in held if grad is not None)
         gradient_peak = max(gradient_peak, gradient_bytes)
         combined_peak = max(combined_peak, gradient_bytes + saved.live)
 
     train(task, instrument(method, on_gradients, on_setup), engine=clock, progress=False, **options)
+    sizes = {_get_storage_address(tensor): tensor.untyped_storage().nbytes() for tensor in persistent.values()}
     return Footprint(
         activations=saved.peak,
         gradients=gradient_peak,
         together=max(saved.peak, combined_peak),
-        kept=sum(persistent.values()),
+        kept=sum(sizes.values()),
     )
 
 
 def allocated(task: Task, method: Method, devices: list[str], **options: Any) -> dict[str, int]:
     """Train on GPUs and return the peak bytes that PyTorch allocated on each.
 
-    The peak includes weights, momentum, the dataset, weight snapshots for evaluation, activations and gradients.
+    The peak includes weights, momentum, the dataset, the averaged model during evaluation, activations and gradients.
 
     Args:
         task: The model, data and loss.

@@ -18,6 +18,18 @@ def test_bias_is_zero_without_staleness(method: lu.Method) -> None:
     assert all(s.cosine == pytest.approx(1, abs=1e-6) and s.norm == pytest.approx(1, abs=1e-6) for s in bias.samples)
 
 
+@pytest.mark.parametrize("method", [lu.SGD("block"), lu.SyncSGD(2)], ids=str)
+@pytest.mark.parametrize("option", [{"max_grad_norm": 0.01}, {"autocast": "float16"}], ids=str)
+def test_clipping_and_loss_scaling_are_not_bias(method: lu.Method, option: dict) -> None:
+    task = make_task()
+    loss = task.loss
+    task.loss = lambda module, batch: 50 * loss(module, batch)  # The first batches overflow in float16.
+    options = {"samples": 24 * BATCH, "batch_size": BATCH, "lr": 1e-4, "engine": NO_JITTER, "progress": False}
+    bias = gradient_bias(task, method, every=3, **options, **option)
+    assert bool(bias.result.overflows) == ("autocast" in option)
+    assert (bias.cosine(), bias.norm()) == pytest.approx((1, 1), abs=0.01)
+
+
 def test_bias_on_a_quadratic_matches_delayed_descent() -> None:
     """On a quadratic with curvature 1, the gradient equals the weight, so the trajectory gives the stale gradient."""
     task = lu.tasks.quadratic(eigenvalues=(1.0,))

@@ -41,6 +41,8 @@ def test_peaks_are_measured_or_matched_to_the_exact_gpu() -> None:
     assert "64 x 64" in peak.source
     assert torch.get_num_threads() == threads
     assert stated_peak("NVIDIA A100-SXM4-80GB", "bfloat16").rate == 312e12
+    assert stated_peak("NVIDIA A100-SXM4-80GB", "float16").rate == 312e12
+    assert stated_peak("Tesla T4", "float16").rate == 65e12
     assert stated_peak("NVIDIA H100 PCIe").rate < stated_peak("NVIDIA H100 80GB HBM3").rate
     for card in ("NVIDIA H100 NVL", "NVIDIA H200 NVL"):
         assert stated_peak(card, "bfloat16").rate < stated_peak(card.removesuffix(" NVL"), "bfloat16").rate

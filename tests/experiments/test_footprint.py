@@ -22,6 +22,22 @@ def test_activation_memory_scales_with_batches_in_flight() -> None:
         )
 
 
+def test_shared_frozen_weights_count_once_and_sparse_gradients_by_their_rows() -> None:
+    frozen = torch.nn.Linear(16, 1000, bias=False).requires_grad_(False)
+    model = torch.nn.Sequential(torch.nn.Embedding(64, 16, sparse=True), frozen)
+    task = lu.Task(model, torch.arange(64), torch.arange(4), lambda module, batch: module(batch).mean())
+    peak = footprint(task, lu.LayUp(2), samples=16, batch_size=4)
+    assert frozen.weight.nbytes < peak.kept < 2 * frozen.weight.nbytes
+    assert peak.gradients == 2 * 4 * (8 + 16 * 4)  # Each worker holds four indices and rows.
+
+
+def test_keeping_evaluated_models_does_not_change_the_footprint() -> None:
+    models = []
+    options = {"samples": 4 * BATCH, "batch_size": BATCH}
+    observed = footprint(make_task(), lu.SGD(), on_evaluation=lambda point, model: models.append(model), **options)
+    assert observed == footprint(make_task(), lu.SGD(), **options)
+
+
 def test_layer_wise_updates_hold_the_gradients_of_one_layer() -> None:
     options = {"samples": 12 * BATCH, "batch_size": BATCH, "engine": NO_JITTER}
     model_bytes = 4 * sum(LAYER_SIZES)
