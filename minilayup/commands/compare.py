@@ -65,7 +65,7 @@ def compare(
         if preset is not None:
             choose("preset", preset, ["baselines"])
             settings = {
-                "the method names": methods,
+                "the method names": methods or None,
                 "--model": model,
                 "--workers": workers,
                 "--samples": samples,
@@ -75,7 +75,7 @@ def compare(
                 "--skew": skew,
                 "--engine": engine,
             }
-            if conflicts := [name for name, value in settings.items() if value]:
+            if conflicts := [name for name, value in settings.items() if value is not None]:
                 raise ArgumentError(f"preset={preset!r} has fixed settings. Omit {', '.join(conflicts)}.")
             _run_baselines(out, cache)
             return
@@ -85,14 +85,14 @@ def compare(
         if workers is None:
             workers = 4
         comparison = compare_methods(
-            fashion_mnist(model or "small-mlp", skew=skew or 0.0),
+            fashion_mnist("small-mlp" if model is None else model, skew=skew or 0.0),
             [make_method(name, None if has_one_thread(name) else workers) for name in methods],
             samples=12_800 if samples is None else samples,
             seeds=3 if seeds is None else seeds,
             batch_size=32,
             target=0.75 if target is None else target,
             slow={} if slow is None else {workers - 1: slow},
-            engine=engine or "virtual",
+            engine="virtual" if engine is None else engine,
             cache=cache,
         )
 

@@ -164,7 +164,7 @@ def check_gpu() -> Finding:
         return Finding("GPU", "problem", text, str(device_warnings[0].message).removesuffix(".") + ".")
 
     if emulating:
-        advice = f"bfloat16 is emulated on {' and '.join(emulating)}, which is slow. Do not use autocast there."
+        advice = f"bfloat16 is emulated on {' and '.join(emulating)}, which is slow. Use autocast='float16' there."
         return Finding("GPU", "note", text, advice)
 
     if names:

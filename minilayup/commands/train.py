@@ -71,6 +71,17 @@ def train(
     ] = None,
     save_every: SaveEvery = None,
     out: Out = None,
+    fused: Annotated[
+        bool | None, typer.Option(help="Use PyTorch's fused optimizer kernel. Default: only on GPUs.")
+    ] = None,
+    autocast: Annotated[
+        str | None, typer.Option(help="Compute in mixed precision: bfloat16, or float16 with loss scaling.")
+    ] = None,
+    max_grad_norm: Annotated[
+        float | None,
+        typer.Option(help="Clip the global gradient norm. Needs a method that updates after the backward pass."),
+    ] = None,
+    max_layer_grad_norm: Annotated[float | None, typer.Option(help="Clip the gradient norm of each layer.")] = None,
 ) -> None:
     """Train a model with one method and print its learning curve."""
     with plain_errors():
@@ -90,7 +101,10 @@ def train(
             seconds=seconds,
             target=target,
             batch_size=batch_size,
-            rule=rules.SGD(lr=lr, momentum=momentum),
+            rule=rules.SGD(lr=lr, momentum=momentum, fused=fused),
+            autocast=autocast,
+            max_grad_norm=max_grad_norm,
+            max_layer_grad_norm=max_layer_grad_norm,
             engine=engine,
             devices=parse_devices(device, training_method.replicas),
             seed=seed,

@@ -180,6 +180,15 @@ def test_train_writes_result_and_trace(tmp_path: Path) -> None:
     assert {event["ph"] for event in events} == {"M", "X"}
 
 
+@pytest.mark.parametrize("clipping", ["max_grad_norm", "max_layer_grad_norm"])
+def test_train_passes_on_precision_clipping_and_fusing(clipping: str, tmp_path: Path) -> None:
+    flags = ["--autocast", "float16", "--" + clipping.replace("_", "-"), 0.5, "--fused"]
+    assert invoke("train", "sgd", "--task", "quadratic", "--samples", 128, *flags, "--out", tmp_path).exit_code == 0
+    settings = json.loads((tmp_path / "result.json").read_text(encoding="utf-8"))["settings"]
+    assert (settings["autocast"], settings[clipping]) == ("float16", 0.5)
+    assert "fused=True" in settings["rule"]
+
+
 def test_sgd_rejects_the_workers_option() -> None:
     result = invoke("train", "sgd", "--workers", 3, "--samples", 384)
     assert result.exit_code == 2
@@ -215,6 +224,9 @@ def test_sgd_rejects_the_workers_option() -> None:
         (["compare", "sgd", "--slow", 4], "3 of slow=.*not a worker"),
         (["compare", "--preset", "baseline"], "preset='baseline'.*Did you mean 'baselines'"),
         (["compare", "sgd", "--preset", "baselines", "--seeds", 4], "preset='baselines'.*method names, --seeds"),
+        (["compare", "--preset", "baselines", "--seeds", 0, "--skew", 0], "Omit --seeds, --skew"),
+        (["train", "layup", "--max-grad-norm", 1], "max_grad_norm.*max_layer_grad_norm"),
+        (["train", "sgd", "--autocast", "flaot16"], "Did you mean 'float16'"),
     ],
     ids=lambda value: " ".join(map(str, value)) if isinstance(value, list) else "",
 )
