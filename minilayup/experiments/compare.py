@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from ..errors import ArgumentError, choose, number, positive_int
+from ..errors import ArgumentError, number, positive_int
 from ..methods.base import Method
-from ..rules import SGD, Rule, Schedule
+from ..rules import Rule, Schedule
 from ..run import Diverged
 from ..runtime.engines.devices import check_devices
 from ..runtime.engines.preflight import check_seeds, check_slow
@@ -19,8 +19,11 @@ from ..runtime.engines.progress import progress_bar
 from ..task import Task
 from ..train import Engine
 from ..transport import Link
+from ..validation import check_types
 from .comparison import Comparison
-from .trials import Outcome, Trial, run_all
+from .offload import offload, release_state
+from .options import check_option_names, check_trial, select_options, show_warnings_once
+from .trials import Outcome, Trial, TrialHasher, cache_path, run_all
 
 RATES = (0.025, 0.05, 0.1, 0.2, 0.4, 0.8)
 TUNING_SEEDS = (100, 101)  # Disjoint from the seeds that a comparison uses by default.
@@ -30,7 +33,7 @@ def compare(
     task: Task,
     methods: Sequence[Method] | Mapping[str, Method],
     *,
-    samples: int,
+    samples: int | None = None,
     seeds: int | Sequence[int] = 3,
     target: float | None = None,
     batch_size: int = 64,
@@ -49,19 +52,20 @@ def compare(
     title: str | None = None,
     into: Comparison | None = None,
     done: Callable[[str, Outcome], object] = lambda name, outcome: None,
+    **options: Any,
 ) -> Comparison:
-    """Train each method once per seed, from the same initial weights and on the same number of samples.
+    """Train each method once per seed, from the same initial weights and with the same budget.
 
     Args:
         task: The model, data and loss.
         methods: A list of methods, or ``{name: method}`` to choose their display names.
-        samples: Training samples per run.
+        samples: Training samples per run. Alternatively, pass ``epochs`` or ``seconds``.
         seeds: Number of seeds, counted from 0, or a list of seeds.
         target: Test score for the time-to-target columns. Reaching it does not stop a run.
         batch_size: Samples per batch on each worker.
         rule: One optimizer for all methods, or ``{name: optimizer}``.
-        rates: Learning rates to try for each method (see `tune`). Defaults to `RATES`, or to no tuning if ``rule`` is
-            passed.
+        rates: Learning rates to try for each method (see `tune`). Defaults to `RATES`, or to no tuning if ``rule``,
+            ``optimizer`` or ``lr`` is passed.
         tuning_seeds: Seeds of the tuning runs.
         schedule: Learning rate schedule, as in `minilayup.train`.
         engine: Engine name or object, as in `minilayup.train`.
@@ -76,66 +80,123 @@ def compare(
         title: Title of the comparison. Defaults to the task, the budget and the stragglers.
         into: A comparison to fill in place, so that finished runs survive an interrupt.
         done: Callback that receives the method's name and the outcome after each run. It may print.
+        **options: Any other arguments of `minilayup.train`, such as ``optimizer`` or ``autocast``, except ``seed``,
+            ``save`` and ``save_every``. Pass ``{name: value}`` to set one for some methods only. Callbacks are called
+            in every run, including tuning runs.
 
     Returns:
         The runs of all methods. Their models are on the CPU, regardless of ``devices``.
+
+    Raises:
+        ArgumentError: If an argument is invalid for any of the methods. No run has trained at that point.
     """
-    by_name = _name_methods(methods)
-    rules = _assign_rules(by_name, rule)
-    check_slow(slow or {}, set().union(*(method.slowable() for method in by_name.values())))
-    positive_int("samples", samples)
-    if target is not None:
-        number("target", target, 0, open_low=True)
-    run_seeds = check_seeds(seeds)
-    if rates is None:
-        rates = RATES if rule is None else ()
-    grid = tuple(number("rates", lr, 0) for lr in rates)
-    tuning_seeds = check_seeds(tuning_seeds) if grid else ()
+    arguments = dict(locals())
+    del arguments["options"]
+    with show_warnings_once():
+        experiment = Experiment(**arguments, **options)
+        if len(experiment.methods) > 1:  # A single method is checked by its first run.
+            experiment.check()
+        return experiment.run()
 
-    options: dict[str, Any] = {
-        "samples": samples,
-        "batch_size": batch_size,
-        "schedule": schedule,
-        "engine": engine,
-        "slow": slow or {},
-        "link": link,
-        "evaluate_every": evaluate_every,
-    }
-    if devices is not None:
-        threads = max(method.threads for method in by_name.values())
-        options["devices"] = [str(device) for device in check_devices(devices, virtual=False, threads=threads)]
 
-    stragglers = f"stragglers: {dict(slow)}" if slow else "no straggler"
-    title = title or f"{task.name}, {samples:,} samples, {stragglers}"
-    comparison = Comparison(title, results={}, target=target) if into is None else into
-    comparison.results.update({name: [] for name in by_name})
+COMPARE_DEFAULTS = inspect.getfullargspec(compare).kwonlydefaults or {}
 
-    total_runs = len(by_name) * (len(grid) * len(tuning_seeds) + len(run_seeds))
-    run_bar = progress_bar(total_runs, "runs", comparison.title, progress)
-    try:
-        if grid:
-            comparison.tried = tune(
-                task, by_name, rules, rates=grid, seeds=tuning_seeds, cache=cache, done=run_bar.update, **options
-            )
-            rules = {name: replace(rules[name], lr=best_rate(comparison.tried[name])) for name in by_name}
-            comparison.notes.append(describe_tuning(grid, tuning_seeds))
 
-        # Interleave the methods, so that a change in machine load affects all of them.
-        keys = [(name, seed) for seed in run_seeds for name in by_name]
-        trials = [
-            trial(task, by_name[name], **options, rule=rules[name], seed=seed, trace=trace) for name, seed in keys
-        ]
-        for index, outcome in run_all(trials, cache):
-            name, seed = keys[index]
-            if cache is None and not isinstance(outcome, Diverged):
-                outcome.model.cpu()  # The models of all runs together could exhaust GPU memory.
-            record_outcome(comparison, name, outcome, seed=seed, seed_order=run_seeds)
-            run_bar.update()
-            with run_bar.external_write_mode():
-                done(name, outcome)
-    finally:
-        run_bar.close()
-    return comparison
+class Experiment:
+    """A comparison that has not run yet. It takes the arguments of `compare`, without defaults.
+
+    Every argument that is not named here is an option of `minilayup.train`.
+    """
+
+    def __init__(
+        self,
+        task: Task,
+        methods: Sequence[Method] | Mapping[str, Method],
+        *,
+        seeds: int | Sequence[int],
+        target: float | None,
+        rates: Sequence[float] | None,
+        tuning_seeds: Sequence[int],
+        cache: str | Path | None,
+        progress: bool,
+        title: str | None,
+        into: Comparison | None,
+        done: Callable[[str, Outcome], object],
+        **options: Any,
+    ) -> None:
+        check_option_names(options, ["methods", *COMPARE_DEFAULTS])
+        self.task = task
+        self.methods = _name_methods(methods)
+        self.seeds = check_seeds(seeds)
+        self.rates = _resolve_rates(rates, options)
+        self.tuning_seeds = check_seeds(tuning_seeds) if self.rates else ()
+        self.cache = cache
+        self.progress = progress
+        self.on_run_end = done
+        self.options = options
+
+        slow = options["slow"] = options["slow"] or {}
+        check_types(task=task, method=next(iter(self.methods.values())), link=None, slow=slow)
+        check_slow(slow, set().union(*(method.slowable() for method in self.methods.values())))
+        if target is not None:
+            number("target", target, 0, open_low=True)
+        if (devices := options.pop("devices")) is not None:
+            threads = max(method.threads for method in self.methods.values())
+            options["devices"] = [str(device) for device in check_devices(devices, virtual=False, threads=threads)]
+
+        budget = _describe_budget(options)
+        stragglers = f"stragglers: {dict(slow)}" if slow else "no straggler"
+        title = title or f"{task.name}, {budget}, {stragglers}"
+        self.comparison = Comparison(title, results={}, target=target) if into is None else into
+
+    def _make_trial(self, name: str, **overrides: Any) -> Trial:
+        return trial(self.task, self.methods[name], **select_options(self.options | overrides, name, self.methods))
+
+    def check(self, prefix: str = "") -> None:
+        """Check the first run of each method, unless it is cached. ``prefix`` is added to error messages."""
+        hasher = TrialHasher()
+        for name in self.methods:
+            if self.rates:
+                first = self._make_trial(name, lr=self.rates[0], seed=self.tuning_seeds[0], trace=False)
+            else:
+                first = self._make_trial(name, seed=self.seeds[0])
+            path = cache_path(first, self.cache, hasher)
+            if path is None or not path.exists():
+                check_trial(first, f"{prefix}{name}")
+
+    def run(self) -> Comparison:
+        """Tune the learning rates, then train each method once per seed."""
+        comparison = self.comparison
+        comparison.results.update({name: [] for name in self.methods})
+        total_runs = len(self.methods) * (len(self.rates) * len(self.tuning_seeds) + len(self.seeds))
+        run_bar = progress_bar(total_runs, "runs", comparison.title, self.progress)
+        try:
+            tuned = {"lr": self._tune(run_bar.update)} if self.rates else {}
+
+            # Interleave the methods, so that a change in machine load affects all of them.
+            keys = [(name, seed) for seed in self.seeds for name in self.methods]
+            trials = [self._make_trial(name, seed=seed, **tuned) for name, seed in keys]
+            for index, outcome in run_all(trials, self.cache):
+                name, seed = keys[index]
+                if not isinstance(outcome, Diverged):
+                    offload(outcome)
+                record_outcome(comparison, name, outcome, seed=seed, seed_order=self.seeds)
+                run_bar.update()
+                with run_bar.external_write_mode():
+                    self.on_run_end(name, outcome)
+        finally:
+            run_bar.close()
+        return comparison
+
+    def _tune(self, on_run_end: Callable[[], object]) -> dict[str, float]:
+        """Record the tuning scores in the comparison, and return each method's best learning rate."""
+        options = dict(self.options)
+        rules = options.pop("rule")
+        self.comparison.tried = tune(
+            self.task, self.methods, rules, self.rates, self.tuning_seeds, cache=self.cache, done=on_run_end, **options
+        )
+        self.comparison.notes.append(describe_tuning(self.rates, self.tuning_seeds))
+        return {name: best_rate(scores) for name, scores in self.comparison.tried.items()}
 
 
 def trial(task: Task, method: Method, **options: Any) -> Trial:
@@ -164,7 +225,7 @@ def record_outcome(
 def tune(
     task: Task,
     methods: Mapping[str, Method],
-    rules: Mapping[str, Rule],
+    rules: Rule | Mapping[str, Rule] | None,
     rates: Sequence[float],
     seeds: Sequence[int],
     cache: str | Path | None = None,
@@ -176,8 +237,8 @@ def tune(
     Args:
         task: The model, data and loss.
         methods: The methods by name.
-        rules: The optimizer of each method. Its learning rate is replaced by each of ``rates``.
-        rates: Learning rates to try.
+        rules: The ``rule`` argument of `compare`.
+        rates: Learning rates to try. Each is passed to `minilayup.train` as ``lr``.
         seeds: Seeds to average over.
         cache: Folder for finished runs, as in `compare`.
         done: Callback invoked after each run.
@@ -187,13 +248,16 @@ def tune(
         ``{method: {learning rate: score}}``, with the mean of `score_curve` over seeds. Higher is better.
     """
     keys = [(name, lr, seed) for seed in seeds for name in methods for lr in rates]
-    trials = [
-        trial(task, methods[name], **options, rule=replace(rules[name], lr=lr), seed=seed, trace=False)
-        for name, lr, seed in keys
-    ]
+    trials = []
+    for name, lr, seed in keys:
+        run_options = {**options, "rule": rules, "lr": lr, "seed": seed, "trace": False}
+        trials.append(trial(task, methods[name], **select_options(run_options, name, methods)))
+
     scores = {}
     for index, outcome in run_all(trials, cache):
         scores[keys[index]] = score_curve(outcome, accuracy=task.accuracy is not None)
+        if not isinstance(outcome, Diverged):
+            release_state(outcome)
         done()
 
     mean_scores = {}
@@ -209,7 +273,7 @@ def score_curve(outcome: Outcome, accuracy: bool) -> float:
     """
     if isinstance(outcome, Diverged):
         return 0.0 if accuracy else -math.inf
-    mean = fmean(point.score for point in outcome.points[1:])
+    mean = fmean(point.score for point in outcome.points[1:] or outcome.points)  # A callback can stop a run at once.
     return mean if accuracy else -mean
 
 
@@ -250,10 +314,25 @@ def _name_methods(methods: Any) -> dict[str, Method]:
     return by_name
 
 
-def _assign_rules(methods: Mapping[str, Method], rule: Rule | Mapping[str, Rule] | None) -> dict[str, Rule]:
-    """Return each method's optimizer, SGD by default, and reject optimizers for unknown method names."""
-    if not isinstance(rule, Mapping):
-        return dict.fromkeys(methods, rule or SGD())
-    for name in rule:
-        choose("rule", name, methods)
-    return {name: rule.get(name) or SGD() for name in methods}
+def _resolve_rates(rates: Sequence[float] | None, options: Mapping[str, Any]) -> tuple[float, ...]:
+    """Return the learning rates to try, which are none by default if an option already sets the rate."""
+    if rates is None:
+        return RATES if all(options.get(name) is None for name in ("rule", "optimizer", "lr")) else ()
+    grid = tuple(number("rates", lr, 0) for lr in rates)
+    if grid and options.get("lr") is not None:
+        raise ArgumentError(f"lr={options['lr']!r} fixes the learning rate, but rates= tunes it. Pass only one.")
+    return grid
+
+
+def _describe_budget(options: Mapping[str, Any]) -> str:
+    """Check that all runs have the same stopping condition, and format it, such as "12,800 samples"."""
+    limits = []
+    if options["samples"] is not None:
+        limits.append(f"{positive_int('samples', options['samples']):,} samples")
+    for unit in ("epoch", "second"):
+        if (value := options.get(f"{unit}s")) is not None:
+            limit = number(f"{unit}s", value, 0, open_low=True)
+            limits.append(f"1 {unit}" if limit == 1 else f"{limit:g} {unit}s")
+    if not limits:
+        raise ArgumentError("No stopping condition. Pass samples=, epochs= or seconds=.")
+    return " or ".join(limits)

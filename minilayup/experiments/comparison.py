@@ -209,7 +209,7 @@ class Comparison:
         for name, errors in self.diverged.items():
             notes.append(f"{name}: {format_count(len(errors), 'run')} diverged, first with {errors[0]}")
 
-        updates_per_sample = [run.updates / run.samples for run in first_runs.values()]
+        updates_per_sample = [run.updates / max(run.samples, 1) for run in first_runs.values()]
         if max(updates_per_sample) > 1.5 * min(updates_per_sample) and len(set(rates.values())) == 1:
             notes.append(
                 "The methods differ in updates per sample. N synchronous workers make one update where N asynchronous "

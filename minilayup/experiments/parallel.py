@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import io
 import os
 import signal
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from multiprocessing import active_children, get_all_start_methods, parent_process
+from pathlib import Path
 from threading import Thread
 from typing import Any
 
+import torch
+from torch.utils.hooks import RemovableHandle
+
+from ..runtime.engines.shared_payload import PayloadPickler, PayloadUnpickler
 from ..runtime.engines.spawning import get_context, hide_main_module
 
 
@@ -52,6 +58,24 @@ def map_in_processes(work: Callable[[Any], Any], jobs: Sequence[Any]) -> Iterato
         for process in set(active_children()) - unrelated_processes:  # `shutdown` would wait for running jobs.
             process.terminate()
         pool.shutdown(cancel_futures=True)
+
+
+def save_for_pool(value: Any, path: Path) -> None:
+    """Write an object that may contain lambdas, hooks and notebook classes. A file has no shared memory limit."""
+    pickled = io.BytesIO()
+    pickler = PayloadPickler(pickled)
+    with hide_main_module(True):  # Pool processes do not import the script, so its code has to be copied.
+        pickler.dump(value)
+    data = {key: torch.empty(0, dtype=torch.uint8).set_(storage) for key, storage in pickler.storages.items()}
+    torch.save((pickled.getvalue(), data, pickler.gpu_tensors, RemovableHandle.next_id), path)
+
+
+def load_in_pool(path: Path) -> Any:
+    """Read an object that `save_for_pool` wrote."""
+    pickled, data, gpu_tensors, next_hook_id = torch.load(path, weights_only=False)
+    RemovableHandle.next_id = max(RemovableHandle.next_id, next_hook_id)  # New hooks must not replace loaded ones.
+    by_key = {key: tensor.untyped_storage() for key, tensor in data.items()} | gpu_tensors
+    return PayloadUnpickler(io.BytesIO(pickled), by_key.__getitem__).load()
 
 
 def iter_completed(futures: Iterable[Future[Any]]) -> Iterator[Future[Any]]:

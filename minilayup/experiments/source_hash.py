@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 PACKAGE = Path(__file__).parents[1]
-ENTRY_POINTS = ("train.py", "resume.py")  # Pool processes rebuild a trial's engine with the code for resuming.
+ENTRY_POINTS = ("train.py", "resume.py")  # `rebuild_trial` parses the engine with the code for resuming.
 
 # These files import every method, but a run depends on only one. They are not hashed. Instead, each name imported from
 # them is traced to the file that defines it.

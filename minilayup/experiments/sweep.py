@@ -5,7 +5,6 @@ To vary a method's own settings (workers, slack, thread ratio), pass several ins
 
 from __future__ import annotations
 
-import inspect
 import json
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -14,17 +13,21 @@ from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
-from ..errors import ArgumentError, choose
+from ..errors import ArgumentError, check_type
 from ..methods.base import Method
 from ..runtime.results.serialization import machine_info, replace_non_finite
 from ..runtime.results.table import Table
 from ..task import Task
-from .compare import compare
+from .compare import COMPARE_DEFAULTS, Experiment
 from .comparison import Comparison, format_count, format_times, log_time, write_csv
+from .options import show_warnings_once
 from .significance import SIGNIFICANCE_LEVEL, is_competitive
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
+
+# Pairs of arguments that exclude each other. A condition that sets one replaces the shared value of both.
+ALTERNATIVES = ({"rule", "optimizer"}, {"samples", "epochs"}, {"lr", "rates"})
 
 TABLE_NOTE = (
     f"* Fastest, or not significantly slower (p >= {SIGNIFICANCE_LEVEL}, paired by seed). In the geometric mean, a run "
@@ -172,32 +175,44 @@ def sweep(
     finished: Callable[[Comparison], None] = lambda comparison: None,
     **options: Any,
 ) -> Sweep:
-    """Compare methods under several conditions, calling `minilayup.compare` once for each.
+    """Compare methods under several conditions, as `minilayup.compare` does. All are checked before any runs.
 
     Args:
         task: The model, data and loss.
         methods: A list of methods, or ``{name: method}`` to choose their display names.
         conditions: For each condition name, the arguments of `compare` to override, such as ``{"slow": {0: 4.0}}``,
-            ``{"link": Link(1.0)}`` or ``{"task": task.skewed(1.0)}``.
+            ``{"link": Link(1.0)}``, ``{"optimizer": torch.optim.Adam}`` or ``{"task": task.skewed(1.0)}``.
         title: Title of the sweep. Defaults to the task's name.
         into: A sweep to fill in place, so that finished runs survive an interrupt.
         finished: Callback that receives each completed comparison.
         **options: Arguments of `compare` for all conditions. ``target`` is required, here or in every condition.
     """
-    for overrides in (options, *conditions.values()):
-        for name in overrides:
-            choose("argument", name, inspect.signature(compare).parameters)
-    for name, overrides in conditions.items():
-        if {**options, **overrides}.get("target") is None:
-            raise ArgumentError(
-                f"Condition {name!r} has no target score, but a sweep compares times to one. Pass target=."
-            )
+    with show_warnings_once():
+        shared = {"task": task, "methods": methods, **options}
+        experiments = {name: _make_experiment(name, shared, overrides) for name, overrides in conditions.items()}
+        for name, experiment in experiments.items():
+            experiment.check(prefix=f"Condition {name!r}, ")
 
-    result = Sweep(title or task.name) if into is None else into
-    for name, overrides in conditions.items():
-        arguments = {"task": task, "methods": methods, **options, **overrides}
-        arguments.setdefault("into", Comparison(f"{arguments['task'].name}: {name}", {}, target=arguments["target"]))
-        result.comparisons[name] = arguments["into"]
-        compare(**arguments)
-        finished(result.comparisons[name])
+        result = Sweep(title or task.name) if into is None else into
+        for name, experiment in experiments.items():
+            result.comparisons[name] = experiment.comparison
+            finished(experiment.run())
     return result
+
+
+def _make_experiment(condition: str, shared: Mapping[str, Any], overrides: Mapping[str, Any]) -> Experiment:
+    """Combine the arguments for all conditions with those of one condition."""
+    check_type(f"conditions[{condition!r}]", overrides, Mapping, "a dict of arguments, such as {'lr': 0.1}")
+    given = {name for name, value in overrides.items() if value is not None}
+    replaced = {name for pair in ALTERNATIVES if pair & given for name in pair}
+    kept = {name: value for name, value in shared.items() if name not in replaced}
+    arguments = {**COMPARE_DEFAULTS, **kept, **overrides}
+
+    experiment = Experiment(**arguments)
+    if arguments["target"] is None:
+        raise ArgumentError(
+            f"Condition {condition!r} has no target score, but a sweep compares times to one. Pass target=."
+        )
+    if arguments["into"] is None and arguments["title"] is None:
+        experiment.comparison.title = f"{experiment.task.name}: {condition}"
+    return experiment

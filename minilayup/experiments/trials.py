@@ -1,36 +1,44 @@
 """Trials: training runs that are fully specified, so that they can be cached on disk or sent to another process.
 
-Each outcome is cached as a small JSON file, named by a hash of the arguments of `train`, the library code that the run
-depends on, and the machine. Finished runs are never repeated, so an interrupted experiment resumes where it stopped.
+Each outcome is cached as a small JSON file, named by a hash of the data, the initial weights, the arguments of `train`,
+the code that the run depends on, and the machine. Finished runs are never repeated, so an interrupted experiment
+resumes where it stopped.
 """
 
 from __future__ import annotations
 
 import hashlib
-import inspect
 import json
 import os
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
 
-from ..errors import ArgumentError, DataError
+import torch
+
+from ..errors import DataError, choose, warn
 from ..methods.base import Method
 from ..resume import parse_engine
 from ..run import Diverged
 from ..runtime.checkpoint.config import deserialize, make_task, serialize
 from ..runtime.engines.in_process import Virtual
+from ..runtime.engines.process_state import seeded
 from ..runtime.results.result import Result
 from ..runtime.results.serialization import machine_info, replace_non_finite
 from ..task import Task
-from ..train import ENGINES, train
-from .parallel import map_in_processes
-from .source_hash import hash_sources
+from ..threads import RNG_LOCK
+from ..train import ENGINES, Engine, initialize_model, train
+from .fingerprint import fingerprint
+from .offload import release_state
+from .parallel import load_in_pool, map_in_processes, save_for_pool
 
 Outcome = Result | Diverged
+CPU = torch.device("cpu")
+WARNING_CATEGORIES = {cls.__name__: cls for cls in (RuntimeWarning, FutureWarning, DeprecationWarning, ResourceWarning)}
 
 
 @dataclass(frozen=True)
@@ -55,48 +63,90 @@ class Trial:
             return error
 
     @property
+    def engine(self) -> Engine:
+        """The engine that runs the trial."""
+        engine = self.options.get("engine", "threads")
+        return engine if isinstance(engine, Engine) else ENGINES[choose("engine", engine, ENGINES)]()
+
+    @property
     def virtual(self) -> bool:
         """Whether the `Trial` uses the virtual clock, which makes its result independent of machine load."""
-        engine = self.options.get("engine")
-        return engine == "virtual" or isinstance(engine, Virtual)
+        return isinstance(self.engine, Virtual)
+
+    @property
+    def callbacks(self) -> list[str]:
+        """The names of the options that are called for their side effects, which a cache cannot reproduce."""
+        given = [name for name, value in self.options.items() if value is not None]
+        return [name for name in given if name == "watch" or name.startswith("on_")]
 
     def describe(self) -> dict[str, Any]:
-        """Return a JSON-serializable description from which `rebuild_trial` recreates the trial.
-
-        Raises:
-            ArgumentError: If the trial contains a user-defined object. The cache could not detect changes to it.
-        """
+        """Return a JSON-serializable description. `rebuild_trial` can recreate a trial of built-in parts from it."""
         config = {name: serialize(value) for name, value in self.options.items() if name not in ("engine", "slow")}
-        engine = self.options.get("engine", "threads")
-        config["engine"] = repr(ENGINES[engine]() if isinstance(engine, str) else engine)
+        config["engine"] = repr(self.engine)
         config["slow"] = [[key, float(factor)] for key, factor in (self.options.get("slow") or {}).items()]
         config["method"] = serialize(self.method)
-
-        for name, value in config.items():
-            if _has_custom_object(value):
-                raise ArgumentError(f"A run with a custom {name} cannot be cached. Omit cache=.")
-        if self.task.recipe is None:
-            raise ArgumentError(
-                f"A run of the custom task '{self.task.name}' cannot be cached. Omit cache=, or use an unmodified task "
-                "from minilayup.tasks."
-            )
         return {**config, "task": self.task.recipe}
 
     def key(self) -> str:
-        """Return the cache key: a hash of the trial's arguments, the machine and the library code it depends on."""
-        inputs = {
-            "run": self.describe(),
-            "machine": machine_info(),
-            "sources": hash_sources(inspect.getfile(type(self.method))),
+        """Return the cache key: a hash of the trial's data, initial weights, options and code, and of the machine.
+
+        Raises:
+            ArgumentError: If the trial refers to an object whose changes cannot be detected.
+        """
+        return TrialHasher().key(self)
+
+
+class TrialHasher:
+    """A hasher of trials that reads each task, model and option only once. They must not change while it is in use."""
+
+    def __init__(self) -> None:
+        self._hashes: dict[tuple[Any, ...], str] = {}
+        self._trials: list[Trial] = []  # Keeps the hashed objects alive, so that no ID is reused.
+
+    def key(self, trial: Trial) -> str:
+        """Return a trial's cache key on this machine."""
+        return hashlib.sha256(json.dumps([self.hash(trial), machine_info()]).encode()).hexdigest()[:24]
+
+    def hash(self, trial: Trial) -> str:
+        """Hash everything that determines a trial's outcome, except for the machine."""
+        self._trials.append(trial)
+        task = trial.task
+        seed = trial.options.get("seed", 0)
+
+        def once(key: Any, compute: Callable[[], str]) -> str:
+            if (id(task), key) not in self._hashes:
+                self._hashes[id(task), key] = compute()
+            return self._hashes[id(task), key]
+
+        parts = {
+            "model": once(("seed", seed), lambda: fingerprint(initialize_model(task, seed, [CPU]), "the model")),
+            "task": once("task", partial(_hash_task, task)),
+            "method": fingerprint(trial.method, "the method"),  # Its class covers the library's training code.
+            "engine": repr(trial.engine),
+            "torch": repr((torch.get_default_dtype(), torch.backends.cuda.matmul.fp32_precision)),
         }
-        return hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()[:24]
+        for name, value in trial.options.items():
+            if name != "engine" and value is not None:
+                # An optimizer instance identifies its parameters by their place in the task's module.
+                content = (task.model, value) if name == "optimizer" else value
+                parts[f"{name}="] = once((name, id(value)), partial(fingerprint, content, f"{name}="))
+        return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()
 
 
-def _has_custom_object(config: Any) -> bool:
-    """Return whether a serialized argument contains the placeholder for a user-defined object."""
-    if isinstance(config, dict):
-        return config.get("kind") == "own" or any(map(_has_custom_object, config.values()))
-    return isinstance(config, list) and any(map(_has_custom_object, config))
+def _hash_task(task: Task) -> str:
+    """Hash a task's data and functions. A Dataset is read in full, because its samples may come from anywhere."""
+    digest = hashlib.sha256()
+    for rows in (task.train, task.test):
+        if rows.is_dataset:
+            with RNG_LOCK, seeded(0, [CPU]):  # For random transforms.
+                for start in range(0, len(rows), 64):
+                    samples = [rows.source[index] for index in range(start, min(start + 64, len(rows)))]
+                    digest.update(fingerprint(samples, "the samples").encode())
+
+    # The model is hashed once it is built, which also covers weights that the factory loads from a file.
+    attributes = {name: value for name, value in vars(task).items() if name not in ("model", "recipe")}
+    digest.update(fingerprint((type(task), attributes), "task").encode())
+    return digest.hexdigest()
 
 
 def rebuild_trial(plain: dict[str, Any]) -> Trial:
@@ -121,6 +171,7 @@ def run_all(trials: Sequence[Trial], cache: str | Path | None = None) -> Iterato
 
     Without a cache, all trials run sequentially in this process. With a cache, trials on the virtual clock run in
     parallel, one process per core. Wall-clock trials then run one at a time, so that they do not slow each other down.
+    Trials with callbacks bypass the cache and run in this process.
 
     Args:
         trials: The runs to execute.
@@ -134,40 +185,104 @@ def run_all(trials: Sequence[Trial], cache: str | Path | None = None) -> Iterato
             yield index, trial.run()
         return
 
-    paths = [Path(cache) / f"{trial.key()}.json" for trial in trials]
-    virtual = []
-    wall_clock = []
-    for index, trial in enumerate(trials):
-        if paths[index].exists():
-            yield index, read(paths[index])
-        elif trial.virtual:
-            virtual.append(index)
+    hasher = TrialHasher()
+    paths = {index: cache_path(trial, cache, hasher) for index, trial in enumerate(trials)}
+    pending = {}
+    for index, path in paths.items():
+        if path is None:
+            warn(
+                f"cache= has no effect on runs with {trials[index].callbacks[0]}=, because a cached run would not call "
+                "it. These runs are repeated each time, one after another."
+            )
+            yield index, trials[index].run()
+        elif path.exists():
+            yield index, read(path)
         else:
-            wall_clock.append(index)
+            pending[index] = path
 
-    for job, entry in map_in_processes(run_described, [trials[index].describe() for index in virtual]):
-        if "result" in entry:  # A pool process is pinned to one core, so it reports the wrong core count.
-            entry["result"]["settings"]["machine"] = machine_info()
-        index = virtual[job]
-        write(paths[index], entry)
-        yield index, read(paths[index])
+    virtual = {index: trials[index] for index in pending if trials[index].virtual}
+    for index, entry in _compute_in_processes(virtual, hasher):
+        write(pending[index], entry)
+        yield index, read(pending.pop(index))
 
-    for index in wall_clock:
-        write(paths[index], compute_entry(trials[index]))
-        yield index, read(paths[index])
+    for index, path in pending.items():
+        write(path, compute_entry(trials[index]))
+        yield index, read(path)
+
+
+def cache_path(trial: Trial, cache: str | Path | None, hasher: TrialHasher) -> Path | None:
+    """Return the file of a trial's cache entry, or None if the trial does not use a cache."""
+    return None if cache is None or trial.callbacks else Path(cache) / f"{hasher.key(trial)}.json"
+
+
+def _compute_in_processes(trials: dict[int, Trial], hasher: TrialHasher) -> Iterator[tuple[int, dict[str, Any]]]:
+    """Run trials in a process pool and yield ``(index, cache entry)``.
+
+    Trials that do not arrive there intact are left to the caller. For example, a new process does not see
+    assignments to the variables of an imported module, and it imports the latest version of an edited file.
+    """
+    if not trials:
+        return
+    with tempfile.TemporaryDirectory(prefix="minilayup-") as folder:
+        path = Path(folder) / "trials.pt"  # One file for all trials, which usually share their data.
+        try:
+            save_for_pool(trials, path)
+        except Exception as error:
+            _warn_sequential(f"{type(error).__name__}: {error}")
+            return
+
+        indices = list(trials)
+        jobs = [(path, index, hasher.hash(trials[index])) for index in indices]
+        for job, entry in map_in_processes(_run_job, jobs):
+            if isinstance(entry, str):
+                _warn_sequential(entry)
+                continue
+            if "result" in entry:  # A pool process is pinned to one core, so it reports the wrong core count.
+                entry["result"]["settings"]["machine"] = machine_info()
+            yield indices[job], entry
+
+
+def _warn_sequential(reason: str) -> None:
+    warn(f"Runs that cannot be copied to another process execute one after another ({reason}).")
+
+
+def _run_job(job: tuple[Path, int, str]) -> dict[str, Any] | str:
+    """Run a trial in a pool process, and return its cache entry or the reason why it cannot run here."""
+    path, index, expected_hash = job
+    try:
+        trials, hasher = _load_trials(path)
+        with warnings.catch_warnings(record=True):  # The run repeats the warnings of building the model.
+            if hasher.hash(trials[index]) != expected_hash:
+                return "their code or global variables differ there"
+    except Exception as error:
+        return f"{type(error).__name__}: {error}"
+    return compute_entry(trials[index])
+
+
+@lru_cache(maxsize=1)
+def _load_trials(path: Path) -> tuple[dict[int, Trial], TrialHasher]:
+    return load_in_pool(path), TrialHasher()
 
 
 def compute_entry(trial: Trial) -> dict[str, Any]:
-    """Run a `Trial` and return its cache entry: the trial's description, and its result or divergence message."""
-    outcome = trial.run()
-    config = replace_non_finite(trial.describe())
+    """Run a `Trial` and return its cache entry: its description, its warnings, and its result or divergence message."""
+    with warnings.catch_warnings(record=True) as caught:
+        for category in (UserWarning, RuntimeWarning):  # The user's filters apply when the entry is read.
+            warnings.simplefilter("default", category)
+        outcome = trial.run()
+
+    entry = {
+        "run": replace_non_finite(trial.describe()),
+        "warnings": {str(warning.message): warning.category.__name__ for warning in caught},
+    }
     if isinstance(outcome, Diverged):
-        return {"run": config, "diverged": str(outcome)}
-    return {"run": config, "result": outcome.to_dict()}
+        return {**entry, "diverged": str(outcome)}
+    release_state(outcome)
+    return {**entry, "result": outcome.to_dict()}
 
 
 def run_described(plain: dict[str, Any]) -> dict[str, Any]:
-    """Run a trial from the output of `Trial.describe` and return its cache entry. Pool processes call this."""
+    """Run a trial from the output of `Trial.describe` and return its cache entry."""
     return compute_entry(rebuild_trial(plain))
 
 
@@ -185,15 +300,19 @@ def write(path: Path, kept: dict[str, Any]) -> None:
 
 
 def read(path: Path) -> Outcome:
-    """Load the outcome of a run from a cache entry.
+    """Load the outcome of a run from a cache entry, and issue the run's warnings again.
 
     Raises:
         DataError: If the file is missing or corrupt.
     """
     try:
         entry = json.loads(path.read_text(encoding="utf-8"))
-        return Diverged(entry["diverged"]) if "diverged" in entry else Result.from_dict(entry["result"])
+        outcome = Diverged(entry["diverged"]) if "diverged" in entry else Result.from_dict(entry["result"])
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise DataError(
             f"The cached run {path} cannot be read ({type(error).__name__}: {error}). Delete it to repeat the run."
         ) from None
+
+    for message, category in entry.get("warnings", {}).items():
+        warn(message, WARNING_CATEGORIES.get(category, UserWarning))
+    return outcome

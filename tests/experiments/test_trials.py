@@ -128,10 +128,11 @@ def test_uncacheable_trials_and_corrupt_entries_fail_before_training(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("threading.Thread.start", lambda thread: pytest.fail("A thread was started."))
-    with pytest.raises(ArgumentError, match=r"custom task 'toy'.*cache="):
-        compare([lu.SGD()], cache=tmp_path)
-    with pytest.raises(ArgumentError, match=r"custom schedule.*cache="):
-        compare([lu.SGD()], QUADRATIC, cache=tmp_path, schedule=lambda samples: 1.0)
+    factors = (1.0 for _ in range(100))
+    with pytest.raises(ArgumentError, match=r"changes to schedule= -> factors .*generator.*cache="):
+        compare([lu.SGD()], cache=tmp_path, schedule=lambda samples: next(factors))
+    with pytest.raises(ArgumentError, match=r"changes to schedule= .*globals\(\).*cache="):
+        compare([lu.SGD()], cache=tmp_path, schedule=lambda samples: globals()["factor"])
     trial = Trial(QUADRATIC, lu.SGD(), OPTIONS)
     (tmp_path / f"{trial.key()}.json").write_text('{"result": ')
     with pytest.raises(DataError, match=rf"{trial.key()}\.json cannot be read .*Delete"):

@@ -1,0 +1,46 @@
+"""Release of the memory of finished runs, so that a comparison holds only one model per run."""
+
+from __future__ import annotations
+
+import gc
+import os
+import tempfile
+from functools import partial
+
+import torch
+
+from ..errors import warn
+from ..runtime.results.result import Result
+
+LARGE_MODEL_BYTES = 2**21  # For smaller models, a garbage collection can take longer than the run.
+
+
+def offload(result: Result) -> None:
+    """Move a result's model to the CPU, and its replicas and optimizer state to disk. `Result.save` still works.
+
+    The state is memory-mapped from a deleted file. It takes no memory until it is read, and the operating system
+    reclaims the disk space when the result is freed or the process ends.
+    """
+    state = None if result.state is None else result.state()
+    if state is not None and os.name == "posix":  # Windows cannot delete a mapped file.
+        try:
+            with tempfile.NamedTemporaryFile(prefix="minilayup-") as file:
+                torch.save(state, file.name)
+                state = torch.load(file.name, mmap=True, weights_only=False)
+        except (OSError, RuntimeError):
+            warn(
+                "The training state of finished runs stays in memory, because it cannot be written to "
+                f"{tempfile.gettempdir()}. Free some space there, or set TMPDIR to another folder."
+            )
+    release_state(result)
+    result.state = None if state is None else partial(dict, state)
+    result.model.cpu()
+
+
+def release_state(result: Result) -> None:
+    """Free a result's replicas and optimizer state."""
+    if result.state is None:
+        return
+    result.state = None
+    if sum(parameter.nbytes for parameter in result.model.parameters()) >= LARGE_MODEL_BYTES:
+        gc.collect()  # A run has reference cycles, and Python's collector does not know how large tensors are.

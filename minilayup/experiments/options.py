@@ -1,0 +1,101 @@
+"""The options that `compare` and `sweep` pass on to `train`. Their names and checks come from `train` itself."""
+
+from __future__ import annotations
+
+import inspect
+import warnings
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from ..errors import ArgumentError, UnknownArgument, choose
+from ..runtime.multinode.engine import Torchrun
+from ..train import train
+from ..validation import KEYWORD_HINTS, check_callback
+from .trials import Trial
+
+SAVE_HINT = "Save a finished run with comparison.results[name][0].save(path), or pass cache= to resume a comparison."
+SINGLE_RUN_OPTIONS = {
+    "method": "Pass methods=, a list of methods.",
+    "seed": "Pass seeds=, the number of seeds or a list of them.",
+    "save": SAVE_HINT,
+    "save_every": SAVE_HINT,
+}
+
+
+def check_option_names(options: Mapping[str, Any], other_names: Sequence[str]) -> None:
+    """Check that `train` has each option, and that it can apply to many runs. ``other_names`` are valid too."""
+    names = dict.fromkeys([*other_names, *inspect.signature(train).parameters])
+    for name, value in options.items():
+        if name in ("save", "save_every") and value is None:
+            continue
+        if name in SINGLE_RUN_OPTIONS:
+            raise UnknownArgument(
+                f"{name}={value!r} applies to one run, but a comparison has many. {SINGLE_RUN_OPTIONS[name]}"
+            )
+        if name not in names and name in KEYWORD_HINTS:
+            raise UnknownArgument(f"There is no argument {name!r}. Pass {KEYWORD_HINTS[name]}.")
+        try:
+            choose("argument", name, [valid for valid in names if valid not in SINGLE_RUN_OPTIONS])
+        except ArgumentError as error:
+            raise UnknownArgument(str(error)) from None
+
+
+def select_options(options: Mapping[str, Any], method: str, methods: Collection[str]) -> dict[str, Any]:
+    """Return the options of one method. An option given as ``{method name: value}`` applies only to those methods."""
+    selected = {}
+    for option, value in options.items():
+        if option == "slow" or not isinstance(value, Mapping):
+            selected[option] = value
+            continue
+        for name in value:
+            choose(option, name, methods)
+        if method in value:
+            selected[option] = value[method]
+    return selected
+
+
+class _Accepted(Exception):
+    """The signal that a run has passed all checks and is about to train."""
+
+
+def check_trial(trial: Trial, name: str) -> None:
+    """Raise the `ArgumentError` that a trial would raise, prefixed with ``name``, without training.
+
+    The run is ended at its initial evaluation, by which time `train`, the engine and the method have checked it.
+    """
+
+    def stop(*_: object) -> bool:
+        if isinstance(trial.engine, Torchrun):  # The other ranks would take an exception for a failure.
+            return True
+        raise _Accepted
+
+    options = dict(trial.options)
+    if callable(options.get("watch")):
+        del options["watch"]
+    try:
+        check_callback(options.get("on_evaluation"))
+        options["on_evaluation"] = stop
+        with suppress(_Accepted):
+            train(trial.task, trial.method, progress=False, **options)
+    except ArgumentError as error:
+        error.args = (f"{name}: {error}",)
+        raise
+
+
+@contextmanager
+def show_warnings_once() -> Iterator[None]:
+    """Show each distinct warning once, however many runs issue it."""
+    show = warnings.showwarning
+    seen = set()
+
+    def show_if_new(message: Warning | str, *args: Any, **kwargs: Any) -> None:
+        if str(message) not in seen:
+            seen.add(str(message))
+            show(message, *args, **kwargs)
+
+    warnings.showwarning = show_if_new
+    try:
+        yield
+    finally:
+        warnings.showwarning = show

@@ -1,0 +1,177 @@
+"""Tests that `compare` and `sweep` pass the options of `train` on, or reject them before any run trains."""
+
+import inspect
+import warnings
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+
+import minilayup as lu
+from minilayup.errors import ArgumentError
+from minilayup.experiments.options import SINGLE_RUN_OPTIONS
+from minilayup.experiments.trials import Trial
+from tests.experiments.helpers import toy_task
+
+SHORT = {"samples": 32, "batch_size": 8, "engine": "virtual", "progress": False, "lr": 0.1}
+
+# A value other than the default for each option that is passed on.
+VALUES = {
+    "epochs": 0.25,
+    "samples": 16,
+    "seconds": 1.0,
+    "batch_size": 4,
+    "lr": 0.3,
+    "rule": lu.rules.AdamW(),
+    "schedule": lambda samples: 0.5,
+    "optimizer": partial(torch.optim.RMSprop, alpha=0.9),
+    "scheduler": lambda optimizer: torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5),
+    "max_grad_norm": 0.01,
+    "max_layer_grad_norm": 0.01,
+    "engine": lu.Virtual(jitter=0),
+    "devices": ["cpu", "cpu"],
+    "shuffle": False,
+    "slow": {1: 3.0},
+    "link": lu.Link(latency=2.0),
+    "trace": False,
+    "evaluate_every": 32,
+    "micro_batches": 2,
+    "layers": "parameter",
+    "autocast": "float16",
+    "channels_last": True,
+    "watch": lambda watch: None,
+    "on_evaluation": lambda point, model: point.samples > 0,
+}
+
+
+def compare(methods, task=None, **options):
+    return lu.compare(task or toy_task(), methods, **{**SHORT, "seeds": 1, **options})
+
+
+def sweep(methods, conditions, task=None, **options):
+    return lu.sweep(task or toy_task(), methods, conditions, **{**SHORT, "seeds": 1, "target": 0.9, **options})
+
+
+def assert_same_weights(first, second):
+    torch.testing.assert_close(first.model.state_dict(), second.model.state_dict(), rtol=0, atol=0)
+
+
+@pytest.fixture
+def no_training(monkeypatch):
+    monkeypatch.setattr("threading.Thread.start", lambda thread: pytest.fail("A thread was started."))
+
+
+def test_every_option_of_train_is_tested():
+    assert set(inspect.signature(lu.train).parameters) == {*VALUES, *SINGLE_RUN_OPTIONS, "task", "target", "progress"}
+
+
+@pytest.mark.parametrize("name", VALUES)
+def test_option_has_the_same_effect_as_in_train(name):
+    option = {name: VALUES[name]}
+    options = {**SHORT, **option, **({"samples": None} if name == "epochs" else {})}
+    method = lu.SyncSGD(2)
+    expected = lu.train(toy_task(), method, **options)
+    for comparison in (compare([method], **options), sweep([method], {"only": option}).comparisons["only"]):
+        assert_same_weights(comparison.first_run, expected)
+        assert comparison.first_run.to_dict() == expected.to_dict()
+
+
+def test_every_option_changes_the_cache_key():
+    variants = [{}, *({name: value} for name, value in VALUES.items())]
+    assert len({Trial(toy_task(), lu.SyncSGD(2), SHORT | option).key() for option in variants}) == len(variants)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"save": "run.pt"}, r"save='run.pt' applies to one run.*\.save\(path\)"),
+        ({"save_every": 8}, "save_every=8 applies to one run"),
+        ({"seed": 0}, "seed=0 applies to one run.*seeds="),
+        ({"autocats": "float16"}, "Did you mean 'autocast'"),
+        ({"cahce": "runs"}, "Did you mean 'cache'"),
+        ({"learning_rate": 0.1}, "Pass lr="),
+        ({"lr": 0.1, "rates": [0.1]}, "lr=0.1 fixes the learning rate"),
+        ({"samples": None}, "No stopping condition"),
+        ({"samples": 8, "epochs": 1}, "Pass only one"),
+        ({"lr": {"SDG()": 0.1}}, r"Did you mean 'SGD\(\)'"),
+        ({"max_grad_norm": 1.0}, r"LayUp\(\): .*max_grad_norm"),
+        ({"micro_batches": {"LayUp()": 3}}, r"LayUp\(\): .*not divisible"),
+    ],
+)
+def test_invalid_option_fails_before_any_run(options, message, no_training):
+    methods = [lu.SGD(), lu.LayUp(2)]
+    with pytest.raises(ArgumentError, match=message):
+        compare(methods, **options)
+    with pytest.raises(ArgumentError, match=message):
+        sweep(methods, {"valid": {}, "invalid": options})
+
+
+@pytest.mark.parametrize("method", [lu.DDP(2), lu.SyncPipeline(8)], ids=str)
+def test_method_that_cannot_run_fails_before_any_run(method, no_training):
+    with pytest.raises(ArgumentError, match=method.name):
+        compare([lu.SGD(), method], lr=None)
+
+
+def test_options_can_differ_by_method():
+    methods = {"torch": lu.SGD(), "built-in": lu.SGD()}
+    results = compare(methods, optimizer={"torch": torch.optim.AdamW}, rule={"built-in": lu.rules.SGD(momentum=0.5)})
+    for name, option in [("torch", {"optimizer": torch.optim.AdamW}), ("built-in", {"rule": lu.rules.SGD(0, 0.5)})]:
+        assert_same_weights(results.results[name][0], lu.train(toy_task(), lu.SGD(), **SHORT, **option))
+
+
+@pytest.mark.parametrize("is_instance", [False, True])
+def test_tuning_sets_the_rate_of_a_torch_optimizer(is_instance):
+    task = lu.tasks.quadratic(eigenvalues=(1.0,))  # Learning rate 1 converges in one step.
+    model = task.model()
+    task = replace(task, model=model)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01) if is_instance else partial(torch.optim.SGD, lr=0.01)
+
+    tuned = compare([lu.SGD()], task, optimizer=optimizer, lr=None, rates=[0.25, 1.0, 1.75], tuning_seeds=[9])
+    assert tuned.first_run.settings["lr"] == 1.0
+    assert tuned.first_run.score == pytest.approx(0, abs=1e-9)
+    assert compare([lu.SGD()], task, optimizer=optimizer, lr=None).first_run.settings["lr"] == 0.01
+
+
+def test_optimizer_of_a_condition_replaces_the_shared_rule():
+    conditions = {"shared": {}, "Adam": {"optimizer": torch.optim.Adam}}
+    comparisons = sweep([lu.SGD()], conditions, rule=lu.rules.SGD()).comparisons
+    for name, options in conditions.items():
+        assert_same_weights(comparisons[name].first_run, lu.train(toy_task(), lu.SGD(), **SHORT, **options))
+
+
+@pytest.mark.parametrize("callback", ["watch", "on_evaluation"])
+def test_callbacks_run_in_this_process_despite_a_cache(callback, tmp_path):
+    calls = []
+    for _ in range(2):
+        calls.clear()
+        with pytest.warns(UserWarning, match=f"cache= has no effect on runs with {callback}="):
+            compare([lu.SGD()], cache=tmp_path, **{callback: lambda *args: calls.append(args)})
+        assert calls
+    assert not list(tmp_path.iterdir())
+
+
+def test_callback_sees_each_run_once_and_can_stop_it_at_the_start():
+    samples = []
+
+    def stop(point, model):
+        samples.append(point.samples)
+        return True
+
+    comparison = compare([lu.SGD(), lu.LayUp(2)], lr=None, rates=[0.1], tuning_seeds=[9], on_evaluation=stop)
+    assert samples == [0] * 4
+    assert len(comparison.table().rows) == 2
+
+
+@pytest.mark.parametrize("is_cached", [False, True])
+def test_warnings_are_shown_once_per_call(is_cached, tmp_path):
+    def schedule(samples):
+        if samples == 16:
+            warnings.warn("halfway", RuntimeWarning, stacklevel=1)
+        return 1.0
+
+    for _ in range(2):
+        with pytest.warns(RuntimeWarning) as caught:
+            conditions = {"a": {}, "b": {"seeds": 1}}
+            sweep([lu.SGD()], conditions, seeds=2, schedule=schedule, cache=tmp_path if is_cached else None)
+        assert [str(warning.message) for warning in caught] == ["halfway"]
