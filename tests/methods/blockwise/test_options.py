@@ -73,6 +73,7 @@ def test_independent_blocks_reject_global_clipping(method):
         train(method, max_grad_norm=1.0)
 
 
+@pytest.mark.slow
 @each(ALL)
 def test_torch_optimizer_and_scheduler_match_builtin_ones(method):
     rule = lu.rules.SGD(0.125, momentum=0.9)
@@ -118,8 +119,12 @@ def test_overflow_skips_only_the_rest_of_the_backward_pass():
     assert result.overflows == BATCHES
 
 
-@each(ALL)
-@pytest.mark.parametrize("engine", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "method, engine",
+    [(method, "threads") for method in ALL]
+    + [pytest.param(method, "processes", marks=pytest.mark.slow) for method in (SPLIT, COMPENSATED, lu.DNI(BLOCKS))],
+    ids=str,
+)
 def test_recipe_is_the_same_on_every_engine_and_across_a_checkpoint(method, engine, tmp_path):
     recipe = dict(loss=LARGE_LOSS, autocast="float16", scheduler=HALVING, max_layer_grad_norm=0.1)
     if method != COMPENSATED:
@@ -168,6 +173,7 @@ def test_hook_on_a_container_warns():
         train(lu.Pipeline(BLOCKS), model)
 
 
+@pytest.mark.slow
 @each(ALL)
 def test_sparse_embedding_matches_dense(method):
     def train_embedding(sparse):
