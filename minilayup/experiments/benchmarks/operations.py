@@ -35,7 +35,7 @@ class OperationLog(TorchDispatchMode):
     """A context manager that appends the names of the calling thread's GPU operations to ``names``."""
 
     def __init__(self, names: list[str]) -> None:
-        super().__init__()
+        super().__init__()  # type: ignore[no-untyped-call]
         self.names = names
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
