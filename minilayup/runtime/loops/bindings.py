@@ -65,10 +65,10 @@ class ParameterBindings:
     def find_mismatch(self) -> str | None:
         """Describe the first trainable parameter that no longer matches the replica's storage, or return None."""
         for parameter in self._model.parameters():
-            if parameter.data_ptr() == self._addresses.get(id(parameter)):  # The common case, so test it first.
-                continue
             # torch.func.functional_call substitutes plain tensors for the duration of one call.
             if not parameter.requires_grad or not isinstance(parameter, nn.Parameter):
+                continue
+            if parameter.data_ptr() == self._addresses.get(id(parameter)):
                 continue
 
             name = next(name for name, candidate in self._model.named_parameters() if candidate is parameter)

@@ -1,4 +1,4 @@
-"""A guard against ``torch.amp.GradScaler``, which cannot unscale gradients that the backward pass already applies."""
+"""Loss scaling with the user's ``torch.amp.GradScaler``, for gradients that the backward pass already applies."""
 
 from __future__ import annotations
 
@@ -7,24 +7,71 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.amp import GradScaler
 
 from ...data.batches import tensors
 from ...errors import ArgumentError
+from ...gradients import LossScale
+from ...memory import Memory
 from ..engines.preflight import leaves
 
 _PATCH_LOCK = threading.Lock()
+_ACTIVE: dict[GradScaler, GradScalerAdapter] = {}  # The scalers of all open contexts.
+
+
+class GradScalerAdapter(LossScale):
+    """A `LossScale` that leaves the scale and its policy to a ``GradScaler``.
+
+    Attributes:
+        has_scaled: Whether ``scaler.scale`` has been called since the previous step.
+    """
+
+    def __init__(self, scaler: GradScaler) -> None:
+        super().__init__(Memory())
+        self.scaler = scaler
+        self.has_scaled = False
+
+    def open(self) -> None:
+        """Start to observe ``scaler.scale``, which requires an installed `GradScalerGuard`."""
+        if _ACTIVE.setdefault(self.scaler, self) is not self:
+            raise ArgumentError("Another open context updates the same scaler=. Create a GradScaler for each context.")
+
+    def close(self) -> None:
+        """Undo `open`."""
+        del _ACTIVE[self.scaler]
+
+    def next(self) -> float:
+        """Return the scale of the current step's gradients."""
+        if not self.has_scaled:
+            raise ArgumentError(
+                "The context has a scaler=, but this step's loss was not scaled by it. "
+                "Call scaler.scale(loss).backward()."
+            )
+        return self.scaler.get_scale()
+
+    def on_overflow(self, scale: float) -> None:
+        """Leave the scale unchanged until `end_step`."""
+
+    def end_step(self, overflowed: bool, device: torch.device) -> None:
+        """Call ``scaler.update()`` for a step whose gradients did or did not overflow."""
+        # A GradScaler learns of an overflow only from an optimizer's gradients, so show it a placeholder.
+        flag = torch.zeros((), dtype=torch.float32, device=device)
+        flag.grad = torch.full_like(flag, torch.inf if overflowed else 0.0)
+        self.scaler.unscale_(torch.optim.SGD([flag]))
+        self.scaler.update()
+        self.has_scaled = False
 
 
 class GradScalerGuard:
-    """A replacement for ``GradScaler.scale`` that rejects the losses of models inside `layerwise`.
+    """A replacement for ``GradScaler.scale`` that rejects losses which a `layerwise` context would not unscale.
 
     Patching is necessary because a scaled loss looks like any other loss. Losses for other optimizers are scaled as
     usual, on every thread.
 
     Args:
-        is_trained: Returns whether an active `layerwise` context updates a parameter.
+        is_trained: Returns whether an active `layerwise` context without a scaler updates a parameter.
     """
 
     def __init__(self, is_trained: Callable[[Tensor], bool]) -> None:
@@ -41,9 +88,11 @@ class GradScalerGuard:
         if scaler.is_enabled() and any(map(self._is_trained, parameters)):
             raise ArgumentError(
                 f"GradScaler would multiply this loss by {scaler.get_scale():g}, but each layer is updated during the "
-                "backward pass, before its gradient can be unscaled. Remove the scaler and use bfloat16, which needs "
-                "no loss scaling: torch.autocast(device, dtype=torch.bfloat16)."
+                "backward pass, before the scaler can unscale its gradient. Pass it to the context as scaler=, and "
+                "remove scaler.step() and scaler.update()."
             )
+        if scaler in _ACTIVE:
+            _ACTIVE[scaler].has_scaled = True
         return self._original(scaler, outputs)
 
     @staticmethod

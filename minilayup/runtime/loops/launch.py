@@ -67,7 +67,7 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
                 world_size=ranks,
                 port=store.port,
                 environment=dict(os.environ),
-                payload=SharedPayload((function, arguments)),
+                payload=SharedPayload((function, arguments), move_weights=True),
                 result_paths=result_paths,
             )
             context = start_processes(run_rank, nprocs=ranks, join=False, start_method=start)

@@ -11,17 +11,23 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.amp import GradScaler
+from torch.optim import Optimizer
 
-from ...errors import ArgumentError, DataError, check_type, positive_int
+from ...errors import ArgumentError, DataError, check_type, choose, number, positive_int, warn
+from ...gradients import GradientTransform
 from ...hooks import Gradients, Grads
 from ...memory import Memory, is_compatible
+from ...optimizers import resolve_optimizer
 from ...replica import Replica, trainable
-from ...rules import SGD, Constant, Rule, Schedule
-from ..engines.preflight import check_model, check_rule, check_schedule
+from ...rules import Constant, Rule, Schedule
+from ...run import get_multiplier
+from ..engines.preflight import check_model, check_schedule
 from .bindings import ParameterBindings, ParameterState, copy_optimizer_state
 from .forward_hooks import ForwardHooks
-from .grad_scaler import GradScalerGuard
+from .grad_scaler import GradScalerAdapter, GradScalerGuard
 from .pass_through import PassThroughGuard
+from .torch_optimizers import TorchOptimizers
 
 
 class layerwise:
@@ -41,8 +47,8 @@ class layerwise:
     When ``backward()`` returns, the gradients have been applied and freed. If your loop needs them between
     ``backward()`` and ``step()``, keep ``torch.optim`` or use these alternatives:
 
-    - Instead of clipping by global norm, clip each gradient: ``p.register_hook(lambda grad: grad.clamp(-1, 1))``.
-    - Instead of a ``GradScaler``, which raises an error, compute in bfloat16.
+    - Instead of ``clip_grad_norm_``, pass ``max_layer_grad_norm`` or ``max_grad_norm``, or register tensor hooks.
+    - Instead of calling ``scaler.step()`` and ``scaler.update()``, pass ``scaler``.
     - For the gradient of an input, as in adversarial training, call ``torch.autograd.grad(loss, x)``.
     - Instead of discarding a model's gradients, call ``requires_grad_(False)`` on the model for that pass.
 
@@ -51,15 +57,25 @@ class layerwise:
 
     Args:
         model: The model to train in place. Inside the context, its parameters alias the flat storage of their layers.
-        rule: The optimizer. Defaults to `minilayup.rules.SGD`.
+        rule: An optimizer from `minilayup.rules`. Without ``rule`` and ``optimizer``, it is ``rules.SGD()``.
         schedule: Function from the number of samples seen to a learning rate multiplier. Requires ``batch_size``.
         batch_size: Samples per optimizer step. Only the schedule uses it.
         micro_batches: Calls of ``backward()`` per optimizer step. Gradients are summed, as in PyTorch, so divide each
             loss yourself.
         layers: How parameters are grouped into layers. See `minilayup.replica.trainable`.
+        optimizer: A ``torch.optim`` optimizer, a list of them, a class, or a function that creates them from the model.
+            The context steps these very objects, so you can use their ``state_dict()`` and your own scheduler.
+        scheduler: Function of ``(optimizer)`` or ``(optimizer, steps)`` that returns a ``torch.optim`` scheduler, which
+            the context advances after each step.
+        total_steps: The value of ``steps`` for ``scheduler``.
+        update: When to update the layers: "layer" during the backward pass, or "block" at its end.
+        max_grad_norm: Limit on the L2 norm of all gradients. Requires ``update="block"``.
+        max_layer_grad_norm: Limit on the L2 norm of each layer's gradients.
+        scaler: The ``GradScaler`` with which you call ``scaler.scale(loss).backward()``. The context unscales the
+            gradients and updates the scaler. An overflow skips all layers that the step has not yet updated.
 
     Attributes:
-        steps: Number of completed optimizer steps.
+        steps: Number of completed optimizer steps, including those that overflowed.
 
     Raises:
         ArgumentError: If the model cannot be trained layer by layer or is already inside another context.
@@ -74,10 +90,15 @@ class layerwise:
         batch_size: int | None = None,
         micro_batches: int = 1,
         layers: str | list[str] = "module",
+        optimizer: Any = None,
+        scheduler: Any = None,
+        total_steps: int | None = None,
+        update: str = "layer",
+        max_grad_norm: float | None = None,
+        max_layer_grad_norm: float | None = None,
+        scaler: GradScaler | None = None,
     ) -> None:
         check_type("model", model, nn.Module, "an nn.Module")
-        self.rule = SGD() if rule is None else rule
-        check_rule(self.rule)
         if schedule is not None and batch_size is None:
             raise ArgumentError("schedule= needs the number of samples per optimizer step. Pass batch_size= as well.")
         self.schedule = Constant() if schedule is None else schedule
@@ -88,8 +109,14 @@ class layerwise:
         self._layers = layers
         self._batch_size = positive_int("batch_size", 1 if batch_size is None else batch_size)
         self._micro_batches = positive_int("micro_batches", micro_batches)
+        self._update = choose("update", update, ("layer", "block"))
+        self.rule = self._create_rule(rule, optimizer, scheduler, total_steps).for_sparse(_find_sparse(model))
+        self._loss_scale = _adapt_scaler(scaler, model)
+        _check_clipping(max_grad_norm, max_layer_grad_norm, update)
+        self._transform = GradientTransform(self._loss_scale, max_grad_norm, max_layer_grad_norm)
 
         self.steps = 0
+        self._lr: float | None = None  # Of the current step, from its first update on.
         self._micro_batch = 0  # Index within the current step.
         self._was_entered = False
         self._is_in_backward = False
@@ -98,51 +125,99 @@ class layerwise:
         self._pass_through = PassThroughGuard(_find_owner, self._on_pass_through)
         self._previous_states: dict[str, ParameterState] = {}  # Optimizer state from before `_rebuild`, by name.
 
+    def _create_rule(self, rule: Rule | None, optimizer: Any, scheduler: Any, total_steps: int | None) -> Rule:
+        if total_steps is not None:
+            positive_int("total_steps", total_steps)
+            if scheduler is None:
+                raise ArgumentError(f"total_steps={total_steps} is only passed on to scheduler=. Pass both or neither.")
+        if rule is not None or optimizer is None or isinstance(optimizer, Rule):
+            return resolve_optimizer(
+                self._model,
+                rule=rule,
+                optimizer=optimizer,
+                scheduler=scheduler,
+                samples_per_step=self._batch_size,
+                total_steps=total_steps,
+            )
+
+        optimizers = TorchOptimizers(self._model, optimizer, scheduler, total_steps)
+        if optimizers.has_step_hooks and self._update == "layer":
+            warn("The optimizer's step hooks run once per layer. To run them once per step, pass update='block'.")
+        return optimizers
+
+    @property
+    def optimizers(self) -> list[Optimizer]:
+        """The ``torch.optim`` optimizers that ``optimizer=`` has passed or created."""
+        return self.rule.optimizers if isinstance(self.rule, TorchOptimizers) else []
+
     def __enter__(self) -> layerwise:
         if self._was_entered:
             raise ArgumentError(f"This lu.{type(self).__name__} context has already been used. Create a new one.")
-        if any(parameter._post_accumulate_grad_hooks for parameter in self._model.parameters()):
+        if any(map(_find_owner, self._model.parameters())):
             raise ArgumentError(
-                "The model's parameters already have post-accumulate-grad hooks. "
-                "Exit the other lu.layerwise or lu.layup context first, or remove the hooks."
+                "The model is already being trained. Exit the other lu.layerwise or lu.layup context first."
             )
         self._was_entered = True
 
         self._attach()
+        if self._loss_scale is not None:
+            try:
+                self._loss_scale.open()
+            except ArgumentError:
+                self._remove_grad_hooks()
+                raise
         self._gradients.clear()
         self._prepare_micro_batch()
         self._forward_hooks = ForwardHooks(self._model, before=self._on_forward_start, after=self._on_forward_end)
-        GradScalerGuard.install(lambda parameter: _find_owner(parameter) is not None)
+        GradScalerGuard.install(_is_trained_without_scaler)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
     ) -> None:
         GradScalerGuard.uninstall()
+        if self._loss_scale is not None:
+            self._loss_scale.close()
         self._forward_hooks.remove()
         self._bindings.rebind()
         self._gradients.clear()
         self._remove_grad_hooks()
-        for tensor in (*self._model.parameters(), *self._model.buffers()):
-            tensor.data = tensor.data.clone()  # Give each tensor its own storage again.
+        for parameter in self._bindings.parameters:
+            parameter.data = parameter.data.clone()  # Give each parameter its own storage again.
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the optimizer state and the step count for ``torch.save``. Save the model's weights separately."""
+        """Return the step count and a copy of the state of the optimizer, ``scheduler`` and ``scaler``.
+
+        Call this between steps, and save the model's weights separately.
+        """
         buffers = [buffer.clone() if isinstance(buffer, Tensor) else list(buffer) for buffer in self._optimizer_buffers]
-        return {"rule": buffers, "steps": self.steps}
+        state: dict[str, Any] = {"rule": buffers, "steps": self.steps}
+        if isinstance(self.rule, TorchOptimizers):
+            state["layout"] = self.rule.get_layout()
+            state["optimizers"] = self.rule.copy_states()
+        if self._loss_scale is not None:
+            state["scaler"] = self._loss_scale.scaler.state_dict()
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the optimizer state and the step count from `state_dict`. Call this inside the context.
+        """Restore the result of `state_dict`. Call this inside the context.
 
         Raises:
             DataError: If the state belongs to a different model or optimizer.
         """
         buffers = self._optimizer_buffers
-        if len(state["rule"]) != len(buffers) or not all(map(is_compatible, buffers, state["rule"])):
+        layout = self.rule.get_layout() if isinstance(self.rule, TorchOptimizers) else None
+        buffers_match = len(state["rule"]) == len(buffers) and all(map(is_compatible, buffers, state["rule"]))
+        if not buffers_match or state.get("layout") != layout:
             raise DataError(
-                "The state dict belongs to a different model or optimizer. Use the model and rule= it was saved with."
+                "The state dict belongs to a different model or optimizer. "
+                "Use the model, optimizer and scheduler= it was saved with."
             )
 
+        if isinstance(self.rule, TorchOptimizers):
+            self.rule.load_states(state["optimizers"])
+        if self._loss_scale is not None and "scaler" in state:
+            self._loss_scale.scaler.load_state_dict(state["scaler"])
         for buffer, saved in zip(buffers, state["rule"]):
             if isinstance(buffer, Tensor):
                 buffer.copy_(saved)
@@ -157,7 +232,11 @@ class layerwise:
         leaves = [parameters for _, _, parameters in trainable(self._model, self._layers)]
         parameters = [parameter for layer_parameters in leaves for parameter in layer_parameters]
         memory = Memory()
-        self._replica = self._create_replica(parameters[0].device, memory)
+        # Frozen weights are not copied, unless they would keep the storage of a previous replica alive.
+        frozen = {name for name, parameter in self._model.named_parameters() if not parameter.requires_grad}
+        self._replica = self._create_replica(parameters[0].device, memory, frozen - self._previous_states.keys())
+        if isinstance(self.rule, TorchOptimizers):
+            self.rule.add_new_parameters()
 
         first_optimizer_buffer = len(memory.buffers)
         for layer in self._replica.layers:
@@ -167,10 +246,17 @@ class layerwise:
 
         # Hooks run in the order of registration, and `_on_grad` must run before the layer is updated.
         self._grad_handles = [parameter.register_post_accumulate_grad_hook(self._on_grad) for parameter in parameters]
-        self._gradients = Gradients(leaves, [layer.name for layer in self._replica.layers], None, self._update_layer)
+        self._gradients = Gradients(
+            leaves,
+            names=[layer.name for layer in self._replica.layers],
+            computed=None,
+            write=lambda index, grads: self._update_layers({index: grads}),
+            update=self._update,
+            write_all=self._update_layers,
+        )
 
-    def _create_replica(self, device: torch.device, memory: Memory) -> Replica:
-        return Replica(self._model, layers=self._layers, device=device, memory=memory)
+    def _create_replica(self, device: torch.device, memory: Memory, constant: set[str]) -> Replica:
+        return Replica(self._model, layers=self._layers, device=device, memory=memory, constant=constant)
 
     def _rebuild(self, mismatch: str) -> None:
         """Replace the replica after the model has changed, keeping the optimizer state where names and shapes match.
@@ -207,6 +293,7 @@ class layerwise:
             self._is_in_backward = False
             self._pass_through.restore_grads()
             self._gradients.clear()
+            self._lr = None
             self._micro_batch = 0
             self._prepare_micro_batch()
 
@@ -249,14 +336,29 @@ class layerwise:
         self._on_backward_start()
         self._has_parameter_grads = True
 
-    def _update_layer(self, index: int, grads: Grads) -> None:
-        with torch.no_grad():
-            lr = self.rule.lr * self.schedule(self.steps * self._batch_size)
-            self.rule.step(self._replica.layers[index], grads, lr)
+    def _update_layers(self, grads: dict[int, Grads]) -> None:
+        """Unscale, clip and apply the gradients of the layers that are due, which are keyed by layer index."""
+        samples = self.steps * self._batch_size
+        rule = self.rule.at(samples)
+        if self._lr is None:
+            self._transform.begin()
+            self._lr = rule.lr * get_multiplier(self.schedule, samples)
+            if isinstance(rule, TorchOptimizers):
+                rule.begin_step()
+
+        indices = sorted(grads)  # In this order, the global norm rounds as in clip_grad_norm_.
+        values = [grads[index] for index in indices]
+        # Autocast is still enabled if backward() is called inside it, and would change an optimizer's matmuls.
+        with torch.no_grad(), torch._C._DisableAutocast():  # type: ignore[attr-defined]
+            self._transform(values)
+            rule.step_all([self._replica.layers[index] for index in indices], values, self._lr)
 
     def _on_backward_end(self) -> None:
+        self._advance()
+        self._is_in_backward = False  # Not after an exception, so that the next forward pass cleans up.
+
+    def _advance(self) -> None:
         """Advance to the next micro-batch or step, unless the backward pass was not meant to train this model."""
-        self._is_in_backward = False
         if self._pass_through.is_active:
             self._pass_through.restore_grads()
             self._gradients.rewind()
@@ -280,6 +382,52 @@ class layerwise:
 
     def _on_step_end(self) -> None:
         self.steps += 1
+        if self._loss_scale is not None and self._lr is not None:
+            self._loss_scale.end_step(self._transform.overflowed, self._replica.device)
+        self._lr = None
+        if isinstance(self.rule, TorchOptimizers):
+            self.rule.end_step()
+
+
+def _check_clipping(max_grad_norm: float | None, max_layer_grad_norm: float | None, update: str) -> None:
+    if max_layer_grad_norm is not None:
+        number("max_layer_grad_norm", max_layer_grad_norm, 0, open_low=True)
+    if max_grad_norm is not None:
+        number("max_grad_norm", max_grad_norm, 0, open_low=True)
+        if update == "layer":
+            raise ArgumentError(
+                "max_grad_norm= needs the gradients of all layers, but each layer is updated as soon as its own is "
+                "ready. Pass update='block' to update after the backward pass, or max_layer_grad_norm= instead."
+            )
+
+
+def _adapt_scaler(scaler: GradScaler | None, model: nn.Module) -> GradScalerAdapter | None:
+    """Validate ``scaler=`` and return its adapter, or None if losses are not scaled."""
+    if scaler is not None:
+        check_type("scaler", scaler, GradScaler, "a torch.amp.GradScaler")
+    if scaler is None or not scaler.is_enabled():
+        return None
+    for name, parameter in model.named_parameters():
+        if parameter.requires_grad and parameter.dtype == torch.float16:
+            raise ArgumentError(
+                f"scaler= cannot unscale the float16 gradients of '{name}'. "
+                "Keep the trainable parameters in float32, and use torch.autocast."
+            )
+    return GradScalerAdapter(scaler)
+
+
+def _find_sparse(model: nn.Module) -> list[str]:
+    """Return the names of the trainable parameters that only sparse embeddings use. A tied head makes them dense."""
+    dense = set()
+    for module in model.modules():
+        is_sparse = isinstance(module, (nn.Embedding, nn.EmbeddingBag)) and module.sparse
+        dense |= {p for name, p in module.named_parameters(recurse=False) if not is_sparse or name != "weight"}
+    return [name for name, parameter in model.named_parameters() if parameter.requires_grad and parameter not in dense]
+
+
+def _is_trained_without_scaler(parameter: Tensor) -> bool:
+    owner = _find_owner(parameter)
+    return owner is not None and owner._loss_scale is None
 
 
 def _find_owner(parameter: Tensor) -> layerwise | None:

@@ -6,15 +6,18 @@ Each process gets its rank from torchrun or `minilayup.launch` and trains its ow
 from __future__ import annotations
 
 from types import TracebackType
+from typing import Any
 
 import torch
 from torch import nn
+from torch.amp import GradScaler
 
 from ...errors import ArgumentError, number, positive_int
 from ...gossip import make_worker_rng
 from ...hooks import Grads
 from ...memory import Memory
 from ...methods.layup import LayUp
+from ...optimizers.schedulers import Scheduled
 from ...replica import Replica
 from ...rules import Rule, Schedule
 from ..gpu.streams import wait_for
@@ -40,7 +43,7 @@ class layup(layerwise):
 
     Args:
         model: The model to train in place.
-        rule: The optimizer. Defaults to `minilayup.rules.SGD`.
+        rule: An optimizer from `minilayup.rules`. Without ``rule`` and ``optimizer``, it is ``rules.SGD()``.
         exchange: Name of the exchange rule that merges replicas. See `minilayup.methods.LayUp`.
         probability: Probability that a step sends its layers to a peer.
         seed: Seed for peer selection.
@@ -52,6 +55,13 @@ class layup(layerwise):
         batch_size: Samples per optimizer step on this rank. Required with ``schedule``.
         micro_batches: Calls of ``backward()`` per optimizer step. Gradients are summed.
         layers: How parameters are grouped into layers. See `minilayup.replica.trainable`.
+        optimizer: This rank's ``torch.optim`` optimizer, in any form that `layerwise` takes.
+        scheduler: Function that creates a ``torch.optim`` scheduler, which follows this rank's steps.
+        total_steps: The second argument of ``scheduler``, if it has one.
+        update: When to update and send the layers: "layer" during the backward pass, or "block" at its end.
+        max_grad_norm: Limit on the L2 norm of all of this rank's gradients. Requires ``update="block"``.
+        max_layer_grad_norm: Limit on the L2 norm of each layer's gradients.
+        scaler: This rank's ``GradScaler``. See `layerwise`.
 
     Attributes:
         rank: This process's rank.
@@ -76,24 +86,53 @@ class layup(layerwise):
         batch_size: int | None = None,
         micro_batches: int = 1,
         layers: str | list[str] = "module",
+        optimizer: Any = None,
+        scheduler: Any = None,
+        total_steps: int | None = None,
+        update: str = "layer",
+        max_grad_norm: float | None = None,
+        max_layer_grad_norm: float | None = None,
+        scaler: GradScaler | None = None,
     ) -> None:
         from .peer_group import PeerGroup  # Deferred because it loads ZeroMQ.
 
         super().__init__(
-            model, rule, schedule=schedule, batch_size=batch_size, micro_batches=micro_batches, layers=layers
+            model,
+            rule,
+            schedule=schedule,
+            batch_size=batch_size,
+            micro_batches=micro_batches,
+            layers=layers,
+            optimizer=optimizer,
+            scheduler=scheduler,
+            total_steps=total_steps,
+            update=update,
+            max_grad_norm=max_grad_norm,
+            max_layer_grad_norm=max_layer_grad_norm,
+            scaler=scaler,
         )
         self._group = PeerGroup()
         self.rank = self._group.rank
         self.ranks = self._group.world_size
         self._method = LayUp(self.ranks, exchange=exchange, probability=probability)
         self._silence = number("silence", silence, 0, open_low=True)
-        self._rng = make_worker_rng(self.rank, positive_int("seed", seed, at_least=0))
+        self._seed = positive_int("seed", seed, at_least=0)
+        self._rng = make_worker_rng(self.rank, self._seed)
         self._average = average
+        self._shared_settings = {
+            "method": self._method,
+            # Ranks may train for different numbers of steps, so their schedulers may differ.
+            "optimizer": self.rule.rule if isinstance(self.rule, Scheduled) else self.rule,
+            "average=": bool(average),
+            "update=": update,
+            "max_grad_norm=": max_grad_norm,
+            "max_layer_grad_norm=": max_layer_grad_norm,
+        }
 
     def __enter__(self) -> layup:
         self._group.connect(self._silence)
         try:
-            self._group.synchronize(self._model, self._method, self.rule)
+            self._group.synchronize(self._model, self._shared_settings)
             super().__enter__()
             try:
                 self._group.wait_until_ready()
@@ -122,8 +161,23 @@ class layup(layerwise):
             self._group.mesh.close()
             super().__exit__(kind, error, where)
 
-    def _create_replica(self, device: torch.device, memory: Memory) -> Replica:
-        replica = Replica(self._model, self.rank, writers=WRITERS, layers=self._layers, device=device, memory=memory)
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the result of `state_dict`, and continue this rank's sequence of peers from that step."""
+        super().load_state_dict(state)
+        self._rng = make_worker_rng(self.rank, self._seed)
+        for _ in range(self.steps + 1):
+            self._peer = self._choose_peer()
+
+    def _create_replica(self, device: torch.device, memory: Memory, constant: set[str]) -> Replica:
+        replica = Replica(
+            self._model,
+            self.rank,
+            writers=WRITERS,
+            layers=self._layers,
+            device=device,
+            memory=memory,
+            constant=constant,
+        )
         self._group.attach(replica, self._method.exchange_rule(), WRITERS, memory)
         return replica
 
@@ -135,14 +189,20 @@ class layup(layerwise):
 
     def _on_forward_start(self) -> None:
         super()._on_forward_start()
+        self._wait_for_sends()
+
+    def _wait_for_sends(self) -> None:
         # On a GPU, the previous step's sends must finish reading the layers before this step updates them.
         wait_for(self._group.transport.side_streams.of(self.rank), self._replica.device)
 
-    def _update_layer(self, index: int, grads: Grads) -> None:
-        super()._update_layer(index, grads)
+    def _update_layers(self, grads: dict[int, Grads]) -> None:
+        if not self._has_seen_forward and self._lr is None:
+            self._wait_for_sends()
+        super()._update_layers(grads)
         if self._peer is not None:
             with torch.no_grad():
-                self._group.transport.send(self._peer, index, writer=0)
+                for index in grads:
+                    self._group.transport.send(self._peer, index, writer=0)
 
     def _on_step_end(self) -> None:
         super()._on_step_end()

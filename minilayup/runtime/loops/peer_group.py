@@ -2,26 +2,25 @@
 
 from __future__ import annotations
 
-import torch
-from torch import nn
+from collections.abc import Mapping
+
+from torch import Tensor, nn
 
 from ...clocks import RealClock
 from ...errors import ArgumentError
 from ...gossip import Exchange
 from ...memory import Memory
-from ...methods.base import Method
 from ...replica import Replica
-from ...rules import Rule
 from ..checkpoint.config import serialize
 from ..gpu.streams import SideStreams
 from ..multinode.engine import Torchrun
 from ..multinode.gather import combine_snapshots
 from ..multinode.mesh import Mesh
 from ..multinode.rendezvous import Ranks, connect_ranks
-from ..multinode.serialization import list_weights, pack, unpack
+from ..multinode.serialization import find_differences, hash_tensors, list_weights, pack, unpack
 from ..multinode.startup import synchronize_ranks
 from ..multinode.transport import MeshTransport
-from ..results.snapshot import Snapshot, load, mean_buffers, mean_layers
+from ..results.snapshot import Snapshot, mean_buffers, mean_layers
 
 START_TIMEOUT = Torchrun().start
 
@@ -57,10 +56,10 @@ class PeerGroup:
         """Connect to all other ranks, with a heartbeat timeout of ``silence`` seconds."""
         _, self.mesh = connect_ranks(self._environment, START_TIMEOUT, silence)
 
-    def synchronize(self, model: nn.Module, method: Method, rule: Rule) -> None:
-        """Check that all ranks have the same model, method and optimizer, and give them the same initial weights."""
-        settings = {"method": repr(serialize(method)), "optimizer": repr(serialize(rule))}
-        synchronize_ranks(self.mesh, settings, list_weights(model), START_TIMEOUT)
+    def synchronize(self, model: nn.Module, settings: Mapping[str, object]) -> None:
+        """Check that all ranks have the same model and settings, and give them the same initial weights."""
+        descriptions = {name: repr(serialize(value)) for name, value in settings.items()}
+        synchronize_ranks(self.mesh, descriptions, list_weights(model), START_TIMEOUT)
 
     def attach(self, replica: Replica, exchange: Exchange, writers: int, memory: Memory) -> None:
         """Create the gossip transport that sends the layers of ``replica`` and merges incoming layers into it."""
@@ -77,20 +76,30 @@ class PeerGroup:
 
     def average(self, replica: Replica) -> None:
         """Overwrite the replica with the weighted average over all live ranks that the exchange rule conserves."""
+        buffers = self._select_different(replica.buffers())
         local_snapshot = Snapshot(
             samples=0,
             updates=0,
             seconds=0.0,
             loss=0.0,
             layers=[[layer.flat for layer in replica.layers]],
-            buffers=[replica.buffers()],
+            buffers=[buffers],
             weights=[[self.transport.exchange.weight(layer.index, self.rank) for layer in replica.layers]],
         )
 
         def compute_average(payloads: dict[int, bytes]) -> bytes:
             snapshot = combine_snapshots([Snapshot(**unpack(payloads[rank])) for rank in sorted(payloads)])
-            return pack([mean_layers(snapshot), mean_buffers(snapshot)])
+            return pack([*mean_layers(snapshot), *mean_buffers(snapshot)])
 
-        layers, buffers = unpack(self.mesh.decide(pack(vars(local_snapshot)), compute_average, limit=None))
-        with torch.no_grad():
-            load(replica, layers, buffers)
+        means = unpack(self.mesh.decide(pack(vars(local_snapshot)), compute_average, limit=None))
+        for tensor, mean in zip([*replica.flats, *buffers], means, strict=True):
+            tensor.data.copy_(mean)
+
+    def _select_different(self, tensors: list[Tensor]) -> list[Tensor]:
+        """Return the tensors that differ between ranks. Averaging a frozen base would only add rounding errors."""
+
+        def compare(payloads: dict[int, bytes]) -> bytes:
+            return pack(find_differences([unpack(payload) for payload in payloads.values()]))
+
+        indices = unpack(self.mesh.decide(pack(hash_tensors(tensors)), compare, limit=None))
+        return [tensors[index].detach() for index in indices]

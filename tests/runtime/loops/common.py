@@ -1,5 +1,6 @@
 """Models, data and reference optimizers for the tests of custom training loops."""
 
+import copy
 from functools import partial
 
 import torch
@@ -19,6 +20,13 @@ OPTIMIZERS = {  # Each rule with its torch.optim equivalent.
 
 def make_mlp(outputs=4):
     return nn.Sequential(nn.Linear(12, 16), nn.Tanh(), nn.Linear(16, 16), nn.Tanh(), nn.Linear(16, outputs))
+
+
+def make_twins(make_model=make_mlp):
+    """Return two models with the same seeded weights."""
+    torch.manual_seed(0)
+    model = make_model()
+    return model, copy.deepcopy(model)
 
 
 def make_batches(count=12, size=8):

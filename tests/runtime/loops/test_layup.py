@@ -1,5 +1,6 @@
 """`lu.layup` matches the LayUp method bit for bit, works across processes and survives lost ranks."""
 
+import copy
 import inspect
 
 import loops
@@ -12,7 +13,7 @@ from torch.multiprocessing import ProcessRaisedException
 import minilayup as lu
 from minilayup.gossip import EXCHANGES
 from minilayup.runtime.multinode.mesh import Mesh
-from tests.runtime.loops.common import assert_same_weights, make_batches, make_mlp
+from tests.runtime.loops.common import OPTIMIZERS, assert_same_weights, compute_loss, make_batches, make_mlp, make_twins
 
 
 def set_rank(monkeypatch, rank, world_size, port):
@@ -61,6 +62,58 @@ def test_layup_context_matches_the_layup_method(exchange, monkeypatch):
     assert sum(sum(context._group.transport.merges) for context in contexts) == expected.merges
     for model in models:
         assert_same_weights(model, expected.model)
+
+
+def make_contexts(monkeypatch, models, make_options):
+    """Return one `lu.layup` context per model, for ranks that all live in this process."""
+    port = free_port()
+    contexts = []
+    for rank, model in enumerate(models):
+        set_rank(monkeypatch, rank, len(models), port)
+        contexts.append(lu.layup(model, **make_options(rank)))
+    return contexts
+
+
+@pytest.mark.parametrize(("exchange", "update"), [("average", "layer"), ("cumulative", "block")])
+def test_recipes_match_the_builtin_rule_and_leave_frozen_weights_unchanged(exchange, update, monkeypatch):
+    initial, _ = make_twins()
+    initial[2].requires_grad_(False)
+    options = {"exchange": exchange, "probability": 1.0, "update": update, "max_layer_grad_norm": 0.2}
+    options["scheduler"] = torch.optim.lr_scheduler.LinearLR
+
+    def train_in_turns(optimizer, is_scaled):
+        models = [copy.deepcopy(initial) for _ in range(3)]
+        scalers = [torch.amp.GradScaler("cpu", enabled=is_scaled) for _ in models]
+        contexts = make_contexts(
+            monkeypatch, models, lambda rank: dict(options, optimizer=optimizer, scaler=scalers[rank])
+        )
+        map_in_threads(lambda context: context.__enter__(), contexts)
+        for step, batch in enumerate(make_batches(9)):
+            rank = step % 3
+            scalers[rank].scale(compute_loss(models[rank], *batch)).backward()
+            group = contexts[rank]._group
+            assert group.mesh.wait(lambda group=group: not group.transport._unacknowledged, TIMEOUT)
+            if is_scaled:
+                contexts[rank].load_state_dict(contexts[rank].state_dict())
+        map_in_threads(lambda context: context.__exit__(None, None, None), contexts)
+        return models[0]
+
+    rule, make_optimizer = OPTIMIZERS["momentum"]
+    model = train_in_turns(make_optimizer, is_scaled=True)
+    assert_same_weights(model, train_in_turns(rule, is_scaled=False))
+    assert_same_weights(model[2], initial[2])
+    assert not torch.equal(model[0].weight, initial[0].weight)
+
+
+@pytest.mark.parametrize(
+    ("name", "values"), [("max_layer_grad_norm", [1.0, None]), ("optimizer", [torch.optim.Adam, torch.optim.AdamW])]
+)
+def test_ranks_with_different_recipes_are_rejected(name, values, monkeypatch):
+    def enter(context):
+        with pytest.raises(lu.ArgumentError, match=f"different {name}"), context:
+            pass
+
+    map_in_threads(enter, make_contexts(monkeypatch, make_twins(), lambda rank: {name: values[rank]}))
 
 
 def test_ranks_learn_and_end_with_the_averaged_model():
