@@ -27,6 +27,7 @@ class ForwardHooks:
         model: The model to observe.
         before: Called before the forward pass.
         after: Called after a successful forward pass with its input tensors and its output tensors.
+        on_recompute: Called instead of both when activation checkpointing calls a module during a backward pass.
 
     Attributes:
         modules: The model and all its submodules.
@@ -37,10 +38,12 @@ class ForwardHooks:
         model: nn.Module,
         before: Callable[[], None],
         after: Callable[[list[Tensor], list[Tensor]], None] = lambda inputs, outputs: None,
+        on_recompute: Callable[[], None] = lambda: None,
     ) -> None:
         self.modules = set(model.modules())
         self._before = before
         self._after = after
+        self._on_recompute = on_recompute
         self._outermost: nn.Module | None = None
         self._handles = [
             register_module_forward_pre_hook(self._on_call),
@@ -74,12 +77,12 @@ class ForwardHooks:
     def _on_call(self, module: nn.Module, args: Any) -> None:
         if torch.compiler.is_compiling():
             return
-        if torch._C._current_graph_task_id() != -1:  # Activation checkpointing is recomputing during backward.
+        if module not in self.modules and getattr(module, "_orig_mod", None) not in self.modules:
             return
+        if torch._C._current_graph_task_id() != -1:
+            self._on_recompute()
         # The module is still recorded if Ctrl-C interrupted its previous call, because PyTorch runs no hook then.
-        if self._outermost not in (None, module):
-            return
-        if module in self.modules or getattr(module, "_orig_mod", None) in self.modules:
+        elif self._outermost in (None, module):
             self._outermost = module
             self._before()
 

@@ -168,7 +168,12 @@ class layerwise:
                 raise
         self._gradients.clear()
         self._prepare_micro_batch()
-        self._forward_hooks = ForwardHooks(self._model, before=self._on_forward_start, after=self._on_forward_end)
+        self._forward_hooks = ForwardHooks(
+            self._model,
+            before=self._on_forward_start,
+            after=self._on_forward_end,
+            on_recompute=self._on_backward_start,  # Reentrant checkpointing is about to nest another backward pass.
+        )
         GradScalerGuard.install(_is_trained_without_scaler)
         return self
 
