@@ -387,7 +387,7 @@ MOVED_NAMES = {
         "Gathered": "DistributedEvaluator",
         "agree": "runtime.multinode.startup:synchronize_ranks",
         "bring": "materialize_replica",
-        "joined": "combine_snapshots",
+        "joined": "runtime.multinode.evaluation:combine_snapshots",
     },
     "runtime.multinode.process_group": {"group": "ensure_process_group", "interface_of": "find_interface"},
     "runtime.multinode.rendezvous": {

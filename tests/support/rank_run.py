@@ -6,6 +6,7 @@ The options are those of `lu.train` and `lu.Torchrun`, and:
 * ``resume``: Path of a checkpoint to resume.
 * ``fault``: A fault from `inject_fault`.
 * ``victim``: The rank that gets the fault.
+* ``evaluation_fault``: A fault for the third call of ``on_evaluation`` on rank 0.
 
 Faults depend only on progress. The victim fails at its step `FAULT_STEP`. A run with a fault has no budget that it
 could use up, so the other ranks cannot finish first. Their time budget expires `RECOVERY_STEPS` steps after they
@@ -90,7 +91,12 @@ class StopAfterRecovery:
             run.budget.seconds = run.clock.now()
 
 
-def train(name, rank, *, width=32, resume=None, fault=None, victim=None, **options):
+def fail_in_third_evaluation(calls, fault, point, model):
+    if next(calls) == 2:
+        inject_fault(fault)
+
+
+def train(name, rank, *, width=32, resume=None, fault=None, victim=None, evaluation_fault=None, **options):
     """Train with the method called ``name``. The name of an exchange rule selects LayUp with that rule."""
     torch.manual_seed(0)
     task = fault_task.task(width)
@@ -100,6 +106,10 @@ def train(name, rank, *, width=32, resume=None, fault=None, victim=None, **optio
     if fault is not None:
         task.loss = partial(compute_loss_with_fault, itertools.count(), fault if rank == victim else None)
         options |= {"seconds": 10**6, "watch": StopAfterRecovery(rank, victim)}
+
+    if evaluation_fault is not None:  # Only the successor of rank 0 ends the run.
+        fail = partial(fail_in_third_evaluation, itertools.count(), evaluation_fault)
+        options |= {"seconds": 10**6, "on_evaluation": fail if rank == 0 else lambda point, model: True}
 
     workers = int(os.environ["WORLD_SIZE"])
     method = lu.LayUp(workers, exchange=name) if name in EXCHANGES else BY_NAME[name](workers)

@@ -33,7 +33,7 @@ from .pending import (
 )
 from .push import Push
 
-ROUNDS_PER_BROADCAST = 16  # rounds that ranks agree on at once if only the sample count can end the run
+STEPS_PER_BROADCAST = 16  # steps that ranks agree on in advance, which delays a request to stop
 POLL_INTERVAL = 1e-3  # seconds between checks of a condition in shared memory
 DTYPES = (None, torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128)
 MAX_DIMS = 10  # the length to which tensor shapes are padded for sending
@@ -236,11 +236,17 @@ def _encode_metadata(tensor: Tensor | None) -> list[int]:
 
 
 class MultiNodeCollectives(ProcessGroupCollectives):
-    """Collective operations for ranks that share no memory. Rank 0 schedules training rounds and broadcasts them."""
+    """Collective operations for ranks that share no memory. Rank 0 schedules training rounds and broadcasts them.
 
-    def __init__(self, rank: int, clock: Clock, link: Link | None, workers: int, memory: Memory) -> None:
+    It schedules no round beyond the next multiple of ``evaluate_every`` samples, where an evaluation may stop the run.
+    """
+
+    def __init__(
+        self, rank: int, clock: Clock, link: Link | None, workers: int, memory: Memory, evaluate_every: int = 1
+    ) -> None:
         super().__init__(clock, link, workers, memory)
         self._rank = rank
+        self._evaluate_every = evaluate_every
         self._scheduled: list[tuple[int, int]] = []
 
     def next_round(self, worker: int, budget: Budget, steps: Steps) -> tuple[int, int] | None:
@@ -254,18 +260,22 @@ class MultiNodeCollectives(ProcessGroupCollectives):
         return self._scheduled.pop(0) if self._scheduled else None
 
     def _broadcast_rounds(self, worker: int, budget: Budget, steps: Steps) -> list[tuple[int, int]]:
-        rounds = torch.full((ROUNDS_PER_BROADCAST, 2), -1)
+        rounds = torch.full((STEPS_PER_BROADCAST, 2), -1)
         if self._rank == 0:
-            can_plan_ahead = budget.seconds is None and budget.target is None
-            for index in range(ROUNDS_PER_BROADCAST if can_plan_ahead else 1):
+            samples = budget.taken * budget.batch_size
+            next_evaluation = (samples // self._evaluate_every + 1) * self._evaluate_every
+            horizon = min(next_evaluation, samples + STEPS_PER_BROADCAST * self._workers * budget.batch_size)
+            for index in range(STEPS_PER_BROADCAST):
                 reserved = super().next_round(worker, budget, steps)
                 if reserved is None:
                     break
                 rounds[index] = torch.tensor(reserved)
+                if budget.seconds is not None or budget.taken * budget.batch_size >= horizon:
+                    break
 
         dist.broadcast(rounds, 0)
         return [(first, count) for first, count in rounds.tolist() if count > 0]
 
     def finish_round(self) -> bool:
-        """Return True on rank 0, which counts the samples of each finished training round for all ranks."""
-        return self._rank == 0
+        """Return True, because each rank adds the samples of a finished round to its own copy of the total."""
+        return True

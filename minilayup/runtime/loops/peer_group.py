@@ -14,7 +14,7 @@ from ...replica import Replica
 from ..checkpoint.config import serialize
 from ..gpu.streams import SideStreams
 from ..multinode.engine import Torchrun
-from ..multinode.gather import combine_snapshots
+from ..multinode.evaluation import combine_snapshots
 from ..multinode.mesh import Mesh
 from ..multinode.rendezvous import Ranks, connect_ranks
 from ..multinode.serialization import find_differences, hash_tensors, list_weights, pack, unpack

@@ -46,6 +46,7 @@ class Mesh:
         on: Handler for each frame type, called as ``handler(peer, frame)``. The payload is valid only during the call.
         on_lost: Called as ``on_lost(peer, reason)`` when a peer fails, disconnects unexpectedly or is evicted.
         poll_progress: If set, called every few milliseconds. Any result other than None is sent to every peer.
+        sequence: Number of `decide` calls so far.
         lost: The reason why each lost rank left. It is empty for a rank that finished normally.
         eviction_reason: The reason why this rank was evicted, or None.
         error: The exception that stopped the mesh thread, or None.
@@ -64,9 +65,10 @@ class Mesh:
         self.error: BaseException | None = None
         self.changed = threading.Condition()
 
-        self._sequence = 0  # Number of `decide` calls so far.
+        self.sequence = 0
         self._reports: dict[int, dict[int, bytes]] = {}  # By sequence number, then by rank.
-        self._decisions: dict[int, bytes] = {}  # By sequence number.
+        self._decision = Frame(FrameType.DECISION)  # The latest that a peer has sent.
+        self._decision_sender: int | None = None
 
         self._listener = doors
         self._token = token
@@ -156,35 +158,41 @@ class Mesh:
         Raises:
             WorkerLost: If a live rank does not respond in time.
         """
-        self._sequence += 1
-        sequence = self._sequence
+        self.sequence += 1
+        sequence = self.sequence
         start = time.monotonic()
 
         def get_timeout() -> float | None:
             return None if limit is None else max(0.0, start + limit - time.monotonic())
 
+        def is_decided() -> bool:
+            return self._decision.number == sequence
+
         def is_decided_or_replaced(leader: int) -> bool:
-            return sequence in self._decisions or self.leader != leader
+            return is_decided() or self.leader != leader
 
         with self.changed:
             reports = self._reports.setdefault(sequence, {})
             reports[self.rank] = mine
 
         # Report to the leader, and again to its successor if it is lost.
-        while sequence not in self._decisions and (leader := self.leader) != self.rank:
+        while not is_decided() and (leader := self.leader) != self.rank:
             self.send(leader, Frame(FrameType.REPORT, sequence, data=mine))
             if not self.wait(partial(is_decided_or_replaced, leader), get_timeout()):
                 raise WorkerLost(f"Rank {leader} did not complete a collective within {limit:g} s. Check its output.")
-        if sequence in self._decisions:  # Valid even if the leader has left since.
-            del self._reports[sequence]
-            return self._decisions.pop(sequence)
 
-        # This rank is the leader.
-        if not self.wait(lambda: reports.keys() >= set(self.live_ranks), get_timeout()):
+        # Unless there is a decision, this rank is the leader.
+        if not is_decided() and not self.wait(
+            lambda: is_decided() or reports.keys() >= set(self.live_ranks), get_timeout()
+        ):
             missing = sorted(set(self.live_ranks) - set(reports))
             raise WorkerLost(f"Ranks {missing} did not enter a collective within {limit:g} s. Check their output.")
-        decision = by(dict(reports))
-        del self._reports[sequence]
+        with self.changed:
+            del self._reports[sequence]
+        if is_decided():  # Valid even if its leader has left since.
+            return bytes(self._decision.data)
+
+        decision = by(reports)
         self.send_all(Frame(FrameType.DECISION, sequence, data=decision))
         return decision
 
@@ -206,6 +214,7 @@ class Mesh:
         if self._thread is not threading.current_thread():
             self._thread.join()
 
+        self._decision = Frame(FrameType.DECISION)  # It may hold a whole model.
         self._listener.close()
         self._wakeup_writer.close()
         self._wakeup_reader.close()
@@ -301,6 +310,8 @@ class Mesh:
         self.lost[peer] = reason
         if reason and not self._is_closing:  # An empty reason means that the peer finished normally.
             self.on_lost(peer, reason)
+            if peer == self._decision_sender:  # Its last decision may not have reached all ranks.
+                self.send_all(self._decision)
         with self.changed:
             self.changed.notify_all()
 
@@ -325,7 +336,9 @@ class Mesh:
             with self.changed:
                 self._reports.setdefault(frame.number, {})[peer] = bytes(frame.data)
         elif frame.kind == FrameType.DECISION:
-            self._decisions[frame.number] = bytes(frame.data)
+            if frame.number > self._decision.number:
+                self._decision = frame._replace(data=bytes(frame.data))
+                self._decision_sender = peer
         elif frame.kind == FrameType.EVICTED:
             self.eviction_reason = bytes(frame.data).decode()
         elif frame.kind == FrameType.CLOSE:

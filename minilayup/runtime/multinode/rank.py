@@ -15,8 +15,7 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 
 from ...budget import Budget, RankBudget
-from ...clocks import RealClock
-from ...errors import ArgumentError, WorkerLost
+from ...errors import ArgumentError, SetupError, WorkerLost
 from ...plan import Plan
 from ...run import Diverged, Run
 from ...threads import Program, ProgramError
@@ -24,10 +23,11 @@ from ..checkpoint.buffers import save_buffers
 from ..checkpoint.file import random_state
 from ..comm.collectives import Collectives, MultiNodeCollectives
 from ..engines.assembly import Assembly
-from ..engines.process_state import seeded
+from ..engines.process_state import get_library_rng_states, seeded, set_library_rng_states
 from ..engines.progress import progress_bar
 from ..engines.segments import Segment
 from ..engines.watch import Watch
+from .evaluation import RankClock
 from .gather import DistributedEvaluator
 from .mesh import Mesh
 from .process_group import ensure_process_group
@@ -41,6 +41,7 @@ from .transport import MeshTransport
 PROGRESS_FORMAT = struct.Struct("<6q")
 SECONDARY_FAILURE = "stopped after another rank failed: "  # Prefix of an exit reason that is not the root cause.
 FAILURE_GRACE_SECONDS = 2.0  # Time for the mesh and a blocked collective to both notice a lost rank.
+HUNG_WITHOUT_SUSPECT = 3  # Multiple of `patience`. Collectives time out earlier, at twice its value.
 
 
 class Counts(NamedTuple):
@@ -133,16 +134,21 @@ class RankRunner:
         """Train until the next checkpoint or the end of the run, then gather every rank's state on the leader rank.
 
         Returns:
-            This rank's `Run`, and the evaluator that holds its weight snapshots and test scores.
+            This rank's `Run`, and the evaluator that holds its test scores.
         """
-        clock = RealClock()
-        programs = self._set_up(segment, clock)
+        clock = RankClock()
+        assembly, programs = self._set_up(segment, clock)
         self._check_peers()
         if "process" in segment.rng_states:
             clock.rng_state = segment.rng_states["process"]
 
         self.mesh.barrier(self._start_timeout)  # No rank may send a layer before all can receive one.
+        if segment.state is None:
+            self.evaluator.evaluate_initial_weights()
+        set_library_rng_states(segment.rng_states.get("libraries"))
         clock.start_at(time.perf_counter())
+        # A model that is not thread-safe cannot be evaluated while one of its passes is halted.
+        self.evaluator.can_pause_anywhere = self.plan.traits.is_thread_safe
         for program in programs:
             self.run.heartbeats[program.index] = segment.seconds
         self._train(segment, programs)
@@ -150,12 +156,15 @@ class RankRunner:
 
         # Peers must have the final counts by the time they learn that this rank has finished.
         self.mesh.send_all(Frame(FrameType.PROGRESS, data=self._encode_progress()))
+        self.evaluator.finish()
         self._transport.finish()
         self.mesh.poll_progress = None
 
         segment.seconds = clock.ended
-        segment.rng_states = {"process": clock.rng_state}
+        segment.rng_states = {"process": clock.rng_state, "libraries": get_library_rng_states()}
         self._gather(segment)
+        if segment.until is not None or segment.state is not None:
+            assembly.warn_about_replaced_state()
         return self.run, self.evaluator
 
     @property
@@ -163,7 +172,7 @@ class RankRunner:
         assert isinstance(self.run.transport, MeshTransport)
         return self.run.transport
 
-    def _set_up(self, segment: Segment, clock: RealClock) -> list[Program]:
+    def _set_up(self, segment: Segment, clock: RankClock) -> tuple[Assembly, list[Program]]:
         """Build the `Run` for a `Segment`, attach it to the `Mesh` and return this rank's `Program` objects."""
         mesh = self.mesh
         synchronous = self.plan.method.synchronous
@@ -177,7 +186,9 @@ class RankRunner:
             until=segment.until,
             devices=devices,
             budget=Budget if synchronous else partial(RankBudget, rank=self.rank, ranks=mesh.ranks),
-            meeting=partial(MultiNodeCollectives, self.rank) if synchronous else Collectives,
+            meeting=partial(MultiNodeCollectives, self.rank, evaluate_every=self.plan.every)
+            if synchronous
+            else Collectives,
             transport=partial(MeshTransport, mesh),
             evaluator=partial(DistributedEvaluator, mesh=mesh),
         )
@@ -187,8 +198,11 @@ class RankRunner:
         programs = [program for program in assembly.programs() if program.worker % run.workers == self.rank]
         check_replica_count(self.plan.method, len(run.replicas))
 
-        self._select_rank_state(segment)
-        segment.begin(run, assembly.evaluator)
+        if segment.state is not None:
+            segment.state = self._select_rank_state(segment.state)
+            segment.begin(run, assembly.evaluator)
+            assembly.evaluator.start_interval(run.samples)  # In checkpoints of earlier releases, the ranks disagree.
+        assembly.evaluator.check_peers = self._check_peers
         run.transport.replica = run.replicas[self.rank]
 
         # Switch only now: until the new run is complete, late frames must go to the previous segment's run.
@@ -199,7 +213,7 @@ class RankRunner:
         mesh.poll_progress = self._poll_progress
         for peer, reason in dict(mesh.lost).items():  # Lost since the rendezvous, perhaps in an earlier segment.
             self._on_peer_lost(peer, reason)
-        return programs
+        return assembly, programs
 
     def _train(self, segment: Segment, programs: list[Program]) -> None:
         """Run the worker's threads while the calling thread monitors them."""
@@ -214,15 +228,13 @@ class RankRunner:
             bar.update(run.samples - bar.n)
             self._exit_if_blocked_by_lost_peer()
             self._exit_if_hung(programs)
-            if self.evaluator.is_leader:
-                self.evaluator.merge(at_end=False)
             if self._watch is not None:
                 self._watch(watch)
 
         try:
             run.clock.run(programs, on_tick)
         except ProgramError as error:
-            if isinstance(error.__cause__, Diverged):
+            if isinstance(error.__cause__, (Diverged, SetupError)):
                 raise error.__cause__ from None
             if self._has_lost_required_peer(timeout=FAILURE_GRACE_SECONDS):
                 raise WorkerLost(self._describe_lost_peers()) from error
@@ -233,11 +245,8 @@ class RankRunner:
     # Progress
 
     def _get_local_counts(self) -> Counts:
-        """Return this rank's batch, sample and update counts. Only rank 0 reports counts that cover all ranks."""
+        """Return this rank's batch, sample and update counts. In rounds, rank 0 takes the batches for all."""
         run = self.run
-        if run.identical:
-            return Counts(run.budget.taken, run.samples, run.updates) if self.rank == 0 else Counts()
-
         if isinstance(run.budget, RankBudget):
             batches_taken = run.budget.local_batches
         else:
@@ -271,7 +280,10 @@ class RankRunner:
             budget.add_remote_batches(batches_taken - previous.batches_taken)
         else:
             budget.advance_to(batches_taken)
-        self.run.add_remote_progress(peer, samples - previous.samples, updates - previous.updates, completed)
+        if self.run.identical:  # Each rank counts the samples of a whole round itself.
+            self.run.replicas[peer].set_batch_count(completed)
+        else:
+            self.run.add_remote_progress(peer, samples - previous.samples, updates - previous.updates, completed)
         if is_closed:
             budget.close()
 
@@ -330,7 +342,8 @@ class RankRunner:
             # The ranks that are ahead are only waiting. In DDP a forward pass can wait too, so several may be behind.
             most_passes = max(self._forward_passes)
             suspects = [rank for rank in self.mesh.live_ranks if self._forward_passes[rank] < most_passes]
-        if self.rank not in suspects:
+        # If no rank is behind, the others may be paused for an evaluation, where no collective times out.
+        if self.rank not in suspects and (suspects or idle_seconds <= HUNG_WITHOUT_SUSPECT * self._patience):
             return
 
         other_suspects = " and ".join(f"rank {rank}" for rank in suspects if rank != self.rank)
@@ -347,18 +360,16 @@ class RankRunner:
 
     # State between segments
 
-    def _select_rank_state(self, segment: Segment) -> None:
-        """Replace the leader rank's entries in the checkpoint with those that this rank saved."""
-        if segment.state is None:
-            return
-        rank_state = segment.state["ranks"].get(str(self.rank))
+    def _select_rank_state(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Return the checkpoint with this rank's entries in place of the leader rank's."""
+        rank_state = state["ranks"].get(str(self.rank))
         if rank_state is None:
             raise ArgumentError(
                 f"The checkpoint has no replica for rank {self.rank}, which was lost before it was saved. "
                 "Resume from a checkpoint that includes every rank, or start a new run."
             )
-        segment.state = {**segment.state, **rank_state}
         self._peer_counts = [Counts(*counts) for counts in rank_state["heard"]]
+        return {**state, **rank_state}
 
     def _gather(self, segment: Segment) -> None:
         """Send this rank's state to the leader rank, and agree on the elapsed time and any user interrupt."""
@@ -378,11 +389,11 @@ class RankRunner:
         }
 
         def combine(payloads: dict[int, bytes]) -> bytes:
-            remote_reports = {rank: unpack(payload) for rank, payload in payloads.items() if rank != self.rank}
+            remote_reports = {rank: unpack(payloads.pop(rank)) for rank in list(payloads) if rank != self.rank}
             for rank, report in sorted(remote_reports.items()):
                 self.evaluator.add_report(rank, report["evaluator"])
             self._write_off_lost_mass()
-            self.evaluator.merge(at_end=True)
+            self.evaluator.complete = True
             segment.ranks = {str(rank): report["state"] for rank, report in remote_reports.items()}
 
             reports = [*remote_reports.values(), local_report]
@@ -391,7 +402,8 @@ class RankRunner:
             return pack({"seconds": seconds, "stopped": stopped})
 
         # No timeout: on a slow network, sending a replica can take arbitrarily long.
-        decision = unpack(self.mesh.decide(pack(local_report), combine, limit=None))
+        payload = b"" if self.evaluator.is_leader else pack(local_report)
+        decision = unpack(self.mesh.decide(payload, combine, limit=None))
         segment.seconds = decision["seconds"]
         segment.stopped = decision["stopped"]
         segment.ranks[str(self.rank)] = rank_state

@@ -25,7 +25,7 @@ class FrameType(IntEnum):
     REPLY = 1  # Acknowledges a LAYER, with the exchange rule's reply if it has one.
     PROGRESS = 2  # The sender's batch and sample counts.
     FINISHED = 3  # The sender will send no more layers in this segment.
-    SNAPSHOT = 4  # A copy of the sender's replica for the leader to evaluate.
+    PAUSE = 4  # Asks the receiver to pause and join an evaluation.
     REPORT = 5  # A rank's input to `Mesh.decide`.
     DECISION = 6  # The leader's output of `Mesh.decide`.
     HEARTBEAT = 7  # The sender is alive.
@@ -38,6 +38,7 @@ PRIORITY_TYPES = {
     FrameType.REPLY,
     FrameType.PROGRESS,
     FrameType.FINISHED,
+    FrameType.PAUSE,
     FrameType.HEARTBEAT,
     FrameType.EVICTED,
     FrameType.CLOSE_ACK,

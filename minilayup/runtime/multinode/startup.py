@@ -51,7 +51,10 @@ def describe_shared_settings(plan: Plan) -> dict[str, str]:
     scalars = (plan.samples, plan.seconds, plan.target, plan.batch_size, plan.seed, plan.every, plan.layers)
     return {
         "method": repr(serialize(plan.method)),
-        "optimizer": repr(serialize(plan.rule)),
+        "optimizer or scheduler": repr(serialize(plan.rule)),
+        "max_grad_norm=": repr(plan.max_grad_norm),
+        "max_layer_grad_norm=": repr(plan.max_layer_grad_norm),
+        "autocast=": repr(plan.autocast == "float16"),  # Scaled and unscaled gradients cannot be averaged.
         "budget, batch size or seed": repr(scalars),
         "task": repr(plan.task.recipe or plan.task.name),
         "number of training samples": str(len(plan.task.train)),

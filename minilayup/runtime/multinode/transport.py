@@ -75,10 +75,14 @@ class MeshTransport(GPUTransport):
         with self.side_streams(self.replica.worker, self.replica.device):
             self._enqueue_layer(j, self.replica.layers[layer], writer)
 
+    def flush(self) -> None:
+        """Wait until every layer that this rank has sent is merged, or its receiver is lost."""
+        self._mesh.wait(lambda: not self._unacknowledged)
+
     def finish(self) -> None:
         """Wait until every layer that this rank sent is merged, then until all live peers have done the same."""
         mesh = self._mesh
-        mesh.wait(lambda: not self._unacknowledged)
+        self.flush()
         mesh.send_all(Frame(FrameType.FINISHED))
         mesh.wait(lambda: self._finished_peers.issuperset(mesh.live_peers))
         assert self.replica is not None

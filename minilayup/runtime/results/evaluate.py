@@ -377,6 +377,3 @@ def find_non_finite_layers(layers: list[Layer]) -> list[str]:
     """Return the names of the layers whose weights contain NaN or infinity."""
     # The sum needs no extra memory, so test it first. It can also overflow, so confirm element by element.
     return [layer.name for layer in layers if not layer.flat.sum().isfinite() and not layer.flat.isfinite().all()]
-
-
-MAX_SNAPSHOT_BYTES = 2**30  # Total size of the snapshots that a rank of a multi-node run may keep.

@@ -2,7 +2,7 @@
 
 import random
 import threading
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 from ranks import LOOPBACK, TIMEOUT, map_in_threads
@@ -106,3 +106,27 @@ def test_peer_without_heartbeats_is_lost():
         mesh._connections[1].last_received -= 60
         assert mesh.wait(lambda: bool(lost), 30)
     assert lost == [(1, "sent no heartbeat for 60 s")]
+
+
+@pytest.mark.parametrize("informed", [1, 2])
+def test_decision_that_reached_one_rank_survives_its_leader(informed):
+    listeners = [Listener(LOOPBACK) for _ in range(3)]
+    meshes = []
+    for rank, listener in enumerate(listeners):
+        peers = {peer: other.addresses for peer, other in enumerate(listeners) if peer != rank}
+        meshes.append(Mesh(rank, listener, peers, token=b"a 16-byte token.", silence=TIMEOUT))
+
+    def fail_while_announcing(reports):
+        meshes[0].send(informed, Frame(FrameType.DECISION, 1, data=b"first"))
+        meshes[0].close("failed")
+        raise KeyError
+
+    def decide(mesh):
+        with suppress(KeyError):
+            return mesh.decide(b"", fail_while_announcing if mesh.rank == 0 else lambda reports: b"second", TIMEOUT)
+
+    try:
+        assert map_in_threads(decide, meshes) == [None, b"first", b"first"]
+    finally:
+        for mesh in meshes:
+            mesh.close()

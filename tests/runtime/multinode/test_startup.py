@@ -1,7 +1,10 @@
 """Unsupported methods and inconsistent arguments are rejected on every rank."""
 
+import pytest
+import rank_recipes
 from ranks import outcome
 
+import minilayup as lu
 from minilayup.runtime.multinode.startup import list_multinode_methods
 
 
@@ -10,6 +13,13 @@ def test_ranks_with_different_arguments_are_rejected():
         assert report["error"] == "ArgumentError"
         assert report["message"].startswith("Rank 1 ")
         assert "seed than rank 0" in report["message"]
+
+
+@pytest.mark.slow
+def test_ranks_with_different_recipes_are_rejected():
+    for messages in lu.launch(rank_recipes.start_with_different_options, 2):
+        assert len(messages) == 5
+        assert all(name in message for name, message in messages.items()), messages
 
 
 def test_shared_replica_is_rejected_with_a_list_of_supported_methods():

@@ -1,0 +1,205 @@
+"""Evaluation during a multi-node run: all ranks pause their clocks, and the leader scores their replicas.
+
+The ranks of a synchronous method pause after the same step, so none waits in a ``torch.distributed`` call that could
+time out. With an asynchronous method, the first rank that finds an evaluation due asks the others to pause at once.
+All waiting happens in `Mesh.decide`, which continues without a lost rank.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import asdict, replace
+from functools import partial
+from typing import Any, NamedTuple
+
+from ...clocks import RealClock
+from ...run import Run
+from ..results.evaluate import Evaluator
+from ..results.result import Point
+from ..results.snapshot import Snapshot
+from .mesh import Mesh
+from .serialization import pack, unpack
+from .sockets import Frame, FrameType
+from .transport import MeshTransport
+
+
+class RankClock(RealClock):
+    """A wall clock that can catch up with the other ranks' clocks during a pause."""
+
+    def advance_to(self, seconds: float) -> None:
+        """Move the time of the current pause forward to ``seconds``."""
+        self._paused_at[0] = max(self._paused_at[0], seconds)
+
+
+class Status(NamedTuple):
+    """The progress of a paused run, as one rank knows it or combined over all ranks.
+
+    Attributes:
+        batches: Number of batches that each rank has completed.
+        seconds: Training time.
+        is_due: Whether the evaluation interval has passed.
+        is_finished: Whether the training threads have ended, for a checkpoint or for good.
+    """
+
+    batches: list[int]
+    seconds: float
+    is_due: bool
+    is_finished: bool
+
+
+class RankEvaluator(Evaluator):
+    """One rank's part in the evaluations during training. Every rank keeps the points, in case it becomes the leader.
+
+    Args:
+        run: This rank's run, which has a `RankClock` and a `MeshTransport`.
+        every: Samples between evaluations.
+        on_the_fly: Unused.
+        mesh: This rank's connections.
+
+    Attributes:
+        check_peers: Callback that raises if the method cannot continue without a lost rank.
+        can_pause_anywhere: Whether a peer's request halts the worker at once, rather than after its batch.
+    """
+
+    def __init__(self, run: Run, every: int, on_the_fly: bool, mesh: Mesh) -> None:
+        super().__init__(run, every, on_the_fly)
+        self.check_peers: Callable[[], None] = lambda: None
+        self.can_pause_anywhere = False
+        self._mesh = mesh
+        self._requested = 0  # The `Mesh.sequence` of the latest collective that a peer has asked this rank to join.
+        mesh.on[FrameType.PAUSE] = self._on_request
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this rank scores the replicas and calls ``on_evaluation``."""
+        return self._mesh.leader == self._mesh.rank
+
+    @property
+    def is_due(self) -> bool:
+        """Whether this rank must pause for an evaluation."""
+        samples = self._get_position()
+        return self._is_requested or (samples >= self._next_due and not self._is_ending(samples))
+
+    def on_pause(self) -> None:
+        """Take part in an evaluation, and resume this rank's clock."""
+        run = self.run
+        if self.is_due:
+            if not run.synchronous and not self._is_requested:
+                self._mesh.send_all(Frame(FrameType.PAUSE, self._mesh.sequence + 1))
+            status = self._join(run.clock.now(), is_finished=False)
+            if run.synchronous:  # Waiting for the slowest rank is training time.
+                assert isinstance(run.clock, RankClock)
+                run.clock.advance_to(status.seconds)
+                run.heartbeats[:] = [status.seconds] * len(run.heartbeats)
+        run.clock.resume()
+
+    def evaluate_initial_weights(self) -> None:
+        """Compute the first point of a new run. All ranks must call this before they train."""
+        self._evaluate_together(samples=0, updates=0, seconds=0.0)
+
+    def start_interval(self, samples: int) -> None:
+        """Make the next evaluation due at the first multiple of ``every`` above ``samples``."""
+        self._due[0] = (samples // self.every + 1) * self.every
+
+    def finish(self) -> None:
+        """Keep taking part in evaluations after this rank's threads have ended, until those of all ranks have."""
+        self.can_pause_anywhere = False
+        while not self._join(self.run.clock.ended, is_finished=True).is_finished:
+            pass
+
+    @property
+    def _is_requested(self) -> bool:
+        return self._requested > self._mesh.sequence
+
+    @property
+    def _next_due(self) -> int:
+        return self._due[0] or self.every
+
+    def _get_position(self) -> int:
+        """Return the run's sample count. For a synchronous method, it is the same on all ranks after the same step."""
+        run = self.run
+        if run.synchronous and not run.identical:
+            return run.replicas[self._mesh.rank].batches * run.workers * run.budget.batch_size
+        return run.samples
+
+    def _is_ending(self, samples: int) -> bool:
+        """Return whether only the batches in flight remain, which the last evaluation should include."""
+        return samples >= (self.run.budget.samples or math.inf)
+
+    def _on_request(self, peer: int, frame: Frame) -> None:
+        self._requested = max(self._requested, frame.number)
+        if self._is_requested and self.can_pause_anywhere:
+            self.run.clock.pause()
+
+    def _join(self, seconds: float, is_finished: bool) -> Status:
+        """Wait until every live rank has paused or finished, and evaluate their replicas if that is due."""
+        run = self.run
+        assert isinstance(run.transport, MeshTransport)
+        run.transport.flush()  # The average would miss a message in flight.
+        batches = [replica.batches for replica in run.replicas]
+        local = Status(batches, seconds, self._get_position() >= self._next_due, is_finished)
+        status = Status(*self._decide(list(local), self._combine_statuses))
+
+        updates = run.updates if run.identical else sum(status.batches)
+        samples = run.samples if run.identical else updates * run.budget.batch_size
+        if status.is_due and (status.is_finished or not self._is_ending(samples)):
+            self._evaluate_together(samples, updates, status.seconds)
+        return status
+
+    def _combine_statuses(self, reports: list[Any]) -> list[Any]:
+        batches, seconds, is_due, is_finished = zip(*reports)
+        return [[max(counts) for counts in zip(*batches)], max(seconds), any(is_due), all(is_finished)]
+
+    def _evaluate_together(self, samples: int, updates: int, seconds: float) -> None:
+        """Send this rank's replica to the leader, and adopt the resulting point and any decision to stop."""
+        counted_batches = self._before[1]
+        snapshot = replace(self._snapshot(), samples=samples, updates=updates, seconds=seconds)
+        report: dict[str, Any] = {"loss": snapshot.loss, "batches": self._before[1] - counted_batches}
+        if not self.run.identical:
+            report["snapshot"] = vars(snapshot)
+
+        known_points = len(self.points)
+        decision = self._decide(report, partial(self._evaluate_on_leader, snapshot))
+        if len(self.points) == known_points:
+            self.points.append(Point(**decision["point"]))
+        self.unscored = decision["unscored"]
+        self.start_interval(samples)
+        if decision["stop"]:
+            self.run.budget.close()
+
+    def _evaluate_on_leader(self, snapshot: Snapshot, reports: list[dict[str, Any]]) -> dict[str, Any]:
+        if not self.run.identical:
+            snapshot = combine_snapshots([Snapshot(**report["snapshot"]) for report in reports])
+        batches = sum(report["batches"] for report in reports)
+        loss_sum = sum(report["loss"] * report["batches"] for report in reports if report["batches"])
+        self.evaluate(replace(snapshot, loss=loss_sum / batches if batches else math.nan))
+        return {"point": asdict(self.points[-1]), "unscored": self.unscored, "stop": self.run.budget.closed}
+
+    def _decide(self, report: Any, combine: Callable[[list[Any]], Any]) -> Any:
+        """Return the result of ``combine`` on the leader, which receives the reports in rank order."""
+
+        def decide(payloads: dict[int, bytes]) -> bytes:
+            self.check_peers()
+            rank = self._mesh.rank
+            return pack(combine([report if peer == rank else unpack(payloads.pop(peer)) for peer in sorted(payloads)]))
+
+        # No timeout: neither an evaluation nor the transfer of a replica has a known duration.
+        decision = self._mesh.decide(b"" if self.is_leader else pack(report), decide, limit=None)
+        self.check_peers()
+        return unpack(decision)
+
+
+def combine_snapshots(parts: list[Snapshot]) -> Snapshot:
+    """Combine snapshots that several ranks took at about the same time into one snapshot of all their replicas."""
+    if len(parts) == 1:
+        return parts[0]
+    return Snapshot(
+        samples=max(part.samples for part in parts),
+        updates=max(part.updates for part in parts),
+        seconds=max(part.seconds for part in parts),
+        loss=sum(part.loss for part in parts) / len(parts),
+        layers=[layers for part in parts for layers in part.layers],
+        buffers=[buffers for part in parts for buffers in part.buffers],
+        weights=[weights for part in parts for weights in part.weights],
+    )
