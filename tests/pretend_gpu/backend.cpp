@@ -93,9 +93,14 @@ void host_knows(const Clock& done) {  // the caller holds the lock
   });
 }
 
+// Unlike mutable_data(), this keeps copy-on-write storage shared, as the inputs of CUDA kernels do.
+void* address(const at::Tensor& t) { return const_cast<void*>(t.storage().data()); }
+
+void unshare(const at::Tensor& t) { if (t.has_storage()) t.storage().mutable_data(); }  // call before a write
+
 Block* block_of(const at::Tensor& t) {
   if (!t.defined() || !t.has_storage()) return nullptr;
-  auto found = g_blocks.find(t.storage().mutable_data());
+  auto found = g_blocks.find(address(t));
   return found == g_blocks.end() ? nullptr : &found->second;
 }
 
@@ -338,14 +343,14 @@ struct Pinned final : c10::Allocator {  // pinned host memory, the target of asy
 Pinned g_pinning;
 bool is_pinned(const at::Tensor& t) {
   Lock lock(g_mutex);
-  return t.has_storage() && g_pinned.count(t.storage().mutable_data());
+  return t.has_storage() && g_pinned.count(address(t));
 }
 
 // ---------------------------------------------------------------- operators: CPU kernels on the same memory
 at::Tensor on_cpu(const at::Tensor& t) {  // Return a CPU tensor that aliases the same memory.
   if (t.device().type() != TYPE) return t;
   c10::Storage storage(c10::Storage::use_byte_size_t(), t.storage().nbytes(),
-                       c10::DataPtr(t.storage().mutable_data(), c10::Device(c10::kCPU)), nullptr, false);
+                       c10::DataPtr(address(t), c10::Device(c10::kCPU)), nullptr, false);
   auto same = at::detail::make_tensor<c10::TensorImpl>(std::move(storage), c10::DispatchKeySet(c10::DispatchKey::CPU), t.dtype());
   same.unsafeGetTensorImpl()->set_sizes_and_strides(t.sizes(), t.strides(), t.storage_offset());
   if (t.unsafeGetTensorImpl()->is_wrapped_number()) same.unsafeGetTensorImpl()->set_wrapped_number(true);
@@ -415,6 +420,12 @@ void compute(const c10::OperatorHandle& operation, c10::DispatchKeySet, torch::j
   for (auto i : c10::irange(given))
     each_tensor((*stack)[begin + i], [&](const at::Tensor& t) { if (t.dim() > 0 && !INDEXED.count(schema.name())) same(t); });
 
+  // Batch normalization writes its running statistics, although its schema does not say so.
+  for (auto i : c10::irange(given)) {
+    auto* alias = parameters[i].alias_info();
+    if ((alias && alias->isWrite()) || parameters[i].name().starts_with("running_")) each_tensor((*stack)[begin + i], unshare);
+  }
+
   std::vector<at::Tensor> ours, cpus, reads, writes;
   std::vector<std::pair<at::Tensor, at::Tensor>> outs;  // out= arguments, which the kernel may resize
   std::map<size_t, at::Tensor> original;
@@ -459,7 +470,7 @@ void compute(const c10::OperatorHandle& operation, c10::DispatchKeySet, torch::j
         for (auto& [i, tensor] : original)
           if (parameters[i].alias_info() && *parameters[i].alias_info() == *alias) { launches = true; return tensor; }
       for (auto i : c10::irange(cpus.size()))
-        if (t.has_storage() && t.storage().mutable_data() && t.storage().mutable_data() == cpus[i].storage().mutable_data())
+        if (t.has_storage() && address(t) && address(t) == address(cpus[i]))
           return view_of(ours[i], t);
       launches = true;
       writes.push_back(moved(t, device->index()));
@@ -492,6 +503,7 @@ at::Tensor copy_from(const at::Tensor& from, const at::Tensor& to, bool non_bloc
     { Lock lock(g_mutex); g_late.push_back(late); }
     return to;
   }
+  unshare(to);
   on_cpu(to).copy_(on_cpu(from));
   if (here && there && from.device() != to.device()) {  // as in CUDA: runs on the source stream, ordered with both
     auto source = guard.getStream(from.device()), target = guard.getStream(to.device());
