@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.optim.adamw import adamw
+from torch.utils.weak import WeakIdKeyDictionary
 
 from .errors import ArgumentError, check_type, number
 from .hooks import Grads
@@ -300,13 +301,15 @@ class AdamWState(NamedTuple):
         exp_avg: Moving average of the gradient.
         exp_avg_sq: Moving average of its square.
         step: Step count. It is always on the CPU, so checkpoints do not depend on the device or on ``fused``.
-        step_tables: Cache of `_get_device_steps`: for each CUDA stream, the first count of a table and the table.
     """
 
     exp_avg: Tensor
     exp_avg_sq: Tensor
     step: Tensor
-    step_tables: dict[int, tuple[int, Tensor]]
+
+
+# For each `AdamWState.step` and CUDA stream, the first count of a table and the table. This is a cache, not state.
+_STEP_TABLES: Any = WeakIdKeyDictionary()
 
 
 def _get_device_steps(state: list[AdamWState], device: torch.device) -> list[Tensor]:
@@ -319,11 +322,12 @@ def _get_device_steps(state: list[AdamWState], device: torch.device) -> list[Ten
     counts = [int(slot.step) for slot in state]
     scalars = {}
     for count, slot in dict(zip(counts, state)).items():
-        start, table = slot.step_tables.get(stream, (0, None))
+        tables = _STEP_TABLES.setdefault(slot.step, {})
+        start, table = tables.get(stream, (0, None))
         if table is None or not start <= count < start + STEP_TABLE_SIZE:
             start = count
             table = torch.arange(start, start + STEP_TABLE_SIZE, dtype=torch.float32, device=device)
-            slot.step_tables[stream] = (start, table)
+            tables[stream] = (start, table)
         scalars[count] = table[count - start]
     return [scalars[count] for count in counts]
 
@@ -360,7 +364,7 @@ class AdamW(Rule):
         """Allocate both moment estimates and a step count for each parameter."""
         exp_avgs = _allocate_like(layer, memory)
         exp_avg_sqs = _allocate_like(layer, memory)
-        return [AdamWState(avg, avg_sq, memory.zeros(()), {}) for avg, avg_sq in zip(exp_avgs, exp_avg_sqs)]
+        return [AdamWState(avg, avg_sq, step=memory.zeros(())) for avg, avg_sq in zip(exp_avgs, exp_avg_sqs)]
 
     def apply(self, tensors: list[Tensor], grads: list[Tensor], state: list[Any], lr: float) -> None:
         exp_avgs = [slot.exp_avg for slot in state]

@@ -245,7 +245,7 @@ def _call_factory(factory: Any, optimizer: Optimizer, total_steps: int | None) -
     if total_steps is None:
         raise ArgumentError(
             f"scheduler= takes the number of steps as {name!r}, but the length of this run is not known. "
-            "Pass a function of the optimizer alone, or give train() epochs= or samples=."
+            "Pass a function of the optimizer alone, epochs= or samples= to train(), or total_steps= to a custom loop."
         )
     if extra[0].kind is inspect.Parameter.KEYWORD_ONLY:
         return factory(optimizer, **{name: total_steps})

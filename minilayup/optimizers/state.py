@@ -31,7 +31,9 @@ def get_layout(state: dict[str, Any]) -> Any:
     """Replace each tensor in a parameter's state by its `TensorLayout`. Sparse tensors become dense."""
 
     def convert(tensor: Tensor) -> TensorLayout:
-        dense = torch.empty(tensor.shape) if tensor.is_sparse else torch.empty_like(tensor)
+        dense = (
+            torch.empty(tensor.shape, device="meta") if tensor.is_sparse else torch.empty_like(tensor, device="meta")
+        )
         return TensorLayout(tensor.shape, dense.stride(), tensor.dtype, tensor.device)
 
     return tree_map_only(Tensor, convert, state)

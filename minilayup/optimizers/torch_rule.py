@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
+from importlib import import_module
 from typing import Any, NamedTuple
 
 import torch
@@ -69,6 +70,7 @@ class TorchRule(Rule):
 
     def begin(self, layer: Layer, memory: Memory) -> list[Slot | None]:
         """Allocate each parameter's state. It is None without an optimizer, and for the replica of a remote rank."""
+        import_module("torch._dynamo")  # Otherwise a worker process spends seconds on it in its first timed step().
         return [self._allocate(name, tensor, memory) for name, tensor in zip(layer.names, layer.tensors, strict=True)]
 
     def apply(self, tensors: list[Tensor], grads: list[Tensor], state: list[Any], lr: float) -> None:
