@@ -42,9 +42,9 @@ def _noop() -> None:
 def get_multiplier(schedule: Schedule, samples: int) -> float:
     """Return a schedule's learning rate multiplier, and reject one that would cause gradient ascent."""
     multiplier = schedule(samples)
-    if not -1e-12 < multiplier < math.inf:  # A decay to zero may end a rounding error below it.
+    if multiplier < -1e-12:  # A decay to zero may end a rounding error below it.
         raise SetupError(
-            f"schedule({samples}) is {multiplier}, but the learning rate multiplier must be finite and at least 0. "
+            f"schedule({samples}) is {multiplier}, but the learning rate multiplier must be at least 0. "
             "Limit it, as in max(0, 1 - samples / total)."
         )
     return max(multiplier, 0.0)

@@ -28,7 +28,7 @@ from .rules import Constant, Rule, Schedule
 from .run import get_multiplier, reject_global_clipping
 from .runtime.engines.assembly import Assembly
 from .runtime.engines.custom_state import check_rule_state, is_builtin
-from .runtime.engines.preflight import check_data, check_rule, check_schedule, check_score
+from .runtime.engines.preflight import check_data, check_schedule, check_score
 from .runtime.engines.probe import probe_model
 from .runtime.results.score import eval_batch_size
 from .task import Task
@@ -81,8 +81,6 @@ def resolve_rule(
     lr: float | None,
 ) -> Rule:
     """Combine the optimizer arguments of `minilayup.train` into one `Rule`, which is SGD by default."""
-    if rule is not None:
-        check_rule(rule)
     source = getattr(task.model, "source", None)
     samples_per_step = int(batch_size) * method.replicas
     return resolve_optimizer(

@@ -93,7 +93,7 @@ def install() -> None:
         (View, "place"): ComputedAttribute(get_place),
         (View, "weights"): ComputedAttribute(get_weights),
         (Evaluator, "note"): note,
-        (Evaluator, "settle"): lambda evaluator: None,  # No evaluation is ever pending.
+        (Evaluator, "settle"): lambda self: None,  # No evaluation is ever pending.
         (Replica, "bring"): bring,
     }
     for (cls, name), member in members.items():

@@ -295,17 +295,11 @@ def test_trained_model_survives_an_evaluation_error(tmp_path):
     assert not math.isnan(resumed.score)
 
 
-def test_checkpoint_is_written_before_evaluation(tmp_path):
+def test_checkpoint_is_written_before_the_last_callback(tmp_path):
     file = tmp_path / "result.pt"
-    checkpoint_existed = []
-
-    def accuracy(module, batch):
-        checkpoint_existed.append(file.exists())
-        return lu.tasks.classification_accuracy(module, batch)
-
-    train(make_task(make_mlp, accuracy=accuracy), save=file)
-    assert not checkpoint_existed[0]
-    assert all(checkpoint_existed[1:])  # The first call is the preflight check.
+    existed = []
+    train(make_task(make_mlp), save=file, on_evaluation=lambda point, model: existed.append(file.exists()))
+    assert existed[-2:] == [False, True]
 
 
 def test_diverged_weights_do_not_overwrite_the_checkpoint(tmp_path):
@@ -459,9 +453,9 @@ def test_epochs_and_lr_are_equivalent_to_samples_and_rule():
 @pytest.mark.parametrize(
     ("arguments", "pattern"),
     [
-        ({"optimizer": torch.optim.AdamW}, r"no argument 'optimizer'.*rule=lu.rules.AdamW"),
-        ({"rule": torch.optim.AdamW}, r"rule=AdamW is a torch.optim optimizer.*minilayup.rules.AdamW"),
-        ({"rule": torch.optim.SGD(nn.Linear(1, 1).parameters(), 0.1)}, r"rule=SGD is .*minilayup.rules.SGD"),
+        ({"clip": 1.0}, r"no argument 'clip'.*max_grad_norm="),
+        ({"rule": torch.optim.AdamW}, r"rule=AdamW is a torch.optim optimizer.*optimizer="),
+        ({"rule": torch.optim.SGD(nn.Linear(1, 1).parameters(), 0.1)}, r"rule=SGD is .*optimizer="),
         ({"workers": 2}, r"lu.LayUp\(workers=2\)"),
         ({"device": "cuda"}, r"devices="),
         ({"batchsize": 2}, r"argument='batchsize' is not known. Did you mean 'batch_size'"),

@@ -231,7 +231,9 @@ TASK_CASES = [
     case("no parameters", partial(train, make_task(nn.Flatten)), "no trainable parameters"),
     case("all frozen", partial(train, make_task(make_frozen_model)), "no trainable parameters", "requires_grad"),
     case("lazy", partial(train, make_task(lambda: nn.LazyLinear(3))), "lazy modules", "one batch"),
-    case("sparse", partial(train, make_task(Sparse)), "'table'", "sparse gradients", "sparse=False"),
+    case(
+        "sparse", partial(train, make_task(Sparse), lu.SyncSGD(2)), "'table.weight'", "sparse gradients", "sparse=False"
+    ),
     case(
         "weight_norm",
         partial(train, make_task(make_legacy_weight_norm_model)),

@@ -19,6 +19,7 @@ from torch import Tensor
 from ...copying import copy_model
 from ...errors import ArgumentError
 from ...memory import Memory
+from ...methods.base import Method
 from ...plan import Plan
 from ...queues import Barrier, Queue
 from ...replica import Replica
@@ -108,14 +109,19 @@ def check_rule_state(plan: Plan) -> None:
         )
 
 
+def describe_uncounted_threads(method: Method, programs: list[Program]) -> str:
+    """Explain that a method has more threads than the run has allocated counters and trace buffers for."""
+    return (
+        f"{method.name}.programs() returned {len(programs)} programs, but its `threads` is {method.threads}. "
+        "Override that property so that it counts every program, including a server."
+    )
+
+
 def check_process_programs(plan: Plan, programs: list[Program]) -> None:
     """Check that the threads of a user-defined method can be distributed over processes."""
     method = plan.method
     if len(programs) > method.threads:
-        raise ArgumentError(
-            f"{method.name}.programs() returned {len(programs)} programs, but its `threads` is {method.threads}. "
-            "Override that property so that it counts every program, including a server."
-        )
+        raise ArgumentError(describe_uncounted_threads(method, programs))
 
     ranks = [program.worker % method.workers for program in programs]
     channels = [{id(value) for value in walk([p.body]) if isinstance(value, (Queue, Barrier))} for p in programs]

@@ -10,7 +10,7 @@ from functools import partial
 import torch
 
 from ...clocks import RealClock, VirtualClock
-from ...errors import Diverged, SetupError, choose, number
+from ...errors import Diverged, SetupError, choose, number, warn
 from ...plan import Plan
 from ...run import Run
 from ...threads import Program, ProgramError
@@ -21,7 +21,7 @@ from ..results.evaluate import Evaluator
 from ..results.observers import VirtualObserver, make_jitter_rng
 from .assembly import Assembly
 from .costs import count_flops, layer_costs
-from .custom_state import is_builtin
+from .custom_state import describe_uncounted_threads, is_builtin
 from .process_state import get_library_rng_states, set_library_rng_states
 from .progress import progress_bar
 from .segments import Segment
@@ -87,7 +87,7 @@ def run_in_threads(
     _run_programs(plan, assembly, programs, progress, watch, segment)
 
     segment.seconds = clock.ended
-    segment.rng_states = {"process": clock.rng_state, "libraries": get_library_rng_states()}
+    segment.rng_states |= {"process": clock.rng_state}
     return assembly.run, assembly.evaluator
 
 
@@ -115,10 +115,9 @@ def _run_virtual(
     _run_programs(plan, assembly, programs, progress, watch, segment)
 
     segment.seconds = clock.now()
-    segment.rng_states = {
+    segment.rng_states |= {
         "programs": [program.rng_state for program in programs],
         "jitter": [random_state(rng) for rng in jitter_rngs],
-        "libraries": get_library_rng_states(),
     }
     return assembly.run, assembly.evaluator
 
@@ -167,6 +166,8 @@ def _run_programs(
 ) -> None:
     """Run the training threads to completion while the calling thread reports progress and handles Ctrl-C."""
     run = assembly.run
+    if len(programs) > plan.method.threads:
+        warn(describe_uncounted_threads(plan.method, programs))
     bar = progress_bar(run.budget.samples, "samples", plan.method.name, progress)
     handle = Watch(run, assembly.evaluator)
 
@@ -178,6 +179,7 @@ def _run_programs(
             watch(handle)
 
     set_library_rng_states(segment.rng_states.get("libraries"))
+    initial_states = get_library_rng_states()
     try:
         run.clock.run(programs, on_tick)
         synchronize(plan.devices)  # messages still in flight were merged after the threads synchronized
@@ -188,5 +190,7 @@ def _run_programs(
         raise
     finally:
         bar.close()
+    if (states := get_library_rng_states()) != initial_states:  # Most runs use only PyTorch's RNG.
+        segment.rng_states["libraries"] = states
     if segment.until is not None or segment.state is not None:
         assembly.warn_about_replaced_state()

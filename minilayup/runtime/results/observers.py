@@ -57,7 +57,9 @@ class TracedRun(Run):
 
     def record(self, kind: str, start: float) -> None:
         program = self.clock.program
-        self.trace.record((program.worker, program.index, kind, NO_LAYER, program.step, 0, 0, start, self.clock.now()))
+        end = self.clock.now()
+        if program.index < self.plan.method.threads:  # The engine has warned about any further threads.
+            self.trace.record((program.worker, program.index, kind, NO_LAYER, program.step, 0, 0, start, end))
 
     def put(self, worker: int, peer: int, layer: Layer) -> None:
         start = self.clock.now()
@@ -112,13 +114,13 @@ class Recorder(Observer):
         self.trace = trace
         self.slow = slow
         self.check = check
-        self.by_layer = trace.on or len(slow) > 1  # Other threads must halt soon after one has paused the clock.
+        self.by_layer = trace.on
         self.atomic_forward = False
 
     def on_view_created(self, view: View) -> Callable[[int], None] | None:
         view.observer_state = PassState(read=[0] * len(view.layers))
         if not self.by_layer:
-            return None
+            return None if len(self.slow) == 1 else lambda index: self.clock.wait_while_paused()
 
         first = view.layers[0].index
         modules = [module for _, module, _ in trainable(view.module, view.replica.layer_spec)]

@@ -73,7 +73,7 @@ def test_killed_worker_is_blamed_even_if_a_peer_error_arrives_first(tmp_path):
         raise WorkerLost(f"Worker {rank} {reason}")
 
     run = SimpleNamespace(synchronous=True)
-    pool = WorkerPool(run, evaluator=None, folder=tmp_path, patience=60, imports_main=False)
+    pool = WorkerPool(run, folder=tmp_path, patience=60, imports_main=False)
     pool.active = {0, 1}
     pool._mark_lost = mark_lost
     pool._processes = {0: SimpleNamespace(exitcode=0), 1: SimpleNamespace(exitcode=-9)}

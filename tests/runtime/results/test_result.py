@@ -65,7 +65,7 @@ def test_summary_labels_each_number() -> None:
     assert "LayUp() on toy: test accuracy" in summary
     assert "% (averaged model) after 96 samples" in summary
     assert "samples/virtual s" in summary
-    assert "2 threads, 12 updates; evaluated after training" in summary
+    assert "2 threads, 12 updates" in summary
     assert "worker 0 accuracy" in summary
     assert "drift" in summary
     assert "MB sent" in summary

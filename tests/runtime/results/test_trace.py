@@ -47,7 +47,7 @@ def test_events_are_complete_and_in_order(method: lu.Method, engine: str) -> Non
     for kind in ("forward", "backward", "write"):
         assert Counter((event.batch, event.layer) for event in trace.events(kind)) == once_each
         assert len(trace.events(kind)) == 2 * BATCHES
-    assert {event.kind for event in events} <= {"forward", "backward", "write", "put"}
+    assert {event.kind for event in events} <= {"forward", "backward", "write", "put", "all-reduce"}
     assert len(trace.events("put")) == (2 * BATCHES if isinstance(method, lu.LayUp) else 0)
 
     for program in range(method.threads):  # The passes of one thread never overlap.

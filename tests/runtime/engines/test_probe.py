@@ -1,0 +1,93 @@
+"""Models that threads cannot run at the same time are detected, and then train correctly."""
+
+import threading
+import warnings
+from functools import partial
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+import minilayup as lu
+from tests.core.recipes import ENGINES, assert_same, loss, make_task, mlp, train
+
+
+class Checkpointed(nn.Module):
+    def __init__(self, reentrant, p=0.5):
+        super().__init__()
+        self.first = nn.Linear(6, 128)
+        self.middle = nn.Linear(128, 128)
+        self.last = nn.Linear(128, 3)
+        self.reentrant = reentrant
+        self.p = p
+        self.register_buffer("recomputed", torch.zeros(()))
+
+    def forward(self, x):
+        masks = []
+
+        def block(h):
+            h = self.middle(h).relu()
+            masks.append(F.dropout(torch.ones_like(h), self.p, self.training))
+            assert torch.equal(masks[0], masks[-1])
+            self.recomputed.add_(len(masks) - 1)
+            return self.last(h * masks[-1])
+
+        return checkpoint(block, self.first(x), use_reentrant=self.reentrant) if self.training else block(self.first(x))
+
+
+@pytest.mark.filterwarnings("ignore:Activation checkpointing")
+@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize(
+    ("method", "reentrant"), [(lu.LayUp(2), False), (lu.PDASGD(), False), (lu.SyncSGD(2), True)], ids=str
+)
+def test_recomputation_uses_the_dropout_mask_of_its_forward_pass(method, reentrant, engine):
+    result = train(make_task(partial(Checkpointed, reentrant)), method, samples=320, engine=engine)
+    assert result.model.recomputed * method.replicas == 40
+
+
+def test_threads_take_turns_only_for_checkpointing_with_dropout():
+    with pytest.warns(UserWarning, match="Activation checkpointing.*engine='processes'"):
+        train(make_task(Checkpointed(False)), lu.LayUp(2), engine="threads")
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        train(make_task(Checkpointed(False, p=0.0)), lu.LayUp(2), engine="threads")
+        train(make_task(mlp().append(nn.Dropout())), lu.LayUp(2), engine="threads")
+
+
+def make_feature_task(store, load):
+    def make_model():
+        model = mlp()
+        model[0].register_forward_hook(lambda module, inputs, output: store(module, output))
+        return model
+
+    return make_task(make_model, lambda module, batch: loss(module, batch) * load(module).square().mean())
+
+
+@pytest.mark.parametrize("engine", ["virtual", "threads"])
+@pytest.mark.parametrize(
+    ("convert", "read"), [(torch.clone, dict.get), (torch.detach, dict.get), (torch.clone, dict.pop)]
+)
+def test_loss_gets_its_own_features_from_a_shared_dict(convert, read, engine):
+    features = {}
+    shared = make_feature_task(lambda _, output: features.update(x=convert(output)), lambda _: read(features, "x"))
+    with pytest.warns(UserWarning, match="forward hook .* on module '0'"):
+        result = train(shared, lu.SyncSGD(2), engine=engine)
+
+    local = threading.local()
+    private = make_feature_task(lambda _, output: setattr(local, "x", convert(output)), lambda _: local.x)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        assert_same(result.model, train(private, lu.SyncSGD(2)).model)
+
+
+def test_counter_that_a_checkpoint_would_reset_is_named(tmp_path):
+    def annealed(module, batch):
+        module.steps += 1
+        return loss(module, batch) / module.steps
+
+    model = mlp()
+    model.steps = 0
+    with pytest.warns(UserWarning, match="attribute 'steps'"):
+        train(make_task(model, annealed), save=tmp_path / "run.pt", save_every=48)
