@@ -50,12 +50,14 @@ class ADPSGD(Method):
         def worker(i: int) -> None:
             peer = i
 
-            def average_and_update(view: View, layer: Layer, grads: Grads) -> None:
+            def average_and_update(view: View, grads: dict[Layer, Grads]) -> None:
                 if peer != i:
-                    run.put(i, peer, layer)
-                run.write(view, layer, grads)
+                    for layer in grads:
+                        run.put(i, peer, layer)
+                run.step(view, grads)
 
-            view = run.view(replicas[i], average_and_update, update="block")
+            view = run.view(replicas[i], run.write, update="block")
+            view.on_all_layers = average_and_update
             for batch in run.batches(i):
                 if peers[i]:
                     peer = choose_peer(peers[i], run.random(i))

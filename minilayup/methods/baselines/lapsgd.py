@@ -9,11 +9,9 @@ from typing import Any
 import torch
 
 from ...errors import positive_int
-from ...hooks import Grads
-from ...replica import Layer, Replica
+from ...replica import Replica
 from ...run import Run
 from ...threads import Program
-from ...view import View
 from ..base import Method
 
 
@@ -76,11 +74,8 @@ class LAPSGD(Method):
             momentum: This trainer's optimizer state, one entry per layer.
             p: Index of the trainer on its device.
         """
-
-        def write(view: View, layer: Layer, grads: Grads) -> None:
-            run.write(view, layer, grads, state=momentum[layer.index])
-
-        view = run.view(x, write, update="block")
+        view = run.view(x, run.write, update="block")
+        view.on_all_layers = partial(run.step, states=momentum)
         for batch in run.batches(x.worker):
             loss = view.forward(batch)
             view.backward(loss)

@@ -8,11 +8,9 @@ from itertools import pairwise
 from typing import Any
 
 from ...errors import positive_int
-from ...hooks import Grads
-from ...replica import Layer, Replica
+from ...replica import Replica
 from ...run import Run
 from ...threads import Program
-from ...view import View
 from .lapsgd import LAPSGD
 
 
@@ -50,11 +48,8 @@ class LPPSGD(LAPSGD):
 
     def train(self, run: Run, x: Replica, momentum: list[Any], p: int, is_partial: list[int] | None = None) -> None:
         """Run one trainer thread. ``is_partial`` holds a checkpointed flag for whether its next pass is partial."""
-
-        def write(view: View, layer: Layer, grads: Grads) -> None:
-            run.write(view, layer, grads, state=momentum[layer.index])
-
-        view = run.view(x, write, update="block")
+        view = run.view(x, run.write, update="block")
+        view.on_all_layers = partial(run.step, states=momentum)
         block = partition_layers(x, self.trainers)[p]
         is_partial = is_partial or [0]
         for batch in run.batches(x.worker):

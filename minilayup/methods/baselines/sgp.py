@@ -53,15 +53,17 @@ class SGP(Method):
         if self.late:
             run.budget.pause_every = n * self.late  # A checkpoint between two sends would merge a message early.
 
-        def write(view: View, layer: Layer, grads: Grads) -> None:
-            run.write(view, layer, grads, scale=1 / run.mass(view.replica.worker, layer))
+        def step(view: View, grads: dict[Layer, Grads]) -> None:
+            mass = run.mass(view.replica.worker, view.layers[0])  # The same for all layers, which are sent together.
+            run.step(view, grads, scale=1 / mass)
 
         def push(i: int, push_index: int) -> Push:
             hop = hops[push_index % len(hops)]
             return run.push(i, to=(i + hop) % n, source=(i - hop) % n)
 
         def worker(i: int) -> None:
-            view = run.view(replicas[i], write, update="block")
+            view = run.view(replicas[i], run.write, update="block")
+            view.on_all_layers = step
             for batch in run.rounds(i):
                 loss = view.forward(batch)
                 view.backward(loss)
@@ -69,7 +71,8 @@ class SGP(Method):
                     push(i, push_index=batch.index // n).merge()
 
         def overlapping_worker(i: int) -> None:
-            view = run.view(replicas[i], write, update="block")
+            view = run.view(replicas[i], run.write, update="block")
+            view.on_all_layers = step
             pending: Push | None = None
             for batch in run.rounds(i):
                 push_index, steps_since_push = divmod(batch.index // n, self.late)

@@ -165,14 +165,15 @@ def test_lapsgd_matches_reference(trainers, steps):
 
 def test_lapsgd_keeps_updates_made_during_all_reduce(monkeypatch):
     steps = torch.zeros(7, dtype=torch.float64)
-    write = lu.Run.write
+    step = lu.Run.step
 
-    def recording_write(run, view, layer, grads, *options):
-        before = torch.cat([t.clone() for t in layer.tensors])
-        write(run, view, layer, grads, *options)
-        steps[LAYERS[layer.index]] += torch.cat(layer.tensors) - before
+    def recording_step(run, view, grads, *options):
+        before = {layer: torch.cat(layer.tensors) for layer in grads}
+        step(run, view, grads, *options)
+        for layer in grads:
+            steps[LAYERS[layer.index]] += torch.cat(layer.tensors) - before[layer]
 
-    monkeypatch.setattr(lu.Run, "write", recording_write)
+    monkeypatch.setattr(lu.Run, "step", recording_step)
     weights, run = train(lu.LAPSGD(3, trainers=2, steps=2), link=lu.Link(latency=1.7))
     assert sum(run.collectives.bytes) > 0
     assert_exact(weights.sum(0), 3 * initial_weights() + steps)

@@ -10,3 +10,4 @@ def test_ddp_matches_sync_sgd():
     actual = lu.train(make_task(), lu.DDP(2), engine="processes", **options)
     expected = lu.train(make_task(), lu.SyncSGD(2), engine="virtual", **options)
     assert_exact(actual.model.state_dict(), expected.model.state_dict())
+    assert len(actual.trace.events("all-reduce")) == 8
