@@ -56,7 +56,7 @@ def warn(message: str, category: type[Warning] = UserWarning) -> None:
     """Issue a warning that points to the user's call rather than to a line of minilayup."""
     frame = inspect.currentframe()
     level = 1
-    while frame is not None and frame.f_globals.get("__name__", "").startswith("minilayup."):
+    while frame is not None and frame.f_globals.get("__name__", "").startswith(("minilayup.", "contextlib")):
         frame = frame.f_back
         level += 1
     warnings.warn(message, category, stacklevel=level)

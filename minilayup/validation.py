@@ -222,7 +222,7 @@ def _check_master_weights(model: nn.Module) -> None:
 
 def check_resumable(plan: Plan) -> None:
     """Check that a run has no state that continuing from a checkpoint would reset."""
-    if not is_builtin(plan.rule):
+    if not is_builtin(plan.rule.at(0)):
         check_rule_state(plan)
     if plan.traits.counters:
         warn(

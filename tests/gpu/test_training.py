@@ -185,7 +185,7 @@ def test_peak_memory_and_mfu_are_plausible(device, note):
     options = {"samples": 40 * 64, "batch_size": 64, "evaluate_every": 10**6}
     peak_bytes = allocated(task, lu.SGD(), [device], **options)[device]
     weights = sum(p.nbytes for p in task.model().parameters())
-    assert peak_bytes > 3 * weights  # the weights, the copy that is evaluated, and the gradients
+    assert 2 * weights < peak_bytes < 3 * weights  # the weights, and either the gradients or the evaluated copy
 
     result = train(task, lu.SGD(), devices=[device], **options)
     usage = utilisation(result, task, Peak(1e15, "more than any GPU here"))

@@ -128,11 +128,11 @@ class Assembly:
         plan = self._plan
         run = self.run
         exchange = run.transport.exchange
-        if all(map(is_builtin, (plan.method, plan.rule, exchange))):
+        if all(map(is_builtin, (plan.method, plan.rule.at(0), exchange))):
             return plan.method.programs(run)
 
         data = [samples.source for samples in (plan.task.train, plan.task.test) if not samples.is_dataset]
-        existing = find_storages([plan.method.programs, plan.rule, list(plan.model.state_dict().values()), data])
+        existing = find_storages([plan.method.programs, plan.rule.at(0), list(plan.model.state_dict().values()), data])
         programs = plan.method.programs(run)
         states = [layer.state for replica in run.replicas for layer in replica.layers]
         self._custom_roots = [states, exchange, [program.body for program in programs]]

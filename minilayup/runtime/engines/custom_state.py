@@ -88,9 +88,10 @@ def adopt_tensors(roots: Iterable[Any], existing: Storages, memory: Memory) -> S
 
 def check_rule_state(plan: Plan) -> None:
     """Check that a step of a user-defined optimizer changes its state only in place, where a checkpoint can see it."""
+    rule = plan.rule.at(0)
     memory = Memory()
     layer = Replica(copy_model(plan.model, Tensor.detach), layers=plan.layers, device=plan.devices[0]).layers[-1]
-    layer.state = plan.rule.begin(layer, memory)
+    layer.state = rule.begin(layer, memory)
 
     def list_state() -> list[Any]:
         scalars = [buffer for buffer in memory.buffers if isinstance(buffer, list)]
@@ -99,12 +100,10 @@ def check_rule_state(plan: Plan) -> None:
     before = list_state()
     grads = [torch.ones_like(tensor) for tensor in layer.tensors]
     sparse = plan.traits.sparse
-    plan.rule.step(
-        layer, [g.to_sparse(1) if name in sparse else g for name, g in zip(layer.names, grads)], plan.rule.lr
-    )
+    rule.step(layer, [g.to_sparse(1) if name in sparse else g for name, g in zip(layer.names, grads)], rule.lr)
     if list(map(id, before)) != list(map(id, list_state())):
         raise ArgumentError(
-            f"{type(plan.rule).__name__}.apply() assigns new objects to its state, which a checkpoint would lose. "
+            f"{type(rule).__name__}.apply() assigns new objects to its state, which a checkpoint would lose. "
             "Create all state in begin(), with tensors or memory.integers() for counters, and update it in place."
         )
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -40,7 +41,7 @@ def probe_model(plan: Plan) -> Traits:
         nonlocal is_random
         before = _get_rng_state(device)
         loss = loss_function(module, data)
-        is_random = not torch.equal(before, _get_rng_state(device))
+        is_random = not all(map(np.array_equal, before, _get_rng_state(device)))
         return loss
 
     with preserve_global_state([device]):
@@ -84,11 +85,11 @@ def _find_changed_numbers(before: nn.Module, after: nn.Module) -> list[str]:
     ]
 
 
-def _get_rng_state(device: torch.device) -> Tensor:
+def _get_rng_state(device: torch.device) -> list[Tensor]:
     states = [torch.get_rng_state()]
     if is_gpu(device):
         states.append(get_device_module(device).get_rng_state(device))
-    return torch.cat(states)
+    return states
 
 
 def _is_checkpointed(node: Any) -> bool:
