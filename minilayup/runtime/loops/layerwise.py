@@ -354,7 +354,7 @@ class layerwise:
         indices = sorted(grads)  # In this order, the global norm rounds as in clip_grad_norm_.
         values = [grads[index] for index in indices]
         # Autocast is still enabled if backward() is called inside it, and would change an optimizer's matmuls.
-        with torch.no_grad(), torch._C._DisableAutocast():  # type: ignore[attr-defined]
+        with torch.no_grad(), torch._C._DisableAutocast():
             self._transform(values)
             rule.step_all([self._replica.layers[index] for index in indices], values, self._lr)
 
