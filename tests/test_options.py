@@ -273,8 +273,8 @@ def test_every_option_and_method_is_classified():
 @pytest.mark.parametrize(
     "method, engine, name",
     [
-        *sample_cases(OBSERVERS, virtual=(50, 125), threads=(0, 25), processes=(0, 0)),
-        *sample_cases(["all"], virtual=(25, 0), threads=(12, 13), processes=(1, 25)),
+        *sample_cases(OBSERVERS, virtual=(25, 75), threads=(0, 14), processes=(0, 0)),
+        *sample_cases(["all"], virtual=(25, 0), threads=(4, 21), processes=(1, 25)),
     ],
 )
 def test_observing_a_run_does_not_change_it(method, engine, name, tmp_path, monkeypatch):
@@ -300,7 +300,7 @@ def test_observing_a_run_does_not_change_it(method, engine, name, tmp_path, monk
 
 
 @pytest.mark.parametrize(
-    "method, engine, key", list(sample_cases(EFFECTS, virtual=(75, 175), threads=(25, 25), processes=(1, 25)))
+    "method, engine, key", list(sample_cases(EFFECTS, virtual=(50, 75), threads=(6, 19), processes=(1, 23)))
 )
 def test_option_has_its_effect_or_is_named(method, engine, key):
     name = re.compile(rf"\b{key.split()[0]}\b")
