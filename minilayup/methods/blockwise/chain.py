@@ -13,7 +13,7 @@ from torch import Tensor
 
 from ...budget import Batch
 from ...data.batches import split
-from ...errors import ArgumentError
+from ...errors import ArgumentError, warn
 from ...run import Run
 from ...threads import Program
 from .channel import Channel
@@ -52,6 +52,8 @@ class Chain:
                 f"{run.plan.method} runs only on the CPU, with one core per block, not on {run.device(0)}. "
                 "Omit the devices argument."
             )
+        if run.link is not None and run.link.loss:
+            warn(f"Link(loss={run.link.loss}) has no effect on {run.plan.method}. Only gossip messages can be lost.")
 
         self.replica = run.replica()
         self.outputs = probe_blocks(run, self.blocks)

@@ -71,3 +71,8 @@ def test_global_clipping_adds_an_all_reduce_of_the_norm():
     plain, clipped = (train(lu.SyncPipeline(BLOCKS), link=LINK, max_grad_norm=norm) for norm in (None, 1.0))
     assert clipped.seconds - plain.seconds == pytest.approx(BATCHES * LINK.all_reduce_time(4, BLOCKS))
     assert clipped.bytes_put - plain.bytes_put == BATCHES * 2 * HOPS * 4
+
+
+def test_message_loss_warns():
+    with pytest.warns(UserWarning, match="no effect"):
+        train(lu.Greedy(2), link=lu.Link(loss=0.5))
