@@ -6,6 +6,7 @@ from collections import Counter
 from dataclasses import asdict, fields
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from ...copying import copy_model, has_same_values
@@ -46,7 +47,8 @@ class DistributedEvaluator(RankEvaluator):
         """Add the output of another rank's `make_report` to the leader rank's run, including that rank's replica."""
         run = self.run
         if not run.identical:
-            module = copy_model(run.model, Tensor.detach)
+            # The received layers stay on the CPU, and frozen weights are shared with the initial model.
+            module = copy_model(run.model, lambda parameter: torch.empty(0, dtype=parameter.dtype, device="cpu"))
             materialize_replica(run.replicas[rank], module, report["layers"], report["buffers"])
         run.transport.exchange.ledger.set_row(rank, report["masses"])
 
@@ -127,7 +129,7 @@ def materialize_replica(replica: Replica, module: nn.Module, flats: list[Tensor]
 
     Args:
         replica: The placeholder on the meta device, which is modified in place.
-        module: A fresh copy of the model, which becomes the replica's module.
+        module: A fresh copy of the model with its trainable parameters on the CPU, which becomes the replica's module.
         flats: The flat weights of each layer.
         buffers: The buffers and frozen parameters, with None for each that still has its initial value.
     """
@@ -142,4 +144,4 @@ def materialize_replica(replica: Replica, module: nn.Module, flats: list[Tensor]
 
     for buffer, received in zip(replica.buffers(), buffers, strict=True):
         if received is not None:
-            buffer.data = received
+            buffer.data = received.to(buffer.device)
