@@ -89,6 +89,14 @@ def copy_model(
     return result
 
 
+def alias_on(device: torch.device) -> Callable[[Tensor], Tensor]:
+    """Return a ``weights`` function for `copy_model` that copies values only to move them to ``device``.
+
+    `nn.Module.to` is no substitute, because between some device types it replaces parameters and loses their hooks.
+    """
+    return lambda parameter: parameter.detach().to(device)
+
+
 def _rebind(value: Any, memo: dict[int, Any]) -> Any:
     """Return a hook that refers to the copied parameters and modules, as in ``lambda grad, p=p: grad + 0.01 * p``."""
 

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from .budget import Batch, Budget
-from .copying import copy_model, lazy_clone
+from .copying import alias_on, copy_model, lazy_clone
 from .errors import ArgumentError, SetupError, warn
 from .errors import Diverged as Diverged
 from .gossip import make_worker_rng
@@ -195,7 +195,7 @@ class Run:
 
         device = self.device(worker)
         replica = Replica(
-            copy_model(self.model, Tensor.detach, self._share_constants(device)),  # Replica copies the weights.
+            copy_model(self.model, alias_on(device), self._share_constants(device)),  # Replica copies the weights.
             worker,
             writers=self.writers,
             layers=self.layers,

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from . import validation
-from .copying import copy_model
+from .copying import alias_on, copy_model
 from .errors import answering, choose, positive_int, warn
 from .methods.base import Method
 from .plan import Plan
@@ -214,7 +214,7 @@ def initialize_model(task: Task, seed: int, devices: list[torch.device]) -> nn.M
         model = task.model()
     check_model(model)
     # The run replaces this model's storage, and the factory may have returned modules that the caller still uses.
-    return copy_model(model, torch.Tensor.detach).to(devices[0])
+    return copy_model(model, alias_on(devices[0])).to(devices[0])
 
 
 def run_plan(

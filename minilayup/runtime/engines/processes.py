@@ -16,7 +16,7 @@ from pathlib import Path
 import torch
 
 from ...clocks import RealClock
-from ...copying import copy_model
+from ...copying import alias_on, copy_model
 from ...errors import ArgumentError, WorkerLost, choose, number
 from ...memory import SharedMemory
 from ...methods.base import Method
@@ -137,7 +137,7 @@ def _check_gpu_merge_order(method: Method) -> None:
 def _make_worker_plan(plan: Plan, on_gpu: bool) -> Plan:
     """Return the `Plan` to send to worker processes, without the model factory and what only evaluation needs."""
     # A CPU copy is enough, because workers find the weights in shared memory.
-    model = copy_model(plan.model, lambda weight: weight.detach().cpu()).cpu() if on_gpu else plan.model
+    model = copy_model(plan.model, alias_on(torch.device("cpu"))).cpu() if on_gpu else plan.model
     task = replace(plan.task, model=model, accuracy=None, test=plan.task.train)
     return replace(plan, model=model, task=task, on_evaluation=None)
 

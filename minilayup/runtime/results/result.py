@@ -63,7 +63,7 @@ class Result:
         seconds: Training time, without setup, evaluation and checkpoints.
         points: Evaluation history, one `Point` per evaluation.
         metric: Meaning of the scores: "accuracy" or "loss".
-        bytes_put: Bytes sent between replicas, including replies and all-reduces.
+        bytes_put: Bytes sent between replicas or blocks, including replies and all-reduces.
         merges: Number of messages merged into a replica.
         skipped: Number of sends that were skipped.
         lost: Number of messages that were lost.
