@@ -1,4 +1,4 @@
-"""Constructors and members of release 9e1a84e that a rename cannot provide, implemented on the current classes."""
+"""Constructors and members of earlier releases that a rename cannot provide, implemented on the current classes."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ import torch
 from torch import Tensor, nn
 
 from ..budget import Batch, Budget
+from ..copying import copy_model
+from ..errors import ArgumentError, check_type
 from ..gossip import Exchange, Ledger
 from ..memory import Memory
 from ..methods.base import Method
@@ -22,12 +24,13 @@ from ..replica import Replica
 from ..rules import Rule, Schedule
 from ..run import Run
 from ..runtime.comm.collectives import Collectives
+from ..runtime.engines.preflight import find_unused, try_loss
 from ..runtime.gpu.formats import Loss, apply_formats, backward_weights
 from ..runtime.gpu.streams import SideStreams, wait_for
 from ..runtime.results.evaluate import Evaluator
 from ..runtime.results.observers import RealObserver, TracedRun, VirtualObserver
 from ..runtime.results.result import Point, Result
-from ..runtime.results.score import score
+from ..runtime.results.score import device_of, score
 from ..runtime.results.trace import Trace
 from ..task import Task
 from ..threads import Clock
@@ -73,6 +76,35 @@ def fill_missing_losses(points: list[Point]) -> None:
             points[index] = replace(points[index], loss=points[index - 1].loss)
 
 
+def check_rule(rule: Any) -> None:
+    """Check that an optimizer is a `Rule`."""
+    cls = rule if isinstance(rule, type) else type(rule)
+    if issubclass(cls, torch.optim.Optimizer):
+        raise ArgumentError(f"rule={cls.__name__} is a torch.optim optimizer. Pass it as optimizer= instead.")
+    check_type("rule", rule, Rule, "an optimizer, such as minilayup.rules.SGD(lr=0.05)")
+
+
+def check_loss(
+    task: Task, model: nn.Module, data: Any, autocast: str | None = None, stashed: bool = False
+) -> list[str]:
+    """Run `try_loss` on a task's loss, and return the names of the trainable parameters that it does not use."""
+    loss_function = apply_formats(task.loss, device_of(model), autocast, channels_last=False)
+    return find_unused(*try_loss(loss_function, model, data, stashed))
+
+
+def load(replica: Replica, layers: list[Tensor], buffers: list[Tensor]) -> None:
+    """Copy flattened layers and buffers (including frozen parameters) into a replica."""
+    for layer, flat in zip(replica.layers, layers, strict=True):
+        layer.flat.copy_(flat)
+    for target, buffer in zip(replica.buffers(), buffers, strict=True):
+        target.data.copy_(buffer)
+
+
+def model_here(self: Evaluator) -> Replica:
+    """Return a new local replica, into which a snapshot can be loaded."""
+    return Replica(copy_model(self.run.model), layers=self.run.layers, device=device_of(self.run.model))
+
+
 def write_off(ledger: Ledger, lost: int, living: list[int]) -> float:
     """Rescale the push-sum weights after a worker failure. Release ce1e980 had `Ledger.write_off` as a function."""
     return ledger.write_off(lost, living)
@@ -92,6 +124,7 @@ def install() -> None:
         (View, "value"): ComputedAttribute(get_loss),
         (View, "place"): ComputedAttribute(get_place),
         (View, "weights"): ComputedAttribute(get_weights),
+        (Evaluator, "model_here"): model_here,
         (Evaluator, "note"): note,
         (Evaluator, "settle"): lambda self: None,  # No evaluation is ever pending.
         (Replica, "bring"): bring,

@@ -329,7 +329,9 @@ MOVED_NAMES = {
     "runtime.engines.in_process": {"run_here": "run_in_threads"},
     "runtime.engines.preflight": {
         "check_devices": "runtime.engines.devices:check_devices",
+        "check_loss": "_compat.adapters:check_loss",
         "check_rows": "check_data",
+        "check_rule": "_compat.adapters:check_rule",
         "has_bad_values": "has_nonfinite_values",
         "in_words": "data.batches:describe_batch",
     },
@@ -403,7 +405,7 @@ MOVED_NAMES = {
     "runtime.results.auxiliary_cost": {"Beside": "AuxiliaryCostMeter", "Operations": "ThreadFlopCounter"},
     "runtime.results.evaluate": {
         "KEEP_AT_MOST": "_compat.adapters:KEEP_AT_MOST",
-        "load": "runtime.results.snapshot:load",
+        "load": "_compat.adapters:load",
         "mean_layers": "runtime.results.snapshot:mean_layers",
         "in_shares": "normalize_weights",
         "not_finite": "find_non_finite_layers",
@@ -437,7 +439,7 @@ MOVED_NAMES = {
         "rated": "score_batch",
         "rows_at_once": "eval_batch_size",
     },
-    "runtime.results.snapshot": {"in_shares": "normalize_weights"},
+    "runtime.results.snapshot": {"in_shares": "normalize_weights", "load": "_compat.adapters:load"},
     "runtime.results.table": {"aligned": "align_columns"},
     "threads": {"STREAMS": "RNG_LOCK", "as_before": "preserve_torch_state"},
     "topology": {"source": "gossip:make_worker_rng"},
@@ -505,7 +507,6 @@ RENAMED_MEMBERS = {
         "Evaluator": {
             "changed": "copy_changed_buffers",
             "crossed": "snapshot_if_due",
-            "model_here": "create_scratch_replica",
             "note": "record_loss",
             "take": "take_snapshot",
             "trained": "loss_totals",

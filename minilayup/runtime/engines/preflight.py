@@ -18,19 +18,10 @@ from torch.nn.parameter import is_lazy
 from ...copying import copy_model, is_compiled, lazy_clone
 from ...data.batches import describe_batch, tensors, to_device
 from ...errors import ArgumentError, check_type, choose, number, positive_int, warn
-from ...rules import Rule
 from ...task import Task
-from ..gpu.formats import AUTOCAST_DTYPES, Loss, apply_formats
+from ..gpu.formats import AUTOCAST_DTYPES, Loss
 from ..results.score import call_metric, device_of, eval_mode, score_batch, split_indices
 from .process_state import preserve_global_state
-
-
-def check_rule(rule: Any) -> None:
-    """Check that an optimizer is a `Rule`."""
-    cls = rule if isinstance(rule, type) else type(rule)
-    if issubclass(cls, torch.optim.Optimizer):
-        raise ArgumentError(f"rule={cls.__name__} is a torch.optim optimizer. Pass it as optimizer= instead.")
-    check_type("rule", rule, Rule, "an optimizer, such as minilayup.rules.SGD(lr=0.05)")
 
 
 def check_schedule(schedule: Any) -> None:
@@ -195,14 +186,6 @@ def find_unused(model: nn.Module, loss: Tensor) -> list[str]:
     """Return the names of the trainable parameters that a loss does not depend on."""
     used = set(leaves(loss))
     return [name for name, parameter in model.named_parameters() if parameter.requires_grad and parameter not in used]
-
-
-def check_loss(
-    task: Task, model: nn.Module, data: Any, autocast: str | None = None, stashed: bool = False
-) -> list[str]:
-    """Run `try_loss` on a task's loss, and return the names of the trainable parameters that it does not use."""
-    loss_function = apply_formats(task.loss, device_of(model), autocast, channels_last=False)
-    return find_unused(*try_loss(loss_function, model, data, stashed))
 
 
 def check_score(task: Task, model: nn.Module, batch_size: int) -> None:

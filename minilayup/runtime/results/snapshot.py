@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...replica import Replica, non_trainable_tensors
+from ...replica import non_trainable_tensors
 
 # Elements per step of an average. Chunks bound the temporary memory, and on the CPU they stay in the cache.
 CPU_CHUNK = 2**17
@@ -116,11 +116,3 @@ def mean_buffers(snapshot: Snapshot) -> list[Tensor]:
         else:
             means.append(torch.stack(copies).mean(0))
     return means
-
-
-def load(replica: Replica, layers: list[Tensor], buffers: list[Tensor]) -> None:
-    """Copy flattened layers and buffers (including frozen parameters) into a replica."""
-    for layer, flat in zip(replica.layers, layers, strict=True):
-        layer.flat.copy_(flat)
-    for target, buffer in zip(replica.buffers(), buffers, strict=True):
-        target.data.copy_(buffer)
