@@ -11,7 +11,7 @@ import inspect
 import threading
 from collections.abc import Callable
 from functools import partial
-from types import CellType, FunctionType, MethodType
+from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import torch
@@ -83,6 +83,10 @@ def copy_model(
             for hook in (parameter._post_accumulate_grad_hooks or {}).values():
                 copied.register_post_accumulate_grad_hook(_rebind(hook, memo))
     for module in model.modules():
+        if id(module) in memo:
+            for hooks in (memo[id(module)]._forward_pre_hooks, memo[id(module)]._forward_hooks):
+                # Only direct references: an object that collects features must stay the one that the loss reads.
+                hooks.update({key: _rebind(hook, memo, depth=1) for key, hook in hooks.items()})
         if module._compiled_call_impl is not None:
             compiler = inspect.getclosurevars(module._compiled_call_impl).nonlocals.get("self", torch.compile)
             memo[id(module)].forward = CompiledForward(memo[id(module)], compiler)
@@ -97,31 +101,57 @@ def alias_on(device: torch.device) -> Callable[[Tensor], Tensor]:
     return lambda parameter: parameter.detach().to(device)
 
 
-def _rebind(value: Any, memo: dict[int, Any]) -> Any:
-    """Return a hook that refers to the copied parameters and modules, as in ``lambda grad, p=p: grad + 0.01 * p``."""
+def _rebind(value: Any, memo: dict[int, Any], depth: int = 4) -> Any:
+    """Return a hook that refers to the copied parameters and modules, as in ``lambda grad, p=p: grad + 0.01 * p``.
 
-    def find_copy(item: Any) -> Any:
-        return memo.get(id(item), item) if isinstance(item, (Tensor, nn.Module)) else item
+    References are followed for ``depth`` steps. Objects that do not lead to the model, such as a log, stay shared.
+    """
+    if isinstance(value, (Tensor, nn.Module)):
+        return memo.get(id(value), value)
+    if depth == 0 or isinstance(value, (type, ModuleType)):
+        return value
+    has_changed = False
+
+    def rebind(item: Any) -> Any:
+        nonlocal has_changed
+        rebound = _rebind(item, memo, depth - 1)
+        has_changed |= rebound is not item
+        return rebound
+
+    def rebind_dict(items: dict[Any, Any]) -> dict[Any, Any]:
+        return {rebind(key): rebind(item) for key, item in list(items.items())}
 
     def rebind_cell(cell: CellType) -> CellType:
         try:
-            copied = find_copy(cell.cell_contents)
+            contents = cell.cell_contents
         except ValueError:  # The variable has no value yet.
             return cell
-        return cell if copied is cell.cell_contents else CellType(copied)
+        return cell if (rebound := rebind(contents)) is contents else CellType(rebound)
 
+    result = value
     if isinstance(value, MethodType):
-        return MethodType(value.__func__, find_copy(value.__self__))
-    if isinstance(value, partial):
-        keywords = {name: find_copy(item) for name, item in value.keywords.items()}
-        return partial(_rebind(value.func, memo), *map(find_copy, value.args), **keywords)
-    if isinstance(value, FunctionType) and (value.__closure__ or value.__defaults__):
-        defaults = tuple(map(find_copy, value.__defaults__ or ()))
+        result = MethodType(value.__func__, rebind(value.__self__))
+    elif isinstance(value, partial):
+        result = partial(rebind(value.func), *map(rebind, value.args), **rebind_dict(value.keywords))
+    elif isinstance(value, FunctionType):
+        defaults = tuple(map(rebind, value.__defaults__ or ()))
         closure = tuple(map(rebind_cell, value.__closure__ or ()))
-        function = FunctionType(value.__code__, value.__globals__, value.__name__, defaults, closure)
-        function.__kwdefaults__ = value.__kwdefaults__
-        return function
-    return find_copy(value)
+        result = FunctionType(value.__code__, value.__globals__, value.__name__, defaults, closure)
+        result.__kwdefaults__ = rebind_dict(value.__kwdefaults__ or {})
+    elif type(value) in (list, tuple):
+        result = type(value)(map(rebind, value))
+    elif isinstance(value, dict):
+        items = rebind_dict(value)
+        if has_changed:
+            result = copy.copy(value)
+            result.clear()
+            result.update(items)
+    else:
+        attributes = rebind_dict(getattr(value, "__dict__", {}))
+        if has_changed:
+            result = copy.copy(value)
+            vars(result).update(attributes)
+    return result if has_changed else value
 
 
 class CompiledForward:

@@ -148,7 +148,7 @@ def positive_int(what: str, given: object, at_least: int = 1) -> int:
         ArgumentError: If the value is not an integer or is too small.
     """
     try:
-        value = None if _is_bool(given) else given.__index__()  # type: ignore[attr-defined]
+        value = None if is_bool(given) else given.__index__()  # type: ignore[attr-defined]
     except (AttributeError, TypeError, ValueError):
         value = None
 
@@ -181,7 +181,7 @@ def number(
             do not count as numbers.
     """
     try:
-        value = math.nan if _is_bool(given) or isinstance(given, (str, bytes)) else float(given)  # type: ignore[arg-type]
+        value = math.nan if is_bool(given) or isinstance(given, (str, bytes)) else float(given)  # type: ignore[arg-type]
     except (TypeError, ValueError, OverflowError, RuntimeError):
         value = math.nan
 
@@ -211,7 +211,7 @@ def _suggest(value: object, names: list[str]) -> str:
     return f"Did you mean {by_lowercase[matches[0]]!r}? " if matches else ""
 
 
-def _is_bool(value: object) -> bool:
+def is_bool(value: object) -> bool:
     """Return whether a value is a Python, NumPy or PyTorch boolean.
 
     Booleans convert to numbers, but ``workers=True`` is a mistake rather than a request for one worker.

@@ -355,6 +355,8 @@ class Run:
             state: The layer's entry from `own_state`. Defaults to the shared optimizer state.
         """
         assert view.batch is not None
+        if view.update == "manual" and view.transform.is_active:
+            raise SetupError("With update='manual', run.write() would skip clipping and unscaling. Call run.step().")
         self.rule.at(view.batch.samples).step(layer, grads, self.lr(view.batch) * scale, state)
         layer.writes[view.program.index] += 1
 

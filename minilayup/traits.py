@@ -15,8 +15,9 @@ class Traits:
         constant: Names of the frozen parameters that the batch did not write to. Replicas share these.
         rewinds_rng: Whether the backward pass draws random numbers, as activation checkpointing does with dropout. It
             rewinds the global RNG for that, so no other thread may draw in the meantime.
-        shared_hooks: Descriptions of the forward hooks, if they pass values to the loss through an object that all
-            copies of the model share. Forward passes must not overlap then.
+        shared_hooks: Descriptions of the forward hooks or variables that pass values to the loss through an object
+            that all copies of the model share. Forward passes must not overlap then.
+        collects_features: Whether values from a test batch stay in such an object until the next call of the loss.
         counters: Names of the plain numeric attributes that the forward pass changes. Checkpoints do not store them.
     """
 
@@ -25,6 +26,7 @@ class Traits:
     constant: frozenset[str] = frozenset()
     rewinds_rng: bool = False
     shared_hooks: tuple[str, ...] = ()
+    collects_features: bool = False
     counters: tuple[str, ...] = ()
 
     @property

@@ -198,7 +198,8 @@ def dry_run(plan: Plan) -> Plan:
 
     check_data(plan.task, plan.model, plan.batch_size)
     traits = probe_model(plan)
-    check_score(plan.task, plan.model, eval_batch_size(plan.task, plan.batch_size // plan.micro_batches))
+    if not traits.collects_features:  # Otherwise the probe has checked the score, and left no features behind.
+        check_score(plan.task, plan.model, eval_batch_size(plan.task, plan.batch_size // plan.micro_batches))
 
     if traits.sparse and isinstance(method, SyncSGD):
         raise ArgumentError(
@@ -235,9 +236,9 @@ def warn_about_serial_passes(plan: Plan, *, is_virtual: bool) -> None:
     """Explain why the threads of one process will take turns, if the model needs that."""
     if plan.traits.shared_hooks:
         warn(
-            f"A forward hook ({', '.join(plan.traits.shared_hooks[:3])}) passes values to the loss through an object "
-            "that all workers share, so their passes run one at a time. To overlap them, store the values on the "
-            "hook's module argument, or use engine='processes'."
+            f"Values reach the loss through an object that all workers share ({', '.join(plan.traits.shared_hooks[:3])}"
+            "), so their passes run one at a time. To overlap them, store the values on a module of the model, or use "
+            "engine='processes'."
         )
     elif plan.traits.rewinds_rng and not is_virtual and plan.devices[0].type == "cpu":
         warn(

@@ -1,7 +1,9 @@
 """Copies of a model keep its hooks and compiled blocks, and share frozen weights until something writes to them."""
 
+import threading
 import warnings
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -26,6 +28,8 @@ def hooked():
     model[0].bias.register_hook(lambda grad, p=model[0].bias: add_decay(p, grad))
     model[2].weight.register_hook(partial(add_decay, model[2].weight))
     model[2].bias.register_hook(lambda grad: add_decay(model[2].bias, grad))
+    helper = SimpleNamespace(parameters=dict(model.named_parameters()))
+    model[4].bias.register_hook(lambda grad, *, helper=helper: add_decay(helper.parameters["4.bias"], grad))
     model[4].weight.register_post_accumulate_grad_hook(halve_gradient)
     return model
 
@@ -57,6 +61,18 @@ def test_replicas_and_evaluations_share_frozen_weights(engine, tmp_path):
     assert addresses == {address(model[2].weight)}
     result.model[2].weight.zero_()  # As merging an adapter would.
     assert model[2].weight.all()
+
+
+def test_replica_of_several_threads_is_not_copy_on_write():
+    is_lazy = set()
+
+    def record(module, batch):
+        if threading.current_thread() is not threading.main_thread():
+            is_lazy.update(map(torch._C._is_cow_tensor, module.parameters()))
+        return loss(module, batch)
+
+    train(make_task(frozen_middle, record), lu.Hogwild(2))
+    assert is_lazy == {False}  # Concurrent first writes would abort the interpreter.
 
 
 def test_late_write_to_a_frozen_weight_stays_in_its_replica():

@@ -28,14 +28,14 @@ methods = pytest.mark.parametrize("method", METHODS, ids=str)
 @placements
 @methods
 def test_method_matches_the_cpu_bit_for_bit(monkeypatch, method, devices):
-    """A simulated GPU computes synchronously, so it can result on the deterministic virtual clock."""
+    """A simulated GPU computes synchronously, so it can run on the deterministic virtual clock."""
 
     def allow_virtual_clock(names, virtual, *args, **kwargs):
         return check_devices(names, False, *args, **kwargs)
 
     monkeypatch.setattr(train_module, "check_devices", allow_virtual_clock)
     task = small_task()
-    options = {**OPTIONS, "engine": "virtual", "rule": lu.rules.SGD(0.05, momentum=0.9)}
+    options = {**OPTIONS, "engine": "virtual", "rule": lu.rules.SGD(0.05, momentum=0.9, fused=False)}
     on_gpu = lu.train(task, method, devices=limit_devices(method, devices), **options)
     on_cpu = lu.train(task, method, devices=["cpu"], **options)
 

@@ -27,7 +27,7 @@ from ..gpu.view import GPUState, GPUView
 from ..results.evaluate import Evaluator
 from ..results.observers import RealObserver, TracedRun
 from ..results.trace import Trace
-from .custom_state import Storages, adopt_tensors, find_storages, is_builtin, walk
+from .custom_state import StateMonitor, adopt_tensors, find_storages, is_builtin
 from .preflight import check_slow
 from .reassignment import ReassignmentGuard
 
@@ -94,8 +94,7 @@ class Assembly:
         self.evaluator.on_evaluation = plan.on_evaluation
         if not plan.traits.is_thread_safe and isinstance(clock, RealClock):
             self.run.pass_lock = threading.Lock()
-        self._custom_roots: list[Any] = []
-        self._adopted: Storages = {}
+        self._custom_state: StateMonitor | None = None
 
     def programs(self, observer: MakeObserver = make_real_observer) -> list[Program]:
         """Create the method's threads, each with an index, a seed, a slowdown factor and, on a GPU, a CUDA stream.
@@ -111,6 +110,10 @@ class Assembly:
         run.set_observer(observer(run, self.evaluator, slowdowns), self.evaluator.snapshot_if_due)
         programs = self._create_programs()
         run.trace.programs = programs
+        if len(programs) > len(run.replicas):
+            # Two threads must not race for the first write to copy-on-write memory, so make the copies now.
+            for tensor in (tensor for replica in run.replicas for tensor in replica.buffers()):
+                tensor.data_ptr()
         check_slow(plan.slow, {key for program in programs for key in (program.worker, program.group)})
         slowdowns[:] = [float(plan.slow.get(p.worker, 1)) * float(plan.slow.get(p.group, 1)) for p in programs]
 
@@ -135,17 +138,18 @@ class Assembly:
         existing = find_storages([plan.method.programs, plan.rule.at(0), list(plan.model.state_dict().values()), data])
         programs = plan.method.programs(run)
         states = [layer.state for replica in run.replicas for layer in replica.layers]
-        self._custom_roots = [states, exchange, [program.body for program in programs]]
-        self._adopted = adopt_tensors(self._custom_roots, existing, run.memory)
+        roots = [states, exchange, [program.body for program in programs], plan.rule.at(0)]
+        adopt_tensors(roots, existing, run.memory)
+        self._custom_state = StateMonitor(roots, run.memory)
         return programs
 
     def warn_about_replaced_state(self) -> None:
-        """Warn after training if user-defined code has replaced a tensor that the run checkpoints and shares."""
-        reachable = {id(value) for value in walk(self._custom_roots)} if self._adopted else set()
-        if any(id(tensor) not in reachable for tensors in self._adopted.values() for tensor in tensors):
+        """Warn after training if user-defined code has kept state that the run neither checkpoints nor shares."""
+        if self._custom_state is not None and self._custom_state.has_changed():
             warn(
-                f"{self._plan.method.name} or its optimizer replaced a state tensor during training. The new tensor is "
-                "outside the run's memory, so checkpoints and other processes do not see it. Update it in place."
+                f"{self._plan.method.name} or its optimizer stored a new tensor or changed a NumPy array during "
+                "training. It is outside the run's memory, so checkpoints and other processes do not see it. If "
+                "training depends on it, create it as a tensor in programs() or begin(). Update it in place."
             )
 
     def _choose_transport(self, clock: Clock, custom: Callable[..., Transport] | None) -> Callable[..., Transport]:

@@ -13,6 +13,7 @@ from functools import partial
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -70,8 +71,8 @@ def find_storages(roots: Iterable[Any]) -> Storages:
     return dict(storages)
 
 
-def adopt_tensors(roots: Iterable[Any], existing: Storages, memory: Memory) -> Storages:
-    """Add the tensors reachable from ``roots`` to a run's memory, except the ``existing`` ones, and return them."""
+def adopt_tensors(roots: Iterable[Any], existing: Storages, memory: Memory) -> None:
+    """Add the tensors reachable from ``roots`` to a run's memory, except the ``existing`` ones."""
     known = existing | find_storages(memory.buffers)
     found = {key: tensors for key, tensors in find_storages(roots).items() if key not in known}
     memory.begin_optional()  # Earlier releases did not save these tensors.
@@ -83,7 +84,23 @@ def adopt_tensors(roots: Iterable[Any], existing: Storages, memory: Memory) -> S
                 typed = target.view(tensor.dtype)
                 offset = typed.storage_offset() + tensor.storage_offset()
                 tensor.data = typed.as_strided(tensor.shape, tensor.stride(), offset)
-    return found
+
+
+class StateMonitor:
+    """A check for state that appears during training, too late for `adopt_tensors`, or that lives in NumPy arrays."""
+
+    def __init__(self, roots: list[Any], memory: Memory) -> None:
+        self._roots = roots
+        found = find_storages([roots, memory.buffers])
+        self._storages = {key: tensors[0].untyped_storage() for key, tensors in found.items()}  # Keeps the keys unique.
+        self._arrays = self._hash_arrays()
+
+    def has_changed(self) -> bool:
+        """Return whether the roots reach a new tensor storage or different array values."""
+        return not find_storages(self._roots).keys() <= self._storages.keys() or self._hash_arrays() != self._arrays
+
+    def _hash_arrays(self) -> list[int]:
+        return [hash(value.tobytes()) for value in walk(self._roots) if isinstance(value, np.ndarray)]
 
 
 def check_rule_state(plan: Plan) -> None:

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
+import threading
+import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack, nullcontext, suppress
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -15,7 +20,7 @@ from ...plan import Plan
 from ...traits import Traits
 from ..gpu.formats import apply_formats
 from ..gpu.streams import get_device_module, is_gpu
-from .preflight import find_unused, graph_nodes, leaves, try_loss
+from .preflight import check_score, find_unused, graph_nodes, leaves, try_loss
 from .process_state import preserve_global_state
 
 ComputeLoss = Callable[[nn.Module, int], Tensor]  # Takes a model and the index of a trial batch, 0 or 1.
@@ -62,15 +67,21 @@ def probe_model(plan: Plan) -> Traits:
         constant = [name for name, p in frozen.items() if address(p) == address(copies[name])]
         del model, loss, nodes, copies
 
-        hooks = _describe_forward_hooks(plan.model) if has_threads else {}
-        if hooks and not _do_passes_interfere(plan, lambda module, k: loss_function(module, load_batch(k)), hooks):
-            hooks = {}
+        def compute_loss(module: nn.Module, index: int) -> Tensor:
+            return loss_function(module, load_batch(index))
+
+        suspects = _find_side_channels(plan)
+        # Compiled code would not notice the hooks that the trial adds.
+        with torch.compiler.set_stance("force_eager") if has_compiled_blocks else nullcontext():
+            is_shared = has_threads and suspects and _do_passes_interfere(plan, compute_loss, list(suspects))
+            collects_features = bool(suspects and task.accuracy) and _does_scoring_change_the_loss(plan, compute_loss)
     return Traits(
         unused=tuple(unused),
         sparse=tuple(sparse),
         constant=frozenset(constant),
         rewinds_rng=rewinds_rng,
-        shared_hooks=tuple(hooks.values()),
+        shared_hooks=tuple(suspects.values()) if is_shared else (),
+        collects_features=collects_features,
         counters=tuple(counters),
     )
 
@@ -115,50 +126,80 @@ def _may_be_sparse(node: Any) -> bool:
     return is_custom or getattr(node, "_saved_sparse", False) or getattr(node, "_saved_sparse_grad", False)
 
 
-def _describe_forward_hooks(model: nn.Module) -> dict[str, str]:
-    """Describe the forward hooks that are not PyTorch's own, keyed by the name of their module."""
-    descriptions = {}
-    for name, module in model.named_modules():
-        for hook in (*module._forward_pre_hooks.values(), *module._forward_hooks.values()):
-            if not (getattr(hook, "__module__", None) or "").startswith("torch."):
-                descriptions[name] = f"{getattr(hook, '__name__', type(hook).__name__)} on module '{name}'"
-    return descriptions
+def _find_side_channels(plan: Plan) -> dict[nn.Module, str]:
+    """Describe how modules might pass values to the loss other than as outputs. Call this after a trial batch."""
+    loss = plan.task.loss
+    variables: dict[str, Any] = dict(getattr(getattr(loss, "__self__", loss), "__dict__", {}))
+    if isinstance(loss, partial):
+        variables |= {f"argument {index}": value for index, value in enumerate(loss.args)} | loss.keywords
+        loss = loss.func
+    if inspect.isfunction(loss):
+        with suppress(ValueError):  # A variable of the closure has no value yet.
+            found = inspect.getclosurevars(loss)
+            variables |= {**found.globals, **found.nonlocals}
+
+    channels = {}
+    for prefix, value in {**variables, "": plan.model}.items():
+        if isinstance(value, nn.Module):  # The model, or for example a teacher.
+            for name, module in value.named_modules(prefix=prefix):
+                for hook in (*module._forward_pre_hooks.values(), *module._forward_hooks.values()):
+                    if not (getattr(hook, "__module__", None) or "").startswith("torch."):
+                        hook_name = getattr(hook, "__name__", type(hook).__name__)
+                        channels[module] = f"the forward hook {hook_name} on module '{name}'"
+        elif isinstance(value, (dict, list)):
+            items = value.values() if isinstance(value, dict) else value
+            if any(isinstance(item, Tensor) and item.grad_fn is not None for item in items):
+                channels[plan.model] = f"the variable '{prefix}'"
+    return channels
 
 
-def _do_passes_interfere(plan: Plan, compute_loss: ComputeLoss, hooks: dict[str, str]) -> bool:
-    """Return whether a loss changes if another thread runs another copy of the model right after a forward hook."""
+def _do_passes_interfere(plan: Plan, compute_loss: ComputeLoss, modules: list[nn.Module]) -> bool:
+    """Return whether a loss changes if another thread runs another copy of the model right after one of ``modules``."""
     other = copy_model(plan.model, lazy_clone)
-    calls = 0  # Of modules with hooks, in the latest pass.
+    thread = threading.current_thread()
+    calls = 0  # Of the modules, in the latest pass.
 
     def run_pass(interrupt_at: tuple[int, ...]) -> Tensor:
         nonlocal calls
         calls = 0
         model = copy_model(plan.model, lazy_clone)
+        copies = dict(zip(plan.model.modules(), model.modules()))
 
         def interrupt(*_: Any) -> None:
             nonlocal calls
-            calls += 1
-            if calls in interrupt_at:
-                with preserve_global_state(plan.devices), ThreadPoolExecutor(1) as pool:
-                    pool.submit(compute_loss, other, 1).result()
+            if threading.current_thread() is thread:
+                calls += 1
+                if calls in interrupt_at:
+                    with preserve_global_state(plan.devices):
+                        # If the loss holds a lock, the other pass can only run after this one.
+                        if wait([pool.submit(compute_loss, other, 1)], timeout).not_done:
+                            raise TimeoutError
 
-        for name in hooks:
-            model.get_submodule(name).register_forward_hook(interrupt)
-        with preserve_global_state(plan.devices):
+        with preserve_global_state(plan.devices), ThreadPoolExecutor(1) as pool, ExitStack() as hooks:
+            for module in modules:
+                hooks.enter_context(copies.get(module, module).register_forward_hook(interrupt))
             return compute_loss(model, 0)
 
-    def compare() -> bool:
-        expected = run_pass(()).detach()
-        try:
-            loss = run_pass((1, calls))
-        except Exception:  # The same pass has just succeeded on its own, so the interruption is the cause.
-            return True
-        if set(leaves(loss)) & set(other.parameters()):
-            return True
-        # Detached features change only the value, which proves nothing if the loss is not repeatable anyway.
-        return not torch.equal(loss, expected) and torch.equal(run_pass(()), expected)
+    start = time.perf_counter()
+    expected = run_pass(()).detach()
+    timeout = 2 + 10 * (time.perf_counter() - start)
+    try:
+        loss = run_pass((1, calls))
+    except Exception:  # The same pass has just succeeded on its own, so the interruption is the cause.
+        return True
+    if set(leaves(loss)) & set(other.parameters()):
+        return True
+    # Detached features change only the value, which proves nothing if the loss is not repeatable anyway.
+    return not torch.equal(loss, expected) and torch.equal(run_pass(()), expected)
 
-    if not any(map(is_compiled, plan.model.modules())):
-        return compare()
-    with torch.compiler.set_stance("force_eager"):  # Compiled code would not notice the added hooks.
-        return compare()
+
+def _does_scoring_change_the_loss(plan: Plan, compute_loss: ComputeLoss) -> bool:
+    """Return whether the first loss after an evaluation differs, as when a hook fills a list that the loss empties."""
+
+    def run_pass() -> Tensor:
+        with preserve_global_state(plan.devices):
+            return compute_loss(copy_model(plan.model, lazy_clone), 0).detach()
+
+    expected = run_pass()
+    check_score(plan.task, plan.model, plan.batch_size // plan.micro_batches)
+    return not torch.equal(run_pass(), expected) and torch.equal(run_pass(), expected)

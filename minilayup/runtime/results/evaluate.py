@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from ...budget import Batch
 from ...copying import copy_model, has_same_values, lazy_clone
-from ...errors import Diverged
+from ...errors import Diverged, is_bool
 from ...methods.base import Method
 from ...replica import Layer, Replica, non_trainable_tensors
 from ...run import Run
@@ -42,7 +42,7 @@ class Evaluator:
 
     Attributes:
         points: The evaluations so far.
-        on_evaluation: Callback for each point and its averaged model, or None. A true result stops the run.
+        on_evaluation: Callback for each point and its averaged model, or None. Returning True stops the run.
         keep: Receiver of each snapshot. Defaults to `evaluate`. Any other function gets a copy of the weights.
         unscored: The first error raised while scoring, or an empty string.
         watched: The `loss_totals` at the last call of `Watch.loss`.
@@ -125,6 +125,8 @@ class Evaluator:
             budget.close()
         if not is_last:  # The weights may still change in a final synchronization, so result() reports that point.
             self._report(point, model)
+        if self.run.plan.traits.collects_features:
+            self._discard_features(snapshot)
         synchronize(replica.device for replica in self.run.replicas)  # Finish reading before training resumes.
 
     def copy_changed_buffers(self, replica: Replica) -> list[Tensor | None]:
@@ -133,14 +135,6 @@ class Evaluator:
             None if has_same_values(buffer, initial) else buffer.detach().clone()
             for buffer, initial in zip(replica.buffers(), non_trainable_tensors(self.run.model), strict=True)
         ]
-
-    def create_scratch_replica(self) -> Replica:
-        """Return a new local replica, into which a snapshot can be loaded."""
-        template = self._local_replicas()[0]
-        model = copy_model(self.run.model, Tensor.detach)
-        return Replica(
-            model, layers=template.layer_spec, device=template.device, constant=self.run.plan.traits.constant
-        )
 
     def result(self, method: Method, settings: dict[str, Any]) -> Result:
         """Evaluate the final weights and build the run's `Result`.
@@ -211,13 +205,21 @@ class Evaluator:
             self._report(point, self._average(final)[0])
         return final
 
+    def _discard_features(self, snapshot: Snapshot) -> None:
+        """Call the loss once, so that it consumes the test features that hooks have collected."""
+        run = self.run
+        with preserve_global_state([self._device]):
+            indices = torch.arange(run.budget.batch_size // run.plan.micro_batches)
+            run.task.loss(self._average(snapshot)[0], run.task.batch(indices, self._device, run.seed, 0))
+
     def _report(self, point: Point, model: nn.Module) -> None:
         """Pass an evaluation to the user's callback, which may keep or modify the model."""
         if self.on_evaluation is not None:
             self._reported = point
             with preserve_global_state(replica.device for replica in self.run.replicas):
-                if self.on_evaluation(point, model):
-                    self.run.budget.close()
+                should_stop = self.on_evaluation(point, model)
+            if is_bool(should_stop) and should_stop:  # A logger such as file.write() returns other true values.
+                self.run.budget.close()
 
     def _has_reached_target(self, point: Any) -> bool:
         """Return whether the run has a target score and the evaluation meets it."""

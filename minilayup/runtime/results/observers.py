@@ -234,7 +234,8 @@ class RealObserver(Recorder):
     """The `Observer` of forward and backward passes for runs in wall-clock time.
 
     A straggler with slowdown factor f sleeps after each pass for f - 1 times the CPU time of the pass. On a GPU, the
-    time until the GPU finishes is used instead. While the clock is paused, each thread halts after its current layer.
+    time until the GPU finishes is used instead. While the clock is paused, each thread halts after its forward pass
+    or the current layer of its backward pass.
     """
 
     def __init__(self, clock: Clock, trace: Trace, slow: Sequence[float], check: LossCallback) -> None:
@@ -243,7 +244,8 @@ class RealObserver(Recorder):
         self._overslept = [0.0] * len(slow)  # Subtracted from the thread's next sleep.
 
     def advance_clock(self, view: View, kind: str, layer: int) -> None:
-        self.clock.wait_while_paused()
+        if kind != "forward":  # The user's loss may hold a lock that evaluation needs too.
+            self.clock.wait_while_paused()
 
     def on_pass_start(self, view: View, kind: str) -> None:
         self.clock.wait_while_paused()

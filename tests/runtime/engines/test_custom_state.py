@@ -26,7 +26,7 @@ class Elastic(lu.Method):
             "copy_of": lambda: run.copy_of(replicas[0]),
             "clone": lambda: [flat.clone() for flat in replicas[0].flats],
             "views": lambda: torch.cat(replicas[0].flats).split([len(flat) for flat in replicas[0].flats]),
-            "rebound": lambda: [flat.clone() for flat in replicas[0].flats],
+            "rebound": lambda: run.copy_of(replicas[0]),
             "replica": lambda: run.replica(self.workers).flats,
         }[self.center]()
 
@@ -99,6 +99,11 @@ def test_plain_backward_is_rejected(mode, engine):
 def test_global_clipping_is_rejected_for_a_layerwise_view():
     with pytest.raises(lu.ArgumentError, match="max_layer_grad_norm"):
         train(method=Custom(), max_grad_norm=1.0)
+
+
+def test_manual_view_cannot_bypass_clipping():
+    with pytest.raises(lu.ArgumentError, match=r"run\.step"):
+        train(method=Custom(mode="manual"), max_grad_norm=1.0)
 
 
 def test_transfer_counts_bytes_and_takes_the_time_of_the_link():

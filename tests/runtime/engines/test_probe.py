@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import minilayup as lu
-from tests.core.recipes import ENGINES, assert_same, loss, make_task, mlp, train
+from tests.core.recipes import ENGINES, assert_same, loss, make_task, mlp, train, train_plain
 
 
 class Checkpointed(nn.Module):
@@ -91,3 +91,60 @@ def test_counter_that_a_checkpoint_would_reset_is_named(tmp_path):
     model.steps = 0
     with pytest.warns(UserWarning, match="attribute 'steps'"):
         train(make_task(model, annealed), save=tmp_path / "run.pt", save_every=48)
+
+
+def test_test_features_do_not_reach_the_training_loss():
+    features = []
+
+    def make_model():
+        model = mlp()
+        model[0].register_forward_hook(lambda module, inputs, output: features.append(output))
+        return model
+
+    def consume(module, batch):
+        value = loss(module, batch) + torch.cat(features).square().mean()
+        features.clear()
+        return value
+
+    expected = train_plain(make_model, consume)
+    assert_same(train(make_task(make_model, consume, accuracy=lu.tasks.classification_accuracy)).model, expected)
+
+
+def test_hook_on_a_teacher_outside_the_model_is_found():
+    seen = {}
+    teacher = mlp().requires_grad_(False)
+    teacher[0].register_forward_hook(lambda module, inputs, output: seen.update(x=inputs[0]))
+
+    def distill(module, batch):
+        target = teacher(batch[0])
+        value = F.mse_loss(module(batch[0]), target)
+        assert seen["x"] is batch[0]
+        return value
+
+    with pytest.warns(UserWarning, match=r"on module 'teacher\.0'"):
+        train(make_task(loss=distill), lu.LayUp(2))
+    assert len(teacher[0]._forward_hooks) == 1
+
+
+def test_hook_that_stores_features_on_its_model_uses_each_copy():
+    def make_model():
+        model = mlp()
+        model[0].register_forward_hook(lambda module, inputs, output: setattr(model, "features", output))
+        return model
+
+    def penalized(module, batch):
+        return loss(module, batch) + module.features.square().mean()
+
+    assert_same(train(make_task(make_model, penalized)).model, train_plain(make_model, penalized))
+
+
+def test_worker_does_not_pause_inside_a_loss_that_holds_a_lock():
+    lock = threading.Lock()
+
+    def locked(module, batch):
+        assert lock.acquire(timeout=30)
+        value = loss(module, batch)
+        lock.release()
+        return value
+
+    assert not train(make_task(loss=locked), lu.LayUp(3), engine="threads", samples=320, evaluate_every=8).unscored

@@ -42,6 +42,11 @@ def test_callback_stops_the_run(engine):
     assert_same(result.model, train(samples=32).model)
 
 
+@pytest.mark.parametrize(("value", "samples"), [(17, 96), ("text", 96), (np.True_, 0), (torch.tensor(True), 0)])
+def test_only_a_boolean_stops_the_run(value, samples):
+    assert train(on_evaluation=lambda point, model: value).samples == samples
+
+
 def test_stopping_is_reproducible_on_the_virtual_clock():
     first, second = (train(method=lu.LayUp(3), on_evaluation=lambda point, _: point.samples >= 40) for _ in range(2))
     assert first.samples == second.samples == 40 + 2 * BATCH  # The batches in flight finish.
