@@ -20,7 +20,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from .memory import Memory
+from .memory import CPU_CHUNK, Memory
 from .replica import Layer, Replica
 
 # Push-sum weights (``mass`` in code) are multiples of GRAIN. float64 adds these exactly up to a total of 2**22, which
@@ -137,6 +137,14 @@ class Average(Exchange):
 
     def settle(self, i: int, j: int, mine: Layer, reply: Message) -> None:
         mine.flat.sub_(reply.flat, alpha=0.5)
+        self._awaiting_reply[i][mine.index] = False
+
+    def average_in_chunks(self, i: int, mine: Layer, theirs: Layer) -> None:
+        """Do `receive` and `settle` for two layers in the same memory, without a temporary of their size."""
+        for x, y in zip(mine.flat.split(CPU_CHUNK), theirs.flat.split(CPU_CHUNK)):
+            difference = x - y
+            y.add_(difference, alpha=0.5)
+            x.sub_(difference, alpha=0.5)
         self._awaiting_reply[i][mine.index] = False
 
     def lost(self, i: int, j: int, mine: Layer, message: Message) -> None:

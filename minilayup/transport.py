@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from .errors import choose, number
-from .gossip import Exchange, Message
-from .memory import Memory
+from .gossip import Average, Exchange, Message
+from .memory import CPU_CHUNK, Memory
 from .replica import Layer, Replica
 from .threads import Clock
 
@@ -94,6 +94,16 @@ class Transport:
         self, mine: Replica, theirs: Replica, layer: int, message: Message, writer: int, rng: random.Random
     ) -> None:
         """Deliver a gossip message to the receiver, and its reply, if any, to the sender."""
+        source = mine.layers[layer]
+        target = theirs.layers[layer]
+        is_large = source.flat.numel() > 4 * CPU_CHUNK and source.flat.is_cpu and target.flat.is_cpu
+        if is_large and type(self.exchange) is Average:  # Only faster: the result is the same as below.
+            self.exchange.average_in_chunks(mine.worker, source, target)
+            self._count_merge(target, writer)
+            self._count_merge(source, writer)
+            self.bytes[writer] += target.flat.nbytes
+            return
+
         reply = self._receive(mine, theirs, layer, message, writer)
         if reply is not None:
             self._settle(mine, theirs, layer, reply, writer)

@@ -4,8 +4,10 @@ import random
 
 import pytest
 
+import minilayup as lu
 from minilayup.threads import Program
 from minilayup.transport import Link
+from tests.core import recipes
 from tests.core.gossip_simulation import GossipSimulation
 
 
@@ -23,3 +25,14 @@ def test_merge_increments_version_and_counters(exchange, sides, link):
     assert [layer.version for layer in sender.layers] == [0, sides - 1]
     assert sum(gossip.transport.merges) == sides
     assert sum(gossip.transport.bytes) == sides * sender.layers[1].flat.nbytes
+
+
+def test_large_layers_are_averaged_in_chunks_with_the_same_result(monkeypatch):
+    whole = recipes.train(method=lu.LayUp(3, probability=1.0))
+    monkeypatch.setattr("minilayup.gossip.CPU_CHUNK", 7)
+    monkeypatch.setattr("minilayup.transport.CPU_CHUNK", 7)
+    monkeypatch.setattr("minilayup.gossip.Average.receive", None)
+    chunked = recipes.train(method=lu.LayUp(3, probability=1.0))
+    recipes.assert_same(chunked.model, whole.model)
+    assert chunked.trace.events() == whole.trace.events()
+    assert (chunked.bytes_put, chunked.merges) == (whole.bytes_put, whole.merges)

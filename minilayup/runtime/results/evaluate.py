@@ -62,6 +62,7 @@ class Evaluator:
         self.complete = True
         self._reported: Point | None = None  # The last point that on_evaluation has received.
         self._last_checksum: object = None  # Of the weights behind the last point, if the run was about to end.
+        self._spare: list[Tensor] | None = None  # Layers of the last averaged model, if no callback may have kept it.
         run.clock.on_pause = self.on_pause
 
         self._due = run.memory.integers(1)  # Sample count of the next snapshot. The initial 0 stands for `every`.
@@ -270,11 +271,12 @@ class Evaluator:
 
     def _evaluate(self, snapshot: Snapshot) -> tuple[Point, nn.Module]:
         """Score worker 0's replica and then the averaged model, in the same temporary memory."""
-        scratch = worker0_score = None
+        worker0_score = None
         if not _are_replicas_equal(snapshot):
-            scratch = [flat.to(self._device, copy=True) for flat in snapshot.layers[0]]
+            self._spare = self._take_layers(snapshot)
+            scratch = [target.copy_(flat) for target, flat in zip(self._spare, snapshot.layers[0])]
             worker0_score = self._score(self._build_model(scratch, snapshot.buffers[0]))
-        model, drift, drift_layers = self._average(snapshot, scratch)
+        model, drift, drift_layers = self._average(snapshot, reuse=self.on_evaluation is None)
         averaged_score = self._score(model)
 
         # A batch's loss is recorded before its update. When several updates complete close together, the first
@@ -296,10 +298,8 @@ class Evaluator:
     def _device(self) -> torch.device:
         return self._local_replicas()[0].device
 
-    def _average(
-        self, snapshot: Snapshot, scratch: list[Tensor] | None = None
-    ) -> tuple[nn.Module, float, tuple[float, ...]]:
-        """Return the averaged model, its drift and each layer's drift. The model takes over ``scratch``, if given."""
+    def _average(self, snapshot: Snapshot, reuse: bool = False) -> tuple[nn.Module, float, tuple[float, ...]]:
+        """Return the averaged model, its drift and each layer's drift. ``reuse`` lets the next call overwrite it."""
         first = snapshot.layers[0]
         if len(snapshot.layers) == 1:
             # Copy-on-write is safe only if a single thread, and no CUDA stream, writes to the replica.
@@ -307,12 +307,20 @@ class Evaluator:
             flats = [lazy_clone(flat) if can_share else flat.to(self._device, copy=True) for flat in first]
             return self._build_model(flats, snapshot.buffers[0]), 0.0, (0.0,) * len(flats)
 
-        flats = scratch or [torch.empty_like(flat, device=self._device) for flat in first]
+        flats = self._take_layers(snapshot)
+        if reuse and self._device.type == "cpu":  # New CPU memory costs page faults, whereas PyTorch caches GPU memory.
+            self._spare = flats
         drift, drift_layers = average_into(flats, snapshot)
         means = mean_buffers(replace(snapshot, layers=[]).materialize(self._device, self.run.model))
         is_changed = [any(buffer is not None for buffer in copies) for copies in zip(*snapshot.buffers)]
         buffers = [mean if changed else None for mean, changed in zip(means, is_changed)]
         return self._build_model(flats, buffers), drift, drift_layers
+
+    def _take_layers(self, snapshot: Snapshot) -> list[Tensor]:
+        """Return uninitialized flat layers for one model."""
+        flats = self._spare or [torch.empty_like(flat, device=self._device) for flat in snapshot.layers[0]]
+        self._spare = None
+        return flats
 
     def _build_model(self, flats: list[Tensor], buffers: list[Tensor | None]) -> nn.Module:
         """Create a model that aliases flat layers. A buffer that is None keeps its initial value."""

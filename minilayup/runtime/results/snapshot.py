@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from functools import reduce
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from ...memory import CPU_CHUNK
 from ...replica import non_trainable_tensors
 
-# Elements per step of an average. Chunks bound the temporary memory, and on the CPU they stay in the cache.
-CPU_CHUNK = 2**17
-GPU_CHUNK = 2**24
+GPU_CHUNK = 2**24  # Elements to average at a time on a GPU, which bounds the temporary memory.
 
 
 @dataclass
@@ -82,8 +80,11 @@ def average_into(means: list[Tensor], snapshot: Snapshot) -> tuple[float, tuple[
         distance = norm = 0.0
         for start in range(0, len(mean), size):
             chunks = [snapshot.layers[index][layer][start : start + size].to(mean.device, dtype) for index in included]
-            terms = (weights[index][layer] * chunk for index, chunk in zip(included, chunks))
-            target = mean[start : start + size].copy_(reduce(Tensor.add_, terms))
+            target = mean[start : start + size]
+            total = torch.mul(chunks[0], weights[included[0]][layer], out=target if target.dtype == dtype else None)
+            for index, chunk in zip(included[1:], chunks[1:]):
+                total.add_(weights[index][layer] * chunk)
+            target.copy_(total)  # Does nothing if they are the same tensor.
             distance += sum(squared_norm(chunk - target) for chunk in chunks)
             norm += squared_norm(target)
         distances.append(distance / len(included))
@@ -94,6 +95,8 @@ def average_into(means: list[Tensor], snapshot: Snapshot) -> tuple[float, tuple[
 def squared_norm(flat: Tensor) -> float:
     """Return the squared L2 norm of a real or complex tensor, computed in at least float32."""
     real = torch.view_as_real(flat) if flat.is_complex() else flat
+    if real.dtype == torch.float32 and real.shape == (CPU_CHUNK,):  # One pass, and accurate enough at this length.
+        return float(real.dot(real))
     return float(real.to(torch.promote_types(real.dtype, torch.float32)).square().sum())
 
 
