@@ -132,6 +132,7 @@ class View:
         self.transform = GradientTransform()
         self.on_all_layers: Callable[[View, dict[Layer, Grads]], None] | None = None
         self.pass_lock: threading.Lock | NoLock = NoLock()
+        self._heap_anchor: Grads | None = None
         self._is_open = False  # Whether a forward pass still awaits its backward pass.
         self._in_backward = False
         self.observer = Observer() if observer is None else observer
@@ -279,6 +280,8 @@ class View:
             self.transform([by_index[index] for index in sorted(by_index)])
         by_layer = {self.layers[index]: grads for index, grads in by_index.items()}
         if self.on_all_layers is not None:
+            if self._heap_anchor is None:
+                self._heap_anchor = _choose_heap_anchor(by_layer)
             self.on_all_layers(self, by_layer)
             return
         for layer, grads in by_layer.items():
@@ -287,3 +290,14 @@ class View:
     def _finish_batch(self) -> None:
         """Report that the batch is complete."""
         self._on_done(self)
+
+
+def _choose_heap_anchor(by_layer: dict[Layer, Grads]) -> Grads:
+    """Choose one layer's gradients to keep allocated for the whole run, or none.
+
+    When all gradients are freed together, glibc returns a thread's heap to the system, and the next backward pass pays
+    for page faults. A live allocation at the end of the heap prevents that. Allocations from 32 MiB bypass the heap.
+    """
+    total = sum(layer.flat.nbytes for layer in by_layer)
+    layer = max(reversed(by_layer), key=lambda layer: layer.flat.nbytes)
+    return by_layer[layer] if layer.flat.is_cpu and 2**20 < layer.flat.nbytes < min(2**25, total / 4) else []
