@@ -19,6 +19,7 @@ class Traits:
             that all copies of the model share. Forward passes must not overlap then.
         collects_features: Whether values from a test batch stay in such an object until the next call of the loss.
         counters: Names of the plain numeric attributes that the forward pass changes. Checkpoints do not store them.
+        eval_batch_size: A safe batch size for evaluation that is larger than the default, or None.
     """
 
     unused: tuple[str, ...] = ()
@@ -28,6 +29,7 @@ class Traits:
     shared_hooks: tuple[str, ...] = ()
     collects_features: bool = False
     counters: tuple[str, ...] = ()
+    eval_batch_size: int | None = None
 
     @property
     def is_thread_safe(self) -> bool:

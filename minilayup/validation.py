@@ -28,6 +28,7 @@ from .rules import Constant, Rule, Schedule
 from .run import get_multiplier, reject_global_clipping
 from .runtime.engines.assembly import Assembly
 from .runtime.engines.custom_state import check_rule_state, is_builtin
+from .runtime.engines.eval_batch import enlarge_eval_batch
 from .runtime.engines.preflight import check_data, check_schedule, check_score
 from .runtime.engines.probe import probe_model
 from .runtime.results.score import eval_batch_size
@@ -199,7 +200,10 @@ def dry_run(plan: Plan) -> Plan:
     check_data(plan.task, plan.model, plan.batch_size)
     traits = probe_model(plan)
     if not traits.collects_features:  # Otherwise the probe has checked the score, and left no features behind.
-        check_score(plan.task, plan.model, eval_batch_size(plan.task, plan.batch_size // plan.micro_batches))
+        size = eval_batch_size(plan.task, plan.batch_size // plan.micro_batches)
+        traits = replace(traits, eval_batch_size=enlarge_eval_batch(plan.task, plan.model, size))
+        if traits.eval_batch_size is None:  # Otherwise that trial has scored a batch.
+            check_score(plan.task, plan.model, size)
 
     if traits.sparse and isinstance(method, SyncSGD):
         raise ArgumentError(

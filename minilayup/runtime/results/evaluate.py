@@ -341,7 +341,7 @@ class Evaluator:
         batch_size = eval_batch_size(run.task, run.budget.batch_size // run.plan.micro_batches)
         try:
             with preserve_global_state([self._device]):
-                return score(model, run.task, batch_size)
+                return score(model, run.task, run.plan.traits.eval_batch_size or batch_size)
         except Exception as error:
             self.unscored = self.unscored or f"{type(error).__name__}: {error}"
             if run.budget.target is not None:

@@ -1,0 +1,37 @@
+"""Evaluation uses larger batches only where they leave the score unchanged."""
+
+import pytest
+from torch import nn
+
+import minilayup as lu
+from minilayup.runtime.engines import eval_batch
+from minilayup.runtime.results.score import score
+from tests.core.recipes import X, Y, loss, train
+
+MEAN = lu.tasks.classification_loss
+
+
+@pytest.mark.parametrize(
+    ("width", "last", "metric", "is_enlarged"),
+    [
+        (256, nn.BatchNorm1d(3), MEAN, True),
+        (8, nn.Identity(), MEAN, False),
+        (256, nn.Identity(), loss, False),
+        (256, nn.BatchNorm1d(3, track_running_stats=False), MEAN, False),
+        (256, nn.Sequential(nn.Unflatten(0, (2, 2)), nn.Flatten(0, 1)), MEAN, False),
+    ],
+    ids=["heavy weights", "heavy activations", "unknown metric", "batch statistics", "fixed batch size"],
+)
+def test_batch_grows_only_if_safe(width, last, metric, is_enlarged, monkeypatch):
+    monkeypatch.setattr(eval_batch, "MIN_WEIGHT_BYTES", 0)
+    sizes = []
+
+    def make_model():
+        model = nn.Sequential(nn.Linear(6, width), nn.Linear(width, width), nn.Linear(width, 3), last)
+        model.register_forward_pre_hook(lambda module, inputs: sizes.append(len(inputs[0])))
+        return model
+
+    task = lu.Task(make_model, (X, Y), (X, Y), metric)
+    result = train(task, batch_size=4, samples=8)
+    assert (sizes[-1] > 4) == is_enlarged
+    assert result.score == pytest.approx(score(result.model, task, 4), rel=1e-5)
