@@ -1,4 +1,4 @@
-"""What happens to gradients between the backward pass and the optimizer: loss scaling and clipping."""
+"""Loss scaling and gradient clipping, which are applied between the backward pass and the optimizer."""
 
 from __future__ import annotations
 

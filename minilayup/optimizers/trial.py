@@ -30,7 +30,7 @@ class StepFailed(ArgumentError):
 
 
 class Needs(NamedTuple):
-    """What an optimizer needs to update one parameter.
+    """The state and temporary copies that an optimizer needs to update one parameter.
 
     Attributes:
         layout: Its state, from `get_layout`.
