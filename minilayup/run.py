@@ -372,9 +372,11 @@ class Run:
         assert view.batch is not None
         layers = list(grads)
         values = list(grads.values())
-        if view.update == "manual" and view.transform.is_active:
-            # Workers may share the results of an all-reduce.
-            values = [[None if grad is None else grad.clone() for grad in layer_grads] for layer_grads in values]
+        if view.update == "manual" and (view.transform.is_active or view.replica.device.type != "cpu"):
+            # Workers may share the results of an all-reduce, and fused kernels declare their gradients as outputs.
+            present = [grad for layer_grads in values for grad in layer_grads if grad is not None]
+            copies = iter(torch._foreach_mul(present, 1) if present else ())  # One kernel, unlike clone().
+            values = [[None if grad is None else next(copies) for grad in layer_grads] for layer_grads in values]
             view.transform(values)
         if states is not None:
             states = [states[layer.index] for layer in layers]

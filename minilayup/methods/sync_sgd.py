@@ -50,7 +50,8 @@ class SyncSGD(Method):
                 for layer in replicas[i].layers:
                     grads += local_grads.pop(layer.index, [None] * len(layer.tensors))  # None for an unused layer.
                 mean = iter(run.all_reduce(i, grads))
+                grads.clear()
                 run.step(view, {layer: [next(mean) for _ in layer.tensors] for layer in replicas[i].layers})
-                del grads, mean  # Free them before the next backward pass.
+                del mean  # Free the gradients before the next backward pass.
 
         return [Program(i, partial(worker, i)) for i in range(self.workers)]
