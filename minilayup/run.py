@@ -233,6 +233,7 @@ class Run:
         update: str = "layer",
         weights: str = "live",
         loss: Callable[[nn.Module, Any], Tensor] | None = None,
+        on_all_layers: Callable[[View, dict[Layer, Grads]], None] | None = None,
     ) -> View:
         """Create a `View` of a replica, which runs the forward and backward pass of one batch at a time.
 
@@ -243,6 +244,7 @@ class Run:
                 like "layer", for methods that only collect the gradients there and later pass them to `step`.
             weights: Weights for the backward pass: "live" (the newest) or "stashed" (those of the forward pass).
             loss: Function ``(module, data)`` to compute instead of the task's loss.
+            on_all_layers: Callback ``(view, grads by layer)`` that replaces ``on_layer`` after the backward pass.
         """
         if self.plan.max_grad_norm is not None and update == "layer":
             reject_global_clipping(self.plan.method)
@@ -259,8 +261,9 @@ class Run:
         )
         view.transform = GradientTransform(replica.loss_scale, self.plan.max_grad_norm, self.plan.max_layer_grad_norm)
         view.pass_lock = self.pass_lock
-        if update == "block" and on_layer == self.write:
-            view.on_all_layers = self.step
+        if on_all_layers is None and update == "block" and on_layer == self.write:
+            on_all_layers = self.step
+        view.on_all_layers = on_all_layers
         return view
 
     def device(self, worker: int) -> torch.device:

@@ -140,6 +140,14 @@ def instrument(
                 on_layer(view, layer, grads)
 
             view = make_view(replica, on_gradients, *args, **kwargs)
+            if (on_all_layers := view.on_all_layers) is not None:
+
+                def on_all_gradients(view: View, by_layer: dict[Layer, Grads]) -> None:
+                    for layer, grads in by_layer.items():
+                        look(view, layer, grads)
+                    on_all_layers(view, by_layer)
+
+                view.on_all_layers = on_all_gradients
             if around is not None:
                 around(run, view)
             return view

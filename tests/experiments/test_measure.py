@@ -5,7 +5,8 @@ from collections import Counter
 import pytest
 
 import minilayup as lu
-from minilayup.experiments.measure import ages, in_flight, staleness_over_time
+from minilayup.experiments.measure import ages, in_flight, instrument, staleness_over_time
+from tests.core import recipes
 from tests.experiments.small_mlp import BATCH, train
 
 
@@ -63,3 +64,13 @@ def test_staleness_histograms_add_up_to_the_total() -> None:
     [(_, histogram)] = staleness_over_time(trace, parts=1, layer=2)
     assert histogram == trace.staleness(2)
     assert staleness_over_time(train(lu.SGD(), trace=False).trace) == []
+
+
+@pytest.mark.parametrize(
+    "method", [lu.SGD(), lu.ADPSGD(2), lu.SGP(2), lu.SGP(2, late=2), lu.LAPSGD(2), lu.LPPSGD(2)], ids=str
+)
+def test_instrument_sees_the_gradients_of_every_whole_model_update(method):
+    seen = []
+    result = recipes.train(method=instrument(method, lambda view, layer, grads: seen.append(layer.index)))
+    assert sorted(seen) == sorted(event.layer for event in result.trace.events("write"))
+    recipes.assert_same(result.model, recipes.train(method=method).model)

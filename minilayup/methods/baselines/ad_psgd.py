@@ -56,8 +56,7 @@ class ADPSGD(Method):
                         run.put(i, peer, layer)
                 run.step(view, grads)
 
-            view = run.view(replicas[i], run.write, update="block")
-            view.on_all_layers = average_and_update
+            view = run.view(replicas[i], run.write, update="block", on_all_layers=average_and_update)
             for batch in run.batches(i):
                 if peers[i]:
                     peer = choose_peer(peers[i], run.random(i))

@@ -77,9 +77,8 @@ class DDP(Method):
             run.step(view, grads)
 
         def worker(i: int) -> None:
-            view = run.view(replicas[i], run.write, update="block")
+            view = run.view(replicas[i], run.write, update="block", on_all_layers=step)
             view.wrap(wrap_in_ddp)
-            view.on_all_layers = step
             for batch in run.rounds(i):
                 loss = view.forward(batch)
                 view.backward(loss)

@@ -74,8 +74,7 @@ class LAPSGD(Method):
             momentum: This trainer's optimizer state, one entry per layer.
             p: Index of the trainer on its device.
         """
-        view = run.view(x, run.write, update="block")
-        view.on_all_layers = partial(run.step, states=momentum)
+        view = run.view(x, run.write, update="block", on_all_layers=partial(run.step, states=momentum))
         for batch in run.batches(x.worker):
             loss = view.forward(batch)
             view.backward(loss)

@@ -48,8 +48,7 @@ class LPPSGD(LAPSGD):
 
     def train(self, run: Run, x: Replica, momentum: list[Any], p: int, is_partial: list[int] | None = None) -> None:
         """Run one trainer thread. ``is_partial`` holds a checkpointed flag for whether its next pass is partial."""
-        view = run.view(x, run.write, update="block")
-        view.on_all_layers = partial(run.step, states=momentum)
+        view = run.view(x, run.write, update="block", on_all_layers=partial(run.step, states=momentum))
         block = partition_layers(x, self.trainers)[p]
         is_partial = is_partial or [0]
         for batch in run.batches(x.worker):

@@ -62,8 +62,7 @@ class SGP(Method):
             return run.push(i, to=(i + hop) % n, source=(i - hop) % n)
 
         def worker(i: int) -> None:
-            view = run.view(replicas[i], run.write, update="block")
-            view.on_all_layers = step
+            view = run.view(replicas[i], run.write, update="block", on_all_layers=step)
             for batch in run.rounds(i):
                 loss = view.forward(batch)
                 view.backward(loss)
@@ -71,8 +70,7 @@ class SGP(Method):
                     push(i, push_index=batch.index // n).merge()
 
         def overlapping_worker(i: int) -> None:
-            view = run.view(replicas[i], run.write, update="block")
-            view.on_all_layers = step
+            view = run.view(replicas[i], run.write, update="block", on_all_layers=step)
             pending: Push | None = None
             for batch in run.rounds(i):
                 push_index, steps_since_push = divmod(batch.index // n, self.late)

@@ -45,6 +45,7 @@ class Stage:
         update: When gradients are applied: "layer" or "block". See `View`.
         weights: Which weights the backward pass uses: "live" or "stashed". See `View`.
         loss_scale: The block's loss scale for float16. Defaults to the replica's.
+        on_all_layers: Callback that receives the gradients of the whole block instead of ``on_layer``.
 
     Attributes:
         view: The underlying view.
@@ -62,6 +63,7 @@ class Stage:
         update: str = "block",
         weights: str = "live",
         loss_scale: LossScale | None = None,
+        on_all_layers: Callable[[View, dict[Layer, Grads]], None] | None = None,
     ) -> None:
         block_replica = copy.copy(replica)
         block_replica.layers = replica.layers[block.layers.start : block.layers.stop]
@@ -69,7 +71,14 @@ class Stage:
 
         self.block = block
         self._loss = run.task.loss
-        self.view = run.view(block_replica, on_layer or run.write, update=update, weights=weights, loss=self._run_block)
+        self.view = run.view(
+            block_replica,
+            on_layer or run.write,
+            update=update,
+            weights=weights,
+            loss=self._run_block,
+            on_all_layers=on_all_layers,
+        )
         self.module = block.extract(self.view.module)
         self._transform = self.view.transform
 

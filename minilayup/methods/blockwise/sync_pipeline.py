@@ -107,7 +107,7 @@ class _StageRunner:
         self.k = k
         self.input_gradients = input_gradients
 
-        self.stage = chain.stage(k)
+        self.stage = chain.stage(k, on_all_layers=joint_update.collect if joint_update else None)
         self.view = self.stage.view
         self.is_last = self.stage.block.last
         self.recorder = SplitPointRecorder(self.stage.module) if split else None
@@ -115,7 +115,6 @@ class _StageRunner:
         self.joint_update = joint_update
         if joint_update:
             self.view.transform = GradientTransform()
-            self.view.on_all_layers = joint_update.collect
 
         self.in_flight: deque[_InFlight] = deque()
         self.deferred: deque[WeightGradientPass] = deque()
