@@ -134,8 +134,8 @@ def unscale_(grads: Iterable[Tensor], scale: float) -> bool:
     return bool(torch.nn.utils.get_total_norm(real).isfinite())
 
 
-def clip_(grads: list[Tensor], max_norm: float, norm: Tensor | None = None) -> None:
-    """Scale gradients in place as `torch.nn.utils.clip_grad_norm_` does. ``norm`` defaults to their total L2 norm."""
+def clip_(grads: list[Tensor], max_norm: float) -> None:
+    """Scale gradients in place as `torch.nn.utils.clip_grad_norm_` does."""
     if grads:
-        norm = torch.nn.utils.get_total_norm(grads) if norm is None else norm
+        norm = torch.nn.utils.get_total_norm(grads)
         torch._foreach_mul_(grads, (max_norm / (norm + 1e-6)).clamp(max=1.0))

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
+from typing import Any
 
 from torch import Tensor, nn
 
@@ -124,3 +125,15 @@ class Gradients:
         for layer_leaves in self._leaves:
             for leaf in layer_leaves:
                 leaf.grad = None
+
+
+def graph_nodes(loss: Tensor) -> list[Any]:
+    """Return the nodes of the autograd graph that ends in a loss."""
+    visited: dict[Any, None] = {}
+    stack = [loss.grad_fn]
+    while stack:
+        node = stack.pop()
+        if node is not None and node not in visited:
+            visited[node] = None
+            stack += [next_node for next_node, _ in node.next_functions]
+    return list(visited)

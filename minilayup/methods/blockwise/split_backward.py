@@ -14,6 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 
+from ...hooks import graph_nodes
+
 
 class SplitPoint(NamedTuple):
     """A point in the autograd graph at which the weight-gradient pass starts.
@@ -81,12 +83,7 @@ def _replace_gradient(index: int, gradient: Tensor, gradients: tuple[Tensor, ...
 
 def is_splittable(loss: Tensor) -> bool:
     """Return whether no node of a loss's graph always computes its input and weight gradients together."""
-    nodes = [get_gradient_edge(loss).node]
-    visited = set(nodes)
-    for node in nodes:
-        unvisited = {parent for parent, _ in node.next_functions if parent is not None} - visited
-        visited |= unvisited
-        nodes += unvisited
+    nodes = graph_nodes(loss)
     return not any(node.name() in ("CompiledFunctionBackward", "CheckpointFunctionBackward") for node in nodes)
 
 

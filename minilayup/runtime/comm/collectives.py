@@ -164,7 +164,16 @@ class Collectives:
         self.on_batch_done()
 
 
-class ProcessGroupCollectives(Collectives):
+class PollingCollectives(Collectives):
+    """The waiting operations of a worker process. They are all that an asynchronous method needs."""
+
+    def wait_until(self, true: Callable[[], bool]) -> None:
+        """Poll until the predicate ``true`` holds, because other processes cannot wake this thread."""
+        while not true():
+            self._clock.sleep(POLL_INTERVAL)
+
+
+class ProcessGroupCollectives(PollingCollectives):
     """Collective operations through ``torch.distributed``, for worker processes that share the run's memory."""
 
     def __init__(self, clock: Clock, link: Link | None, workers: int, memory: Memory) -> None:
@@ -182,11 +191,6 @@ class ProcessGroupCollectives(Collectives):
         end_marker = torch.ones(1, dtype=torch.uint8)  # lets the receiver detect a complete message
         self._last_send[to] = dist.isend(torch.cat([*chunks, end_marker]), to)
         return delivery
-
-    def wait_until(self, true: Callable[[], bool]) -> None:
-        """Poll until the predicate ``true`` holds, because other processes cannot wake this thread."""
-        while not true():
-            self._clock.sleep(POLL_INTERVAL)
 
     def leave(self) -> None:
         """Block until all of this rank's outgoing messages have been delivered."""

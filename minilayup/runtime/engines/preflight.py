@@ -18,6 +18,7 @@ from torch.nn.parameter import is_lazy
 from ...copying import copy_model, is_compiled, lazy_clone
 from ...data.batches import describe_batch, tensors, to_device
 from ...errors import ArgumentError, check_type, choose, number, positive_int, warn
+from ...hooks import graph_nodes
 from ...task import Task
 from ..gpu.formats import AUTOCAST_DTYPES, Loss
 from ..results.score import call_metric, device_of, eval_mode, score_batch, split_indices
@@ -219,18 +220,6 @@ def check_score(task: Task, model: nn.Module, batch_size: int) -> None:
 def leaves(loss: Tensor) -> list[Tensor]:
     """Return the leaf tensors whose gradients ``loss.backward()`` would compute."""
     return [node.variable for node in graph_nodes(loss) if hasattr(node, "variable")]
-
-
-def graph_nodes(loss: Tensor) -> list[Any]:
-    """Return the nodes of the autograd graph that ends in a loss."""
-    visited: dict[Any, None] = {}
-    stack = [loss.grad_fn]
-    while stack:
-        node = stack.pop()
-        if node is not None and node not in visited:
-            visited[node] = None
-            stack += [next_node for next_node, _ in node.next_functions]
-    return list(visited)
 
 
 def has_nonfinite_values(data: Any) -> bool:

@@ -16,11 +16,12 @@ import torch
 from torch import Tensor, nn
 
 from ...copying import address, copy_model, is_compiled, lazy_clone
+from ...hooks import graph_nodes
 from ...plan import Plan
 from ...traits import Traits
 from ..gpu.formats import apply_formats
 from ..gpu.streams import get_device_module, is_gpu
-from .preflight import check_score, find_unused, graph_nodes, leaves, try_loss
+from .preflight import check_score, find_unused, leaves, try_loss
 from .process_state import preserve_global_state
 
 ComputeLoss = Callable[[nn.Module, int], Tensor]  # Takes a model and the index of a trial batch, 0 or 1.

@@ -14,7 +14,6 @@ import signal
 import socket
 import traceback
 import warnings
-from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from multiprocessing.connection import Connection
@@ -31,7 +30,7 @@ from ...memory import SharedMemory
 from ...plan import Plan
 from ...run import Diverged
 from ...threads import ProgramError
-from ..comm.collectives import POLL_INTERVAL, Collectives, ProcessGroupCollectives
+from ..comm.collectives import PollingCollectives, ProcessGroupCollectives
 from ..comm.pending import choose_backend
 from .assembly import Assembly
 from .process_state import get_library_rng_states, inherit_environment, seeded, set_library_rng_states
@@ -116,14 +115,6 @@ class Failed:
     message: str
     cause: BaseException | None
     traceback: str
-
-
-class PollingCollectives(Collectives):
-    """The collectives of an asynchronous method's worker process, whose threads other processes cannot wake."""
-
-    def wait_until(self, true: Callable[[], bool]) -> None:
-        while not true():
-            self._clock.sleep(POLL_INTERVAL)
 
 
 def main(config: WorkerConfig, pipe: Connection) -> None:

@@ -98,10 +98,6 @@ class RankEvaluator(Evaluator):
         """Compute the first point of a new run. All ranks must call this before they train."""
         self._evaluate_together(samples=0, updates=0, seconds=0.0)
 
-    def start_interval(self, samples: int) -> None:
-        """Make the next evaluation due at the first multiple of ``every`` above ``samples``."""
-        self._due[0] = (samples // self.every + 1) * self.every
-
     def finish(self) -> None:
         """Keep taking part in evaluations after this rank's threads have ended, until those of all ranks have."""
         self.can_pause_anywhere = False
@@ -112,20 +108,12 @@ class RankEvaluator(Evaluator):
     def _is_requested(self) -> bool:
         return self._requested > self._mesh.sequence
 
-    @property
-    def _next_due(self) -> int:
-        return self._due[0] or self.every
-
     def _get_position(self) -> int:
         """Return the run's sample count. For a synchronous method, it is the same on all ranks after the same step."""
         run = self.run
         if run.synchronous and not run.identical:
             return run.replicas[self._mesh.rank].batches * run.workers * run.budget.batch_size
         return run.samples
-
-    def _is_ending(self, samples: int) -> bool:
-        """Return whether only the batches in flight remain, which the last evaluation should include."""
-        return samples >= (self.run.budget.samples or math.inf)
 
     def _on_request(self, peer: int, frame: Frame) -> None:
         self._requested = max(self._requested, frame.number)

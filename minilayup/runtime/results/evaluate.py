@@ -90,7 +90,19 @@ class Evaluator:
     @property
     def is_due(self) -> bool:
         """Whether the sample count has passed a multiple of ``every`` since the last evaluation."""
-        return self.run.samples >= (self._due[0] or self.every)
+        return self.run.samples >= self._next_due
+
+    def start_interval(self, samples: int) -> None:
+        """Make the next evaluation due at the first multiple of ``every`` above ``samples``."""
+        self._due[0] = (samples // self.every + 1) * self.every
+
+    @property
+    def _next_due(self) -> int:
+        return self._due[0] or self.every
+
+    def _is_ending(self, samples: int) -> bool:
+        """Return whether only the batches in flight remain, which the last evaluation should include."""
+        return samples >= (self.run.budget.samples or math.inf)
 
     def snapshot_if_due(self) -> None:
         """Pause the run for an evaluation if one is due, and wait for it. Training threads call this after a batch."""
@@ -111,13 +123,13 @@ class Evaluator:
     def take_snapshot(self) -> None:
         """Pass the replicas' current weights to `keep`, and start the next evaluation interval."""
         snapshot = self._snapshot()
-        self._due[0] = (snapshot.samples // self.every + 1) * self.every
+        self.start_interval(snapshot.samples)
         self.keep(snapshot if self.keep == self.evaluate else copy.deepcopy(snapshot))
 
     def evaluate(self, snapshot: Snapshot) -> None:
         """Score a snapshot, add it to `points`, and stop the run if the target or the callback says so."""
         budget = self.run.budget
-        is_last = snapshot.samples >= (budget.samples or math.inf)
+        is_last = self._is_ending(snapshot.samples)
         self._last_checksum = _checksum(snapshot) if is_last else None
 
         point, model = self._evaluate(snapshot)
