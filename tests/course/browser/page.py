@@ -20,7 +20,6 @@ from tests.course.browser.scripts import (
     NOT_RUN,
     OPENED,
     OUTPUTS,
-    QUIET_FOR_HALF_A_SECOND,
     REDRAW_COUNTS,
     RELEASED,
     RUN,
@@ -101,7 +100,7 @@ class Notebook:
         self.wait_until_idle()
 
     def wait_until_idle(self) -> None:
-        """Wait until the kernel is idle and the page has stopped changing."""
+        """Wait until the kernel has answered every request and the page has stopped changing."""
         self.page.wait_for_function(IDLE)
 
     @property
@@ -125,11 +124,12 @@ class Notebook:
             figure.evaluate("(figure, state) => { figure.dataset.start = figure.querySelector(state).value; }", STATE)
 
     def reset(self, figure: Any) -> None:
-        """Press a figure's Reset button and wait for its initial state."""
+        """Press a figure's Reset button and check that it returns to its initial state."""
         figure.get_by_role("button", name="Reset", exact=True).press("Enter")
-        done = "([figure, state]) => figure.querySelector(state).value === figure.dataset.start"
-        self.page.wait_for_function(done, arg=[figure.element_handle(), STATE])
         self.wait_until_idle()
+        state = self._read_value(figure, STATE)
+        initial = figure.get_attribute("data-start")
+        assert state == initial, f"{self.name}: Reset leads to {state!r} instead of {initial!r}"
 
     def get_controls(self, figure: Any) -> list[list[Any]]:
         """Return the focusable elements of each visible control: a box and a slider, a dropdown, or buttons."""
@@ -142,7 +142,7 @@ class Notebook:
         return str(self._query_accessibility(part)[0]["role"]["value"])
 
     def press(self, figure: Any, part: Any, watched: str) -> None:
-        """Move a control by one key press and wait until the element selected by ``watched`` changes."""
+        """Move a control by one key press and check that the element selected by ``watched`` changes."""
         before = self._read_value(figure, watched)
         key, back = KEYS[self.get_role(part)]
         if part.evaluate("part => String(part.ariaValueNow ?? part.value) === (part.ariaValueMax ?? part.max)") or (
@@ -151,13 +151,9 @@ class Notebook:
             key = back  # The control is at its maximum.
 
         part.press(key)
-        changed = "([figure, what, before]) => { const e = figure.querySelector(what);"
-        changed += " return e && (e.value ?? e.textContent) !== before; }"
-        try:
-            self.page.wait_for_function(changed, arg=[figure.element_handle(), watched, before], timeout=30_000)
-        except Exception:  # Playwright's TimeoutError. This module must import without Playwright.
-            pytest.fail(f"{self.name}: {key} on {self.describe(part)} does not change the figure's {watched}: {before}")
         self.wait_until_idle()
+        if self._read_value(figure, watched) == before:
+            pytest.fail(f"{self.name}: {key} on {self.describe(part)} does not change the figure's {watched}: {before}")
 
     def hold(self, figure: Any, part: Any) -> tuple[int, int]:
         """Hold a control's keys for two seconds, alternating direction. Count all redraws and those after release."""
@@ -180,7 +176,7 @@ class Notebook:
 
         self.page.keyboard.up(held)
         self.page.evaluate(RELEASED)
-        self.page.wait_for_function(QUIET_FOR_HALF_A_SECOND)
+        self.wait_until_idle()
         images, late = self.page.evaluate(REDRAW_COUNTS)
         assert images, f"{self.name}: holding {keys} on {self.describe(part)} changes nothing"
         return images, late

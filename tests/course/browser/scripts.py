@@ -19,18 +19,25 @@ OPENED = """path => {
 
 RUN = """() => {
   const panel = jupyterapp.shell.currentWidget;
-  window.minilayupTest = {panel, errors: [], ran: null, changed: 0};
+  window.minilayupTest = {panel, errors: [], ran: null, changed: 0, unanswered: new Set()};
   new MutationObserver(() => { minilayupTest.changed = performance.now(); }).observe(
     panel.content.node, {childList: true, characterData: true, subtree: true});
-  panel.sessionContext.iopubMessage.connect((_, {header, content}) => {
+  panel.sessionContext.session.anyMessage.connect((_, {msg: {header}, direction}) => {
+    if (direction === 'send' && ['execute_request', 'comm_msg'].includes(header.msg_type))
+      minilayupTest.unanswered.add(header.msg_id);
+  });
+  panel.sessionContext.iopubMessage.connect((_, {header, parent_header, content}) => {
+    if (content.execution_state === 'idle' && minilayupTest.unanswered.delete(parent_header.msg_id))
+      minilayupTest.changed = performance.now();
     if (header.msg_type === 'error') minilayupTest.errors.push(content.traceback.join('\\n'));
     if (header.msg_type === 'stream' && content.name === 'stderr') minilayupTest.errors.push(content.text);
   });
   jupyterapp.commands.execute('notebook:run-all-cells').then(ran => { minilayupTest.ran = String(ran); });
 }"""
 
-IDLE = """() => minilayupTest.panel.sessionContext.session.kernel.status === 'idle'
-  && performance.now() - minilayupTest.changed > 200"""
+# The kernel's status is not enough: it stays "idle" until a request has reached the kernel.
+IDLE = """() => minilayupTest.unanswered.size === 0 && performance.now() - minilayupTest.changed > 200
+  && !minilayupTest.panel.content.node.textContent.includes('Loading widget...')"""
 
 NOT_RUN = """() => minilayupTest.panel.content.widgets.map(cell => cell.model).filter(
   cell => cell.type === 'code' && cell.sharedModel.source.trim() && !cell.executionCount
@@ -45,9 +52,8 @@ TRACEBACKS = """() => [
 ]"""
 
 WATCH_REDRAWS = """figure => {
-  const seen = {changed: 0, released: 0, redraws: 0, late: 0};
+  const seen = {released: false, redraws: 0, late: 0};
   seen.observer = new MutationObserver(records => {
-    seen.changed = performance.now();
     const drawn = records.flatMap(record => [...record.addedNodes]).filter(
       node => node instanceof Element && (node.matches('svg') || node.querySelector('svg'))).length;
     seen.redraws += drawn;
@@ -57,10 +63,7 @@ WATCH_REDRAWS = """figure => {
   minilayupTest.seen = seen;
 }"""
 
-RELEASED = "() => { minilayupTest.seen.released = performance.now(); }"
-
-QUIET_FOR_HALF_A_SECOND = """() => minilayupTest.panel.sessionContext.session.kernel.status === 'idle'
-  && performance.now() - Math.max(minilayupTest.seen.changed, minilayupTest.seen.released) > 500"""
+RELEASED = "() => { minilayupTest.seen.released = true; }"
 
 REDRAW_COUNTS = """() => {
   minilayupTest.seen.observer.disconnect();

@@ -10,7 +10,7 @@ import pytest
 from minilayup.runtime.results.plotting import contrast
 from tests.course.browser.lab import NOTEBOOKS, Lab
 from tests.course.browser.page import Notebook
-from tests.course.browser.scripts import STATE, STATUS
+from tests.course.browser.scripts import IDLE, STATE, STATUS
 
 CASES = [
     pytest.param(path.name, id=path.stem, marks=pytest.mark.xdist_group(path.stem))
@@ -90,6 +90,33 @@ def test_no_errors_or_external_requests(notebook: Notebook) -> None:
     assert notebook.console_errors == []
     assert notebook.find_kernel_errors() == []
     assert notebook.external_requests == []
+
+
+HOLD_MESSAGES = """() => {
+  const send = WebSocket.prototype.send, held = [];
+  WebSocket.prototype.send = function (data) { held.push(() => send.call(this, data)); };
+  window.releaseMessages = () => { WebSocket.prototype.send = send; held.forEach(deliver => deliver()); };
+}"""
+
+
+def test_page_is_not_idle_while_a_request_is_in_transit(context, lab: Lab) -> None:
+    code = """
+import ipywidgets
+button = ipywidgets.Button(description="Ask")
+button.on_click(lambda _: setattr(button, "description", "Answered"))
+button
+"""
+    lab.write_notebook("transit.ipynb", code)
+    with Notebook(context, lab, "transit.ipynb") as opened:
+        opened.run()
+        opened.page.evaluate(HOLD_MESSAGES)
+        opened.page.get_by_role("button", name="Ask", exact=True).press("Enter")
+        opened.page.evaluate("() => { minilayupTest.changed = -Infinity; }")
+        assert not opened.page.evaluate(IDLE)
+
+        opened.page.evaluate("() => releaseMessages()")
+        opened.wait_until_idle()
+        assert opened.page.get_by_role("button", name="Answered").count() == 1
 
 
 FAULTY = """
