@@ -7,7 +7,7 @@ import os
 import signal
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
-from multiprocessing import active_children, get_all_start_methods, parent_process
+from multiprocessing import active_children, get_all_start_methods
 from pathlib import Path
 from threading import Thread
 from typing import Any
@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from ..runtime.engines.children import wait_for_parent_exit
 from ..runtime.engines.shared_payload import PayloadPickler, PayloadUnpickler
 from ..runtime.engines.spawning import get_context, hide_main_module
 
@@ -100,7 +101,5 @@ def init_process(free_cores: Any) -> None:
 
 def exit_with_parent() -> None:
     """Wait for the parent process to end, then exit this process so that it does not keep running as an orphan."""
-    parent = parent_process()
-    assert parent is not None
-    parent.join()
+    wait_for_parent_exit()
     os._exit(1)

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 from pathlib import Path
 
 import torch
@@ -54,10 +55,10 @@ class Forked:
             raise subprocess.TimeoutExpired(self._process.name, timeout)
         return [_read(self._stdout), _read(self._stderr)]
 
-    def wait_for(self, text):
-        """Wait until the process has printed ``text`` or exited."""
-        while self.returncode is None and text not in _read(self._stdout):
-            self._process.join(0.01)
+    def wait_for(self, text, has_exited=False):
+        """Wait until the process has printed ``text`` or exited. If it ``has_exited``, its children must print it."""
+        while (has_exited or self.returncode is None) and text not in _read(self._stdout):
+            time.sleep(0.01)
 
     def send_signal(self, number):
         """Send a signal to the process."""

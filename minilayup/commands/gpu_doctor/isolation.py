@@ -6,7 +6,6 @@ Importing PyTorch and initializing CUDA takes many seconds, so the process is re
 from __future__ import annotations
 
 import faulthandler
-import multiprocessing
 import os
 import signal
 import sys
@@ -22,6 +21,7 @@ from typing import Any
 
 import torch
 
+from ...runtime.engines.children import signal_group, wait_for_parent_exit
 from ...runtime.engines.spawning import get_context, hide_main_module
 from .outcome import Outcome, WrongResult
 
@@ -184,14 +184,11 @@ def restrict_to_loopback() -> None:
 
 
 def _exit_with_parent() -> None:
-    parent = multiprocessing.parent_process()
-    assert parent is not None
-    parent.join()
+    wait_for_parent_exit()
     _kill_group(os.getpid())
     os._exit(1)
 
 
 def _kill_group(leader: int) -> None:
     if sys.platform != "win32":  # No check starts workers there.
-        with suppress(ProcessLookupError, PermissionError):  # macOS raises the latter if only zombies are left.
-            os.killpg(leader, signal.SIGKILL)
+        signal_group(leader, signal.SIGKILL)

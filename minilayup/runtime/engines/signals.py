@@ -26,17 +26,18 @@ class DeferredSignals:
     Attributes:
         received: The number of the signal to act on, or 0. SIGTERM takes precedence.
         message: What to tell the user on exit.
+        is_active: Whether the context installs its handlers.
     """
 
     def __init__(self, on_signal: Callable[[], None], active: bool) -> None:
         self.received = 0
         self.message = "No checkpoint was written."
         self._on_signal = on_signal
-        self._active = active and threading.current_thread() is threading.main_thread()
+        self.is_active = active and threading.current_thread() is threading.main_thread()
         self._previous: dict[int, Any] = {}
 
     def __enter__(self) -> DeferredSignals:
-        if self._active:
+        if self.is_active:
             self._install(signal.SIGINT, self._record)
             if signal.getsignal(signal.SIGTERM) != signal.SIG_IGN:
                 self._install(signal.SIGTERM, self._record)

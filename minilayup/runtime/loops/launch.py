@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import os
+import signal
+import sys
 import tempfile
-from collections.abc import Callable
+import threading
+import time
+from collections.abc import Callable, Sequence
 from functools import partial
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +20,10 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from torch.multiprocessing.spawn import ProcessExitedException, start_processes
 
 from ...errors import WorkerLost, positive_int
+from ..engines.children import is_running, signal_group, wait_for_parent_exit
 from ..engines.process_state import inherit_environment
 from ..engines.shared_payload import SharedPayload
+from ..engines.signals import DeferredSignals
 from ..engines.spawning import (
     check_importable,
     check_system,
@@ -27,6 +34,8 @@ from ..engines.spawning import (
 )
 
 LOOPBACK = "127.0.0.1"
+GRACE_SECONDS = 30.0  # Time for the ranks to save and exit after a signal, as in torchrun.
+POLL_SECONDS = 0.1  # A signal that reaches another thread is handled only when the main thread wakes up.
 
 
 def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start: str = "forkserver") -> list[Any]:
@@ -36,6 +45,9 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
     process uses one intra-op thread and starts its subprocesses, such as ``DataLoader`` workers, with the platform's
     default method. NumPy and ``random`` are seeded differently on each rank. PyTorch's RNG state is the same on all
     ranks until you seed it.
+
+    Ctrl-C and SIGTERM are passed on to the ranks, which then have 30 seconds to save a checkpoint and exit. A second
+    Ctrl-C kills them at once. If the calling process is killed, the ranks receive SIGTERM.
 
     Args:
         function: A function defined in an importable file. In a notebook, create one with ``%%writefile my_loop.py``.
@@ -49,9 +61,11 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
 
     Raises:
         ArgumentError: If the function cannot be imported or its arguments do not fit into shared memory.
-        WorkerLost: If a process dies without raising an exception. The other processes are terminated.
+        WorkerLost: If a process ends without a result or an exception. If it crashed, the others are terminated.
         torch.multiprocessing.ProcessRaisedException: If a rank raises an exception, with the traceback of the first
             rank that did. The other processes are terminated.
+        KeyboardInterrupt: After Ctrl-C, once the ranks have exited.
+        SystemExit: With status 143 after SIGTERM, likewise.
     """
     check_system("use lu.layerwise, which trains in this process")
     positive_int("ranks", ranks)
@@ -59,29 +73,62 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
     get_context(start)  # Configures the process-wide forkserver, which `start_processes` looks up by name.
     store = TCPStore(LOOPBACK, port=0, is_master=True, wait_for_workers=False)
 
-    with tempfile.TemporaryDirectory(prefix="minilayup-") as folder:
+    with (
+        DeferredSignals(on_signal=lambda: None, active=True) as signals,
+        tempfile.TemporaryDirectory(prefix="minilayup-") as folder,
+    ):
         result_paths = [Path(folder) / str(rank) for rank in range(ranks)]
-        with hide_main_module(not needs_main), explain_shared_memory_errors("load the data inside the function"):
-            run_rank = partial(
-                _run_rank,
-                world_size=ranks,
-                port=store.port,
-                environment=dict(os.environ),
-                payload=SharedPayload((function, arguments), move_weights=True),
-                result_paths=result_paths,
-            )
-            context = start_processes(run_rank, nprocs=ranks, join=False, start_method=start)
-
+        processes = []
         try:
-            while not context.join():
+            with hide_main_module(not needs_main), explain_shared_memory_errors("load the data inside the function"):
+                run_rank = partial(
+                    _run_rank,
+                    world_size=ranks,
+                    port=store.port,
+                    environment=dict(os.environ),
+                    payload=SharedPayload((function, arguments), move_weights=True),
+                    result_paths=result_paths,
+                    has_own_session=signals.is_active,
+                )
+                context = start_processes(run_rank, nprocs=ranks, join=False, start_method=start)
+            processes = context.processes
+            while not signals.received and not context.join(POLL_SECONDS):
                 pass
         except ProcessExitedException as error:
-            raise WorkerLost(f"{error}{suggest_startup_fixes(needs_main)}") from None
+            if not signals.received:
+                raise WorkerLost(f"{error}{suggest_startup_fixes(needs_main)}") from None
+        except (OSError, EOFError):
+            if not signals.received:  # Otherwise the signal has ended the forkserver while it was starting.
+                raise
         finally:
-            for process in context.processes:
-                process.kill()
-                process.join()
-        return [torch.load(path, weights_only=True, map_location="cpu") for path in result_paths]
+            signals.message = _stop_ranks(processes, signals.received or signal.SIGTERM)
+
+        if not signals.received and all(path.exists() for path in result_paths):
+            return [torch.load(path, weights_only=True, map_location="cpu") for path in result_paths]
+    raise WorkerLost("A rank ended without returning a result, because of a signal or a call of sys.exit().")
+
+
+def _stop_ranks(processes: Sequence[BaseProcess], number: int) -> str:
+    """Send a signal to the ranks, kill those that are left after `GRACE_SECONDS`, and describe the outcome."""
+
+    def find_running() -> dict[int, int]:
+        # is_alive() would not do: a signal to the whole job ends the forkserver, whose children then count as failed.
+        pids = {rank: process.pid for rank, process in enumerate(processes) if process.exitcode != 0}
+        return {rank: pid for rank, pid in pids.items() if pid is not None and is_running(pid)}
+
+    deadline = time.monotonic() + GRACE_SECONDS
+    try:
+        for pid in find_running().values():
+            signal_group(pid, number)
+        while find_running() and time.monotonic() < deadline:
+            time.sleep(POLL_SECONDS)
+    finally:
+        killed = find_running()
+        for pid in killed.values():
+            signal_group(pid, signal.SIGKILL)
+        for process in processes:
+            process.join()
+    return f"Ranks {list(killed)} were killed after {GRACE_SECONDS:g} s." if killed else "All ranks have exited."
 
 
 def _run_rank(
@@ -92,9 +139,16 @@ def _run_rank(
     environment: dict[str, str],
     payload: SharedPayload,
     result_paths: list[Path],
+    has_own_session: bool,
 ) -> None:
     """Set up a child process as torchrun would, call the user's function and save its return value."""
     from ..multinode.rendezvous import Ranks  # Deferred because it loads ZeroMQ.
+
+    if has_own_session:
+        os.setsid()  # Otherwise Ctrl-C would arrive twice, from the terminal and the parent, and interrupt the save.
+        if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # As in a background job of a shell script.
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+    threading.Thread(target=_stop_after_parent, name="parent-watcher", daemon=True).start()
 
     inherit_environment(environment)
     function, arguments = payload.open()
@@ -103,4 +157,17 @@ def _run_rank(
 
     ranks = Ranks(rank=rank, ranks=world_size, local=rank, here=world_size, address=LOOPBACK, port=port)
     os.environ.update(ranks.environment(), TORCHELASTIC_USE_AGENT_STORE="True")
-    torch.save(function(*arguments), result_paths[rank])
+    try:
+        torch.save(function(*arguments), result_paths[rank])
+    except KeyboardInterrupt as interrupt:
+        if interrupt.args:  # It says where the checkpoint is, and PyTorch would discard it.
+            sys.stderr.write(f"minilayup: Stopped by Ctrl-C. {interrupt}\n")
+        raise
+
+
+def _stop_after_parent() -> None:
+    """Stop this rank as `_stop_ranks` would, once the parent process has been killed."""
+    wait_for_parent_exit()
+    for number in (signal.SIGTERM, signal.SIGKILL):
+        signal_group(os.getpid(), number)
+        time.sleep(GRACE_SECONDS)

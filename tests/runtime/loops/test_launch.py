@@ -1,9 +1,19 @@
 """`lu.launch` sets up its processes as torchrun does."""
 
+import signal
+from contextlib import contextmanager
+
+import launch_job
 import loops
 import pytest
+from forked import Forked
+from ranks import TIMEOUT
 
 import minilayup as lu
+from minilayup.runtime.checkpoint.file import read
+from minilayup.runtime.engines.children import is_running
+
+slow = pytest.mark.slow
 
 
 def test_launch_returns_the_value_of_each_rank():
@@ -21,3 +31,63 @@ def test_invalid_arguments_are_rejected():
         lu.launch(lambda: None)
     with pytest.raises(lu.ArgumentError, match="ranks=0"):
         lu.launch(loops.get_rank_and_thread_count, 0)
+
+
+def test_rank_that_exits_without_a_result_is_reported():
+    with pytest.raises(lu.WorkerLost, match="without returning a result"):
+        lu.launch(launch_job.exit_early, 1)
+
+
+@contextmanager
+def run_job(function, argument, number, recipient, *, ranks=2, start="forkserver", grace=TIMEOUT):
+    """Run ``launch_job.py`` until the launching process has ended, and yield that process."""
+    job = Forked("launch_job", [function, argument, number, recipient, ranks, start, grace], {})
+    try:
+        job.communicate(TIMEOUT)
+        yield job
+    finally:
+        job.kill()
+        job.wait()
+
+
+@pytest.mark.parametrize(
+    ("number", "recipient"),
+    [
+        (signal.SIGINT, "group"),
+        pytest.param(signal.SIGTERM, "launcher", marks=slow),
+        pytest.param(signal.SIGTERM, "group", marks=slow),
+        pytest.param(signal.SIGTERM, "everyone", marks=slow),
+    ],
+)
+def test_ranks_save_before_a_signal_ends_the_launcher(number, recipient, tmp_path):
+    path = tmp_path / "run.pt"
+    with run_job(launch_job.train_until_signal, path, number, recipient) as job:
+        _, stderr = job.communicate(0)
+        assert job.returncode == (143 if number == signal.SIGTERM else 1), stderr
+    assert set(read(path)["ranks"]) == {"0", "1"}
+    assert f"Checkpoint saved after {read(path)['samples']:,} samples" in stderr
+    assert stderr.endswith("All ranks have exited.\n")
+
+
+@slow
+def test_ranks_save_and_exit_when_the_launcher_is_killed(tmp_path):
+    path = tmp_path / "run.pt"
+    with run_job(launch_job.train_until_signal, path, signal.SIGKILL, "group") as job:
+        for rank in range(2):
+            job.wait_for(f"rank {rank} has ended", has_exited=True)
+    assert set(read(path)["ranks"]) == {"0", "1"}
+
+
+@pytest.mark.parametrize(
+    ("number", "repeat", "grace", "ending"),
+    [
+        (signal.SIGTERM, False, 0.2, "Ranks [0] were killed after 0.2 s."),
+        (signal.SIGINT, True, 10 * TIMEOUT, "KeyboardInterrupt"),
+    ],
+    ids=["grace period", "second Ctrl-C"],
+)
+def test_rank_that_ignores_the_signal_is_killed(number, repeat, grace, ending):
+    with run_job(launch_job.ignore_signals, repeat, number, "launcher", ranks=1, start="fork", grace=grace) as job:
+        stdout, stderr = job.communicate(0)
+    assert stderr.endswith(f"{ending}\n")
+    assert not is_running(int(stdout))
