@@ -5,24 +5,37 @@ from __future__ import annotations
 import gc
 import os
 import tempfile
+from collections.abc import Callable
 from functools import partial
+from typing import Any, NoReturn
 
 import torch
 
-from ..errors import warn
+from ..errors import Diverged, warn
 from ..runtime.results.result import Result
 
 LARGE_MODEL_BYTES = 2**21  # For smaller models, a garbage collection can take longer than the run.
 
 
 def offload(result: Result) -> None:
-    """Move a result's model to the CPU, and its replicas and optimizer state to disk. `Result.save` still works.
+    """Move a result's model to the CPU, and its replicas and optimizer state to disk. `Result.save` still works."""
+    get_state: Callable[[], dict[str, Any]] | None
+    try:
+        get_state = None if result.state is None else partial(dict, _move_to_disk(result.state()))
+    except Diverged as error:  # Only a checkpoint is impossible. The model and its scores are valid.
+        get_state = partial(_raise_diverged, str(error))
+    release_state(result)
+    result.state = get_state
+    result.model.cpu()
 
-    The state is memory-mapped from a deleted file. It takes no memory until it is read, and the operating system
-    reclaims the disk space when the result is freed or the process ends.
+
+def _move_to_disk(state: dict[str, Any]) -> dict[str, Any]:
+    """Return a state that is memory-mapped from a deleted file.
+
+    It takes no memory until it is read, and the operating system reclaims the disk space when it is freed or the
+    process ends.
     """
-    state = None if result.state is None else result.state()
-    if state is not None and os.name == "posix":  # Windows cannot delete a mapped file.
+    if os.name == "posix":  # Windows cannot delete a mapped file.
         try:
             with tempfile.NamedTemporaryFile(prefix="minilayup-") as file:
                 torch.save(state, file.name)
@@ -32,9 +45,11 @@ def offload(result: Result) -> None:
                 "The training state of finished runs stays in memory, because it cannot be written to "
                 f"{tempfile.gettempdir()}. Free some space there, or set TMPDIR to another folder."
             )
-    release_state(result)
-    result.state = None if state is None else partial(dict, state)
-    result.model.cpu()
+    return state
+
+
+def _raise_diverged(message: str) -> NoReturn:
+    raise Diverged(message)
 
 
 def release_state(result: Result) -> None:

@@ -185,6 +185,17 @@ def test_non_finite_optimizer_state_is_never_written(options, path):
     assert os.listdir(path.parent) == [path.name]
 
 
+def test_non_finite_optimizer_state_does_not_end_a_comparison(path):
+    task = replace(make_task(), loss=lambda module, batch: 1e25 * lu.tasks.classification_loss(module, batch))
+    options = {"samples": 64, "batch_size": 8, "rule": lu.rules.AdamW(), "engine": "virtual", "progress": False}
+    comparison = lu.compare(task, {"first": lu.SGD(), "second": lu.LayUp(2)}, seeds=1, **options)
+    for name in ("first", "second"):
+        (result,) = comparison.results[name]
+        assert result.samples == 64
+        with pytest.raises(lu.Diverged, match="optimizer"):
+            result.save(path)
+
+
 class Centered(nn.Module):
     """A custom normalization layer, which uses its buffer only in evaluation mode."""
 
