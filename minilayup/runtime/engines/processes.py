@@ -8,7 +8,6 @@ continue without it.
 from __future__ import annotations
 
 import gc
-import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -31,7 +30,14 @@ from .custom_state import check_process_programs, is_builtin
 from .progress import progress_bar
 from .segments import Segment
 from .shared_payload import SharedPayload, allocate_blocks
-from .spawning import check_sendable, check_system, explain_shared_memory_errors, get_context, hide_main_module
+from .spawning import (
+    check_sendable,
+    check_system,
+    explain_shared_memory_errors,
+    get_context,
+    hide_main_module,
+    make_coordination_folder,
+)
 from .watch import Watch
 from .worker_pool import WorkerPool
 
@@ -90,7 +96,7 @@ def run_in_processes(
     with explain_shared_memory_errors(ALTERNATIVE):
         blocks["cpu"].share_memory_()
 
-    with tempfile.TemporaryDirectory(prefix="minilayup-", ignore_cleanup_errors=True) as folder:
+    with make_coordination_folder() as folder:
         assembly = _assemble(plan, SharedMemory(blocks, f"{folder}/lock", fresh=True), segment.until)
         run = assembly.run
         evaluator = assembly.evaluator

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import io
 import os
+import shutil
 import sys
+import tempfile
 import types
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,6 +20,9 @@ from ...errors import ArgumentError
 from ...plan import Plan
 from .code_pickler import is_script_importable
 from .shared_payload import PayloadPickler
+
+SHARED_MEMORY = "/dev/shm"
+MIN_FREE_DISK_BYTES = 2**24
 
 IMPORT_HINT = "Move it to a separate file and import it from there (in a notebook, use %%writefile my_task.py)."
 UNPICKLABLE_HINT = (
@@ -50,6 +55,16 @@ def get_context(start: str) -> Any:
     if start == "forkserver":
         context.set_forkserver_preload(["minilayup.runtime.engines.worker"])
     return context
+
+
+def make_coordination_folder() -> tempfile.TemporaryDirectory[str]:
+    """Create a temporary folder for the workers' lock file and store, in shared memory if the disk is full.
+
+    Workers restart after every checkpoint, and must be able to do so after a full disk has prevented one.
+    """
+    is_full = shutil.disk_usage(tempfile.gettempdir()).free < MIN_FREE_DISK_BYTES
+    parent = SHARED_MEMORY if is_full and os.access(SHARED_MEMORY, os.W_OK) else None
+    return tempfile.TemporaryDirectory(prefix="minilayup-", dir=parent, ignore_cleanup_errors=True)
 
 
 def check_sendable(plan: Plan) -> bool:
