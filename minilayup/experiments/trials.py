@@ -211,12 +211,19 @@ def run_all(trials: Sequence[Trial], cache: str | Path | None = None) -> Iterato
 
     virtual = {index: trials[index] for index in pending if trials[index].virtual}
     for index, entry in _compute_in_processes(virtual, hasher):
-        write(pending[index], entry)
-        yield index, read(pending.pop(index))
+        yield index, _store(pending.pop(index), entry)
 
     for index, path in pending.items():
-        write(path, compute_entry(trials[index]))
-        yield index, read(path)
+        yield index, _store(path, compute_entry(trials[index]))
+
+
+def _store(path: Path, entry: dict[str, Any]) -> Outcome:
+    """Cache a finished run if the disk allows it, and return its outcome as `read` would."""
+    try:
+        write(path, entry)
+    except OSError as error:
+        warn(f"Finished runs cannot be cached in {path.parent} ({error.strerror}), so the next call repeats them.")
+    return _parse_entry(json.dumps(entry, allow_nan=False))
 
 
 def cache_path(trial: Trial, cache: str | Path | None, hasher: TrialHasher) -> Path | None:
@@ -315,13 +322,16 @@ def read(path: Path) -> Outcome:
         DataError: If the file is missing or corrupt.
     """
     try:
-        entry = json.loads(path.read_text(encoding="utf-8"))
-        outcome = Diverged(entry["diverged"]) if "diverged" in entry else Result.from_dict(entry["result"])
+        return _parse_entry(path.read_text(encoding="utf-8"))
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise DataError(
             f"The cached run {path} cannot be read ({type(error).__name__}: {error}). Delete it to repeat the run."
         ) from None
 
+
+def _parse_entry(text: str) -> Outcome:
+    entry = json.loads(text)
+    outcome = Diverged(entry["diverged"]) if "diverged" in entry else Result.from_dict(entry["result"])
     for message, category in entry.get("warnings", {}).items():
         warn(message, WARNING_CATEGORIES.get(category, UserWarning))
     return outcome

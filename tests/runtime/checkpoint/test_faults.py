@@ -5,11 +5,14 @@ import gc
 import math
 import multiprocessing
 import os
+import shutil
 import signal
 import sys
+import tempfile
 import threading
 from dataclasses import dataclass, replace
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 import fault_campaign
@@ -24,7 +27,7 @@ import minilayup as lu
 from minilayup.cli import app
 from minilayup.errors import DataError
 from minilayup.runtime.checkpoint.file import read, write
-from minilayup.runtime.engines import processes, segments
+from minilayup.runtime.engines import processes, segments, spawning
 from minilayup.runtime.engines.worker_pool import WorkerPool
 
 INPUTS = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
@@ -104,6 +107,33 @@ def test_failed_write_returns_the_model_and_keeps_the_checkpoint(function, error
     assert path.read_bytes() == before
     assert os.listdir(path.parent) == [path.name]
     assert read(result.save(path))["samples"] == 64
+
+
+@pytest.mark.skipif(not os.access(spawning.SHARED_MEMORY, os.W_OK), reason="needs a shared memory folder")
+def test_worker_processes_restart_when_the_temporary_folder_is_full(path, monkeypatch):
+    def fill_disk(point, model):
+        if point.samples:
+            monkeypatch.setattr(tempfile, "tempdir", str(path.parent / "nothing can be created here"))
+            monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+
+    result = train(path, method=lu.SyncSGD(2), engine="processes", evaluate_every=16, on_evaluation=fill_disk)
+    assert result.samples == 64
+
+
+@pytest.mark.parametrize("engine", ["threads", pytest.param("virtual", marks=pytest.mark.slow)])
+def test_comparison_returns_its_results_when_the_cache_is_full(engine, tmp_path):
+    task = replace(make_task(), loss=lu.tasks.classification_loss)
+    options = {"samples": 64, "batch_size": 8, "lr": 0.1, "seeds": 2, "engine": engine, "progress": False}
+
+    def compare_losses():
+        comparison = lu.compare(task, {"SGD": lu.SGD()}, cache=tmp_path, **options)
+        return [result.points[-1].loss for result in comparison.results["SGD"]]
+
+    with mock.patch("json.dump", side_effect=DISK_FULL), pytest.warns(UserWarning, match="cannot be cached.*No space"):
+        losses = compare_losses()
+    assert os.listdir(tmp_path) == []
+    assert compare_losses() == losses
+    assert len(os.listdir(tmp_path)) == 2
 
 
 def test_write_is_tried_again_at_the_next_checkpoint(path):
@@ -188,7 +218,7 @@ def test_non_finite_optimizer_state_is_never_written(options, path):
 def test_non_finite_optimizer_state_does_not_end_a_comparison(path):
     task = replace(make_task(), loss=lambda module, batch: 1e25 * lu.tasks.classification_loss(module, batch))
     options = {"samples": 64, "batch_size": 8, "rule": lu.rules.AdamW(), "engine": "virtual", "progress": False}
-    comparison = lu.compare(task, {"first": lu.SGD(), "second": lu.LayUp(2)}, seeds=1, **options)
+    comparison = lu.compare(task, {"first": lu.SGD(), "second": lu.LayUp(2)}, lr=0.01, seeds=1, **options)
     for name in ("first", "second"):
         (result,) = comparison.results[name]
         assert result.samples == 64
