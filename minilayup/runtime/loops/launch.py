@@ -57,7 +57,8 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
             with both.
 
     Returns:
-        The return value of each rank. It must consist of plain values and tensors, like a ``state_dict()``.
+        The return value of each rank. It must consist of plain values and tensors, like a ``state_dict()``, and
+        fit into the temporary folder.
 
     Raises:
         ArgumentError: If the function cannot be imported or its arguments do not fit into shared memory.
