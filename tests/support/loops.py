@@ -23,6 +23,7 @@ def train(steps, fault=None):
 
     Rank 1 gets the ``fault`` at its step 20. The other ranks cannot finish first, because they wait for it on exit.
     """
+    earlier_threads = threading.enumerate()  # A rank of `lu.launch` has one that watches its parent.
     model = nn.Sequential(nn.Linear(12, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Linear(16, 4))  # Deliberately unseeded.
     with lu.layup(model, lu.rules.SGD(0.1, momentum=0.9)) as context:
         generator = torch.Generator().manual_seed(context.rank)
@@ -41,7 +42,7 @@ def train(steps, fault=None):
         "weights": model.state_dict(),
         "steps": context.steps,
         "accuracy": float(is_correct.float().mean()),
-        "threads": [thread.name for thread in threading.enumerate() if thread is not threading.main_thread()],
+        "threads": [thread.name for thread in threading.enumerate() if thread not in earlier_threads],
     }
 
 
