@@ -11,13 +11,13 @@ import torch
 import torch.distributed as dist
 
 from ...runtime.engines.devices import gpus
+from ...runtime.engines.spawning import SHARED_MEMORY
 from ...runtime.gpu.streams import get_device_name
 from ..doctor import check_cores, check_gpu, check_memory
 from .outcome import Outcome
 
 # The default output of nvidia-smi would list the command lines of other programs.
 DRIVER_QUERY = "--query-gpu=index,name,driver_version,compute_mode,memory.total,memory.used,utilization.gpu"
-SHARED_MEMORY = Path("/dev/shm")
 
 
 def query_driver() -> Outcome:
@@ -48,7 +48,7 @@ def describe_system(devices: list[str]) -> Outcome:
     """Collect the properties of the GPUs, the versions of their libraries and the resources of the host."""
     values: dict[str, Any] = {device: {"name": get_device_name(device)} for device in devices}
     message = f"{check_cores().text} {check_memory().text}"
-    if SHARED_MEMORY.is_dir():
+    if Path(SHARED_MEMORY).is_dir():
         values["free_shared_memory_bytes"] = shutil.disk_usage(SHARED_MEMORY).free
     if torch.device(devices[0]).type == "cuda":
         values["cudnn"] = torch.backends.cudnn.version()
