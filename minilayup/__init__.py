@@ -18,6 +18,7 @@ from .experiments import theory
 from .experiments.compare import compare
 from .experiments.comparison import Comparison
 from .experiments.sweep import Sweep, sweep
+from .links import Link
 from .methods import *  # noqa: F403
 from .resume import resume
 from .run import Diverged, Run
@@ -30,10 +31,10 @@ from .runtime.loops.layup import layup
 from .runtime.multinode.engine import Torchrun
 from .runtime.results.result import Point, Result
 from .runtime.results.table import Table
+from .stragglers import MovingStraggler
 from .task import Task
 from .threads import Deadlock, Program, ProgramError, Stop
 from .train import train
-from .transport import Link
 
 __version__ = "0.1.0"
 
@@ -44,6 +45,7 @@ __all__ = [
     "Deadlock",
     "Diverged",
     "Link",
+    "MovingStraggler",
     "Point",
     "Processes",
     "Program",

@@ -199,6 +199,10 @@ class VirtualClock(Clock):
     """A deterministic clock that runs one thread at a time: the one with the lowest virtual time, FIFO on ties.
 
     Each thread has a separate RNG state, which is swapped into PyTorch's default generator while the thread runs.
+
+    Attributes:
+        on_advance: Callback that receives the time to which the clock is about to advance while threads remain. It
+            returns the time after which it wants to be called again.
     """
 
     unit = "virtual s"
@@ -206,6 +210,8 @@ class VirtualClock(Clock):
     def __init__(self) -> None:
         super().__init__()
         self._time = 0.0
+        self.on_advance: Callable[[float], float] = lambda time: math.inf
+        self._notify_after = 0.0
         self._order = itertools.count()
         # Heap of (due time, order, program to resume or action to call).
         self._ready: list[tuple[float, int, Program | Callable[[], None]]] = []
@@ -222,7 +228,12 @@ class VirtualClock(Clock):
                 heapq.heappush(self._ready, (wake_time, next(self._order), self.program))
                 self._switch()
                 return
-        self._time = wake_time  # Nothing is due earlier, so this thread keeps running.
+        self._advance(wake_time)  # Nothing is due earlier, so this thread keeps running.
+
+    def _advance(self, time: float) -> None:
+        if time > self._notify_after and self._alive and not self.stopped:
+            self._notify_after = self.on_advance(time)
+        self._time = time
 
     def continue_at(self, seconds: float) -> None:
         self._time = seconds
@@ -289,7 +300,8 @@ class VirtualClock(Clock):
             That thread's `Program`, or None if no thread can run.
         """
         while self._ready:
-            self._time, _, entry = heapq.heappop(self._ready)
+            due, _, entry = heapq.heappop(self._ready)
+            self._advance(due)
             if isinstance(entry, Program):
                 return entry
             if not self.stopped:

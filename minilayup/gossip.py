@@ -17,6 +17,7 @@ import math
 import random
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -30,6 +31,8 @@ GRAIN = 2.0**-30
 MASS_FLOOR = 1e-6
 # Fraction of the distance to 1 by which `Relaxed` moves a push-sum weight at each send and each receive.
 RELAXATION = 0.2
+# A ledger grows with the square of the number of workers. Above this number, only rules that may use it allocate one.
+SMALL_LEDGER_WORKERS = 64
 
 
 class Message(NamedTuple):
@@ -73,7 +76,8 @@ class Exchange:
 
     def begin(self, layers: int, workers: int, memory: Memory) -> None:
         """Allocate the exchange rule's state for a run with the given numbers of layers and workers."""
-        self.ledger = Ledger(layers, workers, memory)
+        needs_ledger = workers <= SMALL_LEDGER_WORKERS or type(self) not in (Average, Increment, Cumulative)
+        self.ledger = Ledger(layers, workers, memory) if needs_ledger else UnitLedger(layers, workers, memory)
 
     def join(self, replica: Replica, memory: Memory) -> None:
         """Allocate the per-layer buffers that the exchange rule needs for a new replica."""
@@ -102,6 +106,10 @@ class Exchange:
     def returned(self, i: int, j: int, mine: Layer, message: Message) -> None:
         """Give the contents of a dropped gossip message back to its sender, worker ``i``."""
         self.lost(i, j, mine, message)
+
+    def recall(self, i: int, mine: Layer, message: Message) -> bool:
+        """Take back a message of worker ``i`` that is in transit when training stops, or return False."""
+        return False
 
     def weight(self, layer: int, worker: int) -> float:
         """Return the unnormalized coefficient of a worker's layer in the averaged model."""
@@ -179,6 +187,11 @@ class PushSum(Exchange):
 
     def returned(self, i: int, j: int, mine: Layer, message: Message) -> None:
         self.receive(i, i, mine, message)
+
+    def recall(self, i: int, mine: Layer, message: Message) -> bool:
+        # Merging would pull the model back to the weights in the message, with no steps left to recover.
+        self.ledger.taken[mine.index, i, i] += message.mass
+        return True
 
     def weight(self, layer: int, worker: int) -> float:
         return self.ledger.mass(layer, worker)
@@ -321,6 +334,10 @@ class Ledger:
         """Replace a remote worker's push-sum totals with the `row` that its rank reported."""
         self.cells[:, worker] = row.numpy()
 
+    def adjust(self, layer: int, worker: int, amount: float) -> None:
+        """Add to a worker's push-sum weight after a failure, while no thread sends."""
+        self.relaxed[layer, worker, -1] += round(amount / GRAIN) * GRAIN
+
     def write_off(self, lost: int, living: list[int]) -> float:
         """Rescale the push-sum weights of the surviving workers so that they sum to the number of survivors.
 
@@ -340,8 +357,34 @@ class Ledger:
             lost_mass += (len(living) + lost - sum(masses)) / layers
             scale = len(living) / sum(masses) if sum(masses) > 0 else 1.0
             for i, mass in zip(living, masses):
-                self.relaxed[layer, i, -1] += round(mass * (scale - 1) / GRAIN) * GRAIN
+                self.adjust(layer, i, mass * (scale - 1))
         return lost_mass
+
+
+class UnitLedger(Ledger):
+    """The ledger of a rule that transfers no push-sum weight. Every weight is 1, and the totals take no memory."""
+
+    def __init__(self, layers: int, workers: int, memory: Memory) -> None:
+        memory.skip(2)  # Earlier checkpoints have a full ledger here.
+        self.sent = self.taken = np.broadcast_to(0.0, (layers, workers, workers))
+
+    def mass(self, layer: int, worker: int) -> float:
+        return 1.0
+
+    def in_flight(self, layer: int) -> float:
+        return 0.0
+
+    def row(self, worker: int) -> torch.Tensor:
+        return torch.zeros(0)
+
+    def set_row(self, worker: int, row: torch.Tensor) -> None:
+        pass
+
+    def adjust(self, layer: int, worker: int, amount: float) -> None:
+        pass
+
+    def write_off(self, lost: int, living: list[int]) -> float:
+        return float(lost)
 
 
 def make_worker_rng(worker: int, seed: int) -> random.Random:

@@ -41,6 +41,7 @@ class Memory:
         self.buffers: list[Tensor | list[Any]] = []
         self.lock: AbstractContextManager[Any] = threading.Lock()
         self.optional_from: list[int] = []
+        self._skipped: set[int] = set()
 
     def zeros(
         self, shape: Sequence[int], dtype: torch.dtype = torch.float32, device: str | torch.device = "cpu"
@@ -70,6 +71,12 @@ class Memory:
     def begin_optional(self) -> None:
         """Let checkpoints of earlier releases lack all buffers allocated from now on, which keep their values."""
         self.optional_from.append(len(self.buffers))
+
+    def skip(self, count: int) -> None:
+        """Keep the positions of ``count`` buffers that are no longer needed. `load` ignores their values."""
+        for _ in range(count):
+            self._skipped.add(len(self.buffers))
+            self.buffers.append([])
 
     def integers(self, count: int) -> list[int]:
         """Allocate ``count`` integers, set to 0. Each needs a single writing thread or the protection of ``lock``."""
@@ -118,6 +125,7 @@ class Memory:
         Raises:
             DataError: If the saved buffers differ in number, shape or dtype.
         """
+        saved = [None if index in self._skipped else values for index, values in enumerate(saved)]
         matches = [values is None or is_compatible(buffer, values) for buffer, values in zip(self.buffers, saved)]
         if len(saved) not in (len(self.buffers), *self.optional_from) or not all(matches):
             raise DataError(

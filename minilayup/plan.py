@@ -9,11 +9,12 @@ from typing import Any
 import torch
 from torch import nn
 
+from .links import Link
 from .methods.base import Method
 from .rules import Rule, Schedule
+from .stragglers import MovingStraggler
 from .task import Task
 from .traits import Traits
-from .transport import Link
 
 
 @dataclass(frozen=True)
@@ -26,6 +27,8 @@ class Plan:
         model: Model with the initial weights.
         devices: Devices that this process uses. A torchrun rank has only one.
         requested_devices: Devices of the whole run, which checkpoints and results record.
+        slow: The constant stragglers.
+        moving: The ``slow`` argument if it is a `MovingStraggler`.
         every: Number of samples between two evaluations.
         optimizer_arguments: What `minilayup.resume` needs to rebuild ``rule`` from a torch optimizer or scheduler.
         traits: What a trial batch has shown about the model.
@@ -57,3 +60,6 @@ class Plan:
     optimizer_arguments: dict[str, Any] | None = None
     traits: Traits = field(default_factory=Traits)
     requested_devices: list[torch.device] | None = None
+    moving: MovingStraggler | None = None
+    hold: int = 1
+    score_worker0: bool = True

@@ -20,19 +20,21 @@ from .errors import Diverged as Diverged
 from .gossip import make_worker_rng
 from .gradients import GradientTransform, LossScale
 from .hooks import Grads
+from .links import SERVER, Link
 from .memory import Memory
 from .replica import Layer, Replica, copy_non_trainable, non_trainable_tensors
 from .rules import Rule, Schedule
 from .task import Task
 from .threads import Clock
 from .traits import Traits
-from .transport import Link, Transport
+from .transport import Transport
 from .view import NoLock, Observer, View
 
 if TYPE_CHECKING:  # The engine supplies the collectives and the trace.
     from .runtime.comm.collectives import Collectives, MaybeTensor, Steps
     from .runtime.comm.pending import Reduction
     from .runtime.comm.push import Push
+    from .runtime.engines.costs import HostCosts
     from .runtime.results.trace import Trace
 
 
@@ -82,6 +84,8 @@ class RunConfig(Protocol):
     max_grad_norm: float | None
     max_layer_grad_norm: float | None
     traits: Traits
+    hold: int
+    score_worker0: bool
 
 
 class Run:
@@ -123,6 +127,8 @@ class Run:
         counter_lock: Lock that protects the sample and update counts.
         heartbeats: Clock time at which each thread last reported progress.
         is_lost: Per-worker flag, shared between processes: 1 if the worker's process has failed.
+        network: The simulated network, or None without ``link``.
+        host_costs: What communication costs the calling thread on the virtual clock. None on the real clock.
         failures: Description of each failure, by worker: its cause and the push-sum weight lost with it.
     """
 
@@ -167,6 +173,7 @@ class Run:
         self.replicas: list[Replica] = []
         self._constants: dict[tuple[str, torch.device], Tensor] = {}  # Frozen weights that replicas share.
         self.failures: dict[int, str] = {}
+        self.host_costs: HostCosts | None = None
         self.observer = Observer()
         self.on_progress: Callable[[], None] = _noop
         self._rngs = [make_worker_rng(worker, self.seed) for worker in range(self.workers)]
@@ -178,6 +185,7 @@ class Run:
         self.transport = transport(method.exchange_rule(), self.writers, memory)
         self.transport.exchange.begin(len(trace.layers), self.workers, memory)
         self.collectives = meeting(self.workers, memory)
+        self.network = self.collectives.network
         self.heartbeats = memory.floats(method.threads)
         self.is_lost = memory.integers(self.workers)
         self._shard_positions = memory.integers(self.workers)  # Batches that each worker has drawn from its shard.
@@ -428,7 +436,10 @@ class Run:
         if self.is_lost[peer]:
             self.transport.skipped[writer] += 1
             return
+        skipped = self.transport.skipped[writer]
         self.transport.put(self.replicas[worker], self.replicas[peer], layer.index, writer, self._rngs[worker])
+        if self.host_costs is not None and self.host_costs.send and self.transport.skipped[writer] == skipped:
+            self.clock.sleep(self.host_costs.send * layer.flat.nbytes)
 
     def take(self, worker: int) -> None:
         """Merge a worker's buffered gossip messages into its replica, if the exchange rule buffers messages."""
@@ -443,15 +454,35 @@ class Run:
     def transfer(self, worker: int, tensors: Sequence[Tensor]) -> None:
         """Account for one message to or from shared state, such as a parameter server. This copies nothing.
 
-        The bytes count toward `Result.bytes_put`, and the calling thread waits for the simulated link, if any.
+        The bytes count toward `Result.bytes_put`, and the calling thread waits for the simulated link, if any. The
+        shared state has one network interface, so the transfers of all workers queue there.
         """
         start = self.clock.now()
         size = sum(tensor.nbytes for tensor in tensors)
         with self.counter_lock:
             self.collectives.bytes[worker % self.workers] += size
-        if self.link is not None:
-            self.clock.sleep(self.link.latency + size / self.link.bandwidth)
+        if self.network is not None:
+            self._sleep_until(self.network.send(worker, SERVER, size)[1])
         self.record("transfer", start)
+
+    def charge_all_reduce(self, size: int) -> None:
+        """Account for one all-reduce of ``size`` bytes among all workers, and wait for it. This copies nothing."""
+        start = self.clock.now()
+        with self.counter_lock:
+            for worker in range(self.workers):
+                self.collectives.count_all_reduce(worker, size)
+        self._charge_host(size)
+        if self.network is not None:
+            self._sleep_until(self.network.all_reduce(size, self.workers))
+        self.record("all-reduce", start)
+
+    def _sleep_until(self, time: float) -> None:
+        self.clock.sleep(max(0.0, time - self.clock.now()))
+
+    def _charge_host(self, size: int) -> None:
+        """Spend the virtual compute time that an all-reduce of ``size`` bytes costs the calling thread, if any."""
+        if self.host_costs is not None and self.host_costs.all_reduce:
+            self.clock.sleep(self.host_costs.all_reduce * size)
 
     def record(self, kind: str, start: float) -> None:
         """Add the calling thread's communication from clock time ``start`` until now to the trace, if it is on."""
@@ -462,16 +493,23 @@ class Run:
         None counts as zeros. If all workers pass None for a tensor, its result is None.
         """
         start = self.clock.now()
+        if self.host_costs is not None:
+            self._charge_host(sum(tensor.nbytes for tensor in tensors if tensor is not None))
         means = self.collectives.all_reduce(worker, tensors)
         self.record("all-reduce", start)
         return means
 
-    def begin_all_reduce(self, worker: int, tensors: Sequence[Tensor]) -> Reduction:
+    def begin_all_reduce(self, worker: int, tensors: Sequence[Tensor | None], bucket: int | None = None) -> Reduction:
         """Start a non-blocking `all_reduce` and return a handle whose ``wait()`` returns the result.
 
-        Do not modify the tensors until ``wait()`` has returned.
+        Do not modify the tensors until ``wait()`` has returned. Workers' calls are matched by their order. Within one
+        process, ``bucket`` names a sequence of calls that is matched separately.
         """
         self.record("all-reduce", self.clock.now())
+        if self.host_costs is not None:
+            self._charge_host(sum(tensor.nbytes for tensor in tensors if tensor is not None))
+        if bucket is not None:
+            return self.collectives.begin_bucket(worker, bucket, tensors)
         return self.collectives.begin_all_reduce(worker, tensors)
 
     def push(self, worker: int, to: int, source: int) -> Push:
@@ -519,6 +557,14 @@ class Run:
         instead.
         """
         return self._updates[0]
+
+    def count_batch(self, is_update: bool) -> None:
+        """Count one batch, for a method that sets `Method.identical` but takes its batches from `batches`."""
+        with self.counter_lock:
+            self._samples[0] += self.budget.batch_size
+            self._updates[0] += is_update
+        self.on_progress()
+        self.collectives.on_batch_done()
 
     # Engine interface
 

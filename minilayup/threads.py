@@ -137,6 +137,11 @@ class Clock:
         """The `Program` of the calling thread."""
         return self.thread_local.program  # type: ignore[no-any-return]
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether no thread is left. Delayed messages may still be delivered."""
+        return self._alive == 0
+
     def now(self) -> float:
         """Return the seconds since the start of the run (virtual seconds on the virtual clock)."""
         raise NotImplementedError

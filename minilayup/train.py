@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -13,7 +14,8 @@ from torch import nn
 
 from . import validation
 from .copying import alias_on, copy_model
-from .errors import answering, choose, positive_int, warn
+from .errors import ArgumentError, answering, check_type, choose, positive_int, warn
+from .links import Link
 from .methods.base import Method
 from .plan import Plan
 from .rules import Rule, Schedule
@@ -32,9 +34,9 @@ from .runtime.multinode.engine import Torchrun, report_startup_errors, run_on_ho
 from .runtime.results.evaluate import EvaluationCallback
 from .runtime.results.result import Result
 from .runtime.results.serialization import machine_info
+from .stragglers import MovingStraggler, Slow
 from .task import Task
 from .threads import RNG_LOCK
-from .transport import Link
 
 Engine = Threads | Virtual | Processes | Torchrun
 ENGINES: dict[str, type[Engine]] = {
@@ -66,7 +68,7 @@ def train(
     devices: Sequence[str] | None = None,
     seed: int = 0,
     shuffle: bool = True,
-    slow: Mapping[Any, float] | None = None,
+    slow: Slow | None = None,
     link: Link | None = None,
     trace: bool = True,
     evaluate_every: int | None = None,
@@ -80,6 +82,8 @@ def train(
     watch: Callable[[Watch], None] | None = None,
     on_evaluation: EvaluationCallback | None = None,
     resume: bool = False,
+    hold: int = 1,
+    score_worker0: bool = True,
 ) -> Result:
     """Train a task's model with a training method.
 
@@ -110,7 +114,7 @@ def train(
         seed: Seed for initialization, data order, peer selection, timing jitter and dropout.
         shuffle: Whether to reshuffle the training samples every epoch. If False, they are visited in order.
         slow: Simulated stragglers, as slowdown factors by worker index or thread group. ``{0: 4.0}`` makes worker 0
-            compute four times slower.
+            compute four times slower. With a `MovingStraggler`, the workers take turns.
         link: Simulated latency, bandwidth and message loss between workers. By default, messages arrive instantly.
         trace: Whether to record events and staleness.
         evaluate_every: Training samples between evaluations. Default: a tenth of the run if it is limited by
@@ -131,6 +135,8 @@ def train(
             the calling thread while training is paused. If it returns True, the run stops.
         resume: Whether to continue from ``save`` if that file exists, so that a restarted job can repeat the same
             call. If the checkpoint is of a finished run, its result is returned without training.
+        hold: Number of consecutive evaluations that must meet ``target`` to stop the run.
+        score_worker0: Whether each evaluation also scores worker 0's replica, which doubles its cost.
 
     Returns:
         The averaged model, evaluation history, counters and trace.
@@ -150,13 +156,18 @@ def train(
     samples = validation.resolve_samples(task, epochs=epochs, samples=samples)
     schedule = validation.resolve_schedule(schedule)
     engine = _resolve_engine(engine)
-    validation.check_engine(method, link, is_multiprocess=isinstance(engine, (Processes, Torchrun)))
+    is_multiprocess = isinstance(engine, (Processes, Torchrun))
+    validation.check_engine(method, link, is_multiprocess=is_multiprocess, is_virtual=isinstance(engine, Virtual))
     torch_devices, requested_devices = select_devices(devices, method, get_engine_name(engine))
     check_formats(autocast, channels_last)
     validation.check_checkpointing(save, save_every, resume)
     validation.check_batch_size(batch_size, micro_batches)
     budget = validation.resolve_budget(task, samples=samples, seconds=seconds, target=target, batch_size=batch_size)
     evaluate_every = validation.resolve_evaluation_interval(task, budget, evaluate_every)
+
+    if positive_int("hold", hold) > 1 and target is None:
+        raise ArgumentError(f"hold={hold} needs a score to hold. Pass target=.")
+    check_type("score_worker0", score_worker0, bool, "True or False")
 
     if task.skew > 0 and method.workers == 1:
         warn(
@@ -191,7 +202,8 @@ def train(
         requested_devices=requested_devices,
         seed=seed,
         shuffle=shuffle,
-        slow=slow or {},
+        slow={} if slow is None or isinstance(slow, MovingStraggler) else slow,
+        moving=slow if isinstance(slow, MovingStraggler) else None,
         link=link,
         trace=trace,
         every=evaluate_every,
@@ -202,6 +214,8 @@ def train(
         max_grad_norm=validation.resolve_max_norm("max_grad_norm", max_grad_norm),
         max_layer_grad_norm=validation.resolve_max_norm("max_layer_grad_norm", max_layer_grad_norm),
         on_evaluation=on_evaluation,
+        hold=hold,
+        score_worker0=score_worker0,
         optimizer_arguments=serialize_optimizer_arguments(**optimizer_arguments),
     )
     plan = validation.dry_run(plan)
@@ -281,12 +295,25 @@ def run_plan(
                 plan, repr(engine), settings, run_segment, save=path, save_every=save_every, state=state
             )
 
-    if plan.link is not None and result.samples and not result.bytes_put:
+    if plan.link is not None and result.samples:
+        _warn_about_link(plan.link, plan.method, result)
+    return result
+
+
+def _warn_about_link(link: Link, method: Method, result: Result) -> None:
+    """Warn if a simulated network had no effect on a run, or made its result unattainable."""
+    if result.is_link_unused:
         warn(
-            f"link= had no effect, because {plan.method} sent no messages. Shared memory is not simulated; "
+            f"link= had no effect, because {method} sent no messages. Shared memory is not simulated; "
             "a custom method can declare its traffic with run.transfer()."
         )
-    return result
+    elif math.isinf(result.seconds):
+        warn("With Link(loss=1), the replicas can never be averaged, so the run's times are infinite.")
+    elif link.loss and not link.latency and math.isinf(link.bandwidth) and not (result.lost or result.merges):
+        warn(
+            f"Link(loss={link.loss}) has no effect on {method}, because repeating a message takes no time on this "
+            "link. Give it a latency or a bandwidth."
+        )
 
 
 @contextmanager

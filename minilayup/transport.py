@@ -1,4 +1,4 @@
-"""Delivery of gossip messages between replicas: immediately, or over a simulated network `Link`.
+"""Delivery of gossip messages between replicas: immediately, or over a simulated `Network`.
 
 The exchange rule (`minilayup.gossip`) decides what a message contains and how it is merged. The transport decides when
 it arrives. `minilayup.runtime` has subclasses for GPUs and for multi-node runs.
@@ -6,46 +6,15 @@ it arrives. `minilayup.runtime` has subclasses for GPUs and for multi-node runs.
 
 from __future__ import annotations
 
-import math
 import random
-from dataclasses import dataclass
 from functools import partial
 
-from .errors import choose, number
 from .gossip import Average, Exchange, Message
+from .links import Link as Link
+from .links import Network, as_network
 from .memory import CPU_CHUNK, Memory
 from .replica import Layer, Replica
 from .threads import Clock
-
-
-@dataclass(frozen=True)
-class Link:
-    """A simulated network connection between each pair of workers.
-
-    Args:
-        latency: Delay from sending to arrival, in the clock's seconds (virtual seconds on the virtual clock).
-        bandwidth: Bytes per second for each pair and direction. Messages on the same connection queue up.
-        loss: Probability that a gossip message is dropped. Messages that a worker waits for, and the replies of
-            pairwise averaging, are treated as retransmitted and always arrive.
-        lost: What happens to a dropped push-sum message. "counted": its push-sum weight is lost and reported.
-            "returned": the sender notices and merges the message back into its layer.
-    """
-
-    latency: float = 0.0
-    bandwidth: float = math.inf
-    loss: float = 0.0
-    lost: str = "counted"
-
-    def __post_init__(self) -> None:
-        number("latency", self.latency, 0)
-        if self.bandwidth != math.inf:
-            number("bandwidth", self.bandwidth, 0, open_low=True)
-        number("loss", self.loss, 0, 1)
-        choose("lost", self.lost, ("counted", "returned"))
-
-    def all_reduce_time(self, size: int, workers: int) -> float:
-        """Return the seconds for a ring all-reduce of ``size`` bytes: 2(n - 1) sequential messages of size/n bytes."""
-        return 2 * (workers - 1) * (self.latency + size / workers / self.bandwidth)
 
 
 class Transport:
@@ -135,53 +104,69 @@ class Transport:
 
 
 class LinkTransport(Transport):
-    """Delivery over a simulated `Link`: the clock merges each message at its arrival time.
+    """Delivery over a simulated network: the clock merges each message at its arrival time.
+
+    As between real nodes, only one message per peer and layer can be unacknowledged. Further sends are skipped.
 
     Args:
         clock: Clock that schedules the arrivals.
-        link: Network to simulate. None delivers immediately.
+        link: The run's network, or the link of a new one. None delivers immediately.
         exchange: Exchange rule that builds and merges the messages.
         writers: Number of entries per counter. The last one is reserved for delayed deliveries.
         memory: Allocator for the counters.
+
+    Attributes:
+        recalls: Whether to offer messages that arrive after the last thread has ended to `Exchange.recall`.
     """
 
-    def __init__(self, clock: Clock, link: Link | None, exchange: Exchange, writers: int, memory: Memory) -> None:
+    def __init__(
+        self, clock: Clock, link: Link | Network | None, exchange: Exchange, writers: int, memory: Memory
+    ) -> None:
         super().__init__(exchange, writers, memory)
-        self.link = link
+        self.network = as_network(clock, link)
+        self.link = None if self.network is None else self.network.link
+        self.recalls = False
         self._clock = clock
         self._delivery_writer = writers - 1
-        self._busy_until: dict[tuple[int, int], float] = {}  # End of the last transmission, by (sender, receiver).
+        self._acknowledged_at: dict[tuple[int, int, int], float] = {}  # By (sender, receiver, layer).
+
+    def put(self, mine: Replica, theirs: Replica, layer: int, writer: int, chance: random.Random) -> None:
+        acknowledged_at = self._acknowledged_at.get((mine.worker, theirs.worker, layer))
+        if acknowledged_at is not None and self._clock.now() < acknowledged_at:
+            self.skipped[writer] += 1
+            return
+        super().put(mine, theirs, layer, writer, chance)
 
     def _deliver(
         self, mine: Replica, theirs: Replica, layer: int, message: Message, writer: int, rng: random.Random
     ) -> None:
-        if self.link is None:
+        if self.network is None:
             super()._deliver(mine, theirs, layer, message, writer, rng)
             return
 
+        link = self.network.link
         message = message._replace(flat=message.flat.clone())  # The sender keeps updating its layer.
-        if rng.random() < self.link.loss:
+        if rng.random() < link.loss:
             self.lost[writer] += 1
             arrive = partial(self._lose, mine, theirs, layer, message)
         else:
             arrive = partial(self._arrive, mine, theirs, layer, message)
-        self._clock.call_later(self._delay(self.link, mine.worker, theirs.worker, message.flat.nbytes), arrive)
-
-    def _delay(self, link: Link, sender: int, receiver: int, size: int) -> float:
-        """Queue ``size`` bytes on a simulated link and return the seconds until they arrive."""
-        now = self._clock.now()
-        start = max(now, self._busy_until.get((sender, receiver), 0.0))
-        end = start + size / link.bandwidth
-        self._busy_until[sender, receiver] = end
-        return end + link.latency - now
+        _, arrival = self.network.send(mine.worker, theirs.worker, message.flat.nbytes, is_reliable=False)
+        self._acknowledged_at[mine.worker, theirs.worker, layer] = arrival + link.latency
+        self._clock.call_later(arrival - self._clock.now(), arrive)
 
     def _arrive(self, mine: Replica, theirs: Replica, layer: int, message: Message) -> None:
         """Merge a delayed gossip message and schedule its reply, if any."""
+        if self.recalls and self._clock.has_ended and self.exchange.recall(mine.worker, mine.layers[layer], message):
+            self.skipped[self._delivery_writer] += 1
+            return
+
         reply = self._receive(mine, theirs, layer, message, self._delivery_writer)
         if reply is not None:
-            assert self.link is not None
-            answer = partial(self._answer, mine, theirs, layer, reply)
-            self._clock.call_later(self._delay(self.link, theirs.worker, mine.worker, reply.flat.nbytes), answer)
+            assert self.network is not None
+            _, arrival = self.network.send(theirs.worker, mine.worker, reply.flat.nbytes)
+            self._acknowledged_at[mine.worker, theirs.worker, layer] = arrival
+            self._clock.call_later(arrival - self._clock.now(), partial(self._answer, mine, theirs, layer, reply))
 
     def _answer(self, mine: Replica, theirs: Replica, layer: int, reply: Message) -> None:
         """Merge the delayed reply to a gossip message into the sending replica."""
@@ -190,5 +175,9 @@ class LinkTransport(Transport):
     def _lose(self, mine: Replica, theirs: Replica, layer: int, message: Message) -> None:
         """Notify the exchange rule of a dropped message, at the time it would have arrived."""
         assert self.link is not None
-        drop = self.exchange.returned if self.link.lost == "returned" else self.exchange.lost
+        is_returned = self.link.lost == "returned"
+        is_late = self.recalls and self._clock.has_ended
+        if is_returned and is_late and self.exchange.recall(mine.worker, mine.layers[layer], message):
+            return
+        drop = self.exchange.returned if is_returned else self.exchange.lost
         drop(mine.worker, theirs.worker, mine.layers[layer], message)

@@ -20,6 +20,7 @@ from torch import nn
 from .budget import Budget
 from .clocks import RealClock
 from .errors import ArgumentError, check_type, number, positive_int, warn
+from .links import Link
 from .methods.base import Method
 from .methods.baselines.ddp import DDP
 from .methods.sync_sgd import SyncSGD
@@ -33,8 +34,8 @@ from .runtime.engines.eval_batch import enlarge_eval_batch
 from .runtime.engines.preflight import check_data, check_schedule, check_score
 from .runtime.engines.probe import probe_model
 from .runtime.results.score import eval_batch_size
+from .stragglers import MovingStraggler
 from .task import Task
-from .transport import Link
 
 # Keywords from other training libraries, and what to pass to `train` instead.
 KEYWORD_HINTS = {
@@ -67,7 +68,12 @@ def check_types(*, task: object, method: object, link: object, slow: object) -> 
     )
     check_type("method", method, Method, "a training method, such as minilayup.LayUp(workers=2)")
     check_type("link", link, (Link, type(None)), "a Link, such as minilayup.Link(latency=0.1)")
-    check_type("slow", slow, (Mapping, type(None)), "slowdown factors by worker or thread group, such as {0: 4.0}")
+    check_type(
+        "slow",
+        slow,
+        (Mapping, MovingStraggler, type(None)),
+        "slowdown factors by worker or thread group, such as {0: 4.0}",
+    )
 
 
 def resolve_rule(
@@ -151,14 +157,16 @@ def resolve_evaluation_interval(task: Task, budget: Budget, evaluate_every: int 
     return max(budget.batch_size, len(task.train) // 2)
 
 
-def check_engine(method: Method, link: Link | None, *, is_multiprocess: bool) -> None:
+def check_engine(method: Method, link: Link | None, *, is_multiprocess: bool, is_virtual: bool = False) -> None:
     """Check that a single-process or multiprocess engine supports the method and the simulated link."""
     if is_multiprocess and link is not None:
         raise ArgumentError(
             "link= cannot be simulated between processes. Remove it, or pass engine='threads' or engine='virtual'."
         )
-    if method.needs_processes and not is_multiprocess:
-        raise ArgumentError(f"{method.name} needs one process for each worker. Pass engine='processes'.")
+    can_simulate = isinstance(method, DDP)
+    if method.needs_processes and not is_multiprocess and not (is_virtual and can_simulate):
+        alternative = ", or engine='virtual' to simulate it" if can_simulate else ""
+        raise ArgumentError(f"{method.name} needs one process for each worker. Pass engine='processes'{alternative}.")
 
 
 def check_checkpointing(save: str | Path | None, save_every: int | None, resume: bool = False) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from ..methods import BY_NAME, PDASGD, SGD, Hogwild, LayUp, Method, SyncSGD
+from ..methods import BY_NAME, PDASGD, SGD, BackupSGD, Hogwild, LayUp, Method, SyncSGD
 from ..rules import SGD as SGDRule
 from ..runtime.results.serialization import format_json, machine_info, round_floats
 from ..tasks import fashion_mnist
@@ -67,7 +67,7 @@ def contestants() -> dict[str, Method]:
     included = {type(method) for method in methods.values()}
     for name, method_class in BY_NAME.items():
         has_workers = "workers" in signature(method_class).parameters
-        if has_workers and method_class not in included and not method_class.needs_processes:
+        if has_workers and method_class not in (*included, BackupSGD) and not method_class.needs_processes:
             methods[method_class.__name__] = method_class(**{"workers": WORKERS, **SETTINGS.get(name, {})})
     return methods
 

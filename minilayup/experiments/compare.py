@@ -1,29 +1,31 @@
-"""Fair comparison of methods on one task, with the same initial weights, sample budget and learning rate search."""
+"""Fair comparison of methods on one task, with the same initial weights, sample budget and tuning budget."""
 
 from __future__ import annotations
 
 import inspect
-import math
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 from ..errors import ArgumentError, number, positive_int
+from ..links import Link
 from ..methods.base import Method
 from ..rules import Rule, Schedule
 from ..run import Diverged
 from ..runtime.engines.devices import check_devices
 from ..runtime.engines.preflight import check_seeds, check_slow
 from ..runtime.engines.progress import progress_bar
+from ..stragglers import MovingStraggler, Slow
 from ..task import Task
 from ..train import Engine
-from ..transport import Link
 from ..validation import check_types
 from .comparison import Comparison
 from .offload import offload, release_state
 from .options import check_option_names, check_trial, select_options, show_warnings_once
 from .trials import Outcome, Trial, TrialHasher, cache_path, run_all
+from .tuning import Search, run_searches, score_curve
 
 RATES = (0.025, 0.05, 0.1, 0.2, 0.4, 0.8)
 TUNING_SEEDS = (100, 101)  # Disjoint from the seeds that a comparison uses by default.
@@ -39,11 +41,12 @@ def compare(
     batch_size: int = 64,
     rule: Rule | Mapping[str, Rule] | None = None,
     rates: Sequence[float] | None = None,
+    configurations: int | None = None,
     tuning_seeds: Sequence[int] = TUNING_SEEDS,
     schedule: Schedule | None = None,
     engine: str | Engine = "threads",
     devices: Sequence[str] | None = None,
-    slow: Mapping[Any, float] | None = None,
+    slow: Slow | None = None,
     link: Link | None = None,
     trace: bool = True,
     evaluate_every: int | None = None,
@@ -66,11 +69,14 @@ def compare(
         rule: One optimizer for all methods, or ``{name: optimizer}``.
         rates: Learning rates to try for each method (see `tune`). Defaults to `RATES`, or to no tuning if ``rule``,
             ``optimizer`` or ``lr`` is passed.
+        configurations: Number of configurations to try for each method, instead of ``rates``. This tunes momentum and
+            the method's own main parameters too, for the time to ``target``. See `minilayup.experiments.tuning`.
         tuning_seeds: Seeds of the tuning runs.
         schedule: Learning rate schedule, as in `minilayup.train`.
         engine: Engine name or object, as in `minilayup.train`.
         devices: Devices to train on. A method with fewer replicas than devices uses the first ones.
         slow: Stragglers, as ``{worker or thread group: slowdown factor}``. A method ignores keys that it does not have.
+            Or a `MovingStraggler`.
         link: Simulated latency, bandwidth and message loss between workers.
         trace: Whether to record events and staleness.
         evaluate_every: Samples between evaluations.
@@ -116,6 +122,7 @@ class Experiment:
         seeds: int | Sequence[int],
         target: float | None,
         rates: Sequence[float] | None,
+        configurations: int | None,
         tuning_seeds: Sequence[int],
         cache: str | Path | None,
         progress: bool,
@@ -128,8 +135,9 @@ class Experiment:
         self.task = task
         self.methods = _name_methods(methods)
         self.seeds = check_seeds(seeds)
-        self.rates = _resolve_rates(rates, options)
-        self.tuning_seeds = check_seeds(tuning_seeds) if self.rates else ()
+        self.configurations = _resolve_configurations(configurations, rates, options)
+        self.rates = () if self.configurations else _resolve_rates(rates, options)
+        self.tuning_seeds = check_seeds(tuning_seeds) if self.rates or self.configurations else ()
         self.cache = cache
         self.progress = progress
         self.on_run_end = done
@@ -137,7 +145,11 @@ class Experiment:
 
         slow = options["slow"] = options["slow"] or {}
         check_types(task=task, method=next(iter(self.methods.values())), link=None, slow=slow)
-        check_slow(slow, set().union(*(method.slowable() for method in self.methods.values())))
+        slowable = set().union(*(method.slowable() for method in self.methods.values()))
+        if isinstance(slow, MovingStraggler):  # Every method sees the same slow machine at the same time.
+            options["slow"] = replace(slow, workers=slow.workers or sum(isinstance(key, int) for key in slowable))
+        else:
+            check_slow(slow, slowable)
         if target is not None:
             number("target", target, 0, open_low=True)
         if (devices := options.pop("devices")) is not None:
@@ -145,12 +157,25 @@ class Experiment:
             options["devices"] = [str(device) for device in check_devices(devices, virtual=False, threads=threads)]
 
         budget = _describe_budget(options)
-        stragglers = f"stragglers: {dict(slow)}" if slow else "no straggler"
+        stragglers = (
+            f"stragglers: {slow if isinstance(slow, MovingStraggler) else dict(slow)}" if slow else "no straggler"
+        )
         title = title or f"{task.name}, {budget}, {stragglers}"
         self.comparison = Comparison(title, results={}, target=target) if into is None else into
+        self.searches = {name: self._make_search(name) for name in self.methods} if self.configurations else {}
+
+    def _make_search(self, name: str) -> Search:
+        options = {**self._make_trial(name).options, "target": self.comparison.target}
+        return Search(self.task, self.methods[name], options, self.configurations, self.tuning_seeds)
 
     def _make_trial(self, name: str, **overrides: Any) -> Trial:
         return trial(self.task, self.methods[name], **select_options(self.options | overrides, name, self.methods))
+
+    def _make_final_trial(self, name: str, **overrides: Any) -> Trial:
+        if name not in self.searches:
+            return self._make_trial(name, **overrides)
+        best = self.searches[name].best
+        return replace(self._make_trial(name, rule=best.rule, **overrides), method=best.method)
 
     def check(self, prefix: str = "") -> None:
         """Check the first run of each method, unless it is cached. ``prefix`` is added to error messages."""
@@ -165,17 +190,20 @@ class Experiment:
                 check_trial(first, f"{prefix}{name}")
 
     def run(self) -> Comparison:
-        """Tune the learning rates, then train each method once per seed."""
+        """Tune the methods, then train each method once per seed."""
         comparison = self.comparison
         comparison.results.update({name: [] for name in self.methods})
-        total_runs = len(self.methods) * (len(self.rates) * len(self.tuning_seeds) + len(self.seeds))
+        tuning_runs = (self.configurations or len(self.rates)) * len(self.tuning_seeds)
+        total_runs = len(self.methods) * (tuning_runs + len(self.seeds))
         run_bar = progress_bar(total_runs, "runs", comparison.title, self.progress)
         try:
             tuned = {"lr": self._tune(run_bar.update)} if self.rates else {}
+            if self.searches:
+                self._search(run_bar.update)
 
             # Interleave the methods, so that a change in machine load affects all of them.
             keys = [(name, seed) for seed in self.seeds for name in self.methods]
-            trials = [self._make_trial(name, seed=seed, **tuned) for name, seed in keys]
+            trials = [self._make_final_trial(name, seed=seed, **tuned) for name, seed in keys]
             for index, outcome in run_all(trials, self.cache):
                 name, seed = keys[index]
                 if not isinstance(outcome, Diverged):
@@ -187,6 +215,16 @@ class Experiment:
         finally:
             run_bar.close()
         return comparison
+
+    def _search(self, on_run_end: Callable[[], object]) -> None:
+        """Search each method's hyperparameters, and record the best ones in the comparison."""
+        run_searches(list(self.searches.values()), self.cache, on_run_end)
+        self.comparison.tuned = {name: search.best for name, search in self.searches.items()}
+        goal = "best mean test score" if self.comparison.target is None else "shortest time to the target"
+        self.comparison.notes.append(
+            f"Each method tried {self.configurations} configurations for the {goal} "
+            f"(seeds: {', '.join(map(str, self.tuning_seeds))})."
+        )
 
     def _tune(self, on_run_end: Callable[[], object]) -> dict[str, float]:
         """Record the tuning scores in the comparison, and return each method's best learning rate."""
@@ -205,7 +243,8 @@ def trial(task: Task, method: Method, **options: Any) -> Trial:
     Methods can differ in worker count, so entries of the ``slow`` and ``devices`` options that do not apply to this
     method are dropped.
     """
-    options["slow"] = {key: factor for key, factor in options["slow"].items() if key in method.slowable()}
+    if not isinstance(options["slow"], MovingStraggler):
+        options["slow"] = {key: factor for key, factor in options["slow"].items() if key in method.slowable()}
     if "devices" in options:
         options["devices"] = options["devices"][: method.max_devices]
     return Trial(task, method, options)
@@ -266,17 +305,6 @@ def tune(
     return mean_scores
 
 
-def score_curve(outcome: Outcome, accuracy: bool) -> float:
-    """Return a run's test accuracy, or negative test loss, averaged over all evaluations after the initial one.
-
-    Averaging favors learning rates that converge early and remain stable. A diverged run gets the worst possible score.
-    """
-    if isinstance(outcome, Diverged):
-        return 0.0 if accuracy else -math.inf
-    mean = fmean(point.score for point in outcome.points[1:] or outcome.points)  # A callback can stop a run at once.
-    return mean if accuracy else -mean
-
-
 def best_rate(scores: Mapping[float, float]) -> float:
     """Return the learning rate with the highest score. Ties go to the smaller rate."""
     return max(sorted(scores), key=lambda lr: scores[lr])
@@ -312,6 +340,18 @@ def _name_methods(methods: Any) -> dict[str, Method]:
     if not by_name:
         raise ArgumentError("methods is empty. Pass at least one method, such as minilayup.SyncSGD(2).")
     return by_name
+
+
+def _resolve_configurations(configurations: int | None, rates: Any, options: Mapping[str, Any]) -> int:
+    """Return the number of configurations to try for each method, which is 0 if there is no search."""
+    if configurations is None:
+        return 0
+    if rates is not None or options.get("lr") is not None:
+        raise ArgumentError(
+            f"configurations={configurations!r} tunes the learning rate, so omit rates= and lr=. "
+            "To move the center of its grid, pass rule=lu.rules.SGD(lr=...)."
+        )
+    return positive_int("configurations", configurations)
 
 
 def _resolve_rates(rates: Sequence[float] | None, options: Mapping[str, Any]) -> tuple[float, ...]:

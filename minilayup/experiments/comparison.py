@@ -19,12 +19,14 @@ from .significance import SIGNIFICANCE_LEVEL, Verdict, compare_with_best
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
+    from .tuning import Configuration
+
 # User code looks columns up by their headings, so reports explain the short headings instead of changing them.
 COLUMN_LEGEND = (
     "In the tables, 'waiting' is the fraction of time that threads were idle. 'staleness' and 'max' are the mean and "
     "maximum number of updates that a layer received between a batch's forward pass and its update. 'drift' is the "
-    "relative squared distance of the replicas from the averaged model. 'MB put' is the data sent between replicas. "
-    "'(2 of 3)' means that two of three runs reached the target."
+    "relative squared distance of the replicas from the averaged model, averaged over time. 'MB put' is the data sent "
+    "between replicas. '(2 of 3)' means that two of three runs reached the target."
 )
 
 
@@ -40,6 +42,7 @@ class Comparison:
         diverged: For each method, the error messages of its diverged runs. These runs count as missing the target and
             are excluded from means.
         tried: Tuning scores as ``{method: {learning rate: score}}``. Empty if the learning rates were not tuned.
+        tuned: Each method's best hyperparameters, if they were searched with ``configurations=``.
     """
 
     title: str
@@ -48,6 +51,7 @@ class Comparison:
     notes: list[str] = field(default_factory=list)
     diverged: dict[str, list[str]] = field(default_factory=dict)
     tried: dict[str, dict[float, float]] = field(default_factory=dict)
+    tuned: dict[str, Configuration] = field(default_factory=dict)
 
     @property
     def completed(self) -> dict[str, list[Result]]:
@@ -177,7 +181,7 @@ class Comparison:
         else:
             row += ["not traced"] * 3
 
-        drift = fmean(run.points[-1].drift for run in runs)
+        drift = fmean(run.mean_drift for run in runs)
         megabytes_sent = fmean(run.bytes_put for run in runs) / 1e6
         return [*row, f"{drift:.1e}", f"{megabytes_sent:,.1f}"]
 
@@ -192,6 +196,11 @@ class Comparison:
             f"is tested against the best, paired by seed; 'unclear' means not significant (p >= {SIGNIFICANCE_LEVEL})."
         )
 
+    def describe_unused_link(self) -> list[str]:
+        """Return a table note that names the methods to which ``link=`` does not apply, if there are any."""
+        names = [name for name, runs in self.completed.items() if runs[0].is_link_unused]
+        return [f"link= does not apply to {', '.join(names)}: they send nothing over the network."] if names else []
+
     def _list_caveats(self) -> list[str]:
         """Return a table note for each circumstance that could make the comparison unfair."""
         first_runs = {name: runs[0] for name, runs in self.completed.items()}
@@ -205,6 +214,12 @@ class Comparison:
         ]
         if at_edge:
             notes.append(f"Learning rate at the edge of the grid (a wider grid may do better): {', '.join(at_edge)}.")
+
+        if self.tuned:
+            notes.append(f"Tuned: {'; '.join(f'{name}: {best}' for name, best in self.tuned.items())}.")
+        if any(best.edges for best in self.tuned.values()):
+            notes.append("'(edge)' marks a value at the edge of its grid, where a wider grid may do better.")
+        notes += self.describe_unused_link()
 
         for name, errors in self.diverged.items():
             notes.append(f"{name}: {format_count(len(errors), 'run')} diverged, first with {errors[0]}")
@@ -287,7 +302,7 @@ class Comparison:
         if run.trace.on:
             row["staleness"] = run.trace.mean_staleness()
             row["waiting"] = fmean(run.waiting)
-        row["drift"] = run.points[-1].drift
+        row["drift"] = run.mean_drift
         row["bytes_put"] = run.bytes_put
         return row
 
@@ -306,6 +321,7 @@ class Comparison:
             "notes": self.notes,
             "diverged": self.diverged,
             "tried": tried,
+            "tuned": {name: {**best.values, "edges": list(best.edges)} for name, best in self.tuned.items()},
             "results": {name: [run.to_dict() for run in runs] for name, runs in self.results.items()},
         }
 

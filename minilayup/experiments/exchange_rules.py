@@ -11,11 +11,11 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from ..errors import positive_int
+from ..links import Link
 from ..methods import LayUp, Method, SyncSGD
 from ..runtime.engines.in_process import Virtual
 from ..runtime.results.serialization import format_json, machine_info
 from ..tasks import fashion_mnist
-from ..transport import Link
 from .comparison import Comparison
 from .sweep import Sweep, sweep
 

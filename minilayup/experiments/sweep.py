@@ -80,7 +80,8 @@ class Sweep:
 
         headings = [f"{condition}: {comparison.aim()}" for condition, comparison in self.comparisons.items()]
         columns = ["method", *headings, "geometric mean"]
-        return Table(self.title, columns=columns, rows=rows, notes=[*self.notes, TABLE_NOTE])
+        unused = dict.fromkeys(note for found in self.comparisons.values() for note in found.describe_unused_link())
+        return Table(self.title, columns=columns, rows=rows, notes=[*self.notes, *unused, TABLE_NOTE])
 
     def plot(self) -> Figure:
         """Plot each method's time to target score as mean and range over seeds, with one panel per condition."""

@@ -29,6 +29,7 @@ from ..runtime.engines.in_process import Virtual
 from ..runtime.engines.process_state import seeded
 from ..runtime.results.result import Result
 from ..runtime.results.serialization import machine_info, replace_non_finite
+from ..stragglers import MovingStraggler
 from ..task import Task
 from ..threads import RNG_LOCK
 from ..train import ENGINES, Engine, initialize_model, train
@@ -83,7 +84,9 @@ class Trial:
         """Return a JSON-serializable description. `rebuild_trial` can recreate a trial of built-in parts from it."""
         config = {name: serialize(value) for name, value in self.options.items() if name not in ("engine", "slow")}
         config["engine"] = repr(self.engine)
-        config["slow"] = [[key, float(factor)] for key, factor in (self.options.get("slow") or {}).items()]
+        slow = self.options.get("slow") or {}
+        is_moving = isinstance(slow, MovingStraggler)
+        config["slow"] = serialize(slow) if is_moving else [[key, float(factor)] for key, factor in slow.items()]
         config["method"] = serialize(self.method)
         return {**config, "task": self.task.recipe}
 
@@ -155,7 +158,7 @@ def rebuild_trial(plain: dict[str, Any]) -> Trial:
         name: deserialize(value, name) for name, value in plain.items() if name not in ("task", "engine", "slow")
     }
     options["engine"] = parse_engine(plain["engine"])
-    options["slow"] = dict(plain["slow"])
+    options["slow"] = deserialize(plain["slow"], "slow") if isinstance(plain["slow"], dict) else dict(plain["slow"])
     method = options.pop("method")
     return Trial(load_task(json.dumps(plain["task"])), method, options)
 

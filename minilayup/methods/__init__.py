@@ -9,6 +9,7 @@ To add a method, subclass `Method`. To export it and offer it on the command lin
 
 from .base import Method
 from .baselines.ad_psgd import ADPSGD
+from .baselines.backup_sgd import BackupSGD
 from .baselines.co2 import CO2
 from .baselines.ddp import DDP
 from .baselines.diloco import DiLoCo
@@ -40,6 +41,7 @@ __all__ = [
     "PDASGD",
     "LayUp",
     "DDP",
+    "BackupSGD",
     "LocalSGD",
     "GoSGD",
     "SlowMo",
@@ -67,6 +69,7 @@ BY_NAME: dict[str, type[Method]] = {
     "pd-asgd": PDASGD,
     "layup": LayUp,
     "ddp": DDP,
+    "backup-sgd": BackupSGD,
     "local-sgd": LocalSGD,
     "gosgd": GoSGD,
     "slowmo": SlowMo,

@@ -10,10 +10,12 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from ...clocks import VirtualClock
 from ...errors import ArgumentError, positive_int
 from ...hooks import Grads
-from ...replica import Layer
+from ...replica import Layer, Replica
 from ...run import Run
+from ...runtime.comm.pending import Reduction
 from ...threads import Program
 from ...view import View
 from ..base import Method
@@ -42,6 +44,9 @@ class DDP(Method):
     Gradients are all-reduced in buckets during the backward pass, and each worker then updates its replica. Results
     match `SyncSGD` up to rounding. Each worker needs its own process, as with ``engine="processes"``.
 
+    The virtual clock runs a model of DistributedDataParallel instead, whose weights equal those of `SyncSGD`. Each
+    layer is a bucket, unless ``Virtual(buckets="torch")`` selects PyTorch's sizes. Buffers are not broadcast.
+
     DistributedDataParallel reorders its buckets after its first step, and so again after each checkpoint. With more
     than two workers, the step after a checkpoint therefore sums in another order and may round differently.
 
@@ -63,6 +68,8 @@ class DDP(Method):
     def programs(self, run: Run) -> list[Program]:
         _check_sparse_gradients(run)
         replicas = [run.replica(i) for i in range(self.workers)]
+        if isinstance(run.clock, VirtualClock):
+            return [Program(i, partial(_simulate_worker, run, replicas[i])) for i in range(self.workers)]
 
         def wrap_in_ddp(model: nn.Module, loss: Callable[[nn.Module, Any], Tensor]) -> nn.Module:
             module = ModelWithLoss(model, loss)
@@ -86,9 +93,63 @@ class DDP(Method):
         return [Program(i, partial(worker, i)) for i in range(self.workers)]
 
 
+def _simulate_worker(run: Run, replica: Replica) -> None:
+    """Train one replica, starting each bucket's all-reduce as soon as the backward pass has completed the bucket."""
+    assert run.host_costs is not None
+    buckets = make_buckets(replica.layers, *run.host_costs.bucket_bytes)
+    bucket_of = {layer: index for index, bucket in enumerate(buckets) for layer in bucket}
+    local_grads: dict[Layer, Grads] = {}
+    reductions: dict[int, Reduction] = {}
+
+    def launch(index: int) -> None:
+        grads: Grads = []
+        for layer in buckets[index]:
+            grads += local_grads.pop(layer, [None] * len(layer.tensors))  # None for an unused layer.
+        reductions[index] = run.begin_all_reduce(replica.worker, grads, bucket=index)
+
+    def on_layer(view: View, layer: Layer, grads: Grads) -> None:
+        local_grads[layer] = grads
+        if all(member in local_grads for member in buckets[bucket_of[layer]]):
+            launch(bucket_of[layer])
+
+    view = run.view(replica, on_layer, update="manual")
+    for batch in run.rounds(replica.worker):
+        loss = view.forward(batch)
+        view.backward(loss)
+        for index in range(len(buckets)):
+            if index not in reductions:
+                launch(index)
+
+        start = run.clock.now()
+        means: dict[Layer, Grads] = {}
+        for index, bucket in enumerate(buckets):
+            values = iter(reductions.pop(index).wait())
+            means |= {layer: [next(values) for _ in layer.tensors] for layer in bucket}
+        run.record("all-reduce", start)
+        run.step(view, {layer: means.pop(layer) for layer in replica.layers})
+
+
+def make_buckets(layers: list[Layer], first_bytes: int, other_bytes: int) -> list[list[Layer]]:
+    """Group layers into buckets, last layer first. As in PyTorch, a bucket is closed once it has reached its size."""
+    buckets: list[list[Layer]] = []
+    room = 0
+    for layer in reversed(layers):
+        if room <= 0:
+            room = other_bytes if buckets else first_bytes
+            buckets.append([])
+        buckets[-1].append(layer)
+        room -= layer.flat.nbytes
+    return buckets
+
+
 def _check_sparse_gradients(run: Run) -> None:
     """Reject the sparse gradients that DistributedDataParallel cannot all-reduce."""
     for name in run.plan.traits.sparse:
+        if isinstance(run.clock, VirtualClock):
+            raise ArgumentError(
+                f"'{name}' has sparse gradients, which DDP cannot all-reduce on the virtual clock. "
+                "Pass engine='processes', or create the layer with sparse=False."
+            )
         module = run.model.get_submodule(name.rpartition(".")[0])
         is_declared = isinstance(module, (nn.Embedding, nn.EmbeddingBag)) and module.sparse
         if not is_declared or run.model.get_parameter(name).device.type != "cpu":

@@ -17,7 +17,7 @@ from torch import Tensor
 from ...budget import Batch
 from ...clocks import RealClock
 from ...data.batches import split
-from ...errors import ArgumentError, warn
+from ...errors import ArgumentError
 from ...replica import Replica
 from ...run import Run
 from ...runtime.gpu.streams import is_gpu
@@ -55,12 +55,12 @@ class Chain:
                 f"{run.plan.method} does not support micro_batches={run.plan.micro_batches}. "
                 "Omit micro_batches, or use SyncPipeline."
             )
-        if run.link is not None and run.link.loss:
-            warn(f"Link(loss={run.link.loss}) has no effect on {run.plan.method}. Only gossip messages can be lost.")
 
         self.replica = run.replica(placement=place_blocks(run, self.blocks))
         self.outputs = probe_blocks(run, self.blocks)
-        self._activations: list[Channel[tuple[Batch, Any, Tensor]]] = [Channel(run, capacity) for _ in self.blocks]
+        self._activations: list[Channel[tuple[Batch, Any, Tensor]]] = [
+            Channel(run, k, capacity) for k in range(len(self.blocks))
+        ]
         scale = self.replica.loss_scale
         self._loss_scales = [None if scale is None else BlockLossScale(scale, run.memory) for _ in self.blocks]
         self._stale_weights: dict[int, StaleWeights] = {}

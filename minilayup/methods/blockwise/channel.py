@@ -38,12 +38,14 @@ class Channel(Generic[Item]):
 
     Args:
         run: The current run.
+        receiver: Index of the receiving block.
         capacity: Number of messages that may wait at the receiver before the sender pauses, which keeps a fast block
             from running ahead. Messages in transit do not count. With None, the sender never waits.
     """
 
-    def __init__(self, run: Run, capacity: int | None = None) -> None:
+    def __init__(self, run: Run, receiver: int, capacity: int | None = None) -> None:
         self._run = run
+        self._receiver = receiver
         self._clock = run.clock
         self._capacity = capacity
         self._messages: deque[tuple[float, Callable[[], Item]]] = deque()  # With their arrival times.
@@ -53,11 +55,16 @@ class Channel(Generic[Item]):
     def transmit(self, size: int) -> float:
         """Count ``size`` bytes, queue them on the link, and return the clock time at which they arrive."""
         self._run.transport.bytes[self._clock.program.index] += size
-        link = self._run.link
-        if link is None:
+        network = self._run.network
+        if network is None:
             return 0.0
-        self._busy_until = max(self._clock.now(), self._busy_until) + size / link.bandwidth
-        return self._busy_until + link.latency
+        self._busy_until, arrival = network.send(self._clock.program.worker, self._receiver, size)
+        return arrival
+
+    @property
+    def is_transmitting(self) -> bool:
+        """Whether the last message is still waiting for or passing through a network interface."""
+        return self._busy_until > self._clock.now()
 
     def put(self, item: Item, size: int) -> None:
         """Send a message of ``size`` bytes without waiting for it to arrive."""
@@ -105,7 +112,9 @@ class Channel(Generic[Item]):
 
 
 class LatestValue:
-    """A tensor that one block keeps sending to another, which uses the latest version that has arrived.
+    """A tensor that a block keeps sending to the block before it, which uses the latest version that has arrived.
+
+    A version is not sent while the previous one is being transmitted, so that a slow link builds up no backlog.
 
     Args:
         run: The current run.
@@ -119,7 +128,7 @@ class LatestValue:
     def __init__(self, run: Run, shape: tuple[int, ...], block: int) -> None:
         self.value = run.memory.zeros(shape, device=run.device(block))
         self._run = run
-        self._link: Channel[Tensor] = Channel(run)
+        self._link: Channel[Tensor] = Channel(run, block - 1)
         self._lock = threading.Lock()
         self._initial: TensorHandoff | None = None
         self._arrived: deque[tuple[int, TensorHandoff]] = deque(maxlen=2)  # With the indices of their batches.
@@ -128,6 +137,8 @@ class LatestValue:
         """Send the version that was computed for a batch. Do not modify the tensor afterward."""
         self._copy_initial().take(None)  # The receiver's stream may still be making that copy.
         self.value.copy_(tensor)
+        if self._link.is_transmitting:
+            return
         handoff = TensorHandoff([tensor])
 
         def deliver() -> None:

@@ -41,7 +41,7 @@ class DirectFeedbackAlignment(BlockwiseMethod):
             for k, h in enumerate(chain.outputs)
         ]
         chain.keep_staleness()
-        errors: list[Channel[Tensor]] = [Channel(run) for _ in chain.blocks]
+        errors: list[Channel[Tensor]] = [Channel(run, k) for k in range(len(chain.blocks))]
 
         def run_block(k: int) -> None:
             def backward(stage: Stage, output: Tensor) -> None:

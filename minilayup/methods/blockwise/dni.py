@@ -61,7 +61,7 @@ class DNI(BlockwiseMethod):
         if run.memory.fresh:
             for k, rms in enumerate(measure_gradient_rms(run, chain)):
                 max_rms[k] = rms
-        input_gradients: list[Channel[Tensor]] = [Channel(run) for _ in chain.blocks]
+        input_gradients: list[Channel[Tensor]] = [Channel(run, k - 1) for k in range(len(chain.blocks))]
 
         def run_block(k: int) -> None:
             stage = chain.stage(k)

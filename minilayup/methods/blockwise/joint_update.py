@@ -27,6 +27,7 @@ class JointUpdate:
         self._layers = chain.replica.layers
         self._blocks = len(chain.blocks)
         self._barrier = run.clock.barrier(self._blocks)
+        self._norm_arrival = 0.0  # Clock time at which the blocks have agreed on the norm.
         self._grads: dict[Layer, Grads] = {}
         self._handoffs: dict[View, TensorHandoff] = {}  # To the thread that transforms all gradients, and back.
 
@@ -42,8 +43,8 @@ class JointUpdate:
         run = self._run
         start = run.clock.now()
         self._barrier.wait(self._transform_all)
-        if run.link is not None:
-            run.clock.sleep(run.link.all_reduce_time(NORM_BYTES, self._blocks))
+        if run.network is not None:
+            run.clock.sleep(max(0.0, self._norm_arrival - run.clock.now()))
         run.record("all-reduce", start)
 
         if view in self._handoffs:
@@ -53,6 +54,8 @@ class JointUpdate:
 
     def _transform_all(self) -> None:
         self._run.transport.bytes[self._run.clock.program.index] += 2 * (self._blocks - 1) * NORM_BYTES
+        if self._run.network is not None:
+            self._norm_arrival = self._run.network.all_reduce(NORM_BYTES, self._blocks)
         borrowed = {view: handoff.take(None) for view, handoff in self._handoffs.items()}
         self.transform([self._grads[layer] for layer in self._layers if layer in self._grads])
         self._handoffs = {view: TensorHandoff(values) for view, values in borrowed.items()}

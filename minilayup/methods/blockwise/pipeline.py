@@ -51,7 +51,7 @@ class Pipeline(BlockwiseMethod):
 
         chain = Chain(run, self.blocks, capacity=None)  # The 1F1B schedule already limits the batches in flight.
         chain.keep_staleness()
-        input_gradients: list[Channel[Tensor]] = [Channel(run) for _ in chain.blocks]
+        input_gradients: list[Channel[Tensor]] = [Channel(run, k - 1) for k in range(len(chain.blocks))]
 
         def run_block(k: int) -> None:
             def backward(stage: Stage, output: Tensor) -> None:

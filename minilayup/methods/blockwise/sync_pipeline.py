@@ -49,7 +49,7 @@ class SyncPipeline(BlockwiseMethod):
     def programs(self, run: Run) -> list[Program]:
         # The 1F1B schedule already limits the micro-batches in flight.
         chain = Chain(run, self.blocks, capacity=None, allow_micro_batches=True)
-        input_gradients: list[Channel[Tensor]] = [Channel(run) for _ in chain.blocks]
+        input_gradients: list[Channel[Tensor]] = [Channel(run, k - 1) for k in range(len(chain.blocks))]
         split = self.split and _check_split(run, chain)
         needs_all_gradients = run.plan.max_grad_norm is not None or chain.replica.loss_scale is not None
         joint_update = JointUpdate(run, chain) if needs_all_gradients else None

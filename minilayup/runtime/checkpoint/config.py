@@ -13,17 +13,20 @@ import numpy as np
 
 from ... import rules, tasks
 from ...errors import ArgumentError, DataError
+from ...links import Link
 from ...methods import BY_NAME
 from ...plan import Plan
+from ...stragglers import MovingStraggler
 from ...task import Task
-from ...transport import Link
 
 SERIALIZABLE_CLASSES: dict[str, type[Any]] = {
     **{f"method {cls.__name__}": cls for cls in BY_NAME.values()},
     **{f"rule {cls.__name__}": cls for cls in (rules.SGD, rules.AdamW)},
     **{f"schedule {cls.__name__}": cls for cls in (rules.Constant, rules.WarmUp, rules.Step, rules.Cosine)},
     "link Link": Link,
+    "slow MovingStraggler": MovingStraggler,
 }
+OMITTED_DEFAULTS = {"moving": None, "hold": 1, "score_worker0": True}  # Settings that results list only if set.
 CUSTOM_TAG = "own"  # Marks a user-defined object, which cannot be rebuilt.
 
 
@@ -151,13 +154,16 @@ def summarize_plan(plan: Plan) -> dict[str, Any]:
     settings = {}
     for name, value in _get_simple_fields(plan).items():
         is_plain = value is None or isinstance(value, (bool, int, float, str, list))
-        settings[name] = value if is_plain else repr(value)
+        if name not in OMITTED_DEFAULTS or value != OMITTED_DEFAULTS[name]:
+            settings[name] = value if is_plain else repr(value)
 
     return {
         **settings,
         "lr": plan.rule.lr,
         "devices": [str(device) for device in plan.requested_devices or plan.devices],
-        "slow": {str(key): factor for key, factor in plan.slow.items()},
+        "slow": {"moving": plan.moving.factor}
+        if plan.moving
+        else {str(key): factor for key, factor in plan.slow.items()},
         "link": repr(plan.link),
         "skew": plan.task.skew,
     }

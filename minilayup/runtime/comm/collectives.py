@@ -6,7 +6,7 @@ In a round, every worker trains on the same number of batches. `Collectives` ser
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
@@ -16,10 +16,10 @@ from torch import Tensor
 
 from ...budget import Budget
 from ...gossip import Exchange
+from ...links import Link, Network, as_network
 from ...memory import Memory
 from ...replica import Replica
 from ...threads import Clock
-from ...transport import Link
 from ..gpu.streams import TensorHandoff
 from .pending import (
     Delivery,
@@ -47,17 +47,18 @@ class Collectives:
 
     Args:
         clock: The clock that threads wait on.
-        link: The simulated network, or None for instant communication.
+        link: The run's network, the link of a new one, or None for instant communication.
         workers: Number of workers.
         memory: Allocator for the counters.
 
     Attributes:
         bytes: Bytes that each worker has sent in all-reduces and point-to-point messages.
+        network: The simulated network, or None.
     """
 
-    def __init__(self, clock: Clock, link: Link | None, workers: int, memory: Memory) -> None:
+    def __init__(self, clock: Clock, link: Link | Network | None, workers: int, memory: Memory) -> None:
         self._clock = clock
-        self._link = link
+        self.network = as_network(clock, link)
         self._workers = workers
         self._lock = memory.lock
 
@@ -66,8 +67,9 @@ class Collectives:
         self._finished_rounds = memory.integers(1)  # summed over workers
         self.bytes = memory.integers(workers)
 
-        self._started_reductions = [0] * workers
-        self._open_reductions: dict[int, SharedReduction] = {}  # by sequence number, until all workers have joined
+        self._started_reductions: Counter[tuple[int, int | None]] = Counter()  # by (worker, bucket)
+        # By bucket and sequence number, until all workers have joined.
+        self._open_reductions: dict[tuple[int | None, int], SharedReduction] = {}
         self._queues: defaultdict[tuple[int, int], deque[QueuedMessage]] = defaultdict(deque)  # by (sender, receiver)
 
     def next_round(self, worker: int, budget: Budget, steps: Steps) -> tuple[int, int] | None:
@@ -109,13 +111,19 @@ class Collectives:
 
         Workers' calls are matched by their order. Do not modify the tensors until the all-reduce has completed.
         """
+        return self.begin_bucket(worker, None, tensors)
+
+    def begin_bucket(self, worker: int, bucket: int | None, tensors: Sequence[Tensor | None]) -> Reduction:
+        """Start an all-reduce between threads that is matched only with other workers' calls for the same bucket."""
         self.count_all_reduce(worker, count_bytes(tensors))
         with self._clock.lock:
-            sequence_number = self._started_reductions[worker]
-            self._started_reductions[worker] += 1
-            reduction = self._open_reductions.setdefault(sequence_number, SharedReduction(self._clock, self._workers))
-            if reduction.contribute(worker, tensors, self._link):
-                del self._open_reductions[sequence_number]
+            key = (bucket, self._started_reductions[worker, bucket])
+            self._started_reductions[worker, bucket] += 1
+            if key not in self._open_reductions:
+                self._open_reductions[key] = SharedReduction(self._clock, self._workers)
+            reduction = self._open_reductions[key]
+            if reduction.contribute(worker, tensors, self.network):
+                del self._open_reductions[key]
         return reduction
 
     def all_reduce(self, worker: int, tensors: Sequence[MaybeTensor]) -> list[MaybeTensor]:
@@ -136,9 +144,8 @@ class Collectives:
         """
         size = count_bytes(tensors)
         self.bytes[worker] += size
-        delay = 0.0 if self._link is None else self._link.latency + size / self._link.bandwidth
         with self._clock.lock:
-            arrival_time = self._clock.now() + delay
+            arrival_time = self._clock.now() if self.network is None else self.network.send(worker, to, size)[1]
             copies = TensorHandoff([tensor.clone() for tensor in tensors])
             self._queues[worker, to].append(QueuedMessage(arrival_time, copies))
             self._clock.wake((worker, to))

@@ -5,10 +5,11 @@ from __future__ import annotations
 import random
 
 from ...gossip import Exchange, Message
+from ...links import Link, Network
 from ...memory import Memory
 from ...replica import Replica
 from ...threads import Clock
-from ...transport import Link, LinkTransport
+from ...transport import LinkTransport
 from ..gpu.streams import SideStreams
 
 
@@ -28,7 +29,7 @@ class GPUTransport(LinkTransport):
         self,
         clock: Clock,
         side_streams: SideStreams,
-        link: Link | None,
+        link: Link | Network | None,
         exchange: Exchange,
         writers: int,
         memory: Memory,

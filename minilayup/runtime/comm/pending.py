@@ -14,8 +14,8 @@ import torch.distributed as dist
 import torch.distributed.nn  # imported early: it would keep an existing process group and its sockets alive forever
 from torch import Tensor
 
+from ...links import Network
 from ...threads import Clock
-from ...transport import Link
 from ..gpu.streams import TensorHandoff, is_gpu
 
 
@@ -55,7 +55,7 @@ class SharedReduction:
             self._clock.sleep(remaining)
         return self._means.take(self._devices[self._clock.program.worker])
 
-    def contribute(self, worker: int, tensors: Sequence[Tensor | None], link: Link | None) -> bool:
+    def contribute(self, worker: int, tensors: Sequence[Tensor | None], network: Network | None) -> bool:
         """Add a worker's tensors to the all-reduce. The caller must hold the clock's lock.
 
         Returns:
@@ -72,8 +72,8 @@ class SharedReduction:
         means = _average(inputs)
         self._inputs = []  # Frees the workers' tensors, since a handle can outlive them by a round.
 
-        if link is not None:
-            self._completion_time = self._clock.now() + link.all_reduce_time(count_bytes(means), len(inputs))
+        if network is not None:
+            self._completion_time = network.all_reduce(count_bytes(means), len(inputs))
         self._means = TensorHandoff(means)
         self._clock.wake(self)
         return True

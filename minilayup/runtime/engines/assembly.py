@@ -13,10 +13,12 @@ import torch
 from ...budget import Budget
 from ...clocks import RealClock
 from ...errors import warn
+from ...links import as_network
 from ...memory import Memory
 from ...plan import Plan
 from ...replica import Replica, trainable
 from ...run import Run
+from ...stragglers import Slowdowns
 from ...threads import Clock, Program
 from ...transport import LinkTransport, Transport
 from ...view import Observer, View
@@ -33,10 +35,10 @@ from .preflight import check_slow
 from .reassignment import ReassignmentGuard, disable_flattening
 from .warm_up import add_warm_ups
 
-MakeObserver = Callable[[Run, Evaluator, list[float]], Observer]
+MakeObserver = Callable[[Run, Evaluator, Slowdowns], Observer]
 
 
-def make_real_observer(run: Run, evaluator: Evaluator, slowdowns: list[float]) -> Observer:
+def make_real_observer(run: Run, evaluator: Evaluator, slowdowns: Slowdowns) -> Observer:
     """Create the `RealObserver` for a run in wall-clock time, given each thread's slowdown factor."""
     return RealObserver(run.clock, run.trace, slowdowns, evaluator.record_loss)
 
@@ -74,6 +76,7 @@ class Assembly:
         if memory is None:
             memory = Memory()
         self._plan = plan
+        self._network = as_network(clock, plan.link)
         self._gpu_state = GPUState(in_order=plan.method.exchange_rule().in_order)
 
         segment_budget = budget(plan.samples, plan.seconds, plan.target, plan.batch_size, memory)
@@ -88,10 +91,12 @@ class Assembly:
             memory=memory,
             trace=Trace(plan.method.threads, layer_names, on=plan.trace),
             devices=devices or plan.devices,
-            meeting=partial(meeting, clock, plan.link),
+            meeting=partial(meeting, clock, self._network),
             transport=self._choose_transport(clock, transport),
             view=partial(_make_view, plan, self._gpu_state),
         )
+        if isinstance(self.run.transport, LinkTransport):
+            self.run.transport.recalls = True
         self.evaluator = evaluator(self.run, plan.every, on_the_fly=True)
         self.evaluator.on_evaluation = plan.on_evaluation
         if not plan.traits.is_thread_safe and isinstance(clock, RealClock):
@@ -107,8 +112,8 @@ class Assembly:
         plan = self._plan
         run = self.run
 
-        # The observer must exist before the method creates views, so this list is filled in afterward.
-        slowdowns = [1.0] * plan.method.threads
+        # The observer must exist before the method creates views, so the factors are assigned afterward.
+        slowdowns = Slowdowns(run.clock, plan.method.threads)
         run.set_observer(observer(run, self.evaluator, slowdowns), self.evaluator.snapshot_if_due)
         programs = self._create_programs()
         run.trace.programs = programs
@@ -119,7 +124,7 @@ class Assembly:
                 with get_device_module(tensor.device).device(tensor.device) if is_gpu(tensor.device) else nullcontext():
                     tensor.data_ptr()
         check_slow(plan.slow, {key for program in programs for key in (program.worker, program.group)})
-        slowdowns[:] = [float(plan.slow.get(p.worker, 1)) * float(plan.slow.get(p.group, 1)) for p in programs]
+        slowdowns.assign(programs, plan.slow, plan.moving)
 
         for index, program in enumerate(programs):
             program.index = index
@@ -175,9 +180,9 @@ class Assembly:
         if custom is not None:
             return partial(custom, clock, self._gpu_state.side_streams)
         if any(map(is_gpu, plan.devices)):
-            return partial(GPUTransport, clock, self._gpu_state.side_streams, plan.link)
+            return partial(GPUTransport, clock, self._gpu_state.side_streams, self._network)
         if plan.link is not None:
-            return partial(LinkTransport, clock, plan.link)
+            return partial(LinkTransport, clock, self._network)
         return Transport
 
     def _run_and_report_losses(self, body: Callable[[], None], thread_index: int) -> None:

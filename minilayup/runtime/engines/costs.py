@@ -15,6 +15,24 @@ from ...copying import copy_model
 from ...replica import trainable
 from ...task import Task
 
+# The sizes of DDP's first bucket and of its other buckets. "torch" has DistributedDataParallel's defaults.
+BUCKET_BYTES = {"layer": (0, 0), "torch": (2**20, 25 * 2**20)}
+
+
+@dataclass(frozen=True)
+class HostCosts:
+    """The settings of the virtual engine that concern communication.
+
+    Attributes:
+        send: Virtual seconds of compute per byte of a layer that a thread sends by gossip.
+        all_reduce: Virtual seconds of compute per byte that a thread all-reduces.
+        bucket_bytes: Sizes of DDP's first bucket and of its other buckets.
+    """
+
+    send: float
+    all_reduce: float
+    bucket_bytes: tuple[int, int]
+
 
 def layer_costs(
     cost: str, task: Task, model: nn.Module, data: Any, layers: str | list[str], forward: float, backward: float

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from functools import partial
+from typing import Any
 
 import torch
 
@@ -13,15 +14,18 @@ from ...clocks import RealClock, VirtualClock
 from ...errors import Diverged, SetupError, choose, number, warn
 from ...plan import Plan
 from ...run import Run
+from ...stragglers import Slowdowns
+from ...task import Task
 from ...threads import Program, ProgramError
 from ...view import Observer
 from ..checkpoint.device_rng import get_device_rng_states, set_device_rng_states
 from ..checkpoint.file import random_state, set_random_state
 from ..gpu.streams import synchronize
+from ..results.drift import DriftMeter
 from ..results.evaluate import Evaluator
 from ..results.observers import VirtualObserver, make_jitter_rng
 from .assembly import Assembly
-from .costs import count_flops, layer_costs
+from .costs import BUCKET_BYTES, HostCosts, count_flops, layer_costs
 from .custom_state import describe_uncounted_threads, is_builtin
 from .process_state import get_library_rng_states, set_library_rng_states
 from .progress import progress_bar
@@ -44,6 +48,11 @@ class Virtual:
         cost: How a pass's time is divided among the layers: "equal", by "flops", or as "measured" on this machine.
         jitter: Sigma of a log-normal factor that multiplies each duration.
         per: "batch" draws the jitter factor once per pass, and "layer" once per layer.
+        overhead: Virtual seconds per batch outside the passes, such as for loading it. A straggler does not slow them.
+        contention: Factor on a thread's compute time while another thread computes, as on cores with a shared cache.
+        send_cost: Virtual seconds of compute per byte of a layer that a worker sends by gossip, including its merge.
+        all_reduce_cost: Virtual seconds of compute per byte that a worker all-reduces.
+        buckets: What `DDP` all-reduces at a time: one "layer", or the buckets of "torch" (1 MiB, then 25 MiB).
     """
 
     forward: float = 1.0
@@ -51,6 +60,11 @@ class Virtual:
     cost: str = "equal"
     jitter: float = 0.1
     per: str = "batch"
+    overhead: float = 0.0
+    contention: float = 1.0
+    send_cost: float = 0.0
+    all_reduce_cost: float = 0.0
+    buckets: str = "layer"
 
     def __post_init__(self) -> None:
         number("forward", self.forward, 0, open_low=True)
@@ -58,6 +72,27 @@ class Virtual:
         choose("cost", self.cost, ("equal", "flops", "measured"))
         number("jitter", self.jitter, 0, 2)
         choose("per", self.per, ("batch", "layer"))
+        number("overhead", self.overhead, 0)
+        number("contention", self.contention, 0, open_low=True)
+        number("send_cost", self.send_cost, 0)
+        number("all_reduce_cost", self.all_reduce_cost, 0)
+        choose("buckets", self.buckets, BUCKET_BYTES)
+
+    def __repr__(self) -> str:
+        # Results and checkpoints store this text. Earlier releases can read it unless it has a calibrated field.
+        always, optional = fields(self)[:5], fields(self)[5:]
+        shown = [*always, *(field for field in optional if getattr(self, field.name) != field.default)]
+        return f"{type(self).__name__}({', '.join(f'{field.name}={getattr(self, field.name)!r}' for field in shown)})"
+
+    @staticmethod
+    def calibrated(task: Task, **options: Any) -> Virtual:
+        """Return a virtual engine whose seconds predict this machine's, from short real runs of a task.
+
+        See `minilayup.experiments.calibration.calibrate` for the options.
+        """
+        from ...experiments.calibration import calibrate  # It calls train(), which imports this module.
+
+        return calibrate(task, **options)
 
 
 def run_in_threads(
@@ -106,9 +141,14 @@ def _run_virtual(
     clock = VirtualClock()
     assembly = Assembly(plan, clock, until=segment.until)
     assembly.run.keeps_initial_weights = not is_builtin(plan.method)
+    assembly.run.host_costs = HostCosts(engine.send_cost, engine.all_reduce_cost, BUCKET_BYTES[engine.buckets])
     jitter_rngs = [make_jitter_rng(index, plan.seed) for index in range(plan.method.threads)]
     programs = assembly.programs(partial(_make_virtual_observer, plan, engine, jitter_rngs))
-    segment.begin(assembly.run, assembly.evaluator)
+    evaluator = assembly.evaluator
+    if plan.trace and len(assembly.run.replicas) > 1 and not plan.method.identical:
+        evaluator.drift_meter = DriftMeter(evaluator.measure_drift, (engine.forward + engine.backward) / 2)
+        clock.on_advance = evaluator.drift_meter.on_advance
+    segment.begin(assembly.run, evaluator)
     saved = segment.rng_states
     for program, torch_state, jitter_state in zip(programs, saved.get("programs", []), saved.get("jitter", [])):
         program.rng_state = torch_state
@@ -130,7 +170,7 @@ def _make_virtual_observer(
     jitter_rngs: list[random.Random],
     run: Run,
     evaluator: Evaluator,
-    slowdowns: list[float],
+    slowdowns: Slowdowns,
 ) -> Observer:
     """Create the `Observer` that advances the virtual clock by each layer's simulated compute time."""
     layers = plan.layers
@@ -153,6 +193,8 @@ def _make_virtual_observer(
         per=engine.per,
         randoms=jitter_rngs,
         operations=count_batch_flops,
+        overhead=engine.overhead,
+        contention=engine.contention,
     )
     observer.atomic_forward = bool(plan.traits.shared_hooks)
     return observer

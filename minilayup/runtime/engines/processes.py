@@ -163,7 +163,7 @@ def _restore_lost_workers(run: Run) -> None:
     for worker in run.failures:
         run.is_lost[worker] = 0
         for index in range(len(ledger.sent)):
-            ledger.relaxed[index, worker, -1] += 1 - ledger.mass(index, worker)
+            ledger.adjust(index, worker, 1 - ledger.mass(index, worker))
     run.failures.clear()
     run.budget.rewind(run.samples // run.budget.batch_size)
 

@@ -120,6 +120,8 @@ class Segment:
         self.rng_states = dict(state["streams"])
         self.seconds = state["seconds"]
         run.clock.continue_at(self.seconds)
+        if evaluator.drift_meter is not None:  # Earlier releases stored no samples, so the average then starts here.
+            evaluator.drift_meter.state = list(state.get("drift") or [0.0, self.seconds, 0.0, 0.0])
 
 
 def _load_point(fields: dict[str, Any]) -> Point:
@@ -254,4 +256,5 @@ def collect_state(plan: Plan, engine: str, run: Run, evaluator: Evaluator, segme
         "ranks": segment.ranks,
         "stopped_early": evaluator.has_stopped_early,
         "attempts": segment.attempts,
+        "drift": None if evaluator.drift_meter is None else evaluator.drift_meter.state,
     }

@@ -26,6 +26,7 @@ from ...run import Run
 from ...view import View
 from ..engines.process_state import preserve_global_state
 from ..gpu.streams import synchronize
+from .drift import DriftMeter
 from .result import Point, Result
 from .score import eval_batch_size, score
 from .snapshot import Snapshot, average_into, mean_buffers, normalize_weights
@@ -50,6 +51,7 @@ class Evaluator:
         complete: Whether this process holds the whole state of the run. In a multi-node run only one rank does, and
             only at the end.
         has_stopped_early: Whether the target or ``on_evaluation`` has ended the run.
+        drift_meter: Sampler of the drift between evaluations, or None.
         is_interrupted: Function that returns whether training must stop after the current evaluation.
     """
 
@@ -64,6 +66,7 @@ class Evaluator:
         self.watched = (0.0, 0)
         self.complete = True
         self.has_stopped_early = False
+        self.drift_meter: DriftMeter | None = None
         self.is_interrupted: Callable[[], bool] = bool
         self._reported: Point | None = None  # The last point that on_evaluation has received.
         self._last_checksum: object = None  # Of the weights behind the last point, if the run was about to end.
@@ -147,7 +150,8 @@ class Evaluator:
 
         point, model = self._evaluate(snapshot)
         self.points.append(point)
-        if self._has_reached_target(point):
+        hold = self.run.plan.hold
+        if sum(map(self._has_reached_target, self.points[-hold:])) == hold:
             self.stop_early()
         if not is_last:  # The weights may still change in a final synchronization, so result() reports that point.
             self._report(point, model)
@@ -199,7 +203,7 @@ class Evaluator:
             unit=run.clock.unit,
             samples=run.samples,
             updates=run.updates,
-            seconds=run.clock.ended,
+            seconds=run.clock.ended + self.points[-1].averaging_seconds,
             points=self.points,
             metric="accuracy" if run.task.accuracy else "loss",
             bytes_put=sum(transport.bytes) + sum(run.collectives.bytes),
@@ -215,6 +219,7 @@ class Evaluator:
             lost_workers=dict(run.failures),
             unscored=self.unscored,
             overflows=sum(replica.loss_scale.overflows for replica in run.replicas if replica.loss_scale),
+            sampled_drift=None if self.drift_meter is None else self.drift_meter.mean,
         )
 
     def _finish_evaluations(self) -> Snapshot:
@@ -230,7 +235,7 @@ class Evaluator:
         if is_duplicate:
             final.loss = previous.loss
         if is_duplicate and self._last_checksum is not None and self._last_checksum == _checksum(final):
-            point = replace(previous, seconds=final.seconds)
+            point = replace(previous, seconds=final.seconds + previous.averaging_seconds)
         else:
             point = self._evaluate(final)[0]
 
@@ -280,7 +285,7 @@ class Evaluator:
         return Snapshot(
             samples=run.samples,
             updates=run.updates,
-            seconds=run.clock.now() if run.updates else 0.0,
+            seconds=run.clock.now() if run.samples else 0.0,
             loss=loss,
             layers=[replica.flats for replica in replicas],
             buffers=[self.copy_changed_buffers(replica) for replica in replicas],
@@ -308,7 +313,9 @@ class Evaluator:
     def _evaluate(self, snapshot: Snapshot) -> tuple[Point, nn.Module]:
         """Score worker 0's replica and then the averaged model, in the same temporary memory."""
         worker0_score = None
-        if not _are_replicas_equal(snapshot):
+        if not self.run.plan.score_worker0:
+            worker0_score = math.nan
+        elif not _are_replicas_equal(snapshot):
             self._spare = self._take_layers(snapshot)
             scratch = [target.copy_(flat) for target, flat in zip(self._spare, snapshot.layers[0])]
             worker0_score = self._score(self._build_model(scratch, snapshot.buffers[0]))
@@ -318,17 +325,33 @@ class Evaluator:
         # A batch's loss is recorded before its update. When several updates complete close together, the first
         # evaluation therefore includes all of their losses, and the following ones have none.
         has_no_loss = math.isnan(snapshot.loss) and self.points
+        averaging_seconds = self._get_averaging_seconds(snapshot)
         point = Point(
             samples=snapshot.samples,
             updates=snapshot.updates,
-            seconds=snapshot.seconds,
+            seconds=snapshot.seconds + averaging_seconds,
             loss=self.points[-1].loss if has_no_loss else snapshot.loss,
             score=averaged_score,
             score_worker0=averaged_score if worker0_score is None else worker0_score,
             drift=drift,
             drift_layers=drift_layers,
+            averaging_seconds=averaging_seconds,
         )
         return point, model
+
+    def _get_averaging_seconds(self, snapshot: Snapshot) -> float:
+        """Return how long the simulated network would take to form the averaged model with one all-reduce."""
+        link = self.run.link
+        first, *others = snapshot.layers
+        if link is None or all(all(map(has_same_values, first, flats)) for flats in others):
+            return 0.0
+        return link.all_reduce_time(sum(flat.nbytes for flat in first), len(snapshot.layers))
+
+    def measure_drift(self) -> float:
+        """Return the current drift of the replicas, without an evaluation."""
+        layers = [replica.flats for replica in self._local_replicas()]
+        snapshot = Snapshot(0, 0, 0.0, 0.0, layers=layers, buffers=[], weights=self._averaging_weights())
+        return average_into([torch.empty_like(flat) for flat in layers[0]], snapshot)[0]
 
     @property
     def _device(self) -> torch.device:

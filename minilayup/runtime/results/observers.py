@@ -22,6 +22,7 @@ from ...copying import is_compiled
 from ...hooks import Grads
 from ...replica import Layer, trainable
 from ...run import Run
+from ...stragglers import Slowdowns
 from ...threads import Clock
 from ...view import AUXILIARY, INPUT_GRADIENTS, Observer, View
 from ..gpu.view import GPUView
@@ -109,7 +110,7 @@ class Recorder(Observer):
         atomic_forward: Whether a forward pass reads all layers at its start, so that no other thread runs within it.
     """
 
-    def __init__(self, clock: Clock, trace: Trace, slow: Sequence[float], check: LossCallback) -> None:
+    def __init__(self, clock: Clock, trace: Trace, slow: Sequence[float] | Slowdowns, check: LossCallback) -> None:
         self.clock = clock
         self.trace = trace
         self.slow = slow
@@ -238,9 +239,10 @@ class RealObserver(Recorder):
     or the current layer of its backward pass.
     """
 
-    def __init__(self, clock: Clock, trace: Trace, slow: Sequence[float], check: LossCallback) -> None:
+    def __init__(self, clock: Clock, trace: Trace, slow: Sequence[float] | Slowdowns, check: LossCallback) -> None:
         super().__init__(clock, trace, slow, check)
         self._pass_start = [0.0] * len(slow)
+        self._factors = [1.0] * len(slow)  # The slowdown of each thread's current pass.
         self._overslept = [0.0] * len(slow)  # Subtracted from the thread's next sleep.
 
     def advance_clock(self, view: View, kind: str, layer: int) -> None:
@@ -250,18 +252,20 @@ class RealObserver(Recorder):
     def on_pass_start(self, view: View, kind: str) -> None:
         self.clock.wait_while_paused()
         super().on_pass_start(view, kind)
-        if self.slow[view.program.index] != 1:
-            self._pass_start[view.program.index] = read_compute_timer(view, self.clock)
+        thread = view.program.index
+        self._factors[thread] = self.slow[thread]
+        if self._factors[thread] != 1:
+            self._pass_start[thread] = read_compute_timer(view, self.clock)
 
     def on_pass_end(self, view: View, kind: str) -> None:
         super().on_pass_end(view, kind)
         thread = view.program.index
-        if self.slow[thread] == 1:
+        if self._factors[thread] == 1:
             self.clock.wait_while_paused()
             return
 
         duration = read_compute_timer(view, self.clock) - self._pass_start[thread]
-        delay = (self.slow[thread] - 1) * duration - self._overslept[thread]
+        delay = (self._factors[thread] - 1) * duration - self._overslept[thread]
         start = self.clock.now()
         self.clock.sleep(max(delay, 0.0))
         end = self.clock.now()
@@ -295,19 +299,23 @@ class VirtualObserver(Recorder):
         randoms: Random number generator of each thread.
         operations: Function that returns the FLOPs of one batch's forward and backward passes. Auxiliary computations
             take time in proportion to their FLOPs.
+        overhead: Virtual seconds per batch outside the passes.
+        contention: Factor on a thread's compute time while another thread computes.
     """
 
     def __init__(
         self,
         clock: Clock,
         trace: Trace,
-        slow: Sequence[float],
+        slow: Sequence[float] | Slowdowns,
         check: LossCallback,
         costs: dict[str, list[float]],
         jitter: float,
         per: str,
         randoms: Sequence[random.Random],
         operations: Callable[[], int] = lambda: 1,
+        overhead: float = 0.0,
+        contention: float = 1.0,
     ) -> None:
         super().__init__(clock, trace, slow, check)
         self.by_layer = True  # The clock advances layer by layer, even if tracing is off.
@@ -317,12 +325,27 @@ class VirtualObserver(Recorder):
         self._rngs = randoms
         self._time_scale = [1.0] * len(slow)  # Multiplies the costs of each thread's current pass.
         self._auxiliary_cost = AuxiliaryCostMeter(operations)
+        self._overhead = overhead
+        self._contention = contention
+        self._activity: dict[int, float] = {}  # For each thread in a pass, the fraction of the time that it computes.
+
+    def on_batch_start(self, view: View) -> None:
+        if self._overhead:
+            self.clock.sleep(self._overhead * self._get_contention(self.clock.program.index))
+        super().on_batch_start(view)
+
+    def _get_contention(self, thread: int) -> float:
+        """Return the factor by which other threads slow a thread down. A straggler sleeps for most of its pass."""
+        load = sum(activity for other, activity in self._activity.items() if other != thread)
+        return 1 + (self._contention - 1) * min(1.0, load)
 
     def on_pass_start(self, view: View, kind: str) -> None:
         super().on_pass_start(view, kind)
         thread = view.program.index
         jitter = 1.0 if self._jitter_per_layer else draw_jitter(self._rngs[thread], self._jitter)
         self._time_scale[thread] = jitter * self.slow[thread] / view.micro_batches
+        if self._contention != 1:
+            self._activity[thread] = 1 / self.slow[thread]
 
         if kind == "backward" and view.block is not None:
             # Layers after the trained block compute only input gradients, which is half of their backward cost.
@@ -339,6 +362,8 @@ class VirtualObserver(Recorder):
             seconds /= 2
         if self._jitter_per_layer:
             seconds *= draw_jitter(self._rngs[thread], self._jitter)
+        if self._contention != 1:
+            seconds *= self._get_contention(thread)
         self.clock.sleep(seconds)
 
     def on_pass_end(self, view: View, kind: str) -> None:
@@ -348,6 +373,8 @@ class VirtualObserver(Recorder):
             step_cost = sum(sum(costs) for costs in self._costs.values())
             self.clock.sleep(fraction * step_cost * self._time_scale[thread] * view.micro_batches)
         super().on_pass_end(view, kind)
+        if kind == "backward":  # Between a forward pass and its backward pass, the thread stays busy.
+            self._activity.pop(view.program.index, None)
 
 
 def make_jitter_rng(program: int, seed: int) -> random.Random:

@@ -7,12 +7,13 @@ import math
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
-from ...errors import ArgumentError, choose, warn
+from ...errors import ArgumentError, choose, positive_int, warn
 from ..checkpoint.doubt import describe_split, read_existing, write_with_doubt
 from ..checkpoint.single_rank import write_single_rank
 from ..gpu.simulated import is_simulated
@@ -32,12 +33,14 @@ class Point:
     Attributes:
         samples: Training samples processed so far.
         updates: Updates applied so far.
-        seconds: Time on the run's clock.
+        seconds: Time on the run's clock, plus ``averaging_seconds``.
         loss: Mean training loss since the previous evaluation.
         score: Test accuracy of the averaged model, or its test loss if the task defines no accuracy.
-        score_worker0: The same metric for worker 0's replica.
+        score_worker0: The same metric for worker 0's replica. NaN with ``score_worker0=False``.
         drift: Mean squared distance of the replicas from the averaged model, divided by that model's squared norm.
         drift_layers: Drift of each layer.
+        averaging_seconds: Time for the all-reduce that would form the averaged model if training stopped here. It is 0
+            without ``link=``, and if the replicas are equal.
     """
 
     samples: int
@@ -48,6 +51,7 @@ class Point:
     score_worker0: float
     drift: float
     drift_layers: tuple[float, ...]
+    averaging_seconds: float = 0.0
 
 
 @dataclass
@@ -62,7 +66,8 @@ class Result:
         unit: Unit of ``seconds``: "s" for wall-clock time or "virtual s" for the virtual clock.
         samples: Total number of training samples processed.
         updates: Total number of updates applied.
-        seconds: Training time, without setup, evaluation and checkpoints.
+        seconds: Training time, without setup, evaluation and checkpoints. With ``link=``, it includes the final
+            averaging of the replicas.
         points: Evaluation history, one `Point` per evaluation.
         metric: Meaning of the scores: "accuracy" or "loss".
         bytes_put: Bytes sent between replicas or blocks, including replies and all-reduces.
@@ -81,6 +86,7 @@ class Result:
         state: Function that builds the checkpoint for `save`.
         overflows: Number of batches whose float16 gradients overflowed, and whose remaining updates were skipped.
         unsaved: Why the final checkpoint was not written to ``save=``, or an empty string.
+        sampled_drift: The time average of drift, if it was sampled between evaluations. Use `mean_drift`.
     """
 
     method: str
@@ -108,6 +114,7 @@ class Result:
     state: Callable[[], dict[str, Any]] | None = field(default=None, repr=False)
     overflows: int = 0
     unsaved: str = ""
+    sampled_drift: float | None = None
 
     @property
     def score(self) -> float:
@@ -133,29 +140,62 @@ class Result:
         return self.samples / self.seconds if self.seconds else math.nan
 
     @property
+    def mean_drift(self) -> float:
+        """The time average of drift.
+
+        A traced run on the virtual clock samples it about a hundred times. Otherwise it is interpolated between the
+        evaluations, which can miss the rhythm of a method that trains in rounds.
+        """
+        if self.sampled_drift is not None:
+            return self.sampled_drift
+        times = [point.seconds - point.averaging_seconds for point in self.points]
+        if not all(map(math.isfinite, times)):  # The averaging never ends on a network that loses every message.
+            times = [float(point.samples) for point in self.points]
+        curve = zip(times, (point.drift for point in self.points))
+        area = sum((end - start) * (before + after) / 2 for (start, before), (end, after) in pairwise(curve))
+        return area / (times[-1] - times[0]) if times[-1] > times[0] else self.points[-1].drift
+
+    @property
+    def is_link_unused(self) -> bool:
+        """Whether the run had a ``link=`` but sent nothing over it, as with workers that share memory."""
+        has_link = self.settings.get("link") not in (None, "None")
+        return has_link and self.samples > 0 and not self.bytes_put and not self.points[-1].averaging_seconds
+
+    @property
     def unit_label(self) -> str:
         """The time unit to display: ``unit``, with a label if the run used simulated GPUs."""
         return f"{self.unit} on simulated GPUs" if is_simulated(self.settings.get("devices", ())) else self.unit
 
-    def to_target(self, target: float, x: str = "seconds") -> float:
+    def to_target(self, target: float, x: str = "seconds", hold: int = 1) -> float:
         """Return the time, samples or updates that the averaged model needed to first reach a score.
 
         Args:
             target: The accuracy to reach, or the loss if the task defines no accuracy.
             x: Unit of the return value: "samples", "updates" or "seconds".
+            hold: Number of consecutive evaluations that must meet the target. The first of them counts.
 
         Returns:
-            A value interpolated linearly between evaluations, or infinity if the target was never reached.
+            A value interpolated linearly between evaluations, or infinity if the target was never reached. With
+            ``link=``, the time includes one all-reduce that forms the averaged model.
         """
         positions, scores = self.curve(x)
+        positive_int("hold", hold)
+        is_met = [score >= target if self.metric == "accuracy" else score <= target for score in scores]
         for index, score in enumerate(scores):
-            is_reached = score >= target if self.metric == "accuracy" else score <= target
-            if not is_reached:
+            if sum(is_met[index : index + hold]) < hold:
                 continue
             if index == 0:
                 return positions[0]
             fraction = (target - scores[index - 1]) / (score - scores[index - 1])
-            return positions[index - 1] + fraction * (positions[index] - positions[index - 1])
+            start, end = positions[index - 1 : index + 1]
+            if x != "seconds":
+                return start + fraction * (end - start)
+            if math.isinf(end):
+                return end
+            # The averaging is charged in full, wherever between two evaluations the target is met.
+            before, after = (point.averaging_seconds for point in self.points[index - 1 : index + 1])
+            start += max(0.0, after - before)
+            return start + fraction * (end - start)
         return math.inf
 
     def summary(self) -> str:
@@ -171,10 +211,13 @@ class Result:
         ]
 
         if self.workers > 1 and len(self.masses) > 1:
-            lines.append(
-                f"  worker 0 {self.metric} {last.score_worker0:{score_format}}, drift {last.drift:.2g}, "
-                f"{self.bytes_put / 1e6:,.1f} MB sent"
-            )
+            worker0 = f"worker 0 {self.metric} {last.score_worker0:{score_format}}, "
+            worker0 *= self.settings.get("score_worker0", True)
+            lines.append(f"  {worker0}mean drift {self.mean_drift:.2g}, {self.bytes_put / 1e6:,.1f} MB sent")
+        if self.is_link_unused:
+            lines.append("  link= does not apply: this method sent nothing over the network")
+        elif last.averaging_seconds:
+            lines.append(f"  the time includes {last.averaging_seconds:.3g} {self.unit} for the final averaging")
         if self.trace.on:
             lines.append(f"  staleness: mean {self.trace.mean_staleness():.2f}, max {self.trace.max_staleness()}")
         if self.overflows:
@@ -226,6 +269,7 @@ class Result:
         for saved in plain["points"]:
             values: dict[str, Any] = {name: math.nan if value is None else value for name, value in saved.items()}
             values["drift_layers"] = tuple(saved["drift_layers"])
+            values |= {name: math.inf for name in ("seconds", "averaging_seconds") if saved.get(name, 0) is None}
             points.append(Point(**values))
 
         trace = Trace(plain["threads"], plain["trace"]["layers"], on=plain["trace"]["on"])
@@ -233,6 +277,7 @@ class Result:
 
         arguments = {name: value for name, value in plain.items() if name not in ("staleness", "unit_label")}
         arguments.update(
+            seconds=math.inf if plain["seconds"] is None else plain["seconds"],
             points=points,
             trace=trace,
             lost_workers={int(worker): cause for worker, cause in plain["lost_workers"].items()},

@@ -1,0 +1,140 @@
+"""The simulated network. Gossip, collectives, pipelines and parameter servers all get their transfer times from here.
+
+Each worker has one full-duplex interface to a non-blocking switch. A message occupies the outgoing side of the sender's
+interface and the incoming side of the receiver's for ``size / bandwidth`` seconds, and arrives ``latency`` seconds
+later. Concurrent transfers share an interface on a first-come, first-served basis.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections import defaultdict
+from dataclasses import dataclass
+
+from .errors import SetupError, choose, number
+from .threads import Clock
+
+SERVER = -1  # The interface of shared state that belongs to no worker, such as a parameter server.
+
+
+@dataclass(frozen=True)
+class Link:
+    """The simulated connection of each worker to the network.
+
+    Args:
+        latency: Delay from sending to arrival, in the clock's seconds (virtual seconds on the virtual clock).
+        bandwidth: Bytes per second that a worker can send, and at the same time receive, over all of its peers.
+        loss: Probability that a message is lost. A lost gossip message is dropped. Any other message is reliable: its
+            sender notices the loss after one round trip and sends it again. It is charged the expected time of its
+            ``1 / (1 - loss)`` attempts.
+        lost: What happens to a dropped push-sum message. "counted": its push-sum weight is lost and reported.
+            "returned": the sender notices and merges the message back into its layer.
+        all_reduce: The all-reduce algorithm for n workers. "ring" takes 2(n - 1) sequential messages. "tree" (recursive
+            halving and doubling) sends the same bytes in 2 ceil(log2 n) messages.
+    """
+
+    latency: float = 0.0
+    bandwidth: float = math.inf
+    loss: float = 0.0
+    lost: str = "counted"
+    all_reduce: str = "ring"
+
+    def __post_init__(self) -> None:
+        number("latency", self.latency, 0)
+        if self.bandwidth != math.inf:
+            number("bandwidth", self.bandwidth, 0, open_low=True)
+        number("loss", self.loss, 0, 1)
+        choose("lost", self.lost, ("counted", "returned"))
+        choose("all_reduce", self.all_reduce, ("ring", "tree"))
+
+    def all_reduce_time(self, size: int, workers: int) -> float:
+        """Return the seconds for an all-reduce of ``size`` bytes on an idle network, or infinity with total loss."""
+        if workers > 1 and self.loss == 1:
+            return math.inf
+        return sum(self.split_all_reduce_time(size, workers))
+
+    def split_all_reduce_time(self, size: int, workers: int) -> tuple[float, float]:
+        """Return the seconds for which an all-reduce occupies every interface, and the sum of its latencies."""
+        if workers == 1:
+            return 0.0, 0.0
+        messages = 2 * (workers - 1 if self.all_reduce == "ring" else math.ceil(math.log2(workers)))
+        transmission, latency = self.split_reliable_time(2 * (workers - 1) * size / workers)
+        return transmission, messages * latency
+
+    def split_reliable_time(self, size: float) -> tuple[float, float]:
+        """Return the expected transmission time and latency of a reliable message, including its repetitions."""
+        if self.loss == 1:
+            raise SetupError("With Link(loss=1), a message that a worker waits for never arrives. Use a lower loss.")
+        repetitions = self.loss / (1 - self.loss)
+        return (1 + repetitions) * size / self.bandwidth, (1 + 2 * repetitions) * self.latency
+
+
+class Port:
+    """One direction of a network interface, as the list of time intervals in which it is reserved."""
+
+    def __init__(self) -> None:
+        self._reserved: list[tuple[float, float]] = []  # Sorted and disjoint.
+
+    def reserve(self, now: float, earliest: float, duration: float) -> tuple[float, float]:
+        """Reserve the first free ``duration`` seconds from ``earliest`` on, and return when they start and end.
+
+        They need not be contiguous, so a transfer that is reserved far ahead does not leave the port idle until then.
+        """
+        intervals = [interval for interval in self._reserved if interval[1] > now]
+        before = [interval for interval in intervals if interval[1] < earliest]
+        after = intervals[len(before) :]
+
+        merged_start = start = earliest
+        if after and after[0][0] <= earliest:
+            merged_start, start = after.pop(0)
+        end = start + duration
+        while after and after[0][0] < end:
+            busy_start, busy_end = after.pop(0)
+            end += busy_end - busy_start
+        merged_end = after.pop(0)[1] if after and after[0][0] == end else end
+
+        self._reserved = [*before, (merged_start, merged_end), *after]
+        return start, end
+
+
+class Network:
+    """The interfaces of one run. Its methods reserve them and return arrival times; they move no data and never block.
+
+    Args:
+        clock: The run's clock.
+        link: The properties of every interface.
+    """
+
+    def __init__(self, clock: Clock, link: Link) -> None:
+        self.link = link
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._outgoing: defaultdict[int, Port] = defaultdict(Port)
+        self._incoming: defaultdict[int, Port] = defaultdict(Port)
+
+    def send(self, sender: int, receiver: int, size: int, is_reliable: bool = True) -> tuple[float, float]:
+        """Queue a message of ``size`` bytes, and return the clock times at which it is transmitted and has arrived."""
+        link = self.link
+        duration, latency = link.split_reliable_time(size) if is_reliable else (size / link.bandwidth, link.latency)
+        with self._lock:
+            end = now = self._clock.now()
+            if duration:
+                start, sent = self._outgoing[sender].reserve(now, now, duration)
+                end = max(sent, self._incoming[receiver].reserve(now, start, duration)[1])
+        return end, end + latency
+
+    def all_reduce(self, size: int, workers: int) -> float:
+        """Queue an all-reduce of ``size`` bytes among the first ``workers`` workers, and return when it completes."""
+        duration, latency = self.link.split_all_reduce_time(size, workers)
+        with self._lock:
+            end = now = self._clock.now()
+            if duration:
+                ports = [side[worker] for side in (self._outgoing, self._incoming) for worker in range(workers)]
+                end = max(port.reserve(now, now, duration)[1] for port in ports)
+        return end + latency
+
+
+def as_network(clock: Clock, link: Link | Network | None) -> Network | None:
+    """Return an existing network as it is, or a new one for a link."""
+    return Network(clock, link) if isinstance(link, Link) else link
