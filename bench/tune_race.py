@@ -1,87 +1,64 @@
-"""Tune each method's learning rate for the race on one grid, with seeds that the race does not use.
+"""Tune the methods of the race and of its preview with equal budgets, on seeds that the race does not use.
 
     python bench/tune_race.py
 
-Writes data/results/race_rates.json in about ten minutes on two cores. The runs use the virtual clock, so they are
+Writes data/results/race_rates.json in about 25 minutes on two cores. The runs use the virtual clock, so they are
 reproducible. They are cached in runs/cache, so an interrupted script can resume.
-
-The script selects the smallest learning rate whose mean final accuracy is within one standard error of the best (0.8
-points with 2,000 test images). A diverged run scores 0. The best rate itself is often close to the stability threshold,
-where it wins by less than that error and then fails on another seed.
 """
 
-import itertools
 import json
-import statistics
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import minilayup as lu
 from minilayup.experiments.compare import trial
 from minilayup.experiments.findings import SLOWDOWN
-from minilayup.experiments.race.runner import WARM_UP, contestants
-from minilayup.experiments.trials import run_all
+from minilayup.experiments.race import preview, runner
+from minilayup.experiments.tuning import Search, run_searches
 from minilayup.runtime.results.serialization import machine_info
 
-GRID = [0.05, 0.1, 0.2, 0.4]
-SEEDS = [100, 101, 102, 103, 104, 105]
-WORKERS = [2, 4]
-SAMPLES = 16_000
+CONFIGURATIONS = 8
+SEEDS = [100, 101, 102]
+HOLD = 2  # A configuration that touches the target and falls back is too close to instability.
 
 
-def choose_rate(means: dict[float, float]) -> float:
-    """Return the smallest learning rate whose accuracy is within one standard error of the best."""
-    best = max(means.values())
-    standard_error = (best * (1 - best) / 2000) ** 0.5
-    return min(lr for lr, mean in means.items() if mean >= best - standard_error)
+def tune(model: str, methods: Mapping[str, lu.Method], **options: Any) -> dict[str, Any]:
+    """Return each method's best hyperparameters without and with a straggler, in the format that the race reads."""
+    task = lu.tasks.fashion_mnist(model)
+    workers = max(method.threads for method in methods.values())
+    options |= {"engine": "virtual", "target": runner.TARGET, "hold": HOLD, "schedule": lu.rules.WarmUp(runner.WARM_UP)}
 
-
-def tune(task: lu.Task, workers: int, slow: dict[int, float]) -> dict[str, Any]:
-    """Return each method's selected learning rate and all accuracies measured during the search."""
-    methods = contestants(workers)
-    configs = list(itertools.product(methods, GRID, SEEDS))
-    options = {
-        "samples": SAMPLES,
-        "engine": lu.Virtual(),
-        "schedule": lu.rules.WarmUp(WARM_UP),
-        "slow": slow,
-        "trace": False,
-        "evaluate_every": SAMPLES,
-    }
-    trials = [trial(task, methods[name], **options, rule=lu.rules.SGD(lr), seed=seed) for name, lr, seed in configs]
-    scores = {}
-    for index, outcome in run_all(trials, "runs/cache"):
-        scores[configs[index]] = 0.0 if isinstance(outcome, lu.Diverged) else outcome.score
-        print(workers, slow, *configs[index], scores[configs[index]], flush=True)
-
-    accuracies = {name: {lr: [scores[name, lr, seed] for seed in SEEDS] for lr in GRID} for name in methods}
-    return {
-        "rates": {
-            name: choose_rate({lr: statistics.fmean(values) for lr, values in by_rate.items()})
-            for name, by_rate in accuracies.items()
-        },
-        "accuracies": {
-            name: {f"{lr:g}": [round(score, 4) for score in values] for lr, values in by_rate.items()}
-            for name, by_rate in accuracies.items()
-        },
-    }
+    found: dict[str, Any] = {}
+    for condition, slow in (("equal", {}), ("slowed", {workers - 1: SLOWDOWN})):
+        searches = {
+            name: Search(task, method, trial(task, method, slow=slow, **options).options, CONFIGURATIONS, SEEDS)
+            for name, method in methods.items()
+        }
+        run_searches(list(searches.values()), "runs/cache")
+        found[condition] = {
+            name: {**search.best.values, "edges": search.best.edges} for name, search in searches.items()
+        }
+        for name, search in searches.items():
+            print(
+                f"{model}, {workers} workers, {condition}, {name}: {search.best}",
+                min(search.costs.values()),
+                flush=True,
+            )
+    return found
 
 
 def main() -> None:
-    task = lu.tasks.fashion_mnist(model="cnn")
+    preview_methods = {name: method for name, (method, _) in preview.contestants().items()}
+    preview_options = {"samples": preview.MAX_SAMPLES, "batch_size": preview.BATCH_SIZE, "evaluate_every": 1_000}
     stored = {
-        "rule": "smallest rate within one standard error of the best mean final accuracy, virtual clock",
-        "grid": GRID,
+        "configurations": CONFIGURATIONS,
         "seeds": SEEDS,
-        "samples": SAMPLES,
-        "batch_size": 64,
-        "warm_up": WARM_UP,
-        "model": "cnn",
         "machine": machine_info(),
-        "workers": {str(n): {"equal": tune(task, n, {}), "slowed": tune(task, n, {n - 1: SLOWDOWN})} for n in WORKERS},
+        "preview": tune(preview.MODEL, preview_methods, **preview_options),
+        "workers": {str(n): tune("cnn", runner.contestants(n), samples=16_000) for n in (2, 4)},
     }
-    path = Path(__file__).parents[1] / "data" / "results" / "race_rates.json"
-    path.parent.mkdir(exist_ok=True)
+    path = Path(__file__).parents[1] / "data" / runner.RATES
     path.write_text(json.dumps(stored, indent=1) + "\n", encoding="utf-8")
     print("Wrote", path.name)
 

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 from .errors import ArgumentError, positive_int
 
-__all__ = ["GPT", "Block", "CausalAttention", "cnn", "gpt", "mlp", "resnet18"]
+__all__ = ["GPT", "Block", "CausalAttention", "LSTMClassifier", "cnn", "gpt", "lstm", "mlp", "resnet18", "resnet50"]
 
 
 def mlp(width: int = 256, hidden: int = 3, inputs: int = 784, classes: int = 10) -> nn.Sequential:
@@ -74,15 +74,59 @@ def resnet18(classes: int = 10, channels: int = 1) -> nn.Module:
 
     Source: He et al. 2015, arXiv 1512.03385. The 3x3 stem is from section 4.2.
     """
+    return _make_resnet("resnet18", classes, channels)
+
+
+def resnet50(classes: int = 10, channels: int = 3) -> nn.Module:
+    """Build torchvision's ResNet-50 with the stem of `resnet18`, for small images."""
+    return _make_resnet("resnet50", classes, channels)
+
+
+def _make_resnet(name: str, classes: int, channels: int) -> nn.Module:
     import torchvision
 
     positive_int("classes", classes)
     positive_int("channels", channels)
 
-    model: nn.Module = torchvision.models.resnet18(num_classes=classes)
+    model: nn.Module = torchvision.models.get_model(name, num_classes=classes)
     model.conv1 = nn.Conv2d(channels, 64, kernel_size=3, stride=1, padding=1, bias=False)
     model.maxpool = nn.Identity()
     return model
+
+
+class LSTMClassifier(nn.Module):
+    """A text classifier that maps integer tokens [B, T] to logits [B, classes]. `lstm` documents the arguments.
+
+    It averages the last LSTM's outputs over the tokens. Token 0 is padding, which must come at the end.
+    """
+
+    def __init__(self, vocabulary: int, width: int, layers: int, classes: int) -> None:
+        super().__init__()
+        self.tokens = nn.Embedding(vocabulary, width, padding_idx=0)
+        # Separate modules, unlike nn.LSTM(num_layers=...), can be updated and sent one by one.
+        self.layers = nn.ModuleList(nn.LSTM(width, width, batch_first=True) for _ in range(layers))
+        self.head = nn.Linear(width, classes)
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        x = self.tokens(tokens)
+        for layer in self.layers:
+            x, _ = layer(x)
+        is_token = (tokens != 0).unsqueeze(2)
+        logits: Tensor = self.head((x * is_token).sum(dim=1) / is_token.sum(dim=1).clamp(min=1))
+        return logits
+
+
+def lstm(vocabulary: int = 20_000, width: int = 128, layers: int = 2, classes: int = 2) -> LSTMClassifier:
+    """Build an `LSTMClassifier`.
+
+    Args:
+        vocabulary: Vocabulary size, including the padding token.
+        width: Size of the embeddings and of the hidden states.
+        layers: Number of LSTM layers.
+        classes: Number of classes.
+    """
+    sizes = {"vocabulary": vocabulary, "width": width, "layers": layers, "classes": classes}
+    return LSTMClassifier(**{name: positive_int(name, value) for name, value in sizes.items()})
 
 
 class CausalAttention(nn.Module):

@@ -28,6 +28,7 @@ from .data.datasets import (
     load_shakespeare,
     load_torchvision,
 )
+from .data.imdb import VOCABULARY, load_imdb
 from .errors import ArgumentError, choose, number, positive_int
 from .task import ModelMaker, Task
 
@@ -41,6 +42,7 @@ __all__ = [
     "classification_accuracy",
     "classification_loss",
     "fashion_mnist",
+    "imdb",
     "language_model_loss",
     "make",
     "python_source",
@@ -176,7 +178,7 @@ def cifar10(
     The 50,000 training and 10,000 test images are loaded through torchvision. Source: Krizhevsky 2009.
 
     Args:
-        model: "resnet18" or "cnn".
+        model: "resnet18", "resnet50" or "cnn".
         skew: How non-IID the workers' shards are, from 0 (IID) to 1 (sorted by label).
         folder: Dataset folder. Default: ``$MINILAYUP_DATA``, or else the bundled data folder.
         download: Whether to download the dataset if it is missing.
@@ -202,7 +204,11 @@ def cifar100(
 def _make_cifar(
     name: str, classes: int, model: str, skew: float, folder: str | Path | None, download: bool, augment: bool
 ) -> Task:
-    factories: dict[str, Callable[..., nn.Module]] = {"resnet18": models.resnet18, "cnn": models.cnn}
+    factories: dict[str, Callable[..., nn.Module]] = {
+        "resnet18": models.resnet18,
+        "resnet50": models.resnet50,
+        "cnn": models.cnn,
+    }
     choose("model", model, factories)
 
     train, test = load_torchvision(name, folder, download)
@@ -215,6 +221,32 @@ def _make_cifar(
         name=f"{name} augmented, {model}" if augment else f"{name}, {model}",
         skew=skew,
         augment=flip_and_crop if augment else None,
+    )
+
+
+@_record_recipe("imdb")
+def imdb(model: str = "lstm", skew: float = 0.0, folder: str | Path | None = None, download: bool = False) -> Task:
+    """Create the IMDb task: classify movie reviews as negative or positive. See `minilayup.data.imdb.load_imdb`.
+
+    Args:
+        model: "lstm" (2 layers, width 128) or "small-lstm" (1 layer, width 16).
+        skew: How non-IID the workers' shards are, from 0 (IID) to 1 (sorted by label).
+        folder: Dataset folder. Default: ``$MINILAYUP_DATA``, or else the bundled data folder.
+        download: Whether to download the dataset (84 MB) if it is missing.
+    """
+    lstm = partial(models.lstm, VOCABULARY)
+    factories = {"lstm": lstm, "small-lstm": partial(lstm, width=16, layers=1)}
+    choose("model", model, factories)
+
+    train, test = load_imdb(folder, download)
+    return Task(
+        model=factories[model],
+        train=train,
+        test=test,
+        loss=classification_loss,
+        accuracy=classification_accuracy,
+        name=f"IMDb, {model}",
+        skew=skew,
     )
 
 
@@ -351,6 +383,7 @@ by_name: dict[str, Callable[..., Task]] = {
     "fashion-mnist": fashion_mnist,
     "cifar10": cifar10,
     "cifar100": cifar100,
+    "imdb": imdb,
     "quadratic": quadratic,
     "python-source": python_source,
     "shakespeare": shakespeare,

@@ -7,11 +7,11 @@ from typing import Annotated
 
 import typer
 
-from ..errors import ArgumentError, choose
-from ..experiments import baselines
+from ..errors import ArgumentError
 from ..experiments.compare import compare as compare_methods
 from ..experiments.comparison import Comparison
 from ..experiments.exchange_rules import compare_exchanges, serialize_sweep
+from ..experiments.paper.workloads import WORKLOADS
 from ..methods import BY_NAME
 from ..tasks import fashion_mnist
 from .common import (
@@ -25,23 +25,22 @@ from .common import (
     plain_errors,
     print_table,
 )
+from .presets import run_preset
 
 DEFAULT_CACHE = Path("runs/cache")
 Cache = Annotated[Path, typer.Option(help="Folder that caches finished runs, so that an interrupted command resumes.")]
 
 
-def _describe_preset() -> str:
-    included = {type(method) for method in baselines.contestants().values()}
-    omitted = [name for name, method_class in BY_NAME.items() if method_class not in included]
-    return (
-        f"Run a predefined experiment. 'baselines' compares {len(included)} of the {len(BY_NAME)} methods on IID and "
-        f"non-IID data, with and without a straggler. It omits {', '.join(omitted)}."
-    )
+PRESET_HELP = (
+    "Run a predefined experiment. 'paper' tests the published claims about LayUp and PD-ASGD against equally tuned "
+    "baselines. 'scale' draws the fastest method by condition, and scaling up to 1,024 workers. 'baselines' surveys "
+    "the data-parallel methods with only their learning rates tuned."
+)
 
 
 def compare(
     methods: Annotated[list[str] | None, typer.Argument(help=f"Methods to compare: {', '.join(BY_NAME)}.")] = None,
-    preset: Annotated[str | None, typer.Option(help=_describe_preset())] = None,
+    preset: Annotated[str | None, typer.Option(help=PRESET_HELP)] = None,
     model: Annotated[
         str | None, typer.Option(help=f"Model to train: {FASHION_MNIST_MODELS}. Default: small-mlp.")
     ] = None,
@@ -58,29 +57,34 @@ def compare(
     engine: Annotated[str | None, typer.Option(help=f"{ENGINE_HELP} Default: virtual.")] = None,
     out: Annotated[Path, typer.Option(help="Folder to write the results to, as CSV and JSON.")] = Path("runs/compare"),
     cache: Cache = DEFAULT_CACHE,
+    configurations: Annotated[
+        int | None,
+        typer.Option(
+            help="Try this many configurations of learning rate, momentum and main parameters per method. Default: "
+            "only the learning rate is tuned, or 8 in the presets 'paper' and 'scale'."
+        ),
+    ] = None,
+    device: Annotated[
+        str | None, typer.Option(help="With --preset paper: run the papers' workloads on these devices, such as gpu.")
+    ] = None,
+    workload: Annotated[
+        list[str] | None,
+        typer.Option(help=f"With --preset paper: {', '.join(WORKLOADS)}. Repeatable. Default: all whose data exists."),
+    ] = None,
+    download: Annotated[bool, typer.Option("--download", help="With --preset paper: download missing data.")] = False,
 ) -> None:
-    """Compare methods on Fashion-MNIST, with learning rates tuned on one grid and significance tests."""
+    """Compare methods on Fashion-MNIST, with equal tuning and significance tests."""
     with plain_errors():
-        files = ("baselines.md", "baselines.json", "baselines.csv") if preset else ("runs.csv", "results.json")
-        out = output_folder(out, *files)
+        paper_options = {"device": device, "workload": workload or None, "download": download or None}
         if preset is not None:
-            choose("preset", preset, ["baselines"])
-            settings = {
-                "the method names": methods or None,
-                "--model": model,
-                "--workers": workers,
-                "--samples": samples,
-                "--seeds": seeds,
-                "--target": target,
-                "--slow": slow,
-                "--skew": skew,
-                "--engine": engine,
-            }
-            if conflicts := [name for name, value in settings.items() if value is not None]:
-                raise ArgumentError(f"preset={preset!r} has fixed settings. Omit {', '.join(conflicts)}.")
-            _run_baselines(out, cache)
+            settings = {"model": model, "workers": workers, "samples": samples, "seeds": seeds, "target": target}
+            settings |= {"slow": slow, "skew": skew, "engine": engine, "configurations": configurations}
+            run_preset(preset, out, cache, methods=methods or None, **settings, **paper_options)
             return
 
+        if unused := [f"--{name}" for name, value in paper_options.items() if value is not None]:
+            raise ArgumentError(f"Only --preset paper takes {', '.join(unused)}. Add that preset, or omit them.")
+        out = output_folder(out, "runs.csv", "results.json")
         if not methods:
             raise ArgumentError("No methods to compare. Name at least one, as in 'minilayup compare sync-sgd layup'.")
         if workers is None:
@@ -95,6 +99,7 @@ def compare(
             slow={} if slow is None else {workers - 1: slow},
             engine="virtual" if engine is None else engine,
             cache=cache,
+            configurations=configurations,
         )
 
         _print_comparison(comparison)
@@ -103,33 +108,26 @@ def compare(
         typer.echo(f"Wrote {csv_path}, {json_path}")
 
 
-def _run_baselines(out: Path, cache: Path) -> None:
-    sweeps = baselines.compare_baselines(cache, finished=_print_comparison)
-    for sweep in sweeps.values():
-        typer.echo(f"\n{sweep.table()}")
-    paths = baselines.write(sweeps, out)
-    typer.echo(f"\nWrote {', '.join(map(str, paths))}")
-
-
 def _print_comparison(comparison: Comparison) -> None:
     print_table(comparison.table())
 
 
 def exchanges(
     workers: Annotated[int, typer.Option(help="Number of workers, at least 2.")] = 4,
-    samples: Annotated[int, typer.Option(help="Training samples per run.")] = 20_000,
-    seeds: Annotated[int, typer.Option(help="Number of seeds per exchange rule and straggler or data setting.")] = 2,
+    samples: Annotated[int, typer.Option(help="Training samples after which a run has missed the target.")] = 12_800,
+    seeds: Annotated[int, typer.Option(help="Number of seeds per exchange rule and condition.")] = 10,
     out: Annotated[Path | None, typer.Option(help="Folder to write the results to, as exchanges.json.")] = None,
     cache: Cache = DEFAULT_CACHE,
+    model: Annotated[str, typer.Option(help=f"Model to train: {FASHION_MNIST_MODELS}.")] = "small-mlp",
 ) -> None:
     """Compare LayUp's rules for exchanging weights between workers.
 
-    Trains a CNN on the virtual clock, on IID and non-IID data, with and without a straggler. Takes about 20 minutes.
+    Trains on non-IID data on the virtual clock, at three latencies, with and without a straggler. Takes 15 minutes.
     """
     with plain_errors():
         folder = output_folder(out, "exchanges.json") if out else None
         sweep = compare_exchanges(
-            workers=workers, samples=samples, seeds=seeds, cache=cache, finished=_print_comparison
+            workers=workers, samples=samples, seeds=seeds, cache=cache, finished=_print_comparison, model=model
         )
         typer.echo(f"\n{sweep.table()}")
         if folder:

@@ -142,6 +142,9 @@ class Experiment:
         self.progress = progress
         self.on_run_end = done
         self.options = options
+        hold = positive_int("hold", options.pop("hold", 1))  # Like the target, it does not stop a run.
+        if hold > 1 and target is None:
+            raise ArgumentError(f"hold={hold} needs a score to hold. Pass target=.")
 
         slow = options["slow"] = options["slow"] or {}
         check_types(task=task, method=next(iter(self.methods.values())), link=None, slow=slow)
@@ -162,10 +165,11 @@ class Experiment:
         )
         title = title or f"{task.name}, {budget}, {stragglers}"
         self.comparison = Comparison(title, results={}, target=target) if into is None else into
+        self.comparison.hold = hold
         self.searches = {name: self._make_search(name) for name in self.methods} if self.configurations else {}
 
     def _make_search(self, name: str) -> Search:
-        options = {**self._make_trial(name).options, "target": self.comparison.target}
+        options = {**self._make_trial(name).options, "target": self.comparison.target, "hold": self.comparison.hold}
         return Search(self.task, self.methods[name], options, self.configurations, self.tuning_seeds)
 
     def _make_trial(self, name: str, **overrides: Any) -> Trial:

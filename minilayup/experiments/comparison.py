@@ -43,6 +43,7 @@ class Comparison:
             are excluded from means.
         tried: Tuning scores as ``{method: {learning rate: score}}``. Empty if the learning rates were not tuned.
         tuned: Each method's best hyperparameters, if they were searched with ``configurations=``.
+        hold: Number of consecutive evaluations at which a run must meet the target.
     """
 
     title: str
@@ -52,6 +53,7 @@ class Comparison:
     diverged: dict[str, list[str]] = field(default_factory=dict)
     tried: dict[str, dict[float, float]] = field(default_factory=dict)
     tuned: dict[str, Configuration] = field(default_factory=dict)
+    hold: int = 1
 
     @property
     def completed(self) -> dict[str, list[Result]]:
@@ -69,7 +71,7 @@ class Comparison:
         The value is infinite for runs that missed the target or diverged.
         """
         assert self.target is not None
-        values = [run.to_target(self.target, axis) for run in self.results[method]]
+        values = [run.to_target(self.target, axis, self.hold) for run in self.results[method]]
         return values + [math.inf] * len(self.diverged.get(method, []))
 
     def has_reached_target(self, method: str) -> bool:
@@ -297,8 +299,8 @@ class Comparison:
             run.metric: run.score,
         }
         if self.target is not None:
-            row["seconds_to_target"] = replace_non_finite(run.to_target(self.target, "seconds"))
-            row["samples_to_target"] = replace_non_finite(run.to_target(self.target, "samples"))
+            row["seconds_to_target"] = replace_non_finite(run.to_target(self.target, "seconds", self.hold))
+            row["samples_to_target"] = replace_non_finite(run.to_target(self.target, "samples", self.hold))
         if run.trace.on:
             row["staleness"] = run.trace.mean_staleness()
             row["waiting"] = fmean(run.waiting)

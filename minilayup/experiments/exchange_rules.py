@@ -1,7 +1,7 @@
-"""The experiment behind LayUp's default exchange rule: all rules on a CNN, with stragglers and non-IID data.
+"""A comparison of LayUp's exchange rules on non-IID data, at three latencies, with and without a straggler.
 
-Runs use the virtual clock, so the numbers are reproducible. The learning rate is tuned per rule and condition on one
-held-out seed. Rules are ranked by the time until the averaged model reaches a target accuracy.
+It follows the protocol of `minilayup.experiments.paper`, and ranks the rules by the time until the averaged model
+reaches a target accuracy. There is no IID condition, because there even no exchange at all does about as well.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from pathlib import Path
 from ..errors import positive_int
 from ..links import Link
 from ..methods import LayUp, Method, SyncSGD
-from ..runtime.engines.in_process import Virtual
-from ..runtime.results.serialization import format_json, machine_info
+from ..runtime.results.result import Result
+from ..runtime.results.serialization import format_json, machine_info, round_floats
 from ..tasks import fashion_mnist
+from .compare import record_outcome
 from .comparison import Comparison
-from .sweep import Sweep, sweep
+from .paper import protocol
+from .sweep import Sweep
 
-GRID = (0.05, 0.1, 0.2)
-TUNING_SEED = 100
-BATCH = 32
-EVALUATIONS = 12  # Per run.
+CONFIGURATIONS = 6  # Only the learning rate and momentum are searched, because a rule includes its probability.
+EVALUATIONS = 20  # In a run that misses the target.
 
 
 @dataclass(frozen=True)
@@ -44,13 +44,10 @@ class Condition:
     latency: float = 1.0
 
 
-CONDITIONS = (
-    Condition("iid, equal", skew=0.0, slowest=1.0, target=0.75),
-    Condition("iid, one 10x slower", skew=0.0, slowest=10.0, target=0.75),
-    Condition("Dirichlet, equal", skew=0.75, slowest=1.0, target=0.70),
-    Condition("Dirichlet, one 10x slower", skew=0.75, slowest=10.0, target=0.70),
-    Condition("label-sorted, equal", skew=1.0, slowest=1.0, target=0.55),
-    Condition("label-sorted, one 10x slower", skew=1.0, slowest=10.0, target=0.55),
+CONDITIONS = tuple(
+    Condition(f"latency {latency:g}, {speed}", skew=0.75, slowest=slowest, target=0.70, latency=latency)
+    for speed, slowest in (("equal", 1.0), ("one 10x slower", 10.0))
+    for latency in (0.0, 1.0, 10.0)
 )
 
 
@@ -72,57 +69,66 @@ def rules(workers: int) -> dict[str, Method]:
 
 def compare_exchanges(
     workers: int = 4,
-    samples: int = 20_000,
-    seeds: int = 2,
+    samples: int = 12_800,
+    seeds: int = 10,
     cache: str | Path | None = None,
     finished: Callable[[Comparison], None] = lambda comparison: None,
+    model: str = "small-mlp",
 ) -> Sweep:
     """Train LayUp with every exchange rule under every condition in `CONDITIONS`.
 
     Args:
         workers: Number of workers, at least 2.
-        samples: Training samples per run.
+        samples: Training samples after which a run has missed the target.
         seeds: Runs per rule and condition.
         cache: Folder for finished runs, as in `minilayup.compare`.
         finished: Callback that receives each condition's completed comparison.
+        model: Name of a Fashion-MNIST model.
     """
-    positive_int("seeds", seeds)
     positive_int("workers", workers, at_least=2)
-    positive_int("samples", samples, at_least=EVALUATIONS)
+    settings = protocol.Protocol(samples=samples, evaluations=EVALUATIONS, seeds=seeds, configurations=CONFIGURATIONS)
+    study = protocol.Study(settings, cache)
+    task = fashion_mnist(model=model)
+    tasks = {skew: task.skewed(skew) for skew in {condition.skew for condition in CONDITIONS}}
 
-    task = fashion_mnist(model="cnn")
-    conditions = {
-        condition.name: {
-            "task": task.skewed(condition.skew),
+    conditions: list[protocol.Condition] = []
+    for condition in CONDITIONS:
+        options = {
             "target": condition.target,
             "slow": {workers - 1: condition.slowest} if condition.slowest > 1 else {},
-            "link": Link(latency=condition.latency),
+            "link": Link(latency=condition.latency, all_reduce="tree") if condition.latency else None,
         }
-        for condition in CONDITIONS
-    }
-    result = Sweep("LayUp's exchange rules on the CNN")
-    result.arguments = {"workers": workers, "samples": samples, "seeds": seeds, "grid": GRID}
-    result.notes = [f"{workers} workers, {samples:,} samples, network latency 1 virtual s. A batch takes 3 virtual s."]
-    return sweep(
-        task,
-        rules(workers),
-        conditions,
-        into=result,
-        finished=finished,
-        samples=samples,
-        seeds=seeds,
-        rates=GRID,
-        tuning_seeds=[TUNING_SEED],
-        batch_size=BATCH,
-        engine=Virtual(),
-        trace=False,
-        evaluate_every=samples // EVALUATIONS,
-        cache=cache,
-    )
+        base = conditions[0] if conditions else None
+        conditions.append(protocol.Condition(condition.name, tasks[condition.skew], options, base))
+    contestants = [protocol.Contestant(name, method, fixed=("probability",)) for name, method in rules(workers).items()]
+    study.measure("Exchange rules", [(condition, each) for condition in conditions for each in contestants])
+
+    result = Sweep(f"LayUp's exchange rules on {task.name}")
+    result.arguments = {"workers": workers, "samples": samples, "seeds": seeds, "model": model}
+    result.notes = [
+        f"{workers} workers and non-IID data. Each rule tried {CONFIGURATIONS} configurations of learning rate and "
+        "momentum per condition. Latencies are in virtual seconds, and a batch takes 3."
+    ]
+    for each_condition in conditions:
+        title = f"{task.name}: {each_condition.name}"
+        results: dict[str, list[Result]] = {each.name: [] for each in contestants}
+        comparison = Comparison(title, results, each_condition.options["target"], hold=protocol.HOLD)
+        for contestant in contestants:
+            measurement = study[each_condition, contestant]
+            comparison.tuned[contestant.name] = measurement.configuration
+            for seed, outcome in zip(settings.measured_seeds, measurement.outcomes):
+                record_outcome(comparison, contestant.name, outcome, seed=seed, seed_order=settings.measured_seeds)
+        result.comparisons[each_condition.name] = comparison
+        finished(comparison)
+    return result
 
 
 def serialize_sweep(result: Sweep) -> str:
     """Serialize the result of `compare_exchanges` in the format of ``data/results/exchanges.json``."""
     settings = {**result.arguments, "machine": machine_info()}
     conditions = [asdict(condition) for condition in CONDITIONS]
-    return format_json({"settings": settings, "conditions": conditions, "rules": result.summary()})
+    summary = result.summary()
+    for condition, comparison in result.comparisons.items():
+        for name, best in comparison.tuned.items():
+            summary[name][condition]["configuration"] = str(best)
+    return format_json({"settings": settings, "conditions": conditions, "rules": round_floats(summary)})

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from statistics import fmean
 
+from ..runtime.results.result import Result
 from ..runtime.results.table import Table
 from .comparison import Comparison, format_times, log_time
 from .significance import SIGNIFICANCE_LEVEL, compare_with_best
@@ -128,15 +129,26 @@ def tabulate_race(race: Sweep) -> Table:
         return Table("No run finished.", columns=["method"], rows=[])
 
     rows = []
+    thread_notes = []
     for name in equal.completed:
+        label = name
         straggler_time = "not run"
         ratio = math.nan
         if slowed is not None and name in slowed.completed:
             straggler_time = slowed.reached(name)
+            if slow_thread := _find_slow_thread(slowed.results[name][0]):
+                group, count = slow_thread
+                label = f"{name} (slow {group})"
+                which = (
+                    f"its only {group} thread, which every batch needs"
+                    if count == 1
+                    else f"one of its {count} {group} threads"
+                )
+                thread_notes.append(f"In {name}, the straggler is {which}.")
             if name != "SGD":  # A single worker is never slowed down.
                 ratio = time_ratio(slowed, name, equal, name)
         slowdown = "–" if math.isnan(ratio) else f"{ratio:.1f}"
-        rows.append([name, equal.reached(name), straggler_time, slowdown, equal.final(name)])
+        rows.append([label, equal.reached(name), straggler_time, slowdown, equal.final(name)])
 
     run = equal.first_run
     final = f"final {run.metric}"
@@ -145,9 +157,19 @@ def tabulate_race(race: Sweep) -> Table:
         "Mean ± standard deviation over seeds. 'never' or '(1 of 3)': no run or only some runs reached the target.",
         f"Slowdown is the ratio of the two times, shown if significant. The {final} is without a straggler.",
         "SGD has one worker and never a straggler. F and B count the forward and backward threads of PD-ASGD.",
+        *thread_notes,
     ]
     title = f"{run.task}: time to {_describe_target(equal)} ({run.unit_label})"
     return Table(title, columns=columns, rows=rows, notes=notes)
+
+
+def _find_slow_thread(run: Result) -> tuple[str, int] | None:
+    """Return the role of a run's straggler and how many threads have it, or None if all threads have the same role."""
+    roles = [program.group for program in run.trace.programs]
+    for program in run.trace.programs:
+        if str(program.worker) in run.settings["slow"] and len(set(roles)) > 1:
+            return program.group, roles.count(program.group)
+    return None
 
 
 def describe_comparison(comparison: Comparison, *, caveats: bool = True) -> str:

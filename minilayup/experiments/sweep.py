@@ -26,8 +26,8 @@ from .significance import SIGNIFICANCE_LEVEL, is_competitive
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-# Pairs of arguments that exclude each other. A condition that sets one replaces the shared value of both.
-ALTERNATIVES = ({"rule", "optimizer"}, {"samples", "epochs"}, {"lr", "rates"})
+# Arguments that exclude each other. A condition that sets one replaces the shared value of all.
+ALTERNATIVES = ({"rule", "optimizer"}, {"samples", "epochs"}, {"lr", "rates", "configurations"})
 
 TABLE_NOTE = (
     f"* Fastest, or not significantly slower (p >= {SIGNIFICANCE_LEVEL}, paired by seed). In the geometric mean, a run "

@@ -24,6 +24,7 @@ from minilayup.experiments.findings import TOO_FEW_SEEDS, describe_comparison, l
 from minilayup.experiments.race import preview, report, runner
 from minilayup.methods import BY_NAME
 from tests.experiments.helpers import race_with_times
+from tests.experiments.tiny_task import make_tiny_task
 
 COMMANDS = [command.name or command.callback.__name__ for command in app.registered_commands if command.callback]
 METHODS = ["SGD", "SyncSGD", "Hogwild!", "PD-ASGD 1F:1B", "LayUp"]
@@ -557,7 +558,7 @@ def test_preset_covers_the_data_parallel_methods_and_writes_a_report(
     data_parallel = {
         cls for cls in BY_NAME.values() if "workers" in signature(cls).parameters and not cls.needs_processes
     }
-    expected = data_parallel | {lu.SGD, lu.PDASGD}
+    expected = (data_parallel - {lu.BackupSGD}) | {lu.SGD, lu.PDASGD}
     assert {type(method) for method in methods.values()} == expected
     subset = {name: methods[name] for name in ("SGD", "SyncSGD", "LayUp")}
     monkeypatch.setattr(baselines, "contestants", lambda: subset)
@@ -585,10 +586,10 @@ def test_preset_covers_the_data_parallel_methods_and_writes_a_report(
 
 @pytest.mark.usefixtures("no_process_pool")
 def test_exchanges_compares_every_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(exchange_rules, "fashion_mnist", lambda model: tasks.fashion_mnist("small-mlp"))
-    monkeypatch.setattr(exchange_rules, "GRID", (0.1,))
+    monkeypatch.setattr(exchange_rules, "CONFIGURATIONS", 1)
+    monkeypatch.setattr(exchange_rules, "fashion_mnist", lambda model: make_tiny_task())
     conditions = exchange_rules.CONDITIONS
-    monkeypatch.setattr(exchange_rules, "CONDITIONS", (conditions[0], conditions[3]))
+    monkeypatch.setattr(exchange_rules, "CONDITIONS", (conditions[0], conditions[5]))
     result = invoke("exchanges", "--workers", 2, "--samples", 64, "--seeds", 1, "--out", tmp_path, "--cache", tmp_path)
     assert result.exit_code == 0
     saved = json.loads((tmp_path / "exchanges.json").read_text(encoding="utf-8"), parse_constant=pytest.fail)
@@ -597,4 +598,6 @@ def test_exchanges_compares_every_rule(tmp_path: Path, monkeypatch: pytest.Monke
     assert all(f"\n{name} " in result.stdout for name in names)
     assert saved["settings"]["workers"] == 2
     assert saved["settings"]["machine"]["cores"] >= 1
-    assert "LayUp's exchange rules on the CNN" in result.stdout
+    assert all(
+        len(entry["seconds_to_target"]) == 1 for by_name in saved["rules"].values() for entry in by_name.values()
+    )

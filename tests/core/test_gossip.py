@@ -11,7 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from minilayup.clocks import RealClock
-from minilayup.gossip import EXCHANGES, GRAIN, Average, PushSum
+from minilayup.gossip import EXCHANGES, GRAIN, Average, Ledger, PushSum
+from minilayup.memory import Memory
 from minilayup.threads import Program
 from minilayup.topology import TOPOLOGIES, choose_peer
 from minilayup.transport import Link
@@ -212,3 +213,17 @@ def test_every_rule_describes_what_it_conserves():
     assert "sum" in Average.conserves
     assert "mass" in PushSum.conserves
     assert all(rule.conserves for rule in EXCHANGES.values())
+
+
+@pytest.mark.parametrize("rule", ["average", "increment", "cumulative"])
+def test_rule_without_push_sum_weights_allocates_no_large_ledger(rule):
+    exchange, memory, earlier = EXCHANGES[rule](), Memory(), Memory()
+    exchange.begin(3, 128, memory)
+    assert memory.sizes() == {"cpu": 0}
+    assert (exchange.ledger.mass(2, 127), exchange.ledger.write_off(1, [0])) == (1, 1)
+
+    Ledger(3, 128, earlier)
+    earlier.integers(1)[0] = 7
+    counter = memory.integers(1)
+    memory.load(earlier.save())
+    assert counter == [7]

@@ -10,9 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from tempfile import TemporaryDirectory
 
+from ...data.datasets import shipped_folder
 from ...methods import SGD, LayUp, Method, SyncSGD
 from ...rules import SGD as SGDRule
-from ...rules import WarmUp
+from ...rules import Rule, WarmUp
 from ...runtime.engines.watch import Watch
 from ...task import Task
 from ...tasks import fashion_mnist
@@ -21,6 +22,8 @@ from ..comparison import Comparison, format_count
 from ..findings import CONDITION_LABELS, SLOWDOWN, format_headline, label_method
 from ..sweep import Sweep
 from ..trials import Outcome, Trial, run_all
+from .runner import RATES
+from .tuned import read_tuned
 
 WORKERS = 4
 MODEL = "small-mlp"
@@ -33,19 +36,16 @@ SECONDS_PER_MARK = 40.0  # Virtual seconds per character of a bar.
 
 
 def contestants() -> dict[str, tuple[Method, float]]:
-    """Return the methods of the `minilayup race` preview by name, each with its learning rate.
-
-    ``bench/tune_opening.py`` selects these rates, both with and without a straggler.
-    """
+    """Return the methods of the preview by name, untuned, each with a learning rate that suits it without momentum."""
     return {"SGD": (SGD(), 0.1), "SyncSGD": (SyncSGD(WORKERS), 0.2), "LayUp": (LayUp(WORKERS), 0.2)}
 
 
 def make_trial(
-    task: Task, method: Method, lr: float, condition: str, seed: int, **options: Callable[[Watch], None]
+    task: Task, method: Method, lr: float | Rule, condition: str, seed: int, **options: Callable[[Watch], None]
 ) -> Trial:
     """Create a `Trial` of the `minilayup race` preview, with a straggler if ``condition`` is "slowed".
 
-    The other condition is "equal". ``watch=`` is passed on to `train`.
+    The other condition is "equal". ``lr`` is a learning rate or an optimizer. ``watch=`` is passed on to `train`.
     """
     return trial(
         task,
@@ -55,7 +55,7 @@ def make_trial(
         batch_size=BATCH_SIZE,
         evaluate_every=1_000,
         seed=seed,
-        rule=SGDRule(lr=lr),
+        rule=lr if isinstance(lr, Rule) else SGDRule(lr=lr),
         schedule=WarmUp(WARM_UP_SAMPLES),
         engine="virtual",
         slow={WORKERS - 1: SLOWDOWN} if condition == "slowed" else {},
@@ -73,28 +73,30 @@ def run_preview(preview: Sweep, echo: Callable[[str], object] = lambda text: Non
     echo(
         f"{format_headline(TARGET, WORKERS)}\n"
         "This preview uses a virtual clock: compute time is simulated, so every machine gives the same result.\n"
+        "Each method's learning rate and momentum are tuned. Communication takes no time.\n"
         f"Each # is {SECONDS_PER_MARK:g} virtual seconds. Shorter is better.\n"
     )
     task = fashion_mnist(model=MODEL)
-    methods = contestants()
+    methods = {name: method for name, (method, _) in contestants().items()}
+    tuned = {key: read_tuned(shipped_folder() / RATES, methods, None, key)[0] for key in CONDITION_LABELS}
     for condition, label in CONDITION_LABELS.items():
         preview.comparisons[condition] = Comparison(f"{task.name}: {label}", {name: [] for name in methods}, TARGET)
 
     cases = []
     for condition, label in CONDITION_LABELS.items():
         echo(f"\n{label}\n")
-        for name, (method, lr) in methods.items():
+        for name, (method, rule) in tuned[condition].items():
             if condition == "slowed" and name == "SGD":
                 continue
             cases.append((condition, name))
             time_bar = Bar(name, echo)
-            outcome = make_trial(task, method, lr, condition, seed=0, watch=time_bar).run()
+            outcome = make_trial(task, method, rule, condition, seed=0, watch=time_bar).run()
             _record(preview, condition, name, outcome, seed=0)
             time_bar.end(f"{preview.comparisons[condition].reached(name)} s")
 
     echo(f"\nRepeating with {format_count(SEEDS - 1, 'more seed')} to test for significance ")
     keys = [(condition, name, seed) for seed in range(1, SEEDS) for condition, name in cases]
-    trials = [make_trial(task, *methods[name], condition, seed) for condition, name, seed in keys]
+    trials = [make_trial(task, *tuned[condition][name], condition, seed) for condition, name, seed in keys]
     with TemporaryDirectory() as cache:  # Only cached trials run in parallel.
         for index, outcome in run_all(trials, cache):
             condition, name, seed = keys[index]

@@ -1,14 +1,12 @@
 """The main `minilayup race` comparison: five methods on Fashion-MNIST, with equal initial weights and sample budgets.
 
-Every method's learning rate is selected from the same grid by the same criterion: the smallest rate within one standard
-error of the best mean final accuracy, on seeds that the race does not use. ``bench/tune_race.py`` runs this search and
-writes ``data/results/race_rates.json``.
+Every method has had the same tuning budget for its learning rate, momentum and main parameter, on seeds that the race
+does not use. ``bench/tune_race.py`` runs this search and writes ``data/results/race_rates.json``.
 """
 
 from __future__ import annotations
 
 import itertools
-import json
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -16,7 +14,7 @@ from multiprocessing import get_all_start_methods
 from typing import Any
 
 from ...data.datasets import shipped_folder
-from ...errors import ArgumentError, DataError, choose, positive_int
+from ...errors import ArgumentError, choose, positive_int
 from ...methods import PDASGD, SGD, Hogwild, LayUp, Method, SyncSGD
 from ...rules import SGD as SGDRule
 from ...rules import Rule, WarmUp
@@ -30,6 +28,7 @@ from ..comparison import Comparison, format_count, format_times
 from ..findings import SLOWDOWN
 from ..sweep import Sweep, sweep
 from ..trials import Outcome
+from .tuned import read_tuned
 
 TARGET = 0.80
 WARM_UP = 2_000  # Samples, for all methods. Stale gradients do the most harm right after initialization.
@@ -52,11 +51,7 @@ def default_engine(model: str, device: str = "cpu") -> str:
 
 
 def contestants(workers: int) -> dict[str, Method]:
-    """Return the five methods of `minilayup race` by name. All but SGD use ``workers`` threads.
-
-    PD-ASGD runs with ``slack=0``, its most stable setting. With one queued batch its staleness reaches 2, which halves
-    its largest stable learning rate.
-    """
+    """Return the five methods of `minilayup race` by name, untuned. All but SGD use ``workers`` threads."""
     if positive_int("workers", workers) < 2:
         raise ArgumentError(f"workers={workers} makes every method in the race plain SGD. Use at least 2 workers.")
     return {
@@ -69,34 +64,9 @@ def contestants(workers: int) -> dict[str, Method]:
 
 
 def tuned_rates(workers: int, condition: str) -> tuple[dict[str, Rule], str]:
-    """Load the tuned learning rates of `minilayup race`.
-
-    Args:
-        workers: Number of workers. The rates of the nearest tuned worker count are used.
-        condition: "equal" (no straggler) or "slowed" (one straggler).
-
-    Returns:
-        The optimizer of each method, and a table note that explains the tuning.
-    """
-    path = shipped_folder() / RATES
-    try:
-        tuning = json.loads(path.read_text(encoding="utf-8"))
-        tuned_workers = min(map(int, tuning["workers"]), key=lambda count: (abs(count - workers), count))
-        rates = tuning["workers"][str(tuned_workers)][condition]["rates"].values()
-    except (OSError, ValueError, KeyError) as error:
-        raise DataError(
-            f"The tuned learning rates cannot be read from {path} ({error}). Recreate them with bench/tune_race.py."
-        ) from None
-
-    grid = ", ".join(f"{rate:g}" for rate in tuning["grid"])
-    straggler = "one straggler" if condition == "slowed" else "no straggler"
-    note = (
-        f"Learning rates were tuned per method with model {tuning['model']}, {tuning['samples']:,} samples and "
-        f"{straggler} (grid: {grid}; seeds: {tuning['seeds']}). Criterion: {tuning['rule']}."
-    )
-    if tuned_workers != workers:
-        note += f" The rates were tuned for {tuned_workers} workers, not for {workers}."
-    return {name: SGDRule(lr=rate) for name, rate in zip(contestants(workers), rates)}, note
+    """Return the tuned optimizer of each method, and a table note. See `read_tuned` for the arguments."""
+    tuned, note = read_tuned(shipped_folder() / RATES, contestants(workers), workers, condition)
+    return {name: rule for name, (_, rule) in tuned.items()}, note
 
 
 def run_race(
@@ -138,15 +108,20 @@ def run_race(
     conditions: dict[str, dict[str, Any]] = {}
     for condition, slow in (("equal", {}), ("slowed", {workers - 1: SLOWDOWN})):
         if equal_rate is None:
-            rules, note = tuned_rates(workers, condition)
+            tuned, note = read_tuned(shipped_folder() / RATES, methods, workers, condition)
         else:
-            rules = {name: SGDRule(lr=equal_rate) for name in methods}
-            note = f"All methods use the requested learning rate {equal_rate:g}, which was not tuned."
+            tuned = {name: (method, SGDRule(lr=equal_rate)) for name, method in methods.items()}
+            note = f"All methods use the requested learning rate {equal_rate:g} without momentum, which was not tuned."
         note += f" The warm-up lasts {WARM_UP:,} samples."
         # The title is the only label of a condition in results.json, so scripts may depend on its wording.
         speeds = f"thread {workers - 1} is {SLOWDOWN:g} times slower" if slow else "all workers equally fast"
         comparison = Comparison(f"{task.name}: {speeds}", results={}, target=TARGET, notes=[note])
-        conditions[condition] = {"rule": rules, "slow": slow, "into": comparison}
+        conditions[condition] = {
+            "methods": {name: method for name, (method, _) in tuned.items()},
+            "rule": {name: rule for name, (_, rule) in tuned.items()},
+            "slow": slow,
+            "into": comparison,
+        }
 
     runs = len(methods) * len(conditions) * positive_int("seeds", seeds)
     check_devices(devices, virtual=engine == "virtual" or isinstance(engine, Virtual), threads=workers)

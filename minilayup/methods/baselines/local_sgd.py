@@ -21,6 +21,9 @@ class LocalSGD(Method):
     Following the code of LPP-SGD (arXiv 2203.06638), optimizer state and BatchNorm statistics stay local to each
     worker. The default H also comes from that code.
 
+    The weights equal those of PyTorch's ``PostLocalSGDOptimizer``. With ``post_local``, they do so only for SGD without
+    momentum, because PyTorch's first phase averages gradients, and this one averages weights.
+
     Args:
         workers: Number of workers, each with its own replica.
         steps: Local steps per round, H.

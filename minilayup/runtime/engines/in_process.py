@@ -21,6 +21,7 @@ from ...view import Observer
 from ..checkpoint.device_rng import get_device_rng_states, set_device_rng_states
 from ..checkpoint.file import random_state, set_random_state
 from ..gpu.streams import synchronize
+from ..results import crowded
 from ..results.drift import DriftMeter
 from ..results.evaluate import Evaluator
 from ..results.observers import VirtualObserver, make_jitter_rng
@@ -183,7 +184,8 @@ def _make_virtual_observer(
         flops = count_flops(run.task, run.model, data, layers)
         return flops.forward + flops.backward
 
-    observer = VirtualObserver(
+    is_crowded = plan.method.threads >= crowded.MIN_THREADS and plan.method.replicas > 1
+    observer = (crowded.CrowdedObserver if is_crowded else VirtualObserver)(
         clock=run.clock,
         trace=run.trace,
         slow=slowdowns,

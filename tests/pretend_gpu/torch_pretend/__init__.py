@@ -121,6 +121,16 @@ def _set(self, source):
     return torch.ops.aten.set_.source_Storage_storage_offset(self, source, 0, [numel], [1])
 
 
+def _lstm_cell(input_gates, hidden_gates, cell, input_bias=None, hidden_bias=None):
+    """Compute the step that PyTorch's LSTM expects a fused GPU kernel for. Autograd differentiates these operations."""
+    gates = input_gates + hidden_gates
+    if input_bias is not None:
+        gates = gates + input_bias + hidden_bias
+    admit, forget, candidate, emit = gates.chunk(4, dim=1)
+    cell = forget.sigmoid() * cell + admit.sigmoid() * candidate.tanh()
+    return emit.sigmoid() * cell.tanh(), cell, gates
+
+
 def load() -> None:
     """Register the backend. ``import torch`` calls this entry point."""
     global _library
@@ -129,6 +139,8 @@ def load() -> None:
     torch._register_device_module(NAME, _module())
     _library = torch.library.Library("aten", "IMPL")
     _library.impl("set_.source_Storage", _set, "PrivateUse1")
+    for key in ("PrivateUse1", "AutogradPrivateUse1"):
+        _library.impl("_thnn_fused_lstm_cell", _lstm_cell, key)
     for cls in (torch.Tensor, torch.nn.Parameter):
         ForkingPickler.register(cls, _reduce)
     torch.distributed.Backend.register_backend("pretend-nccl", _collectives, devices=[NAME])

@@ -1,0 +1,254 @@
+"""The protocol of fair comparisons: tune all methods equally under each condition, then time them on fresh seeds."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from operator import itemgetter
+from pathlib import Path
+from statistics import fmean
+from typing import Any, NamedTuple
+
+from ...errors import Diverged, number, positive_int
+from ...methods import Method
+from ...runtime.engines.progress import progress_bar
+from ...runtime.results.result import Result
+from ...task import Task
+from ..compare import TUNING_SEEDS
+from ..trials import Outcome, Trial, run_all
+from ..tuning import Configuration, Search, run_searches
+from .ratios import Sample
+
+HOLD = 2  # The target must be met at this many consecutive evaluations.
+
+
+@dataclass(frozen=True)
+class Protocol:
+    """The settings that all methods of an experiment share.
+
+    Attributes:
+        target: Test score to reach.
+        samples: Training samples after which a run has missed the target.
+        evaluations: Number of evaluations in a run that uses all its samples.
+        batch_size: Samples per batch on each worker.
+        seeds: Number of measured seeds, which differ from the tuning seeds.
+        configurations: Number of configurations that each method tries under each condition.
+        tuning_seeds: Seeds on which each configuration is tried.
+    """
+
+    target: float = 0.75
+    samples: int = 25_600
+    evaluations: int = 32
+    batch_size: int = 32
+    seeds: int = 10
+    configurations: int = 8
+    tuning_seeds: tuple[int, ...] = TUNING_SEEDS
+
+    def __post_init__(self) -> None:
+        number("target", self.target, 0, open_low=True)
+        positive_int("samples", self.samples)
+        positive_int("seeds", self.seeds)
+        positive_int("configurations", self.configurations)
+
+    @property
+    def measured_seeds(self) -> list[int]:
+        """The first ``seeds`` seeds that are not tuning seeds."""
+        candidates = range(self.seeds + len(self.tuning_seeds))
+        return [seed for seed in candidates if seed not in self.tuning_seeds][: self.seeds]
+
+    def describe(self) -> str:
+        """Return the protocol as a sentence for reports."""
+        return (
+            f"Each method tried {self.configurations} configurations per condition on {len(self.tuning_seeds)} seeds, "
+            f"and its best one then ran on {self.seeds} other seeds, in batches of {self.batch_size}. A run must meet "
+            f"the target score of {self.target:g} at {HOLD} consecutive evaluations, within {self.samples:,} samples."
+        )
+
+
+class Contestant(NamedTuple):
+    """A method under a display name, with the main parameters that define it and its own options for `train`."""
+
+    name: str
+    method: Method
+    fixed: tuple[str, ...] = ()
+    options: Mapping[str, Any] = {}
+
+
+@dataclass(frozen=True)
+class Condition:
+    """A task and the options of `minilayup.train` that describe the machines, such as ``slow`` and ``link``.
+
+    Attributes:
+        name: Description for tables. It identifies the condition.
+        task: The model, data and loss.
+        options: Arguments of `minilayup.train`.
+        base: A simpler condition. A method's search here starts from its optimum there.
+    """
+
+    name: str
+    task: Task = field(compare=False)
+    options: Mapping[str, Any] = field(default_factory=dict, compare=False)
+    base: Condition | None = field(default=None, compare=False)
+
+
+Cell = tuple[Condition, Contestant]
+
+
+def _get_key(cell: Cell) -> tuple[str, str]:
+    condition, contestant = cell
+    return condition.name, contestant.name
+
+
+@dataclass(frozen=True)
+class Measurement:
+    """The runs of one tuned method under one condition.
+
+    Attributes:
+        configuration: The best configuration of the search.
+        outcomes: One outcome per seed.
+        target: The score to reach.
+    """
+
+    configuration: Configuration
+    outcomes: Sequence[Outcome]
+    target: float
+
+    @property
+    def runs(self) -> list[Result]:
+        """The runs that did not diverge."""
+        return [outcome for outcome in self.outcomes if not isinstance(outcome, Diverged)]
+
+    @property
+    def times(self) -> Sample:
+        """The time to the target per seed. A miss counts as its run's duration, a divergence as the longest one."""
+        longest = max((run.seconds for run in self.runs), default=math.nan)
+        values = []
+        misses = 0
+        for outcome in self.outcomes:
+            seconds = math.inf if isinstance(outcome, Diverged) else outcome.to_target(self.target, hold=HOLD)
+            if math.isinf(seconds):
+                misses += 1
+                seconds = longest if isinstance(outcome, Diverged) else outcome.seconds
+            values.append(seconds)
+        return Sample(tuple(values), misses)
+
+    @property
+    def megabytes(self) -> float:
+        """The mean data that a run sent until it stopped, without the final averaging."""
+        return fmean(run.bytes_put for run in self.runs) / 1e6 if self.runs else math.nan
+
+
+class Study:
+    """A collection of measurements that follow one `Protocol`.
+
+    Args:
+        protocol: The shared settings.
+        cache: Folder for finished runs, as in `minilayup.compare`. Without one, nothing runs in parallel.
+        progress: Whether to show progress.
+
+    Attributes:
+        measurements: The results so far, by condition name and contestant name.
+    """
+
+    def __init__(self, protocol: Protocol, cache: str | Path | None = None, progress: bool = True) -> None:
+        self.protocol = protocol
+        self.cache = cache
+        self.progress = progress
+        self.measurements: dict[tuple[str, str], Measurement] = {}
+        self._searches: dict[tuple[str, str], Search] = {}
+
+    def __getitem__(self, cell: Cell) -> Measurement:
+        return self.measurements[_get_key(cell)]
+
+    def tune(self, title: str, cells: Iterable[Cell]) -> None:
+        """Search the hyperparameters of each contestant under its condition, unless that has been done."""
+        cells = list(cells)
+        cells = [*((condition.base, contestant) for condition, contestant in cells if condition.base), *cells]
+        untuned = {_get_key(cell): cell for cell in cells if _get_key(cell) not in self._searches}
+        runs = len(untuned) * self.protocol.configurations * len(self.protocol.tuning_seeds)
+        bar = progress_bar(runs, "runs", f"{title}, tuning", self.progress)
+        try:
+            for has_base in (False, True):
+                stage = {key: cell for key, cell in untuned.items() if bool(cell[0].base) == has_base}
+                searches = {key: self._make_search(*cell) for key, cell in stage.items()}
+                run_searches(list(searches.values()), self.cache, bar.update)
+                self._searches |= searches
+        finally:
+            bar.close()
+
+    def shortlist(
+        self, condition: Condition, contestants: Sequence[Contestant], within: float = 1.0
+    ) -> list[Contestant]:
+        """Return the contestants that took at most ``within`` times as long as the fastest on the tuning seeds.
+
+        Choosing on the tuning seeds keeps the measured seeds free of selection bias.
+        """
+        costs = [self._searches[condition.name, contestant.name].best_cost for contestant in contestants]
+        fewest_misses, lowest = min(costs)
+        limit = (fewest_misses, lowest + math.log(within))
+        return [contestant for contestant, cost in zip(contestants, costs) if cost <= limit]
+
+    def measure(self, title: str, cells: Iterable[Cell]) -> None:
+        """Tune each contestant under its condition and run it on the measured seeds, unless that has been done."""
+        wanted = {_get_key(cell): cell for cell in cells if _get_key(cell) not in self.measurements}
+        self.tune(title, wanted.values())
+        searches = {key: self._searches[key] for key in wanted}
+        groups = {
+            key: [search.make_trial(search.best, seed=seed) for seed in self.protocol.measured_seeds]
+            for key, search in searches.items()
+        }
+        for key, outcomes in self.run(title, groups).items():
+            self.measurements[key] = Measurement(searches[key].best, outcomes, searches[key].options["target"])
+
+    def run(self, title: str, groups: Mapping[Any, Sequence[Trial]]) -> dict[Any, list[Outcome]]:
+        """Run groups of trials that need no tuning, and return their outcomes under the same keys."""
+        # Interleave the groups, so that on the real clock a change in machine load affects all of them.
+        order = sorted(((key, k) for key, trials in groups.items() for k in range(len(trials))), key=itemgetter(1))
+        outcomes = {}
+        bar = progress_bar(len(order), "runs", title, self.progress)
+        try:
+            for index, outcome in run_all([groups[key][k] for key, k in order], self.cache):
+                outcomes[order[index]] = outcome
+                bar.update()
+        finally:
+            bar.close()
+        return {key: [outcomes[key, k] for k in range(len(trials))] for key, trials in groups.items()}
+
+    def _make_search(self, condition: Condition, contestant: Contestant) -> Search:
+        protocol = self.protocol
+        options = {
+            "samples": protocol.samples,
+            "target": protocol.target,
+            "hold": HOLD,
+            "score_worker0": False,
+            "batch_size": protocol.batch_size,
+            "evaluate_every": max(1, protocol.samples // protocol.evaluations),
+            "engine": "virtual",
+            **condition.options,
+            **contestant.options,
+        }
+        return Search(
+            condition.task,
+            contestant.method,
+            options,
+            protocol.configurations,
+            protocol.tuning_seeds,
+            fixed=contestant.fixed,
+            start=self._searches[condition.base.name, contestant.name] if condition.base else None,
+        )
+
+    def summarize(self) -> list[dict[str, Any]]:
+        """Return every measurement as plain data, with the time to the target of each seed."""
+        return [
+            {
+                "condition": condition,
+                "method": method,
+                "configuration": str(measurement.configuration),
+                "mean": measurement.times.mean,
+                "seconds": list(measurement.times.values),
+                "misses": measurement.times.misses,
+                "megabytes": measurement.megabytes,
+            }
+            for (condition, method), measurement in self.measurements.items()
+        ]

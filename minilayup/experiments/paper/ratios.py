@@ -1,0 +1,98 @@
+"""Ratios of paired measurements with confidence intervals, and the verdicts that follow from them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from statistics import fmean, stdev
+
+REACHED = "reaches the claimed size"
+UNDECIDED = "undecided"
+
+
+@dataclass(frozen=True)
+class Sample:
+    """One positive value per seed.
+
+    Attributes:
+        values: The values, in seed order.
+        misses: How many of them are only lower bounds, because their runs did not reach the target.
+    """
+
+    values: tuple[float, ...]
+    misses: int = 0
+
+    @property
+    def logs(self) -> list[float]:
+        """The logarithms of the values. Zero, as for a target that the initial weights meet, counts as 1e-12."""
+        return [math.log(max(value, 1e-12)) for value in self.values]
+
+    @property
+    def mean(self) -> float:
+        """The geometric mean, or NaN if every run diverged."""
+        return math.exp(fmean(self.logs))
+
+
+@dataclass(frozen=True)
+class Ratio:
+    """The geometric mean of paired ratios with its 95% confidence interval. Above 1 favors the method under test.
+
+    Attributes:
+        value: The geometric mean.
+        low: Lower end of the interval.
+        high: Upper end of the interval.
+        may_be_higher: Whether the numerator contains lower bounds.
+        may_be_lower: Whether the denominator contains lower bounds.
+    """
+
+    value: float
+    low: float
+    high: float
+    may_be_higher: bool = False
+    may_be_lower: bool = False
+
+    @classmethod
+    def of(cls, numerator: Sample, denominator: Sample) -> Ratio:
+        """Compute a Student's t interval on the log ratios of two samples with the same seeds."""
+        logs = [above - below for above, below in zip(numerator.logs, denominator.logs, strict=True)]
+        value, low, high = map(math.exp, estimate_mean(logs))
+        return cls(value, low, high, numerator.misses > 0, denominator.misses > 0)
+
+    def is_above(self, threshold: float) -> bool:
+        """Return whether the ratio is significantly above a threshold, whatever the missed runs would need."""
+        return self.low > threshold and not self.may_be_lower
+
+    def is_below(self, threshold: float) -> bool:
+        """Return whether the ratio is significantly below a threshold, whatever the missed runs would need."""
+        return self.high < threshold and not self.may_be_higher
+
+    def judge(self, up_to: float | None = None, better: str = "faster", worse: str = "slower") -> str:
+        """Return the verdict on a claim of an advantage.
+
+        Args:
+            up_to: The claimed size. It is a best case, so a measurement can reach it but never refute it.
+            better: The verdict for a significant advantage.
+            worse: The verdict for a significant disadvantage.
+        """
+        if up_to is not None and self.is_above(up_to):
+            return REACHED
+        verdict = better if self.is_above(1) else worse if self.is_below(1) else UNDECIDED
+        return verdict if up_to is None else f"{verdict}; claimed size not reached here"
+
+    def __str__(self) -> str:
+        if math.isnan(self.value) or (self.may_be_higher and self.may_be_lower):
+            return "–"
+        bound = "≥ " if self.may_be_higher else "≤ " if self.may_be_lower else ""
+        return f"{bound}{self.value:.2f} ({self.low:.2f}–{self.high:.2f})"
+
+
+def estimate_mean(values: Sequence[float]) -> tuple[float, float, float]:
+    """Return the mean of two or more values and the ends of its 95% Student's t interval. NaN propagates."""
+    from scipy.special import stdtrit  # Deferred because the import is slow.
+
+    mean = fmean(values)
+    if math.isnan(mean):
+        return mean, mean, mean
+    half_width = float(stdtrit(len(values) - 1, 0.975)) * stdev(values) / math.sqrt(len(values))
+    return mean, mean - half_width, mean + half_width

@@ -1,0 +1,57 @@
+"""The tuned hyperparameters of `minilayup race`, which ``bench/tune_race.py`` writes."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from ...errors import DataError
+from ...methods import Method
+from ...rules import SGD, Rule
+
+Tuned = dict[str, tuple[Method, Rule]]
+
+
+def read_tuned(path: Path, methods: Mapping[str, Method], workers: int | None, condition: str) -> tuple[Tuned, str]:
+    """Apply the stored hyperparameters to the methods of a race.
+
+    Args:
+        path: The file of tuned values.
+        methods: The methods by name, in the order in which they were tuned.
+        workers: Number of workers, or None for the preview. The nearest tuned number is used.
+        condition: "equal" (no straggler) or "slowed" (one straggler).
+
+    Returns:
+        Each method with its optimizer, and a table note that explains the tuning.
+    """
+    try:
+        tuning = json.loads(path.read_text(encoding="utf-8"))
+        nearest = workers and min(map(int, tuning["workers"]), key=lambda count: (abs(count - workers), count))
+        stored = (tuning["workers"][str(nearest)] if workers else tuning["preview"])[condition]
+        by_name = dict(zip(methods, stored.values(), strict=True))
+        tuned = {name: _configure(methods[name], **values) for name, values in by_name.items()}
+        descriptions = [f"{name}: {_describe(**values)}" for name, values in by_name.items()]
+        note = (
+            f"Each method tried {tuning['configurations']} configurations of learning rate, momentum and its main "
+            f"parameter, with {'one' if condition == 'slowed' else 'no'} straggler, on the virtual clock with model "
+            f"{'cnn' if workers else 'small-mlp'} (seeds: {tuning['seeds']}). {'; '.join(descriptions)}."
+        )
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise DataError(
+            f"The tuned learning rates cannot be read from {path} ({error}). Recreate them with bench/tune_race.py."
+        ) from None
+
+    if nearest != workers:
+        note += f" They were tuned for {nearest} workers, not for {workers}."
+    return tuned, note
+
+
+def _configure(method: Any, lr: float, momentum: float, edges: list[str], **own: Any) -> tuple[Method, Rule]:
+    return replace(method, **own), SGD(lr=lr, momentum=momentum)
+
+
+def _describe(edges: list[str], **values: float) -> str:
+    return ", ".join(f"{name} {value:g}{' (edge of the grid)' * (name in edges)}" for name, value in values.items())

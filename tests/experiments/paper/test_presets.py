@@ -1,0 +1,100 @@
+"""The presets "paper" and "scale", on a tiny task."""
+
+import csv
+import json
+import subprocess
+import sys
+from functools import cache
+
+import pytest
+from typer.testing import CliRunner
+
+from minilayup.cli import app
+from minilayup.experiments import trials
+from minilayup.experiments.paper import regimes, rows, scaling, setting
+from minilayup.experiments.paper.claims import CLAIMS
+from minilayup.experiments.paper.workloads import WORKLOADS
+from tests.experiments.tiny_task import make_tiny_task
+
+SHORT = ("--seeds", 2, "--samples", 256, "--configurations", 1, "--target", 0.3)
+
+
+@pytest.fixture
+def invoke(tmp_path, monkeypatch):
+    get_task = cache(make_tiny_task)
+    for module in (setting, rows, scaling):
+        monkeypatch.setattr(module, "get_task", get_task)
+    monkeypatch.setattr(trials, "_compute_in_processes", lambda *_: iter(()))
+
+    def run(*arguments):
+        folders = ["--out", tmp_path / "out", "--cache", tmp_path / "cache"]
+        return CliRunner().invoke(app, list(map(str, ["compare", *arguments, *folders])), catch_exceptions=False)
+
+    return run
+
+
+@pytest.mark.slow
+def test_paper_preset_gives_every_claim_a_verdict_and_resumes(invoke, tmp_path, monkeypatch):
+    for name in ("ALL_REDUCE_STEPS", "LATENCIES", "DEVICE_SLOWDOWNS"):
+        monkeypatch.setattr(rows, name, getattr(rows, name)[:1])
+    first = invoke("--preset", "paper", *SHORT)
+    assert first.exit_code == 0
+    with (tmp_path / "out" / "claims.csv").open(encoding="utf-8") as file:
+        table = list(csv.DictReader(file))
+    assert list(dict.fromkeys(row["claim"] for row in table)) == [claim.text for claim in CLAIMS.values()]
+    not_run = [row["our conditions"] for row in table if row["verdict"] == "not run"]
+    assert not_run == [*(workload.title for workload in WORKLOADS.values()), "–"]
+    assert "refut" not in first.stdout
+
+    monkeypatch.setattr(trials, "compute_entry", None)
+    assert invoke("--preset", "paper", *SHORT).stdout == first.stdout
+
+
+@pytest.mark.slow
+def test_scale_preset_draws_both_figures(invoke, tmp_path, monkeypatch):
+    monkeypatch.setattr(regimes, "SLOWDOWNS", (10.0,))
+    monkeypatch.setattr(regimes, "ALL_REDUCE_STEPS", (0.5,))
+    assert invoke("--preset", "scale", "--workers", 5, *SHORT).exit_code == 0
+    stored = json.loads((tmp_path / "out" / "scale.json").read_text(encoding="utf-8"))
+    assert sorted({point["workers"] for point in stored["scaling"]}) == [2, 4, 5]
+    assert all((point["drift"] == 0) == (point["method"] == "DDP") for point in stored["scaling"])
+    assert stored["regimes"][0]["fastest"] in (tmp_path / "out" / "regimes.svg").read_text(encoding="utf-8")
+    assert "Mean drift" in (tmp_path / "out" / "scaling.svg").read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize(
+    "arguments, message",
+    [
+        (("--preset", "paper", "--slow", 0), "Omit --slow"),
+        (("--preset", "paper", "--seeds", 1), "seeds"),
+        (("--preset", "paper", "--workers", 8), "Add --device gpu"),
+        (("--preset", "paper", "--workload", "vgg"), "workload"),
+        (("--preset", "paper", "--workload", "lstm-imdb"), "IMDb is not in"),
+        (("--preset", "scale", "--device", "gpu"), "Omit --device"),
+        (("layup", "--device", "gpu"), "Only --preset paper takes --device"),
+    ],
+)
+def test_invalid_options_are_rejected(invoke, arguments, message):
+    result = invoke(*arguments)
+    assert result.exit_code == 2
+    assert message in result.stderr
+
+
+def test_foreign_claims_file_is_not_overwritten(invoke, tmp_path):
+    (tmp_path / "out").mkdir()
+    (tmp_path / "out" / "claims.json").write_text("[1]")
+    assert "is not a claims table" in invoke("--preset", "paper").stderr
+    assert (tmp_path / "out" / "claims.json").read_text() == "[1]"
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="reads the peak memory from /proc")
+def test_1024_workers_fit_in_1300_megabytes():
+    script = (
+        "import minilayup as lu\n"
+        "task = lu.tasks.fashion_mnist('small-mlp')\n"
+        "lu.train(task, lu.LayUp(1024), samples=2048 * 32, batch_size=32, engine='virtual', progress=False)\n"
+        "print(open('/proc/self/status').read().split('VmHWM:')[1].split()[0])"
+    )
+    kilobytes = int(subprocess.run([sys.executable, "-c", script], capture_output=True, check=True).stdout)
+    assert kilobytes * 1024 <= 1.3e9
