@@ -38,7 +38,7 @@ METHODS: dict[str, lu.Method] = {
 RULES = ("average", "push_sum", "relaxed")
 DATA = {"skewed": (0.75, 0.65), "sorted": (1.0, 0.6), "alike": (0.0, 0.7)}  # (label skew, target accuracy)
 FACTORS = (1, 10)
-LINKS = {  # (link, affected methods). Methods that wait for a lost message get it resent at no cost.
+LINKS = {  # (link, affected methods). Without latency, resending a lost message takes no time.
     "now": (None, tuple(METHODS)),
     "late": (lu.Link(latency=1.0), ("sync", "local", "gosgd", *RULES)),
     "lost": (lu.Link(loss=0.5), ("gosgd", *RULES)),

@@ -30,7 +30,8 @@ from .common import (
 DEFAULT_SAMPLES = 200_000
 MODEL_HELP = (
     f"Model to train. For fashion-mnist: {FASHION_MNIST_MODELS} (default: mlp). For cifar10 and cifar100: resnet18 "
-    "(default) or cnn. For python-source and shakespeare: gpt (default) or small-gpt."
+    "(default), resnet50 or cnn. For imdb: lstm (default) or small-lstm. For python-source and shakespeare: gpt "
+    "(default) or small-gpt."
 )
 
 SaveEvery = Annotated[int | None, typer.Option(help="Training samples between checkpoints written to --save.")]

@@ -71,13 +71,13 @@ def calibrate(
     for name in options:
         choose("argument", name, COST_OPTIONS)
 
-    def run(method: Method, engine: str) -> Result:
+    def run(method: Method) -> Result:
         # A tiny learning rate costs as much as any other, and cannot diverge.
-        fixed = {"seconds": seconds, "lr": 1e-9, "evaluate_every": 10**12, "score_worker0": False, "progress": False}
-        return train(task, method, batch_size=batch_size, engine=engine, **fixed, **options)
+        fixed: dict[str, Any] = {"lr": 1e-9, "evaluate_every": 10**12, "score_worker0": False, "progress": False}
+        return train(task, method, seconds=seconds, batch_size=batch_size, engine=engine, **fixed, **options)
 
     methods = [LayUp(1), LayUp(2, probability=0.0), ADPSGD(2), SyncSGD(2)]
-    estimates = [estimate_costs(*(run(method, engine) for method in methods)) for _ in range(repeats)]
+    estimates = [estimate_costs(*map(run, methods)) for _ in range(repeats)]
     costs: dict[str, Any] = {name: median(estimate[name] for estimate in estimates) for name in estimates[0]}
     return Virtual(**costs, cost="flops", buckets="torch")
 

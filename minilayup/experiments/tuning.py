@@ -132,7 +132,10 @@ class Search:
         self.seeds = seeds
         self.costs: dict[Position, tuple[int, float]] = {}
         self._rule: Any = rule
-        self._axes = (RATE_FACTORS, MOMENTUM, *(a for a in PARAMETERS.get(type(method), ()) if a.name not in fixed))
+        if getattr(method, "probability", None) == 0:  # The no-exchange control must stay one.
+            fixed = ("probability",)
+        own_axes = [axis for axis in PARAMETERS.get(type(method), ()) if axis.name not in fixed]
+        self._axes = (RATE_FACTORS, MOMENTUM, *own_axes)
         self._time_limit = math.inf
         self._direction: Position | None = None  # The last move that improved on the best position.
 

@@ -8,7 +8,6 @@ from minilayup.resume import parse_engine
 from tests.core.test_links import SIZE, make_task
 
 
-
 def train(method, steps=8, slow=None, **costs):
     options = {"batch_size": 4, "evaluate_every": 10**9, "progress": False, "slow": slow}
     engine = lu.Virtual(**{"jitter": 0, **costs})

@@ -54,6 +54,11 @@ def test_optimum_on_an_edge_is_flagged_unless_no_value_lies_beyond():
     assert (shortest.best.method.steps, shortest.best.rule.momentum, shortest.best.edges) == (1, 0, ())
 
 
+def test_no_exchange_control_is_not_tuned_into_gossip():
+    _, proposed = search_landscape(lu.LayUp(4, probability=0), lambda method, rule: 1.0, budget=8)
+    assert {trial.method.probability for trial in proposed} == {0}
+
+
 def test_adamw_is_tuned_around_its_own_rate():
     search, _ = search_landscape(
         lu.SyncSGD(2),

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from statistics import fmean
+from typing import Any
 
 from ...errors import Diverged
 from ...methods import DDP, LPPSGD, PDASGD, SGD, Hogwild, LayUp, LocalSGD, Method
@@ -206,7 +207,12 @@ def make_memory_rows(study: Study) -> Iterator[Row]:
     batch_size = study.protocol.batch_size
 
     def measure(method: Method) -> Sample:
-        options = {"samples": 32 * batch_size, "batch_size": batch_size, "evaluate_every": 10**9, "lr": 0.01}
+        options: dict[str, Any] = {
+            "samples": 32 * batch_size,
+            "batch_size": batch_size,
+            "evaluate_every": 10**9,
+            "lr": 0.01,
+        }
         return Sample(tuple(footprint(get_task(), method, seed=seed, **options).together for seed in range(3)))
 
     for forward, backward in ((1, 1), (1, 2), (2, 4)):

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 WORKERS = (2, 4, 16, 64, 256, 1024)
-STEPS = 12  # Per worker. The cost of a run grows with its number of workers.
+STEPS = 8  # Per worker. The cost of a run grows with its number of workers.
 BATCH_SIZE = 32
 LATENCY = 0.1
 METHODS: dict[str, Callable[[int], Method]] = {

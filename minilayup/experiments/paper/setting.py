@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import cache
 from typing import Any
 
@@ -54,8 +55,8 @@ def make_condition(
     parts = []
     options: dict[str, Any] = {}
     if all_reduce or latency:
-        bandwidth = {"bandwidth": get_bandwidth(all_reduce)} if all_reduce else {}
-        options["link"] = Link(latency, all_reduce="tree", **bandwidth)
+        bandwidth = get_bandwidth(all_reduce) if all_reduce else math.inf
+        options["link"] = Link(latency, bandwidth, all_reduce="tree")
         parts += [f"all-reduce {all_reduce:g} steps"] * bool(all_reduce) + [f"latency {latency:g} s"] * bool(latency)
     if slowdown > 1:
         moving = MovingStraggler(slowdown, seconds=MOVE_EVERY * STEP_SECONDS)

@@ -6,6 +6,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 from functools import partial
+from importlib import import_module
 from typing import Any
 
 import torch
@@ -91,9 +92,9 @@ class Virtual:
 
         See `minilayup.experiments.calibration.calibrate` for the options.
         """
-        from ...experiments.calibration import calibrate  # It calls train(), which imports this module.
-
-        return calibrate(task, **options)
+        # That module calls train(), which imports this one. No run depends on it, so cache keys must not cover it.
+        engine: Virtual = import_module("minilayup.experiments.calibration").calibrate(task, **options)
+        return engine
 
 
 def run_in_threads(

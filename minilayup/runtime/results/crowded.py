@@ -21,7 +21,7 @@ from ...view import View
 from .observers import VirtualObserver
 
 MIN_THREADS = 128  # With fewer threads, the saving is not worth an extra hook.
-TRIM_EVERY = 16  # Passes.
+TRIM_EVERY = 32  # Passes.
 LINEAR_LAYERS = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.Embedding)
 
 

@@ -97,4 +97,4 @@ def test_1024_workers_fit_in_1300_megabytes():
         "print(open('/proc/self/status').read().split('VmHWM:')[1].split()[0])"
     )
     kilobytes = int(subprocess.run([sys.executable, "-c", script], capture_output=True, check=True).stdout)
-    assert kilobytes * 1024 <= 1.3e9
+    assert kilobytes / 1024 <= 1300

@@ -1,0 +1,69 @@
+"""Copy the stored results in data/results into the tables of docs/comparisons.md.
+
+    python bench/comparisons_page.py
+
+The page says which command writes each result file. A table sits between ``<!-- name -->`` and ``<!-- end -->``.
+"""
+
+import json
+import re
+from pathlib import Path
+from statistics import geometric_mean, median
+from typing import Any
+
+from minilayup.experiments.paper.ratios import Ratio, Sample
+from minilayup.experiments.paper.report import LEGEND, render_claims, render_markdown
+
+ROOT = Path(__file__).parents[1]
+PAGE = ROOT / "docs" / "comparisons.md"
+DEFAULT_RULE = "average, p 0.5"
+TOLERANCE = 0.15
+
+
+def load(name: str) -> Any:
+    return json.loads((ROOT / "data" / "results" / f"{name}.json").read_text(encoding="utf-8"))
+
+
+def render_exchanges() -> str:
+    """Tabulate each rule's time to the target, in bold where it is significantly below the default's."""
+    rules = load("exchanges")["rules"]
+
+    def format_cell(name: str, condition: str) -> str:
+        times, default = (rules[each][condition]["seconds_to_target"] for each in (name, DEFAULT_RULE))
+        if misses := times.count(None):
+            return f"{misses} missed"
+        text = f"{geometric_mean(times):,.0f}{'†' * ('(edge)' in rules[name][condition]['configuration'])}"
+        is_faster = None not in default and Ratio.of(Sample(tuple(default)), Sample(tuple(times))).is_above(1)
+        return f"**{text}**" if is_faster else text
+
+    conditions = list(rules[DEFAULT_RULE])
+    rows = [[name, *(format_cell(name, condition) for condition in conditions)] for name in rules]
+    return render_markdown(["rule", *conditions], rows)
+
+
+def render_calibration() -> str:
+    """Tabulate predicted against measured throughput, with errors beyond the target in bold."""
+    rows = []
+    for row in load("calibration")["rows"]:
+        error = median(row["ratios"]) - 1
+        straggler = "none" if row["slowdown"] == 1 else f"{row['slowdown']:g}×"
+        throughputs = [f"{row[key]:,.0f}" for key in ("predicted", "measured")]
+        errors = [f"**{error:+.0%}**" if abs(error) > TOLERANCE else f"{error:+.0%}"]
+        errors.append(f"{min(row['ratios']) - 1:+.0%} to {max(row['ratios']) - 1:+.0%}")
+        rows.append([row["engine"], row["method"], straggler, *throughputs, *errors])
+    return render_markdown(["real run", "method", "straggler", "predicted", "measured", "median error", "range"], rows)
+
+
+def fill(page: str) -> str:
+    """Return the page with its tables replaced by the current ones."""
+    tables = {
+        "claims": f"{LEGEND}\n\n{render_claims(load('claims'))}",
+        "exchanges": render_exchanges(),
+        "calibration": render_calibration(),
+    }
+    pattern = r"<!-- (\w+) -->\n.*?<!-- end -->"
+    return re.sub(pattern, lambda old: f"<!-- {old[1]} -->\n{tables[old[1]]}\n\n<!-- end -->", page, flags=re.DOTALL)
+
+
+if __name__ == "__main__":
+    PAGE.write_text(fill(PAGE.read_text(encoding="utf-8")), encoding="utf-8")
