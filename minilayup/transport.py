@@ -124,11 +124,20 @@ class LinkTransport(Transport):
     ) -> None:
         super().__init__(exchange, writers, memory)
         self.network = as_network(clock, link)
-        self.link = None if self.network is None else self.network.link
         self.recalls = False
         self._clock = clock
         self._delivery_writer = writers - 1
         self._acknowledged_at: dict[tuple[int, int, int], float] = {}  # By (sender, receiver, layer).
+
+    @property
+    def link(self) -> Link | None:
+        """The link of the network. Assigning one starts a new, idle network."""
+        return None if self.network is None else self.network.link
+
+    @link.setter
+    def link(self, link: Link | None) -> None:
+        self.network = as_network(self._clock, link)
+        self._acknowledged_at.clear()
 
     def put(self, mine: Replica, theirs: Replica, layer: int, writer: int, chance: random.Random) -> None:
         acknowledged_at = self._acknowledged_at.get((mine.worker, theirs.worker, layer))

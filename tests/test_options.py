@@ -48,6 +48,7 @@ TIMING_INDEPENDENT = [
 ]
 TIMING_DEPENDENT = [
     lu.Hogwild(2),
+    lu.BackupSGD(2, backup=0),
     lu.PDASGD(1, 2),
     lu.LayUp(2, probability=1),
     lu.LayUp(2, probability=1, exchange="push-sum"),
@@ -149,6 +150,7 @@ OBSERVERS = {
     "resume": dict(save="run.pt", resume=True),
     "evaluate_every": dict(evaluate_every=3 * BATCH),
     "trace": dict(trace=False),
+    "score_worker0": dict(score_worker0=False),
     "watch": dict(watch=lambda watch: (watch.samples, watch.loss())),
     "on_evaluation": dict(on_evaluation=modify_model),
     "progress": dict(progress=True),
@@ -211,6 +213,7 @@ EFFECTS = {
     "samples": Effect(dict(samples=SAMPLES // 2), has_half_the_samples),
     "seconds": Effect(dict(seconds=0.01, samples=UNREACHED), has_stopped_early),
     "target": Effect(dict(target=0.01, samples=UNREACHED), has_stopped_early),
+    "hold": Effect(dict(target=0.01, hold=2, samples=UNREACHED), lambda result, plain: 0 < result.samples < UNREACHED),
     "on_evaluation": Effect(
         dict(on_evaluation=lambda point, model: point.samples > 0, samples=UNREACHED), has_stopped_early
     ),
@@ -247,7 +250,7 @@ def sample_cases(options, **counts):
     exhaustive = os.environ.get("ALL_OPTIONS_ON")
     for engine, (quick, slow) in counts.items():
         rng = random.Random(engine)
-        methods = [method for method in METHODS if engine == "processes" or not method.needs_processes]
+        methods = [method for method in METHODS if engine != "threads" or not method.needs_processes]
         rng.shuffle(methods)
         names = rng.sample(list(options), len(options))
         grid = itertools.product(range(len(names)), enumerate(methods))

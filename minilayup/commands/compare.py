@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from ..errors import ArgumentError
+from ..experiments import baselines
 from ..experiments.compare import compare as compare_methods
 from ..experiments.comparison import Comparison
 from ..experiments.exchange_rules import compare_exchanges, serialize_sweep
@@ -31,16 +32,20 @@ DEFAULT_CACHE = Path("runs/cache")
 Cache = Annotated[Path, typer.Option(help="Folder that caches finished runs, so that an interrupted command resumes.")]
 
 
-PRESET_HELP = (
-    "Run a predefined experiment. 'paper' tests the published claims about LayUp and PD-ASGD against equally tuned "
-    "baselines. 'scale' draws the fastest method by condition, and scaling up to 1,024 workers. 'baselines' surveys "
-    "the data-parallel methods with only their learning rates tuned."
-)
+def _describe_presets() -> str:
+    included = {type(method) for method in baselines.contestants().values()}
+    omitted = [name for name, method_class in BY_NAME.items() if method_class not in included]
+    return (
+        "Run a predefined experiment. 'paper' tests the published claims about LayUp and PD-ASGD against equally tuned "
+        "baselines. 'scale' draws the fastest method by condition, and scaling up to 1,024 workers. 'baselines' "
+        f"surveys {len(included)} of the {len(BY_NAME)} methods with only their learning rates tuned, and omits "
+        f"{', '.join(omitted)}."
+    )
 
 
 def compare(
     methods: Annotated[list[str] | None, typer.Argument(help=f"Methods to compare: {', '.join(BY_NAME)}.")] = None,
-    preset: Annotated[str | None, typer.Option(help=PRESET_HELP)] = None,
+    preset: Annotated[str | None, typer.Option(help=_describe_presets())] = None,
     model: Annotated[
         str | None, typer.Option(help=f"Model to train: {FASHION_MNIST_MODELS}. Default: small-mlp.")
     ] = None,

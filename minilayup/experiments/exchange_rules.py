@@ -22,6 +22,7 @@ from .paper import protocol
 from .sweep import Sweep
 
 CONFIGURATIONS = 6  # Only the learning rate and momentum are searched, because a rule includes its probability.
+MIN_SAMPLES = 12
 EVALUATIONS = 20  # In a run that misses the target.
 
 
@@ -86,6 +87,7 @@ def compare_exchanges(
         model: Name of a Fashion-MNIST model.
     """
     positive_int("workers", workers, at_least=2)
+    positive_int("samples", samples, at_least=MIN_SAMPLES)
     settings = protocol.Protocol(samples=samples, evaluations=EVALUATIONS, seeds=seeds, configurations=CONFIGURATIONS)
     study = protocol.Study(settings, cache)
     task = fashion_mnist(model=model)

@@ -131,14 +131,13 @@ def tabulate_race(race: Sweep) -> Table:
     rows = []
     thread_notes = []
     for name in equal.completed:
-        label = name
         straggler_time = "not run"
         ratio = math.nan
         if slowed is not None and name in slowed.completed:
             straggler_time = slowed.reached(name)
             if slow_thread := _find_slow_thread(slowed.results[name][0]):
                 group, count = slow_thread
-                label = f"{name} (slow {group})"
+                straggler_time += f" ({group} thread)"
                 which = (
                     f"its only {group} thread, which every batch needs"
                     if count == 1
@@ -148,7 +147,7 @@ def tabulate_race(race: Sweep) -> Table:
             if name != "SGD":  # A single worker is never slowed down.
                 ratio = time_ratio(slowed, name, equal, name)
         slowdown = "–" if math.isnan(ratio) else f"{ratio:.1f}"
-        rows.append([label, equal.reached(name), straggler_time, slowdown, equal.final(name)])
+        rows.append([name, equal.reached(name), straggler_time, slowdown, equal.final(name)])
 
     run = equal.first_run
     final = f"final {run.metric}"

@@ -78,7 +78,7 @@ def test_cnn_learns_fashion_mnist() -> None:
 def test_invalid_options_and_missing_data_are_reported(tmp_path: Path) -> None:
     with pytest.raises(ArgumentError, match=r"model='cnm' is not known\. Did you mean 'cnn'"):
         tasks.fashion_mnist("cnm")
-    with pytest.raises(ArgumentError, match="Allowed: 'resnet18', 'cnn'"):
+    with pytest.raises(ArgumentError, match="Allowed: 'resnet18', 'resnet50', 'cnn'"):
         tasks.cifar10("mlp")
     with pytest.raises(ArgumentError, match="download=True requires full=True"):
         tasks.fashion_mnist(download=True)
@@ -99,6 +99,7 @@ def test_registry_lists_all_tasks_with_explicit_parameters() -> None:
     assert tasks.by_name == {
         "fashion-mnist": tasks.fashion_mnist,
         "cifar10": tasks.cifar10,
+        "imdb": tasks.imdb,
         "cifar100": tasks.cifar100,
         "quadratic": tasks.quadratic,
         "python-source": tasks.python_source,

@@ -35,6 +35,7 @@ VALUES = {
     "slow": {1: 3.0},
     "link": lu.Link(latency=2.0),
     "trace": False,
+    "score_worker0": False,
     "evaluate_every": 32,
     "micro_batches": 2,
     "layers": "parameter",
@@ -63,7 +64,14 @@ def no_training(monkeypatch):
 
 
 def test_every_option_of_train_is_tested():
-    assert set(inspect.signature(lu.train).parameters) == {*VALUES, *SINGLE_RUN_OPTIONS, "task", "target", "progress"}
+    assert set(inspect.signature(lu.train).parameters) == {
+        *VALUES,
+        *SINGLE_RUN_OPTIONS,
+        "task",
+        "target",
+        "hold",
+        "progress",
+    }
 
 
 @pytest.mark.parametrize("name", VALUES)
@@ -111,7 +119,7 @@ def test_invalid_option_fails_before_any_run(options, message, no_training):
 @pytest.mark.parametrize("method", [lu.DDP(2), lu.SyncPipeline(8)], ids=str)
 def test_method_that_cannot_run_fails_before_any_run(method, no_training):
     with pytest.raises(ArgumentError, match=method.name):
-        compare([lu.SGD(), method], lr=None)
+        compare([lu.SGD(), method], lr=None, engine="threads")
 
 
 def test_options_can_differ_by_method():

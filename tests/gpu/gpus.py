@@ -49,6 +49,7 @@ METHODS = [
     lu.CO2(2, 4),
     lu.LAPSGD(2, 2, 4),
     lu.LPPSGD(2, 2, 4),
+    lu.BackupSGD(3),
     lu.FeedbackAlignment(),
 ]
 

@@ -18,7 +18,8 @@ FILES = {
 # At run time, a module imports only from its own entry and from earlier ones. The longest matching entry applies.
 DEPENDENCY_ORDER = """
     errors copying traits schedules memory queues data models task tasks
-    threads clocks budget hooks gradients replica rules optimizers topology gossip transport view run
+    threads clocks budget hooks gradients replica rules optimizers topology gossip links transport
+    stragglers view run
     runtime.gpu runtime.comm methods plan
     runtime.engines.process_state runtime.checkpoint runtime.results runtime.engines runtime.multinode
     validation train resume runtime

@@ -44,6 +44,7 @@ METHODS: dict[str, tuple[Method, float]] = {
     "sgp": (methods.SGP(2), ROUNDING),
     "co2": (methods.CO2(2, steps=2), ROUNDING),
     "lapsgd": (methods.LAPSGD(2, trainers=2, steps=4), REORDERING),
+    "backup-sgd": (methods.BackupSGD(2, backup=0), REORDERING),
     "lppsgd": (methods.LPPSGD(2, trainers=2, steps=4), REWEIGHTING),
     "sync-pipeline": (methods.SyncPipeline(2), ROUNDING),
     "pipeline": (methods.Pipeline(2), ROUNDING),

@@ -13,13 +13,14 @@ if TYPE_CHECKING:
 
 SLOWDOWNS = (1.0, 4.0, 10.0)
 ALL_REDUCE_STEPS = (0.0, 0.5, 2.0)
-CONTESTANTS = (*READINGS, OVERLAPPED, BACKUP, *EFFICIENT)
+# LocalSGD and CO2 are never the best of their family in the claims table, and SlowMo includes the former.
+CONTESTANTS = (*READINGS, OVERLAPPED, BACKUP, *(each for each in EFFICIENT if each.name not in ("LocalSGD", "CO2")))
 SHORTLIST = 1.5  # Methods that took this many times as long as the fastest on the tuning seeds are not run further.
 
 FAMILIES = {
     "gossip": ("LayUp", "LayUp one-way", "ADPSGD"),
     "all-reduce at every step": ("DDP", "BackupSGD"),
-    "periodic averaging": ("LocalSGD", "SlowMo", "CO2", "DiLoCo"),
+    "periodic averaging": ("SlowMo", "DiLoCo"),
 }
 
 

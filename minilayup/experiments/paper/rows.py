@@ -81,9 +81,12 @@ def compare_times(
 
 
 def _label(name: str, measurement: Measurement) -> str:
-    """Return a method's name, with a dagger if its optimum is on a grid's edge, and with its number of misses."""
-    misses = measurement.times.misses
-    return f"{name}{'†' * bool(measurement.configuration.edges)}{f' ({misses} missed)' * bool(misses)}"
+    """Return a method's name with its tuned probability and its misses. A dagger marks an optimum on a grid's edge."""
+    best = measurement.configuration
+    details = [f"p = {best.values['probability']:g}"] if "probability" in best.values else []
+    if misses := measurement.times.misses:
+        details.append(f"{misses} missed")
+    return f"{name}{'†' * bool(best.edges)}" + (f" ({', '.join(details)})" if details else "")
 
 
 def make_layup_rows(study: Study) -> Iterator[Row]:

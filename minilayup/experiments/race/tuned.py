@@ -35,8 +35,8 @@ def read_tuned(path: Path, methods: Mapping[str, Method], workers: int | None, c
         tuned = {name: _configure(methods[name], **values) for name, values in by_name.items()}
         descriptions = [f"{name}: {_describe(**values)}" for name, values in by_name.items()]
         note = (
-            f"Each method tried {tuning['configurations']} configurations of learning rate, momentum and its main "
-            f"parameter, with {'one' if condition == 'slowed' else 'no'} straggler, on the virtual clock with model "
+            f"Learning rates, momentum and main parameters were tuned with {tuning['configurations']} configurations "
+            f"per method, with {'one' if condition == 'slowed' else 'no'} straggler, on the virtual clock with model "
             f"{'cnn' if workers else 'small-mlp'} (seeds: {tuning['seeds']}). {'; '.join(descriptions)}."
         )
     except (OSError, ValueError, KeyError, TypeError) as error:

@@ -52,7 +52,7 @@ def test_ratio_with_a_method_that_always_diverged_is_undecided():
 
 class MadeUpStudy:
     def __init__(self, **samples):
-        configuration = SimpleNamespace(edges=("lr",))
+        configuration = SimpleNamespace(edges=("lr",), values={})
         self.measurements = {
             ("here", name.replace("_", " ")): SimpleNamespace(times=sample, megabytes=1.0, configuration=configuration)
             for name, sample in samples.items()

@@ -251,6 +251,7 @@ def test_configuration_objects_survive_serialization():
         lu.rules.WarmUp: {"samples": 10},
         lu.rules.Cosine: {"samples": 10},
         lu.rules.Step: {"every": 3},
+        lu.MovingStraggler: {"factor": 4.0, "seconds": 30.0},
     }
     for name, cls in SERIALIZABLE_CLASSES.items():
         value = cls(**required_arguments.get(cls, {}))
