@@ -4,7 +4,7 @@ import json
 
 import pytest
 import torch
-from generated_data import write_cifar, write_imdb
+from generated_data import make_reviews, write_cifar, write_imdb
 from gpus import IS_SIMULATED, ONE_GPU, PROCESSES, TWO_GPUS, two_gpus
 from typer.testing import CliRunner
 
@@ -18,7 +18,7 @@ def reviews(tmp_path, monkeypatch):
     monkeypatch.setattr(imdb, "LENGTH", 6)
     monkeypatch.setattr("minilayup.tasks.VOCABULARY", 16)
     monkeypatch.setenv("MINILAYUP_DATA", str(tmp_path))
-    write_imdb(tmp_path)
+    write_imdb(tmp_path, make_reviews(count=32))
 
 
 @pytest.mark.usefixtures("reviews", "no_tf32")
@@ -44,7 +44,8 @@ def test_paper_preset_fills_only_the_rows_that_it_ran(tmp_path, monkeypatch):
     monkeypatch.setattr("minilayup.experiments.paper.workloads.ENGINE", PROCESSES)
     arguments = ["compare", "--preset", "paper", "--device", "gpu", "--workload", "lstm-imdb", "--seeds", 2]
     arguments += ["--configurations", 1, "--samples", 128, "--out", tmp_path, "--cache", tmp_path / "cache"]
-    assert CliRunner().invoke(app, list(map(str, arguments)), catch_exceptions=False).exit_code == 0
+    outcome = CliRunner().invoke(app, list(map(str, arguments)), catch_exceptions=False)
+    assert outcome.exit_code == 0, outcome.output
 
     rows = json.loads((tmp_path / "claims.json").read_text(encoding="utf-8"))["lstm-imdb"]["rows"]
     assert [row["claim"] for row in rows] == ["workloads", "workloads", "mfu"] * 2

@@ -27,6 +27,7 @@ def make_task():
 
 def train_with_torch():
     """Return the final weights for each optimizer."""
+    dist.init_process_group("gloo")
     task = make_task()
     weights = {}
     for name, (make_optimizer, _) in OPTIMIZERS.items():
@@ -41,4 +42,5 @@ def train_with_torch():
             task.loss(model, task.train.batch(torch.arange(first, first + BATCH_SIZE))).backward()
             optimizer.step()
         weights[name] = torch.nn.utils.parameters_to_vector(model.parameters()).tolist()
+    dist.destroy_process_group()
     return weights

@@ -28,14 +28,16 @@ class Network:
 
     Args:
         mbits: Bandwidth of each link in each direction, in Mbit/s. Unlimited by default.
+        burst_kb: Kilobytes that an idle link passes at once, regardless of its bandwidth.
 
     Raises:
         NoNetwork: If Linux, root privileges, ``ip`` or ``tc`` are unavailable.
     """
 
-    def __init__(self, mbits: float | None = None) -> None:
+    def __init__(self, mbits: float | None = None, burst_kb: int = 128) -> None:
         self.hosts: list[Host] = []
         self._mbits = mbits
+        self._burst_kb = burst_kb
         self._switch = _start_isolated(["true"])  # Never receives its line, so it keeps the namespace alive.
         try:
             _configure(self._switch, "ip link add switch type bridge", "ip link set switch up")
@@ -71,8 +73,9 @@ class Network:
 
     def slow_down(self, host: int, mbits: float) -> None:
         """Limit a simulated host's link to ``mbits`` Mbit/s in each direction."""
+        limit = f"tbf rate {mbits}mbit burst {self._burst_kb}kb latency 50ms"
         for end, device in ((self.hosts[host], "eth0"), (self._switch, f"port{host}")):
-            _configure(end, f"tc qdisc replace dev {device} root tbf rate {mbits}mbit burst 128kb latency 50ms")
+            _configure(end, f"tc qdisc replace dev {device} root {limit}")
 
     def unplug(self, host: int) -> None:
         """Silently drop all further traffic to and from a simulated host."""

@@ -68,8 +68,8 @@ def plot_scaling(points: list[dict[str, Any]]) -> Figure:
         workers = [point["workers"] for point in series]
         style = {"color": color, "marker": marker, "linestyle": linestyle, "markersize": 4}
         left.plot(workers, [point["efficiency"] for point in series], label=name, **style)
-        if any(drifts := [point["drift"] for point in series]):
-            right.plot(workers, drifts, **style)
+        if not METHODS[name](2).identical:
+            right.plot(workers, [point["drift"] for point in series], **style)
 
     for axes in (left, right):
         axes.set_xscale("log", base=2)

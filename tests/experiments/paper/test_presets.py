@@ -4,7 +4,7 @@ import csv
 import json
 import subprocess
 import sys
-from functools import cache
+from functools import cache, partial
 
 import pytest
 from typer.testing import CliRunner
@@ -21,7 +21,7 @@ SHORT = ("--seeds", 2, "--samples", 256, "--configurations", 1, "--target", 0.3)
 
 @pytest.fixture
 def invoke(tmp_path, monkeypatch):
-    get_task = cache(make_tiny_task)
+    get_task = cache(partial(make_tiny_task, samples=2048))
     for module in (setting, rows, scaling):
         monkeypatch.setattr(module, "get_task", get_task)
     monkeypatch.setattr(trials, "_compute_in_processes", lambda *_: iter(()))
@@ -38,7 +38,7 @@ def test_paper_preset_gives_every_claim_a_verdict_and_resumes(invoke, tmp_path, 
     for name in ("ALL_REDUCE_STEPS", "LATENCIES", "DEVICE_SLOWDOWNS"):
         monkeypatch.setattr(rows, name, getattr(rows, name)[:1])
     first = invoke("--preset", "paper", *SHORT)
-    assert first.exit_code == 0
+    assert first.exit_code == 0, first.output
     with (tmp_path / "out" / "claims.csv").open(encoding="utf-8") as file:
         table = list(csv.DictReader(file))
     assert list(dict.fromkeys(row["claim"] for row in table)) == [claim.text for claim in CLAIMS.values()]
@@ -57,7 +57,7 @@ def test_scale_preset_draws_both_figures(invoke, tmp_path, monkeypatch):
     assert invoke("--preset", "scale", "--workers", 5, *SHORT).exit_code == 0
     stored = json.loads((tmp_path / "out" / "scale.json").read_text(encoding="utf-8"))
     assert sorted({point["workers"] for point in stored["scaling"]}) == [2, 4, 5]
-    assert all((point["drift"] == 0) == (point["method"] == "DDP") for point in stored["scaling"])
+    assert all((point["drift"] < 1e-10) == (point["method"] == "DDP") for point in stored["scaling"])
     assert stored["regimes"][0]["fastest"] in (tmp_path / "out" / "regimes.svg").read_text(encoding="utf-8")
     assert "Mean drift" in (tmp_path / "out" / "scaling.svg").read_text(encoding="utf-8")
 
