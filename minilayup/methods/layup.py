@@ -40,9 +40,8 @@ class LayUp(Method):
     The learning rate is not scaled automatically. One worker's step moves the mean of n replicas by 1/n of its length,
     so a larger rate than for single-worker SGD is usually best.
 
-    The default is pairwise averaging in half of the backward passes. It had the shortest mean time to target in a
-    comparison of the exchange rules on the CNN (``minilayup exchanges``; ``data/results/exchanges.json``): on par with
-    push-sum with ``peer="by-rate"``, and ahead of uniform push-sum whenever there is a straggler.
+    The default is pairwise averaging in half of the backward passes. Unless bandwidth is scarce, ``probability=1.0``
+    reaches a target sooner. ``docs/comparisons.md`` compares the exchange rules.
 
     Args:
         workers: Number of workers, each with one replica.

@@ -4,6 +4,7 @@ import re
 import shlex
 from pathlib import Path
 
+import comparisons_page
 import matplotlib
 import pytest
 from typer.testing import CliRunner
@@ -103,10 +104,22 @@ def test_architecture_page_lists_every_module_and_subpackage():
     assert [name for name in names if f"`{name}`" not in read("docs/architecture.md")] == []
 
 
-def test_readme_results_match_stored_results():
-    number = r"[\d,]+ ± \d+"
-    quoted = [re.findall(number, line) for line in read("README.md").splitlines() if "±" in line]
-    for column, method in enumerate(["SyncSGD", "DiLoCo", "Hogwild!", "LayUp"]):
-        row = re.search(rf"^{method}  .*", read("data/results/baselines.md"), flags=re.MULTILINE)[0]
-        equal, straggler, _, _, non_iid_straggler, _ = re.findall(number, row)
-        assert [cells[column] for cells in quoted] == [equal, straggler, non_iid_straggler]
+def test_readme_results_are_rows_of_the_claims_table():
+    quoted = re.findall(r"\d\.\d\d \([\d.]+–[\d.]+\)", read("README.md"))
+    rows = comparisons_page.load("claims")["simulated"]["rows"]
+    beginnings = [
+        "4× straggler: LayUp against DDP",
+        "4× straggler: LayUp against BackupSGD",
+        "free network: LayUp against DDP",
+        "equal bytes, lr 0.1: LayUp with",
+    ]
+    assert quoted == [
+        next(row["ratio"] for row in rows if row["ours"].replace(" (p = 1)", "").startswith(text))
+        for text in beginnings
+    ]
+
+
+def test_comparisons_page_shows_the_stored_results():
+    page = read("docs/comparisons.md")
+    assert comparisons_page.fill(page) == page
+    assert page.count("<!-- end -->") == 3
