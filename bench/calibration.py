@@ -51,7 +51,8 @@ def measure_with_torchrun() -> list[float]:
     with Network(MBITS, burst_kb=8) as network:
         for rank in range(2):
             ranks = Ranks(rank, 2, local=0, here=1, address=network.address(0), port=29500)
-            network.start(
+            environment = {**os.environ, **ranks.environment(), "OMP_NUM_THREADS": "1"}
+            network.start([sys.executable, __file__, "rank"], environment)
                 [sys.executable, __file__, "rank"], {**os.environ, **ranks.environment(), "OMP_NUM_THREADS": "1"}
             )
         output, _ = network.hosts[0].communicate()

@@ -108,15 +108,14 @@ def test_readme_results_are_rows_of_the_claims_table():
     quoted = re.findall(r"\d\.\d\d \([\d.]+–[\d.]+\)", read("README.md"))
     rows = comparisons_page.load("claims")["simulated"]["rows"]
     beginnings = [
-        "4× straggler: LayUp against DDP",
-        "4× straggler: LayUp against BackupSGD",
-        "free network: LayUp against DDP",
+        "4× straggler: LayUp (p = 1) against DDP",
+        "4× straggler: LayUp (p = 1) against BackupSGD",
+        "free network: LayUp (p = 1) against DDP",
         "equal bytes, lr 0.1: LayUp with",
     ]
-    assert quoted == [
-        next(row["ratio"] for row in rows if row["ours"].replace(" (p = 1)", "").startswith(text))
-        for text in beginnings
-    ]
+    ratios = {row["ours"]: row["ratio"] for row in reversed(rows)}
+    names = [row["ours"] for row in rows]
+    assert quoted == [ratios[next(name for name in names if name.startswith(text))] for text in beginnings]
 
 
 def test_comparisons_page_shows_the_stored_results():
