@@ -53,8 +53,6 @@ def measure_with_torchrun() -> list[float]:
             ranks = Ranks(rank, 2, local=0, here=1, address=network.address(0), port=29500)
             environment = {**os.environ, **ranks.environment(), "OMP_NUM_THREADS": "1"}
             network.start([sys.executable, __file__, "rank"], environment)
-                [sys.executable, __file__, "rank"], {**os.environ, **ranks.environment(), "OMP_NUM_THREADS": "1"}
-            )
         output, _ = network.hosts[0].communicate()
     if network.hosts[0].returncode:
         raise RuntimeError(f"Rank 0 failed with this output:\n{output}")

@@ -53,6 +53,7 @@ class BackupSGD(Method):
                 "Create the layer with sparse=False."
             )
         replica = run.replica()
+        run.budget.pause_every = self.workers  # A checkpoint within a step would drop a gradient.
         quorum = self.workers - self.backup
         flat_sums = run.zeros_like(replica)
         sums = {layer: layer.over(flat) for layer, flat in zip(replica.layers, flat_sums)}
