@@ -49,6 +49,13 @@ def is_competitive(verdict: Verdict | None) -> bool:
     return verdict is not None and not verdict.is_behind
 
 
+def half_width(deviation: float, seeds: int) -> float:
+    """Return the half-width t · s / √n of a mean's 95% Student's t interval, for s = ``deviation``, n = ``seeds``."""
+    from scipy.special import stdtrit
+
+    return float(stdtrit(seeds - 1, 0.975)) * deviation / math.sqrt(seeds)
+
+
 def compare_with_best(values: Mapping[str, Sequence[float]], least: bool) -> tuple[str, dict[str, float]]:
     """Find the method with the best mean and test every other method against it.
 

@@ -6,19 +6,14 @@ import math
 import statistics
 from collections.abc import Sequence
 
+from ...experiments.significance import half_width as half_width
+
 VERDICTS = ("holds", "does not hold", "cannot be told")
 VERDICT_TEXT = {
     "holds": "The claim holds",
     "does not hold": "The claim does not hold",
     "cannot be told": "Whether it holds cannot be told from these seeds",
 }
-
-
-def half_width(deviation: float, seeds: int) -> float:
-    """Return the half-width t · s / √n of a mean's 95% Student's t interval, for s = ``deviation``, n = ``seeds``."""
-    from scipy.special import stdtrit
-
-    return float(stdtrit(seeds - 1, 0.975)) * deviation / math.sqrt(seeds)
 
 
 def interval(ratios: Sequence[float]) -> tuple[float, float, float]:

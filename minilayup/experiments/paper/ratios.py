@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import fmean, stdev
 
+from ..significance import half_width
+
 REACHED = "reaches the claimed size"
 UNDECIDED = "undecided"
 
@@ -89,10 +91,8 @@ class Ratio:
 
 def estimate_mean(values: Sequence[float]) -> tuple[float, float, float]:
     """Return the mean of two or more values and the ends of its 95% Student's t interval. NaN propagates."""
-    from scipy.special import stdtrit  # Deferred because the import is slow.
-
     mean = fmean(values)
     if math.isnan(mean):
         return mean, mean, mean
-    half_width = float(stdtrit(len(values) - 1, 0.975)) * stdev(values) / math.sqrt(len(values))
-    return mean, mean - half_width, mean + half_width
+    half = half_width(stdev(values), len(values))
+    return mean, mean - half, mean + half
