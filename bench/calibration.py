@@ -2,7 +2,7 @@
 
     python bench/calibration.py
 
-Writes data/results/calibration.json in about ten minutes. It needs two idle cores. The torchrun rows need Linux, root
+Writes data/results/calibration.json in about 15 minutes. It needs two idle cores. The torchrun rows need Linux, root
 and tc (Debian: apt install iproute2), because their ranks run in network namespaces with a slowed link between them.
 
 A shared machine changes speed within minutes, so each round calibrates again before its real runs.
@@ -20,9 +20,9 @@ from minilayup.experiments.benchmarks.network import Network
 from minilayup.runtime.multinode.rendezvous import Ranks
 from minilayup.runtime.results.serialization import format_json, machine_info, round_floats
 
-ROUNDS = 3
+ROUNDS = 7
 MODEL = "cnn"
-SECONDS = 2.0
+SECONDS = 3.0
 MBITS = 50
 PAYLOAD = 1448 / 1514  # The TCP payload of a full Ethernet frame, which is what the rate limit counts.
 METHODS = {"DDP": lu.DDP(2), "LocalSGD": lu.LocalSGD(2, steps=4), "LayUp": lu.LayUp(2)}
@@ -69,7 +69,7 @@ def main() -> None:
     pairs: dict[tuple[str, str, float], list[tuple[float, float]]] = {}
     for _ in range(ROUNDS):
         for engine, link in links.items():
-            virtual = lu.Virtual.calibrated(task, batch_size=OPTIONS["batch_size"])
+            virtual = lu.Virtual.calibrated(task, batch_size=OPTIONS["batch_size"], engine=engine.split(",")[0])
             print(virtual, flush=True)
             real = measure(task, engine="processes", seconds=SECONDS) if link is None else measure_with_torchrun()
             predicted = measure(task, engine=virtual, link=link, samples=80 * OPTIONS["batch_size"], trace=False)

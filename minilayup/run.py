@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import random
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
@@ -438,8 +438,8 @@ class Run:
             return
         skipped = self.transport.skipped[writer]
         self.transport.put(self.replicas[worker], self.replicas[peer], layer.index, writer, self._rngs[worker])
-        if self.host_costs is not None and self.host_costs.send and self.transport.skipped[writer] == skipped:
-            self.clock.sleep(self.host_costs.send * layer.flat.nbytes)
+        if self.transport.skipped[writer] == skipped:
+            self.charge_send(layer.flat.nbytes)
 
     def take(self, worker: int) -> None:
         """Merge a worker's buffered gossip messages into its replica, if the exchange rule buffers messages."""
@@ -461,8 +461,9 @@ class Run:
         size = sum(tensor.nbytes for tensor in tensors)
         with self.counter_lock:
             self.collectives.bytes[worker % self.workers] += size
+        self.charge_send(size)
         if self.network is not None:
-            self._sleep_until(self.network.send(worker, SERVER, size)[1])
+            self.clock.sleep_until(self.network.send(worker, SERVER, size)[1])
         self.record("transfer", start)
 
     def charge_all_reduce(self, size: int) -> None:
@@ -471,18 +472,20 @@ class Run:
         with self.counter_lock:
             for worker in range(self.workers):
                 self.collectives.count_all_reduce(worker, size)
-        self._charge_host(size)
+        self._charge_reduction([size])
         if self.network is not None:
-            self._sleep_until(self.network.all_reduce(size, self.workers))
+            self.clock.sleep_until(self.network.all_reduce(size, self.workers))
         self.record("all-reduce", start)
 
-    def _sleep_until(self, time: float) -> None:
-        self.clock.sleep(max(0.0, time - self.clock.now()))
+    def charge_send(self, size: int) -> None:
+        """Spend the virtual compute time that sending ``size`` bytes to one receiver costs the calling thread."""
+        if self.host_costs is not None and self.host_costs.send:
+            self.clock.sleep(self.host_costs.send * size)
 
-    def _charge_host(self, size: int) -> None:
-        """Spend the virtual compute time that an all-reduce of ``size`` bytes costs the calling thread, if any."""
+    def _charge_reduction(self, sizes: Iterable[int]) -> None:
+        """Spend the virtual compute time that an all-reduce of tensors with these sizes costs the calling thread."""
         if self.host_costs is not None and self.host_costs.all_reduce:
-            self.clock.sleep(self.host_costs.all_reduce * size)
+            self.clock.sleep(self.host_costs.all_reduce * sum(sizes))
 
     def record(self, kind: str, start: float) -> None:
         """Add the calling thread's communication from clock time ``start`` until now to the trace, if it is on."""
@@ -493,8 +496,7 @@ class Run:
         None counts as zeros. If all workers pass None for a tensor, its result is None.
         """
         start = self.clock.now()
-        if self.host_costs is not None:
-            self._charge_host(sum(tensor.nbytes for tensor in tensors if tensor is not None))
+        self._charge_reduction(tensor.nbytes for tensor in tensors if tensor is not None)
         means = self.collectives.all_reduce(worker, tensors)
         self.record("all-reduce", start)
         return means
@@ -502,12 +504,11 @@ class Run:
     def begin_all_reduce(self, worker: int, tensors: Sequence[Tensor | None], bucket: int | None = None) -> Reduction:
         """Start a non-blocking `all_reduce` and return a handle whose ``wait()`` returns the result.
 
-        Do not modify the tensors until ``wait()`` has returned. Workers' calls are matched by their order. Within one
-        process, ``bucket`` names a sequence of calls that is matched separately.
+        Do not modify the tensors until ``wait()`` has returned. Workers' calls are matched by their order. If all
+        workers are threads of one process, ``bucket`` names a sequence of calls that is matched separately.
         """
         self.record("all-reduce", self.clock.now())
-        if self.host_costs is not None:
-            self._charge_host(sum(tensor.nbytes for tensor in tensors if tensor is not None))
+        self._charge_reduction(tensor.nbytes for tensor in tensors if tensor is not None)
         if bucket is not None:
             return self.collectives.begin_bucket(worker, bucket, tensors)
         return self.collectives.begin_all_reduce(worker, tensors)
@@ -526,7 +527,9 @@ class Run:
             A handle whose ``merge()`` waits for the incoming message and merges it.
         """
         replica = self.replicas[worker]
-        self.record("transfer", self.clock.now())
+        start = self.clock.now()
+        self.charge_send(sum(flat.nbytes for flat in replica.flats))
+        self.record("transfer", start)
         return self.collectives.push(self.transport.exchange, replica, to, source, self.clock.program.index)
 
     def wait_until(self, true: Callable[[], bool]) -> None:

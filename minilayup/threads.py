@@ -154,6 +154,11 @@ class Clock:
         """Suspend the calling thread for ``seconds``."""
         raise NotImplementedError
 
+    def sleep_until(self, time: float) -> None:
+        """Suspend the calling thread until the clock reaches ``time``, unless it already has."""
+        if (remaining := time - self.now()) > 0:
+            self.sleep(remaining)
+
     def call_later(self, seconds: float, action: Callable[[], None]) -> None:
         """Schedule ``action``, such as the delivery of a message, to run after ``seconds``.
 

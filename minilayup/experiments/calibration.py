@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from statistics import fmean, median, pstdev
 from typing import Any, NamedTuple
 
 from ..errors import ArgumentError, choose, number, positive_int
-from ..methods import ADPSGD, LayUp, Method, SyncSGD
+from ..methods import LayUp, SyncSGD
 from ..runtime.engines.in_process import Virtual
+from ..runtime.loops.launch import launch
 from ..runtime.results.result import Result
 from ..task import Task
 from ..train import train
@@ -19,6 +20,8 @@ from ..train import train
 # Options of `train` that change what a batch costs. Calibration sets the others itself.
 COST_OPTIONS = ("rule", "optimizer", "layers", "autocast", "channels_last", "micro_batches", "max_layer_grad_norm")
 MIN_BATCHES = 4
+ALONE = LayUp(1)
+PAIRS = (LayUp(2, probability=0.0), LayUp(2, probability=1.0), SyncSGD(2))  # Independent, gossip, synchronous.
 
 
 class Timing(NamedTuple):
@@ -29,7 +32,7 @@ class Timing(NamedTuple):
         backward: The backward pass with its updates, without sends.
         sends: Gossip sends and their merges.
         other: Everything else, such as loading the batch and waiting.
-        jitter: Standard deviation of the log duration of the passes.
+        jitter: The standard deviation of the log duration of a pass that explains the variation between batches.
     """
 
     forward: float
@@ -37,6 +40,11 @@ class Timing(NamedTuple):
     sends: float
     other: float
     jitter: float
+
+    @property
+    def total(self) -> float:
+        """The mean seconds from one batch to the next."""
+        return self.forward + self.backward + self.sends + self.other
 
 
 def calibrate(
@@ -57,7 +65,8 @@ def calibrate(
     Args:
         task: The model, data and loss.
         batch_size: Samples per batch. The result holds only for this size.
-        engine: The engine to predict: "processes" or "threads".
+        engine: The engine to predict: "processes", "threads" or "torchrun". For "torchrun", call this from a single
+            process. It starts two ranks on this machine, to measure the compute time of sending through sockets.
         seconds: Training time of each run.
         repeats: Number of times to repeat the runs. The median of each cost counts, which helps on a busy machine.
         **options: The arguments of `minilayup.train` that affect the cost of a batch, see `COST_OPTIONS`.
@@ -65,32 +74,53 @@ def calibrate(
     Raises:
         ArgumentError: If an argument is invalid, or if ``seconds`` is too short for a few batches.
     """
-    choose("engine", engine, ("processes", "threads"))
+    choose("engine", engine, ("processes", "threads", "torchrun"))
     number("seconds", seconds, 0, open_low=True)
     positive_int("repeats", repeats)
     for name in options:
         choose("argument", name, COST_OPTIONS)
 
-    def run(method: Method) -> Result:
-        # A tiny learning rate costs as much as any other, and cannot diverge.
-        fixed: dict[str, Any] = {"lr": 1e-9, "evaluate_every": 10**12, "score_worker0": False, "progress": False}
-        return train(task, method, seconds=seconds, batch_size=batch_size, engine=engine, **fixed, **options)
+    # A tiny learning rate costs as much as any other, and cannot diverge.
+    options |= {"lr": 1e-9, "evaluate_every": 10**12, "score_worker0": False, "progress": False}
+    options |= {"seconds": seconds, "batch_size": batch_size}
 
-    methods = [LayUp(1), LayUp(2, probability=0.0), ADPSGD(2), SyncSGD(2)]
-    estimates = [estimate_costs(*map(run, methods)) for _ in range(repeats)]
+    def estimate() -> dict[str, float]:
+        alone = train(task, ALONE, engine="processes" if engine == "torchrun" else engine, **options)
+        if engine == "torchrun":
+            pairs = [Timing(*values) for values in launch(_time_on_ranks, 2, task, options)[0]]
+        else:
+            pairs = [summarize_trace(train(task, method, engine=engine, **options)) for method in PAIRS]
+        size = sum(parameter.nbytes for parameter in alone.model.parameters() if parameter.requires_grad)
+        return estimate_costs(size, summarize_trace(alone), *pairs, merges_in_background=engine == "torchrun")
+
+    estimates = [estimate() for _ in range(repeats)]
     costs: dict[str, Any] = {name: median(estimate[name] for estimate in estimates) for name in estimates[0]}
     return Virtual(**costs, cost="flops", buckets="torch")
 
 
-def estimate_costs(alone: Result, independent: Result, gossip: Result, synchronous: Result) -> dict[str, float]:
-    """Derive the arguments of `Virtual` from traced runs of one worker, and of two that differ in communication."""
-    single, pair = summarize_trace(alone), summarize_trace(independent)
-    contention = (pair.forward + pair.backward + pair.other) / (single.forward + single.backward + single.other)
-    size = sum(parameter.nbytes for parameter in alone.model.parameters() if parameter.requires_grad)
+def _time_on_ranks(task: Task, options: Mapping[str, Any]) -> list[list[float]]:
+    """Time the two-worker runs on one rank of `launch`, which can return only plain values."""
+    return [list(summarize_trace(train(task, method, engine="torchrun", **options))) for method in PAIRS]
+
+
+def estimate_costs(
+    size: int, single: Timing, pair: Timing, gossip: Timing, step: Timing, merges_in_background: bool = False
+) -> dict[str, float]:
+    """Derive the arguments of `Virtual` from the timings of `ALONE` and `PAIRS`.
+
+    Args:
+        size: Bytes of the trainable parameters.
+        single: One worker.
+        pair: Two independent workers.
+        gossip: Two workers that exchange their models in every step.
+        step: Two synchronous workers.
+        merges_in_background: Whether other threads transmit and merge messages. Their time is not in the trace, but
+            slows the training threads down.
+    """
+    sends = max(gossip.sends, gossip.total - pair.total) if merges_in_background else gossip.sends
 
     # A synchronous step waits for the slower of two workers, which the virtual clock adds by itself. Two normal
     # durations have an expected maximum of their mean plus their standard deviation over the square root of pi.
-    step = summarize_trace(synchronous)
     waiting = pair.jitter * math.hypot(step.forward, step.backward) / math.sqrt(math.pi)
     update = max(0.0, pair.backward - step.backward)  # SyncSGD updates after the all-reduce, outside the pass.
     mean_factor = math.exp(pair.jitter**2 / 2)  # The mean of the virtual clock's log-normal jitter.
@@ -99,8 +129,8 @@ def estimate_costs(alone: Result, independent: Result, gossip: Result, synchrono
         "backward": single.backward / mean_factor,
         "overhead": single.other,
         "jitter": pair.jitter,
-        "contention": contention,
-        "send_cost": summarize_trace(gossip).sends / size,
+        "contention": pair.total / single.total,
+        "send_cost": sends / size,
         "all_reduce_cost": max(0.0, step.other - pair.other - waiting - update) / size,
     }
 
@@ -126,7 +156,10 @@ def summarize_trace(result: Result) -> Timing:
     if len(parts) < MIN_BATCHES:
         raise ArgumentError(f"{result.method} completed too few batches to time. Increase seconds=.")
     forward, backward, sends, other = map(fmean, zip(*parts))
-    jitter = pstdev(math.log(part[0] + part[1]) for part in parts)
+    # The virtual clock varies the two passes independently, so their sum varies less than each of them.
+    jitter = (
+        pstdev(math.log(part[0] + part[1]) for part in parts) * (forward + backward) / math.hypot(forward, backward)
+    )
     return Timing(forward, backward, sends, max(0.0, other), min(jitter, 2.0))
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from ..errors import ArgumentError, number, positive_int
+from ..errors import ArgumentError, number, positive_int, warn
 from ..links import Link
 from ..methods.base import Method
 from ..rules import Rule, Schedule
@@ -170,7 +170,13 @@ class Experiment:
 
     def _make_search(self, name: str) -> Search:
         options = {**self._make_trial(name).options, "target": self.comparison.target, "hold": self.comparison.hold}
-        return Search(self.task, self.methods[name], options, self.configurations, self.tuning_seeds)
+        search = Search(self.task, self.methods[name], options, self.configurations, self.tuning_seeds)
+        if replaced := [f"{parameter}=" for parameter in search.replaced]:
+            warn(
+                f"{name}: {' and '.join(replaced)} has no effect, because configurations= searches for the best value. "
+                "To keep your value, tune only the learning rate with rates=."
+            )
+        return search
 
     def _make_trial(self, name: str, **overrides: Any) -> Trial:
         return trial(self.task, self.methods[name], **select_options(self.options | overrides, name, self.methods))

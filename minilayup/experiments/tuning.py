@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -87,7 +87,12 @@ class Configuration:
     edges: tuple[str, ...]
 
     def __str__(self) -> str:
-        return ", ".join(f"{name} {value:g}{' (edge)' * (name in self.edges)}" for name, value in self.values.items())
+        return describe_values(self.values, self.edges)
+
+
+def describe_values(values: Mapping[str, float], edges: Sequence[str]) -> str:
+    """Format hyperparameters, marking those that lie on the edge of their grid."""
+    return ", ".join(f"{name} {value:g}{' (edge)' * (name in edges)}" for name, value in values.items())
 
 
 class Search:
@@ -143,6 +148,14 @@ class Search:
         # Momentum helps some methods and destabilizes others, so every search tries one start with and one without it.
         with_momentum = (rate + 2 * isinstance(rule, rules.SGD), MOMENTUM.values.index(0.8), *own)
         self._starts = [with_momentum, plain] if start is None else [start._best_position]
+
+    @property
+    def replaced(self) -> list[str]:
+        """The names of the searched parameters that the method was given with a value other than their default."""
+        searched = {axis.name for axis in self._axes[2:]}
+        method: Any = self.method
+        own = [field for field in fields(method) if field.name in searched] if searched else []
+        return [field.name for field in own if getattr(method, field.name) != field.default]
 
     @property
     def best(self) -> Configuration:

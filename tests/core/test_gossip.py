@@ -92,7 +92,8 @@ def test_conservation_holds_on_every_topology(exchange, graph, link, seed, sends
 def test_gossip_without_updates_reaches_consensus(exchange, graph, link):
     gossip = GossipSimulation(exchange, 5, GRAPHS[graph], LINKS[link])
     before = gossip.spread()
-    gossip.run(sends=300, writes=False)
+    # On a link, a send is skipped while the previous message is unacknowledged, so more attempts are needed.
+    gossip.run(sends=300 if LINKS[link] is None else 600, writes=False)
     assert before > 1
     assert gossip.spread() < (1e-4 if exchange == "relaxed" else 1e-8)
     if exchange != "relaxed":  # The conserving rules converge to the mean of the initial weights.

@@ -3,9 +3,10 @@
 import pytest
 
 import minilayup as lu
-from minilayup.experiments.calibration import estimate_costs
+from minilayup.experiments.calibration import ALONE, PAIRS, Timing, estimate_costs, summarize_trace
 from minilayup.resume import parse_engine
-from tests.core.test_links import SIZE, make_task
+from tests.core.common import slow_case
+from tests.core.test_links import SIZE, Uploaders, make_task
 
 
 def train(method, steps=8, slow=None, **costs):
@@ -28,21 +29,49 @@ def test_all_reduce_costs_compute_time(method):
     assert train(method, all_reduce_cost=1 / SIZE).seconds == pytest.approx(8 * (3 + 1), rel=0.02)
 
 
-def test_send_costs_compute_time():
-    assert train(lu.LayUp(2, probability=1.0), send_cost=1 / SIZE).seconds == pytest.approx(8 * (3 + 1), rel=0.02)
+@pytest.mark.parametrize("method", [lu.LayUp(2, probability=1.0), lu.SGP(2), Uploaders()], ids=str)
+def test_send_costs_compute_time(method):
+    assert train(method, send_cost=1 / SIZE).seconds == pytest.approx(8 * (3 + 1), rel=0.02)
+
+
+def test_pipeline_pays_for_sending_activations_and_gradients():
+    activations = 4 * 16 * 4  # Bytes per batch. Each block sends them, or their gradients, once.
+    free, costly = (train(lu.Pipeline(2), send_cost=cost / activations) for cost in (0, 100))
+    assert costly.seconds >= free.seconds + 100 * costly.updates
+
+
+def test_waiting_threads_cause_no_contention():
+    # The forward thread nearly always waits. If it counted as busy, each backward pass would take two seconds.
+    result = train(lu.PDASGD(1, 1), forward=0.01, backward=1.0, contention=2.0)
+    assert result.seconds < 8 * 1.5
 
 
 def test_estimates_recover_the_costs_of_simulated_runs():
     costs = {"forward": 0.4, "backward": 1.1, "overhead": 0.2, "contention": 1.3}
     costs |= {"send_cost": 0.3 / SIZE, "all_reduce_cost": 0.7 / SIZE}
-    methods = [lu.LayUp(1), lu.LayUp(2, probability=0.0), lu.ADPSGD(2), lu.SyncSGD(2)]
-    estimated = estimate_costs(*(train(method, steps=30, **costs) for method in methods))
+    timings = [summarize_trace(train(method, steps=30, **costs)) for method in (ALONE, *PAIRS)]
+    estimated = estimate_costs(SIZE, *timings)
     assert estimated.pop("jitter") < 0.02
     assert estimated == pytest.approx(costs, rel=0.1)
 
 
-def test_real_runs_give_an_engine_that_a_checkpoint_can_store():
-    engine = lu.Virtual.calibrated(make_task(), batch_size=4, engine="threads", seconds=0.5)
+def test_estimate_recovers_the_jitter():
+    assert summarize_trace(train(ALONE, steps=200, jitter=0.2)).jitter == pytest.approx(0.2, rel=0.1)
+
+
+def test_background_merges_count_as_send_cost():
+    plain = Timing(forward=1.0, backward=2.0, sends=0.0, other=0.0, jitter=0.0)
+    gossip = plain._replace(backward=2.4, sends=0.1)
+    assert estimate_costs(10, plain, plain, gossip, plain)["send_cost"] == pytest.approx(0.01)
+    assert estimate_costs(10, plain, plain, gossip, plain, merges_in_background=True)["send_cost"] == pytest.approx(
+        0.05
+    )
+
+
+@pytest.mark.parametrize("name", ["threads", slow_case("torchrun")])
+def test_real_runs_give_an_engine_that_a_checkpoint_can_store(name):
+    engine = lu.Virtual.calibrated(make_task(), batch_size=4, engine=name, seconds=0.5)
+    assert engine.send_cost > 0
     assert engine.buckets == "torch"
     assert parse_engine(repr(engine)) == engine
 

@@ -95,6 +95,14 @@ def test_invalid_search_is_rejected(options, message):
         lu.compare(make_tiny_task(), [lu.SGD()], **{**OPTIONS, "configurations": 2, **options})
 
 
+def test_replacing_a_given_parameter_warns():
+    options = {**OPTIONS, "configurations": 1, "tuning_seeds": [9], "seeds": 1}
+    with pytest.warns(UserWarning, match="steps= has no effect"):
+        lu.compare(make_tiny_task(), [lu.LocalSGD(2, steps=3)], **options)
+    assert Search(make_tiny_task(), lu.LocalSGD(2), OPTIONS, 1, [9]).replaced == []
+    assert Search(make_tiny_task(), lu.LayUp(2, probability=0.0), OPTIONS, 1, [9]).replaced == []
+
+
 def test_hold_trains_until_the_target_is_met_twice_in_a_row():
     options = {**OPTIONS, "samples": 4096, "target": 0.8, "evaluate_every": 64, "lr": 0.3}
     once, twice = (lu.train(make_tiny_task(), lu.SGD(), hold=hold, **options) for hold in (1, 2))

@@ -11,6 +11,7 @@ from typing import Any
 from ...errors import DataError
 from ...methods import Method
 from ...rules import SGD, Rule
+from ..tuning import describe_values
 
 Tuned = dict[str, tuple[Method, Rule]]
 
@@ -37,7 +38,8 @@ def read_tuned(path: Path, methods: Mapping[str, Method], workers: int | None, c
         note = (
             f"Learning rates, momentum and main parameters were tuned with {tuning['configurations']} configurations "
             f"per method, with {'one' if condition == 'slowed' else 'no'} straggler, on the virtual clock with model "
-            f"{'cnn' if workers else 'small-mlp'} (seeds: {tuning['seeds']}). {'; '.join(descriptions)}."
+            f"{'cnn' if workers else 'small-mlp'} (seeds: {tuning['seeds']}); '(edge)' marks the edge of a grid. "
+            f"{'; '.join(descriptions)}."
         )
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise DataError(
@@ -54,4 +56,4 @@ def _configure(method: Any, lr: float, momentum: float, edges: list[str], **own:
 
 
 def _describe(edges: list[str], **values: float) -> str:
-    return ", ".join(f"{name} {value:g}{' (edge of the grid)' * (name in edges)}" for name, value in values.items())
+    return describe_values(values, edges)

@@ -69,8 +69,9 @@ class Channel(Generic[Item]):
     def put(self, item: Item, size: int) -> None:
         """Send a message of ``size`` bytes without waiting for it to arrive."""
         receive = hand_off(self._run, item)
+        self._run.charge_send(size)
         if self._capacity:
-            self._sleep_until(self._busy_until)  # Messages must not pile up in front of a slow link either.
+            self._clock.sleep_until(self._busy_until)  # Messages must not pile up in front of a slow link either.
         with self._clock.lock:
             if self._capacity and self.has_arrived(self._capacity):
                 self._clock.block(self)  # Only until the next `get`, so that the link does not run empty.
@@ -103,12 +104,8 @@ class Channel(Generic[Item]):
                     self._clock.block(self)
                 arrival, receive = self._messages.popleft()
                 self._clock.wake(self)
-            self._sleep_until(arrival)
+            self._clock.sleep_until(arrival)
             yield receive()
-
-    def _sleep_until(self, time: float) -> None:
-        if (remaining := time - self._clock.now()) > 0:
-            self._clock.sleep(remaining)
 
 
 class LatestValue:
@@ -140,6 +137,7 @@ class LatestValue:
         if self._link.is_transmitting:
             return
         handoff = TensorHandoff([tensor])
+        self._run.charge_send(tensor.nbytes)
 
         def deliver() -> None:
             with self._lock:

@@ -43,8 +43,7 @@ class JointUpdate:
         run = self._run
         start = run.clock.now()
         self._barrier.wait(self._transform_all)
-        if run.network is not None:
-            run.clock.sleep(max(0.0, self._norm_arrival - run.clock.now()))
+        run.clock.sleep_until(self._norm_arrival)
         run.record("all-reduce", start)
 
         if view in self._handoffs:

@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ...budget import Budget
+from ...errors import SetupError
 from ...gossip import Exchange
 from ...links import Link, Network, as_network
 from ...memory import Memory
@@ -208,6 +209,12 @@ class ProcessGroupCollectives(PollingCollectives):
         """Start an asynchronous all-reduce. None entries are dropped, so they must be the same on every rank."""
         self.count_all_reduce(worker, count_bytes(tensors))
         return GroupReduction([tensor for tensor in tensors if tensor is not None], self._workers)
+
+    def begin_bucket(self, worker: int, bucket: int | None, tensors: Sequence[Tensor | None]) -> Reduction:
+        raise SetupError(
+            f"begin_all_reduce(bucket={bucket}) needs all workers in one process. Omit bucket=, and start the "
+            "all-reduces in the same order on every worker."
+        )
 
     def all_reduce(self, worker: int, tensors: Sequence[MaybeTensor]) -> list[MaybeTensor]:
         """Return the mean of each tensor over all ranks, summed in ring order.

@@ -51,8 +51,7 @@ class SharedReduction:
         with self._clock.lock:
             while self._means is None:
                 self._clock.block(self)
-        if (remaining := self._completion_time - self._clock.now()) > 0:
-            self._clock.sleep(remaining)
+        self._clock.sleep_until(self._completion_time)
         return self._means.take(self._devices[self._clock.program.worker])
 
     def contribute(self, worker: int, tensors: Sequence[Tensor | None], network: Network | None) -> bool:
@@ -153,8 +152,7 @@ class SharedDelivery:
             while not self._queue:
                 self._clock.block(self._channel)
             message = self._queue.popleft()
-        if (remaining := message.arrival_time - self._clock.now()) > 0:
-            self._clock.sleep(remaining)
+        self._clock.sleep_until(message.arrival_time)
         return message.tensors.take(self._device)
 
 

@@ -24,7 +24,7 @@ class HostCosts:
     """The settings of the virtual engine that concern communication.
 
     Attributes:
-        send: Virtual seconds of compute per byte of a layer that a thread sends by gossip.
+        send: Virtual seconds of compute per byte that a thread sends to one receiver.
         all_reduce: Virtual seconds of compute per byte that a thread all-reduces.
         bucket_bytes: Sizes of DDP's first bucket and of its other buckets.
     """

@@ -52,7 +52,7 @@ class Virtual:
         per: "batch" draws the jitter factor once per pass, and "layer" once per layer.
         overhead: Virtual seconds per batch outside the passes, such as for loading it. A straggler does not slow them.
         contention: Factor on a thread's compute time while another thread computes, as on cores with a shared cache.
-        send_cost: Virtual seconds of compute per byte of a layer that a worker sends by gossip, including its merge.
+        send_cost: Virtual seconds of compute per byte that a worker sends to one receiver, including any merge.
         all_reduce_cost: Virtual seconds of compute per byte that a worker all-reduces.
         buckets: What `DDP` all-reduces at a time: one "layer", or the buckets of "torch" (1 MiB, then 25 MiB).
     """

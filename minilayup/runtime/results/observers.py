@@ -373,8 +373,7 @@ class VirtualObserver(Recorder):
             step_cost = sum(sum(costs) for costs in self._costs.values())
             self.clock.sleep(fraction * step_cost * self._time_scale[thread] * view.micro_batches)
         super().on_pass_end(view, kind)
-        if kind == "backward":  # Between a forward pass and its backward pass, the thread stays busy.
-            self._activity.pop(view.program.index, None)
+        self._activity.pop(view.program.index, None)
 
 
 def make_jitter_rng(program: int, seed: int) -> random.Random:
