@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import AbstractContextManager
+from itertools import repeat
 from math import prod
 from types import TracebackType
 from typing import Any, cast
@@ -23,6 +24,35 @@ from .errors import DataError
 
 ALIGNMENT = 64  # Bytes, as in PyTorch's allocator. Matrix products can round differently at other alignments.
 CPU_CHUNK = 2**17  # Elements of a large layer to process at a time, so that temporaries stay in the CPU cache.
+SPARSE_FROM = 128  # Number of workers from which tables with an entry per pair of workers are not stored in full.
+
+
+class SparseCounters:
+    """A fixed-length sequence of integers that stores only those that are not zero."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._values: dict[int, int] = {}
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[int]:
+        return map(self._values.get, range(self._count), repeat(0))
+
+    def __getitem__(self, index: int) -> int:
+        return self._values.get(range(self._count)[index], 0)
+
+    def __setitem__(self, index: int, value: int) -> None:
+        index = range(self._count)[index]
+        if value:
+            self._values[index] = value
+        else:
+            self._values.pop(index, None)
+
+    def total(self) -> int:
+        """Return the sum, in time proportional to the number of stored values."""
+        return sum(self._values.copy().values())  # Another thread may add a key.
 
 
 class Memory:
@@ -38,7 +68,7 @@ class Memory:
     fresh = True
 
     def __init__(self) -> None:
-        self.buffers: list[Tensor | list[Any]] = []
+        self.buffers: list[Tensor | list[Any] | SparseCounters] = []
         self.lock: AbstractContextManager[Any] = threading.Lock()
         self.optional_from: list[int] = []
         self._skipped: set[int] = set()
@@ -81,6 +111,14 @@ class Memory:
     def integers(self, count: int) -> list[int]:
         """Allocate ``count`` integers, set to 0. Each needs a single writing thread or the protection of ``lock``."""
         return self._scalars(count, torch.int64)
+
+    def counters(self, count: int) -> list[int] | SparseCounters:
+        """Allocate like `integers`, for counters of which most stay 0 if there are many."""
+        if count < SPARSE_FROM:
+            return self.integers(count)
+        buffer = SparseCounters(count)
+        self.buffers.append(buffer)
+        return buffer
 
     def floats(self, count: int) -> list[float]:
         """Allocate ``count`` float64 values, set to 0. Each needs a single writing thread."""
@@ -143,7 +181,7 @@ class Memory:
                     buffer[k] = value
 
 
-def is_compatible(buffer: Tensor | list[Any], saved: Any) -> bool:
+def is_compatible(buffer: Tensor | list[Any] | SparseCounters, saved: Any) -> bool:
     """Return whether a saved value has the type, shape and dtype to be loaded into ``buffer``."""
     if isinstance(buffer, Tensor):
         return isinstance(saved, Tensor) and saved.shape == buffer.shape and saved.dtype == buffer.dtype
@@ -174,6 +212,9 @@ class SharedMemory(Memory):
 
     def adopt(self, tensor: Tensor) -> Tensor:
         return self.clone(tensor)
+
+    def counters(self, count: int) -> list[int]:
+        return self.integers(count)
 
     def _tensor(self, shape: tuple[int, ...], dtype: torch.dtype, device: torch.device) -> Tensor:
         size = prod(shape) * dtype.itemsize

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from .errors import ArgumentError, choose
 from .gradients import LossScale
-from .memory import ALIGNMENT, Memory
+from .memory import ALIGNMENT, Memory, SparseCounters
 
 
 class Layer:
@@ -63,7 +63,7 @@ class Layer:
                 tensor.copy_(parameter.detach())
 
         self.state: Any = None
-        self.writes = memory.integers(writers)
+        self.writes = memory.counters(writers)
         self.steps: Tensor | None = None
 
     def over(self, flat: Tensor) -> list[Tensor]:
@@ -76,7 +76,8 @@ class Layer:
     @property
     def version(self) -> int:
         """The number of optimizer steps and gossip merges applied to this layer. Staleness is measured in versions."""
-        return sum(self.writes)
+        writes = self.writes
+        return writes.total() if isinstance(writes, SparseCounters) else sum(writes)
 
 
 def is_dense(tensor: Tensor) -> bool:

@@ -7,14 +7,40 @@ For a custom topology, pass a networkx graph as ``topology=``. To add a named on
 from __future__ import annotations
 
 import random
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
 
 from .errors import ArgumentError, choose
+from .memory import SPARSE_FROM
 
 if TYPE_CHECKING:
     import networkx
 
 TOPOLOGIES = ("complete", "ring", "exponential", "star")
+
+
+class OtherWorkers(Sequence[int]):
+    """All workers but one, without storing them. A complete graph's lists would grow with the square of its size."""
+
+    def __init__(self, worker: int, workers: int) -> None:
+        self._worker = worker
+        self._positions = range(workers - 1)
+
+    def __len__(self) -> int:
+        return len(self._positions)
+
+    def __getitem__(self, index: Any) -> Any:
+        position = self._positions[index]
+        if isinstance(position, range):
+            return [self[k] for k in position]
+        return position + (position >= self._worker)
+
+
+def find_peers(graph: str | networkx.Graph, workers: int) -> Sequence[Sequence[int]]:
+    """Return the same peers as `peers_of`, without storing the edges of a large complete graph."""
+    if graph == "complete" and workers >= SPARSE_FROM:
+        return [OtherWorkers(i, workers) for i in range(workers)]
+    return peers_of(graph, workers)
 
 
 def peers_of(graph: str | networkx.Graph, workers: int) -> list[list[int]]:
@@ -30,8 +56,7 @@ def peers_of(graph: str | networkx.Graph, workers: int) -> list[list[int]]:
         ArgumentError: If the name is unknown, or if the graph has other nodes or is not (strongly) connected.
     """
     if graph == "complete":  # The default avoids networkx, which takes half a second to import in each process.
-        everyone = list(range(workers))  # The slices share these objects.
-        return [everyone[:i] + everyone[i + 1 :] for i in everyone]
+        return [[j for j in range(workers) if j != i] for i in range(workers)]
     import networkx as nx
 
     if isinstance(graph, str):
@@ -68,7 +93,7 @@ def _build_graph(name: str, workers: int) -> networkx.Graph:
     raise NotImplementedError(f"Topology {name!r} has no graph. Add it to _build_graph.")
 
 
-def choose_peer(peers: list[int], source: random.Random, rates: list[float] | None = None) -> int:
+def choose_peer(peers: Sequence[int], source: random.Random, rates: list[float] | None = None) -> int:
     """Draw a random peer.
 
     Args:

@@ -87,11 +87,11 @@ def calibrate(
     def estimate() -> dict[str, float]:
         alone = train(task, ALONE, engine="processes" if engine == "torchrun" else engine, **options)
         if engine == "torchrun":
-            pairs = [Timing(*values) for values in launch(_time_on_ranks, 2, task, options)[0]]
+            pair, gossip, step = (Timing(*values) for values in launch(_time_on_ranks, 2, task, options)[0])
         else:
-            pairs = [summarize_trace(train(task, method, engine=engine, **options)) for method in PAIRS]
+            pair, gossip, step = (summarize_trace(train(task, method, engine=engine, **options)) for method in PAIRS)
         size = sum(parameter.nbytes for parameter in alone.model.parameters() if parameter.requires_grad)
-        return estimate_costs(size, summarize_trace(alone), *pairs, merges_in_background=engine == "torchrun")
+        return estimate_costs(size, summarize_trace(alone), pair, gossip, step, engine == "torchrun")
 
     estimates = [estimate() for _ in range(repeats)]
     costs: dict[str, Any] = {name: median(estimate[name] for estimate in estimates) for name in estimates[0]}

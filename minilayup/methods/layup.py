@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import random
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
@@ -14,7 +15,7 @@ from ..hooks import Grads
 from ..replica import Layer
 from ..run import Run
 from ..threads import Program
-from ..topology import choose_peer, peers_of
+from ..topology import choose_peer, find_peers
 from ..view import View
 from .base import Method
 
@@ -69,14 +70,16 @@ class LayUp(Method):
         choose("peer", self.peer, ("uniform", "by-rate"))
         number("probability", self.probability, 0, 1)
         choose("draw", self.draw, ("batch", "layer"))
-        peers_of(self.topology, self.workers)  # Validates the topology.
+        find_peers(self.topology, self.workers)  # Validates the topology.
 
     def exchange_rule(self) -> Exchange:
         if isinstance(self.exchange, Exchange):
             return copy.deepcopy(self.exchange)  # Each run needs its own state.
         return EXCHANGES[self.exchange]()
 
-    def choose_or_skip(self, peers: list[int], source: random.Random, rates: list[float] | None = None) -> int | None:
+    def choose_or_skip(
+        self, peers: Sequence[int], source: random.Random, rates: list[float] | None = None
+    ) -> int | None:
         """Draw a peer with the configured ``probability``. Otherwise return None, which skips the gossip send."""
         if not peers or source.random() >= self.probability:
             return None
@@ -84,7 +87,7 @@ class LayUp(Method):
 
     def programs(self, run: Run) -> list[Program]:
         replicas = [run.replica(i) for i in range(self.workers)]
-        peers = peers_of(self.topology, self.workers)
+        peers = find_peers(self.topology, self.workers)
 
         def next_peer(i: int) -> int | None:
             rates = [1.0 + replicas[j].batches for j in peers[i]] if self.peer == "by-rate" else None

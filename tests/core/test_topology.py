@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from minilayup.topology import choose_peer, peers_of
+from minilayup.topology import choose_peer, find_peers, peers_of
 
 
 def test_peers_are_drawn_uniformly_or_in_proportion_to_rates():
@@ -23,3 +23,9 @@ def test_named_topologies_have_the_documented_peers(name, expected):
     assert peers_of(name, workers=5)[1] == expected
     assert peers_of(name, workers=2) == [[1], [0]]
     assert peers_of(name, workers=1) == [[]]
+
+
+@pytest.mark.parametrize("workers", [1, 5, 130])
+def test_compact_peers_equal_the_lists(workers):
+    for compact, listed in zip(find_peers("complete", workers), peers_of("complete", workers), strict=True):
+        assert (list(compact), compact[-2:], bool(compact)) == (listed, listed[-2:], bool(listed))

@@ -206,6 +206,14 @@ def test_straggler_timing_synchronizes_the_stream(races):
     assert sum(count for label, count in gpu.found()["waits"].items() if label.startswith("all of a stream")) == 8
 
 
+def test_held_target_and_moving_straggler():
+    options = {**OPTIONS, "samples": 160, "evaluate_every": 32, "score_worker0": False, "target": 1e-9, "hold": 3}
+    slow = lu.MovingStraggler(1.5, seconds=1e9)
+    result = lu.train(small_task(), lu.SyncSGD(2), devices=TWO_GPUS, slow=slow, **options)
+    assert result.samples in (64, 96)  # The faster worker may have started another step before the evaluation.
+    assert {event.worker for event in result.trace.events("slowed")} == {0}
+
+
 def test_shared_replica_uses_a_single_gpu():
     with pytest.raises(lu.ArgumentError, match=r"share 1 replica\(s\).*span devices"):
         lu.train(small_task(), lu.Hogwild(2), devices=TWO_GPUS, **OPTIONS)

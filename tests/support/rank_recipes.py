@@ -62,6 +62,17 @@ def stop_at_third_point(methods):
     return reports
 
 
+def hold_target_with_moving_straggler(methods):
+    """Train until a target that every evaluation meets has held three times, with worker 0 as the first straggler."""
+    options = {"target": 1e9, "hold": 3, "score_worker0": False, "slow": lu.MovingStraggler(2, seconds=1e9)}
+    reports = []
+    for method in methods:
+        result = train(make_task(), method, samples=10**7, evaluate_every=48, **options)
+        slowed = sorted({event.worker for event in result.trace.events("slowed")})
+        reports.append({**summarize(result), "slowed": slowed, "worker0": result.points[1].score_worker0})
+    return reports
+
+
 def use_recipes(cases, path, engine=ENGINE):
     """Train each method for 320 samples with checkpoints, and resume it for as many."""
     reports = []

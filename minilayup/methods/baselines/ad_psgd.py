@@ -11,7 +11,7 @@ from ...hooks import Grads
 from ...replica import Layer
 from ...run import Run
 from ...threads import Program
-from ...topology import choose_peer, peers_of
+from ...topology import choose_peer, find_peers
 from ...view import View
 from ..base import Method
 
@@ -41,11 +41,11 @@ class ADPSGD(Method):
 
     def __post_init__(self) -> None:
         positive_int("workers", self.workers)
-        peers_of(self.topology, self.workers)
+        find_peers(self.topology, self.workers)
 
     def programs(self, run: Run) -> list[Program]:
         replicas = [run.replica(i) for i in range(self.workers)]
-        peers = peers_of(self.topology, self.workers)
+        peers = find_peers(self.topology, self.workers)
 
         def worker(i: int) -> None:
             peer = i

@@ -10,7 +10,7 @@ from ...gossip import Exchange
 from ...run import Run
 from ...runtime.comm.inbox import Inbox
 from ...threads import Program
-from ...topology import choose_peer, peers_of
+from ...topology import choose_peer, find_peers
 from ..base import Method
 
 
@@ -44,7 +44,7 @@ class GoSGD(Method):
 
     def programs(self, run: Run) -> list[Program]:
         replicas = [run.replica(i) for i in range(self.workers)]
-        peers = peers_of("complete", self.workers)
+        peers = find_peers("complete", self.workers)
 
         def worker(i: int) -> None:
             view = run.view(replicas[i], run.write, update="block")

@@ -227,7 +227,8 @@ class layerwise:
             if isinstance(buffer, Tensor):
                 buffer.copy_(saved)
             else:
-                buffer[:] = saved
+                for index, value in enumerate(saved):
+                    buffer[index] = value
         self.steps = state["steps"]
 
     # Replica and hooks

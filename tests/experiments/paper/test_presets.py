@@ -89,7 +89,6 @@ def test_foreign_claims_file_is_not_overwritten(invoke, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the peak memory from /proc")
-@pytest.mark.xfail(reason="the peak is 1.32 GB with the CUDA build of PyTorch", raises=AssertionError)
 def test_1024_workers_fit_in_1300_megabytes():
     script = (
         "import minilayup as lu\n"

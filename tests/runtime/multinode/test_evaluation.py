@@ -1,5 +1,7 @@
 """Ranks pause together for an evaluation, whose callback can stop them and whose failure never blocks them."""
 
+import math
+
 import pytest
 import rank_recipes
 import torch
@@ -22,6 +24,17 @@ def test_callback_runs_on_the_leader_and_stops_all_ranks_after_the_round():
     assert sync_sgd["evaluated"] == [0, 48, 96]
     assert local_sgd["evaluated"] == [0, 48, 96, 128]
     assert layup["samples"] <= layup["evaluated"][2] + 2 * 2 * 8  # A rank may take a batch before it halts.
+
+
+@slow
+def test_held_target_stops_all_ranks_under_a_moving_straggler():
+    leader, other = lu.launch(rank_recipes.hold_target_with_moving_straggler, 2, [lu.SyncSGD(2), lu.LayUp(2)])
+    assert leader[0]["evaluated"] == [0, 48, 96]
+    for report, other_report in zip(leader, other):
+        assert report["samples"] == other_report["samples"]
+        assert 3 <= len(report["evaluated"]) <= 4  # Batches in flight may add a final evaluation.
+        assert report["slowed"] == [0]
+        assert math.isnan(report["worker0"])
 
 
 @slow
