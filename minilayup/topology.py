@@ -56,7 +56,8 @@ def peers_of(graph: str | networkx.Graph, workers: int) -> list[list[int]]:
         ArgumentError: If the name is unknown, or if the graph has other nodes or is not (strongly) connected.
     """
     if graph == "complete":  # The default avoids networkx, which takes half a second to import in each process.
-        return [[j for j in range(workers) if j != i] for i in range(workers)]
+        everyone = list(range(workers))  # The slices share these objects.
+        return [everyone[:i] + everyone[i + 1 :] for i in everyone]
     import networkx as nx
 
     if isinstance(graph, str):
