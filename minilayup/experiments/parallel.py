@@ -6,9 +6,10 @@ import io
 import os
 import signal
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from concurrent.futures import Future, ProcessPoolExecutor
 from multiprocessing import active_children, get_all_start_methods
 from pathlib import Path
+from queue import Empty, SimpleQueue
 from threading import Thread
 from typing import Any
 
@@ -86,9 +87,16 @@ def iter_completed(futures: Iterable[Future[Any]]) -> Iterator[Future[Any]]:
     and Python then handles it only when the main thread wakes up.
     """
     pending = set(futures)
+    completed: SimpleQueue[Future[Any]] = SimpleQueue()  # `wait` would scan all pending futures on each call.
+    for future in pending:
+        future.add_done_callback(completed.put)
     while pending:
-        done, pending = wait(pending, timeout=0.5, return_when=FIRST_COMPLETED)
-        yield from done
+        try:
+            future = completed.get(timeout=0.5)
+        except Empty:
+            continue
+        pending.remove(future)
+        yield future
 
 
 def init_process(free_cores: Any) -> None:
