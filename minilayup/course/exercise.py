@@ -7,6 +7,7 @@ are in ``lessons/lesson_04.py``.
 
 from __future__ import annotations
 
+import math
 import os
 import sysconfig
 import traceback
@@ -84,11 +85,15 @@ class Asked:
         own: The default value, which the bundled notebook uses.
         others: Alternative values for per-student variants. Each must work with every value of the exercise's other
             parameters.
+        is_integer: Whether the parameter must be an integer, such as a number of workers.
+        maximum: The largest meaningful value.
     """
 
     told: str
     own: float
     others: tuple[float, ...] = ()
+    is_integer: bool = False
+    maximum: float = math.inf
 
 
 @dataclass(frozen=True)

@@ -16,7 +16,7 @@ from ...train import train
 from ..exercise import Asked, Exercise, Verdict, has_same_weights, is_number
 
 STRAGGLER_PARAMETERS = {
-    "workers": Asked("{:g} Hogwild! workers", 8, (3, 5, 6)),  # Not 4: the notebook shows that answer.
+    "workers": Asked("{:g} Hogwild! workers", 8, (3, 5, 6), is_integer=True),  # Not 4: the notebook shows that answer.
     "factor": Asked("{:g} times slower", 4),  # Other factors give nearly the same answers.
 }
 

@@ -22,8 +22,8 @@ CLASSES = 10
 FLOAT_BYTES = 4
 LAYERS = "Linear(784, {0:g}), ReLU, Linear({0:g}, {0:g}), ReLU, Linear({0:g}, 10)"
 MEMORY_PARAMETERS = {
-    "width": Asked(LAYERS, 100, (80, 120, 150, 200)),
-    "batch": Asked("a batch of {:g} images", 128, (32, 64, 256)),
+    "width": Asked(LAYERS, 100, (80, 120, 150, 200), is_integer=True),
+    "batch": Asked("a batch of {:g} images", 128, (32, 64, 256), is_integer=True),
 }
 
 

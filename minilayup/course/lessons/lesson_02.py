@@ -28,7 +28,7 @@ Batch = tuple[Tensor, Tensor]
 WORKERS = 6
 BATCH_SECONDS = 3.0  # Virtual seconds per batch at full speed.
 THROUGHPUT_PARAMETERS = {  # In every combination, each worker finishes a batch exactly at the time limit.
-    "rows": Asked("batches of {:g} samples", 32, (16, 64)),
+    "rows": Asked("batches of {:g} samples", 32, (16, 64), is_integer=True),
     "seconds": Asked("train for {:g} virtual seconds", 90, (180,)),
     "slow_2": Asked("worker 2 is {:g} times slower", 1.5, (1.25,)),
     "slow_5": Asked("worker 5 is {:g} times slower", 2.5, (3, 5)),

@@ -15,7 +15,7 @@ from .locking import Trial, Update
 ADD, STORE = WRITES
 INTERLEAVING_PARAMETERS = {
     "start": Asked("starts at {:g}", START, (32, 128, 256)),
-    "moves": Asked("`B` {:g} times", 6, (9,)),  # One update takes three operations.
+    "moves": Asked("`B` {:g} times", 6, (9,), is_integer=True),  # One update takes three operations.
 }
 
 

@@ -185,7 +185,8 @@ def _check_worker_count(answer: Any, curvature: float, lr: float) -> Verdict:
 
 
 # -- 04.2 --------------------------------------------------------------------------------------------------------------
-ACCURACY_PARAMETERS = {"goal": Asked("reach {:g}%", 62)}  # A stable but slow run stays below this accuracy.
+# A stable but slow run stays below this accuracy.
+ACCURACY_PARAMETERS = {"goal": Asked("reach {:g}%", 62, maximum=100)}
 BATCH_SIZES = (32, 64, 128, 256)
 
 

@@ -37,7 +37,7 @@ class Stack(nn.Module):
         return out
 
 
-MEMORY_PARAMETERS = {"width": Asked("`Stack(width={:g})`", 100, (50, 80, 150, 200, 250))}
+MEMORY_PARAMETERS = {"width": Asked("`Stack(width={:g})`", 100, (50, 80, 150, 200, 250), is_integer=True)}
 
 
 def _stack_peak(update: str, width: int) -> int:

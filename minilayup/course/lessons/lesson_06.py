@@ -27,7 +27,7 @@ CORES = 8
 FORWARD_MS = 10.0
 LAYOUT_PARAMETERS = {
     "backward_ms": Asked("a backward pass {:g} ms", 24, (20, 28, 36)),
-    "slack": Asked("slack {:g}", 3, (2, 4, 6)),
+    "slack": Asked("slack {:g}", 3, (2, 4, 6), is_integer=True),
     "mb": Asked("keeps {:g} MB", 5, (2, 8, 12)),
 }
 KEYS = ("batches/s", "in flight", "MB")

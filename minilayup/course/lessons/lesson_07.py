@@ -236,8 +236,8 @@ def _check_method_design(answer: Any) -> Verdict:
 
 
 THROUGHPUT_PARAMETERS = {
-    "forward": Asked("with {:g} forward threads", 2, (3, 4)),
-    "backward": Asked("and {:g} backward threads", 4),
+    "forward": Asked("with {:g} forward threads", 2, (3, 4), is_integer=True),
+    "backward": Asked("and {:g} backward threads", 4, is_integer=True),
     "beta": Asked("**{:g} times** as long", 3, (4, 5)),
 }
 EXERCISES = [

@@ -255,7 +255,7 @@ def _check_gpu_sharing(answer: Any) -> Verdict:
 MFU_PARAMETERS = {
     "forward": Asked("needs {:g} TFLOP", 1.4, (1.1, 1.8)),
     "backward": Asked("and {:g} TFLOP for the backward pass", 2.8),
-    "rows": Asked("a batch of {:g}", 64),
+    "rows": Asked("a batch of {:g}", 64, is_integer=True),
     "speed": Asked("at {:,g} samples per second", 1_500, (1_000, 2_000)),
 }
 EXERCISES = [

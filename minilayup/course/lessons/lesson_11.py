@@ -173,10 +173,10 @@ def _check_local_steps(answer: Any) -> Verdict:
 
 
 TRAFFIC_PARAMETERS = {
-    "workers": Asked("by {:g} workers", 8, (16,)),
+    "workers": Asked("by {:g} workers", 8, (16,), is_integer=True),
     "weights": Asked("with {:g} million parameters", 124, (350, 770)),
-    "batches": Asked("{:,g} steps each", 1_000, (2_000,)),
-    "steps": Asked("{:g} local steps", 50, (20,)),
+    "batches": Asked("{:,g} steps each", 1_000, (2_000,), is_integer=True),
+    "steps": Asked("{:g} local steps", 50, (20,), is_integer=True),
 }
 EXERCISES = [
     Exercise("11.1", "Predict the communication volume", "predict", 10, _check_traffic, asked=TRAFFIC_PARAMETERS),

@@ -53,8 +53,8 @@ def _check_bubble(answer: Any, blocks: float, parts: float) -> Verdict:
 
 
 PIPELINE_PARAMETERS = {
-    "blocks": Asked("split into **{:g} stages**", 4, (3, 5)),
-    "parts": Asked("into **{:g} micro-batches**", 8, (10, 12)),
+    "blocks": Asked("split into **{:g} stages**", 4, (3, 5), is_integer=True),
+    "parts": Asked("into **{:g} micro-batches**", 8, (10, 12), is_integer=True),
 }
 
 

@@ -35,7 +35,7 @@ def _find_mistake(answer: float, mistakes: Iterable[Mistake]) -> Mistake | None:
 SAMPLE_NOISE = 12.0  # Standard deviation of one sample's gradient.
 BATCH_SIZE = 16
 VARIANCE_PARAMETERS = {  # Every combination is stable, even with one more worker.
-    "workers": Asked("{:g} workers", 6, (5, 7)),
+    "workers": Asked("{:g} workers", 6, (5, 7), is_integer=True),
     "curvature": Asked("h = {:g}", 5, (5.5, 6)),
     "lr": Asked("η = {:g}", 0.03, (0.022, 0.025)),
 }
