@@ -90,9 +90,9 @@ MOVED_NAMES = {
         "write": "_compat.grading:write",
     },
     "course.grading.enrollment": {
-        "Enrolled": "Enrollment",
-        "asked_with": "make_parameter_lookup",
-        "enrolled_in": "load_enrollment",
+        "Enrolled": "_compat.enrollment:Enrolled",
+        "asked_with": "_compat.enrollment:asked_with",
+        "enrolled_in": "_compat.enrollment:enrolled_in",
     },
     "course.grading.feedback": {"letter": "format_feedback"},
     "course.grading.handout": {"write": "write_new_files"},
@@ -123,7 +123,7 @@ MOVED_NAMES = {
     "course.grading.statistics": {"misconceptions": "count_misconceptions", "page": "render_page"},
     "course.grading.submissions": {
         "Student": "Submission",
-        "opened": "open_submission",
+        "opened": "course.grading.contents:open_submission",
         "students": "find_submissions",
     },
     "course.grading.tables": {

@@ -9,6 +9,9 @@ import json
 import os
 import subprocess
 import sys
+from collections.abc import Iterable
+from contextlib import ExitStack
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -86,7 +89,7 @@ def export(
     from ..course.grading import handout
     from ..course.grading.otter import write_tests
     from ..course.grading.parameters import read_parameters
-    from ..course.grading.roster import read_roster
+    from ..course.grading.roster import load_roster
     from ..course.origin import URL_PLACEHOLDER, Origin
 
     lessons = lessons or []
@@ -110,7 +113,9 @@ def export(
         parameters = read_parameters(numbers) if numbers else {}
         if roster:
             key = key or os.environ.get("MINILAYUP_KEY", "")
-            paths = handout.export_each(folder, read_roster(roster), key=key, lessons=lessons, home=origin, start=start)
+            class_list = load_roster(roster)
+            _echo_lines(class_list.summary)
+            paths = handout.export_each(folder, class_list.entries, key=key, lessons=lessons, home=origin, start=start)
         else:
             paths = handout.export(folder, lessons, numbers=parameters, home=origin, start=start)
         typer.echo("\n".join(map(str, paths)))
@@ -218,7 +223,9 @@ def grade(
     jobs: Annotated[
         int | None, typer.Option(help="Number of students to grade in parallel. Default: the number of cores.")
     ] = None,
-    again: Annotated[bool, typer.Option("--again", help="Also regrade submissions that have not changed.")] = False,
+    again: Annotated[
+        bool, typer.Option("--again", help="Regrade all submissions and replace their points, even with fewer.")
+    ] = False,
     numbers: Annotated[
         Path | None, typer.Option(help="JSON file of exercise parameters that the handout was exported with.")
     ] = None,
@@ -226,47 +233,73 @@ def grade(
         str | None, typer.Option(envvar="MINILAYUP_KEY", help="Secret that was passed to 'course export --key'.")
     ] = None,
 ) -> None:
-    """Grade submissions by running each notebook in a separate kernel and checking its answers."""
-    from ..course.grading.enrollment import load_enrollment, make_parameter_lookup
-    from ..course.grading.gradebook import Gradebook
+    """Match submissions to students, then run each notebook in a separate kernel and check its answers.
+
+    The exit code is 1 if a submission has no grade because its author is in doubt or the grader failed.
+    """
+    from ..course.grading.download import match_download
+    from ..course.grading.gradebook import Gradebook, lock_folder
+    from ..course.grading.parameters import read_parameters, select_parameters
     from ..course.grading.records import StudentRecord
-    from ..course.grading.report import write_reports, write_tables
-    from ..course.grading.runner import grade as grade_submissions
+    from ..course.grading.report import write_results, write_tables
+    from ..course.grading.results import finalize_results
+    from ..course.grading.roster import load_roster
+    from ..course.grading.runner import Settings, grade_download
+    from ..course.grading.summary import describe_matches, describe_open_items
     from ..course.lesson import LESSONS
 
     def on_graded(record: StudentRecord, remaining: int) -> None:
         points = ", ".join(f"lesson {number}: {notebook.points} pt" for number, notebook in record.best.items())
-        name = f"{record.name} {record.number}".strip()  # Two students can have the same name.
-        typer.echo(f"{name}: {points or 'nothing to grade'} ({remaining} remaining)")
-        for remark in record.remarks:
-            typer.echo(f"  {remark}")
-        write_tables(book, enrollment)
+        outcome = "not graded" if record.is_pending else points or "nothing to grade"
+        name = f"{record.name or record.student} {record.number}".strip()  # Two students can have the same name.
+        _echo_lines([f"{name}: {outcome} ({remaining} remaining)", *(f"  {remark}" for remark in record.remarks)])
 
-    with plain_errors():
-        book = Gradebook(output_folder(out))
-        enrollment = load_enrollment(out, roster)
+    with plain_errors(), ExitStack() as stack:
         lessons = [choose("lesson", number, LESSONS) for number in lesson or []]
+        settings = Settings(seconds, jobs, again, lessons=lessons, key=key or "")
+        if numbers is not None:
+            shared = read_parameters(numbers)
+            if key:
+                typer.echo("Warning: the key has no effect, because --numbers applies to all students.", err=True)
+            settings = replace(settings, key="", numbers=lambda _, lesson: select_parameters(shared, lesson))
+        class_list = load_roster(roster) if roster else None
 
-        typer.echo("Grading takes about ten seconds per notebook. Press Ctrl-C to stop; rerun the command to resume.")
+        out = output_folder(out)
+        stack.enter_context(lock_folder(out))
+        book = Gradebook(out)
+        excluded = [file for file in (roster, numbers) if file is not None]
+        download = stack.enter_context(match_download(folder, book, class_list, lessons, settings.key, excluded))
+        _echo_lines(describe_matches(download, book, class_list))
+
+        typer.echo("\nGrading takes about ten seconds per notebook. Press Ctrl-C to stop; rerun the command to resume.")
         try:
-            records = grade_submissions(
-                folder,
-                book,
-                seconds=seconds,
-                jobs=jobs,
-                again=again,
-                numbers=make_parameter_lookup(numbers, key, enrollment),
-                lessons=lessons,
-                finished=on_graded,
-            )
+            records = grade_download(download, book, settings, on_graded)
         except KeyboardInterrupt:
+            write_tables(book)
             typer.echo(f"\nInterrupted. Completed grades are saved in {out}. Rerun the command to resume.")
             raise
 
-        files = write_reports(book, enrollment)
+        regraded = {number for record in records for number in record.best} if again else set()
+        results = finalize_results(book, download.resolutions.enrollment, regraded)
+        files = write_results(out, results)
+
         if sum(record.has_parameter_mismatch() for record in records) > len(records) / 2:
             typer.echo(
                 "\nMost notebooks do not use the expected exercise parameters. "
-                "Check that --numbers or --key (MINILAYUP_KEY) matches the export."
+                "Check that --numbers or --key (MINILAYUP_KEY) and --roster match the export."
             )
-        typer.echo(f"\nStudents: {len(records)} graded, {len(list(book))} in all. Wrote {', '.join(map(str, files))}")
+        num_graded = len({record.identity for record in records if not record.is_pending})
+        typer.echo(
+            f"\nStudents: {num_graded} graded, {results.count_authors()} in all. Wrote {', '.join(map(str, files))}"
+        )
+        _echo_lines(describe_open_items(download, results))
+        if any(record.is_pending for record in records) or any(match.reason for _, match in download.matches):
+            raise typer.Exit(1)
+
+
+def _echo_lines(lines: Iterable[str]) -> None:
+    """Print lines that contain students' text, which must not control the terminal."""
+    from ..course.grading.text import to_printable
+
+    for line in lines:
+        typer.echo(to_printable(line))

@@ -1,129 +1,221 @@
-"""Matching of submissions to the class roster."""
+"""The students of a class, each with an identity that lasts for the whole term."""
 
 from __future__ import annotations
 
 import json
-import re
-import unicodedata
-from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import asdict, replace
+import uuid
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from ..lesson import Numbers
-from .parameters import derive_parameters, read_parameters
-from .records import NO_SUBMISSION_NOTE, StudentRecord
-from .roster import Entry, make_folder_names, read_roster
-from .submissions import Submission
+from ...errors import ArgumentError
+from .gradebook import FORMAT, check_format
+from .labels import strip_generic_words
+from .names import NameIndex, split_words
+from .records import split_assignment
+from .roster import Entry, normalize_id
 from .tables import replace_atomically
 
-ROSTER_FILE = "roster.json"
+FILE = "students.json"
+CANVAS = "canvas"  # The key of Canvas's IDs in `Enrollment.accounts`.
 
-ParameterLookup = Callable[[Submission, str], Numbers]  # (submission, lesson) -> assigned exercise parameters
+
+@dataclass(eq=False)
+class Student:
+    """A student of the class.
+
+    Attributes:
+        id: The grader's own ID, which never changes.
+        name: The current name.
+        number: The roster's current `Entry.number`, or "".
+        is_enrolled: Whether the student is on the latest roster.
+        ids: The current ID in each of the `ID_SYSTEMS` that a roster had.
+        names: All names that the student has had, including user names.
+        numbers: All numbers that rosters have had for the student, which appear in the names of handout folders.
+        seeds: The `Entry.seed` of each roster, latest first. A handout may have been exported from any of them.
+        legacy_seeds: The other seeds that earlier releases derived from these rosters, latest first.
+    """
+
+    id: str
+    name: str
+    number: str = ""
+    is_enrolled: bool = False
+    ids: dict[str, str] = field(default_factory=dict)
+    names: list[str] = field(default_factory=list)
+    numbers: list[str] = field(default_factory=list)
+    seeds: list[str] = field(default_factory=list)
+    legacy_seeds: list[str] = field(default_factory=list)
+
+    def __str__(self) -> str:
+        """Describe the student unambiguously, as in "John Smith (7002)"."""
+        ids = (self.ids[system] for system in ("number", "canvas", "email", "login") if system in self.ids)
+        return f"{self.name} ({next(ids, f'#{self.id}')})"
 
 
 class Enrollment:
-    """A class roster that can be searched by student number, name or login."""
-
-    def __init__(self, entries: Sequence[Entry]) -> None:
-        self.entries = entries
-
-        candidates: list[tuple[str, Entry]] = []
-        for entry, folder in zip(entries, make_folder_names(entries)):
-            texts = [entry.name, entry.number, folder, _to_canvas_name(entry.name), *entry.row.values()]
-            aliases = {_normalize(text) for text in texts if text.strip()}
-            candidates += [(alias, entry) for alias in aliases]
-
-        # A value that several students share, such as the section name, cannot identify a student.
-        counts = Counter(alias for alias, _ in candidates)
-        self._by_alias = {alias: entry for alias, entry in candidates if counts[alias] == 1}
-
-    def find(self, student: Submission | StudentRecord) -> Entry | None:
-        """Return the roster entry that matches a student's number, name or login, or None."""
-        for entry in self.entries:
-            if student.number and entry.number == student.number:
-                return entry
-        return self._by_alias.get(_normalize(student.name))
-
-    def merge(self, records: Iterable[StudentRecord]) -> list[StudentRecord]:
-        """Merge work submitted outside the learning platform, such as by email, into the same student's record."""
-        merged: list[StudentRecord] = []
-        positions: dict[int, int] = {}  # id(roster entry) -> index in `merged`
-
-        # Platform records come first, so that a merged record keeps the platform's student number.
-        for record in sorted(records, key=lambda record: not record.platform):
-            entry = self.find(record)
-            if entry and not record.platform and id(entry) in positions:
-                index = positions[id(entry)]
-                first = merged[index]
-                merged[index] = replace(first, books=first.books + record.books, notes=first.notes + record.notes)
-            else:
-                positions[id(entry)] = len(merged)
-                merged.append(record)
-        return merged
-
-    def list_class(self, records: Iterable[StudentRecord]) -> list[StudentRecord]:
-        """Return one `StudentRecord` per roster entry, even without a submission, followed by the unmatched records."""
-        records = self.merge(records)
-        by_entry = {id(self.find(record)): record for record in records}
-
-        result = []
-        for entry in self.entries:
-            record = by_entry.get(id(entry)) or StudentRecord(entry.name, entry.name, notes=[NO_SUBMISSION_NOTE])
-            result.append(replace(record, name=entry.name, number=entry.number))
-        for record in records:
-            if self.find(record) is None:
-                result.append(replace(record, notes=[*record.notes, "this name is not on the roster"]))
-        return result
-
-
-def _normalize(text: str) -> str:
-    """Normalize word order, case and Unicode form, so that "Müller, Jörg" equals "Jörg Müller"."""
-    return " ".join(sorted(re.findall(r"\w+", unicodedata.normalize("NFKC", text).casefold())))
-
-
-def _to_canvas_name(name: str) -> str:
-    """Join the last and first name as Canvas does in the names of downloaded files."""
-    last, comma, first = name.partition(",")
-    if not comma:
-        first, _, last = name.strip().rpartition(" ")
-    return re.sub(r"\W", "", last + first)
-
-
-def load_enrollment(folder: Path, file: Path | None) -> Enrollment:
-    """Load the class roster and save a copy for later grading runs.
+    """Everyone who has been on a roster of the class or has submitted work.
 
     Args:
-        folder: The grade book's folder, which holds the copy.
-        file: The roster. None uses the saved copy, or an empty roster if there is no copy.
+        entries: Roster entries to start with, each of which becomes a student.
+
+    Attributes:
+        students: The students by ID. Those on the roster come first, in its order.
+        accounts: ``{system: {platform ID: student ID}}``, as learned from downloads and worksheets. The system is
+            "canvas", or a Moodle assignment such as "04", because Moodle renumbers the participants for each.
+        assignment: The Moodle assignment that was graded last, or None.
+        editions: The edition that each lesson's points were last reported for.
     """
-    saved = folder / ROSTER_FILE
-    entries = []
-    if saved.exists():
-        entries = [Entry(**fields) for fields in json.loads(saved.read_text("utf-8"))]
-    if file is not None:
-        entries = read_roster(file)
-        with replace_atomically(saved) as temporary:
-            temporary.write_text(json.dumps([asdict(entry) for entry in entries], ensure_ascii=False), encoding="utf-8")
-    return Enrollment(entries)
+
+    def __init__(self, entries: Iterable[Entry] = ()) -> None:
+        self.students: dict[str, Student] = {}
+        self.accounts: dict[str, dict[str, str]] = {CANVAS: {}}
+        self.assignment: str | None = None
+        self.editions: dict[str, int] = {}
+        for entry in entries:
+            student = Student(make_id(), entry.name, entry.number, is_enrolled=True, seeds=[entry.seed])
+            student.ids = dict(entry.ids)
+            student.names = [entry.name, *entry.aliases]
+            student.numbers = [entry.number] if entry.number else []
+            self.students[student.id] = student
+        self.reindex()
+
+    def reindex(self) -> None:
+        """Rebuild the lookup tables after the students' attributes have changed."""
+        self.names = NameIndex()
+        self._by_id: dict[tuple[str, str], Student] = {}
+        self._by_handle: defaultdict[str, list[Student]] = defaultdict(list)
+        self._by_description: dict[tuple[str, ...], Student] = {}
+        self.has_roster = any(student.is_enrolled for student in self.students.values())
+        for student in reversed(self.students.values()):  # An enrolled student wins if an ID was reassigned.
+            self._by_id |= {(system, normalize_id(id)): student for system, id in student.ids.items()}
+        for student in self.students.values():
+            self._index(student)
+
+    def _index(self, student: Student) -> None:
+        for name in student.names:
+            self.names.add(name, student.id)
+        self._by_description[split_words(str(student))] = student
+        # A platform's ID is left out, because a number that stands alone does not say which system it belongs to.
+        handles = [id for system, id in student.ids.items() if system != CANVAS]
+        for handle in dict.fromkeys(map(normalize_id, [*handles, *(id.partition("@")[0] for id in handles)])):
+            self._by_handle[handle].append(student)
+
+    def add(self, name: str, id: str = "") -> Student:
+        """Add a student who is not on the roster."""
+        student = Student(id or make_id(), name, names=[name])
+        self.students[student.id] = student
+        self._index(student)
+        return student
+
+    def add_name(self, student: Student, name: str) -> None:
+        """Record another name of a student."""
+        if student.id not in self.names.find(name, is_exact=False):
+            student.names.append(name)
+            self.names.add(name, student.id)
+
+    def get_by_id(self, system: str, id: str) -> Student | None:
+        """Return the student who has this ID in one of the `ID_SYSTEMS`, or None."""
+        student = self._by_id.get((system, normalize_id(id)))
+        if student is None and system == CANVAS:
+            return self.students.get(self.accounts[CANVAS].get(id, ""))
+        return student
+
+    def find_by_name(self, name: str, is_exact: bool = True) -> list[Student]:
+        """Return the students who have or had this name. See `NameIndex.find`."""
+        return [self.students[id] for id in self.names.find(name, is_exact)]
+
+    def find_by_label(self, label: str, is_file: bool = False) -> list[Student]:
+        """Return the students that a label typed by a person may mean: a name, an ID, or a name with a number."""
+        for text in dict.fromkeys([label, strip_generic_words(label, is_file)]):
+            # People omit accents, so "Jose" may also be José.
+            students = self.find_by_name(text, is_exact=not text.isascii()) + self._by_handle.get(
+                normalize_id(text), []
+            )
+            if students := students or self._find_by_name_and_number(text):
+                return list({student.id: student for student in students}.values())
+        return []
+
+    def _find_by_name_and_number(self, label: str) -> list[Student]:
+        words = split_words(label)
+        if words in self._by_description:
+            return [self._by_description[words]]
+        for cut in range(1, min(len(words), 8)):
+            for name, number in ((words[:-cut], words[-cut:]), (words[cut:], words[:cut])):
+                students = self.find_by_name(" ".join(name), is_exact=False)
+                if matches := [student for student in students if _has_number(student, number)]:
+                    return matches
+        return []
+
+    def find_by_reference(self, text: str) -> list[Student]:
+        """Return the students that the instructor may mean. Unlike a label, the text can be a bare Canvas ID."""
+        if split_words(text) in self._by_description:
+            return [self._by_description[split_words(text)]]
+        students = [self.get_by_id(CANVAS, text.strip()), self.students.get(text.strip(" #"))]
+        students += self.find_by_name(text) or self.find_by_label(text)
+        return list({student.id: student for student in students if student is not None}.values())
+
+    def list_platform_ids(self, system: str) -> dict[str, str]:
+        """Map each student's ID to the ID that a platform's import needs. The roster's takes precedence."""
+        numbers = {id: number for number, id in self.accounts.get(system, {}).items()}
+        if system != CANVAS:
+            return numbers
+        numbers = {id: number for id, number in numbers.items() if (CANVAS, normalize_id(number)) not in self._by_id}
+        return numbers | {
+            student.id: student.ids[CANVAS] for student in self.students.values() if CANVAS in student.ids
+        }
+
+    def find_assignments(self, assignment: str) -> list[str]:
+        """Return the known Moodle assignments that equal this one or share a lesson with it."""
+        lessons = set(split_assignment(assignment))
+        return [other for other in self.accounts if other == assignment or lessons & set(split_assignment(other))]
+
+    def save(self, folder: Path) -> None:
+        """Write the enrollment into a grade book's folder."""
+        state = {
+            "format": FORMAT,
+            "students": [asdict(student) for student in self.students.values()],
+            "accounts": self.accounts,
+            "assignment": self.assignment,
+            "editions": self.editions,
+        }
+        with replace_atomically(folder / FILE) as temporary:
+            temporary.write_text(json.dumps(state, ensure_ascii=False), encoding="utf-8")
+
+    @classmethod
+    def load(cls, folder: Path) -> Enrollment:
+        """Read the enrollment that `save` wrote.
+
+        Raises:
+            ArgumentError: If the file is corrupt or was written by a later version.
+        """
+        file = folder / FILE
+        enrollment = cls()
+        try:
+            state = json.loads(file.read_bytes())
+            check_format(file, state["format"])
+            enrollment.students = {fields["id"]: Student(**fields) for fields in state["students"]}
+            enrollment.accounts = state["accounts"]
+            enrollment.assignment = state["assignment"]
+            enrollment.editions = state["editions"]
+        except ArgumentError:
+            raise
+        except (ValueError, TypeError, KeyError) as error:
+            raise ArgumentError(
+                f"{str(file)!r} is corrupt ({type(error).__name__}: {error}). Restore it from a backup, or delete it "
+                "and pass --roster to match the graded submissions again."
+            ) from None
+        enrollment.reindex()
+        return enrollment
 
 
-def make_parameter_lookup(file: Path | None, key: str | None, enrollment: Enrollment) -> ParameterLookup | None:
-    """Return a function that looks up a student's exercise parameters, or None if there is neither file nor key.
+def make_id() -> str:
+    """Return a new `Student.id`. It starts with a letter, so that spreadsheets keep it as text."""
+    return f"s{uuid.uuid4().hex[:11]}"
 
-    Args:
-        file: A JSON file with parameters for the whole class. It takes precedence over ``key``.
-        key: The instructor's secret, from which per-student parameters are derived.
-        enrollment: The roster that the handouts were exported for.
-    """
-    if file is not None:
-        shared = read_parameters(file)
-        return lambda submission, lesson: {id: values for id, values in shared.items() if id.startswith(lesson)}
-    if not key:
-        return None
 
-    def look_up(submission: Submission, lesson: str) -> Numbers:
-        student = enrollment.find(submission) or submission
-        return derive_parameters(key, student.number or student.name, lesson)
+def _has_number(student: Student, words: Sequence[str]) -> bool:
+    def normalize(words: Iterable[str]) -> list[str]:
+        return [normalize_id(word) for word in words]
 
-    return look_up
+    return any(normalize(split_words(id)) == normalize(words) for id in [*student.numbers, *student.ids.values()])

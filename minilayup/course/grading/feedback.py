@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from ..lesson import LESSONS, Lesson
-from .records import StudentRecord, count_max_points
+from ..lesson import LESSONS
+from .records import StudentRecord, count_max_points, get_exercises
 
 
 def format_feedback(record: StudentRecord, lessons: Collection[str]) -> str:
     """Format a student's points, the grader's remarks and the verdict on each exercise of ``lessons``."""
-    lines = [f"{record.name}: {record.points(lessons)} of {count_max_points(lessons)} points", ""]
+    total = f"{record.points(lessons)} of {count_max_points(lessons)} points"
+    lines = [f"{record.name}: {'not graded yet' if record.is_pending and not record.books else total}", ""]
     if record.remarks:
         lines += [f"* {remark}" for remark in record.remarks]
         lines.append("")
@@ -24,8 +25,10 @@ def format_feedback(record: StudentRecord, lessons: Collection[str]) -> str:
 
         lines += [f"{title}: {notebook.points} of {count_max_points(lessons, only=lesson)} points", ""]
         for id, verdict in notebook.verdicts.items():
-            exercise = Lesson(lesson).exercises[id]
-            if verdict.tried or exercise.graded:
+            exercise = get_exercises(lesson).get(id)
+            if exercise is None:
+                lines += [f"{id} (no longer part of the lesson)", str(verdict), ""]
+            elif verdict.tried or exercise.graded:
                 suffix = "" if exercise.graded else " (optional)"
                 result = str(verdict) if verdict.tried else "– Not attempted."
                 lines += [f"{id} {exercise.title}{suffix}", result, ""]

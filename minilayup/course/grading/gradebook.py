@@ -1,52 +1,143 @@
-"""The grade book: an append-only JSON Lines file in which each student's last line counts.
+"""The grade book: an append-only JSON Lines file in which the last line for each submission counts.
 
-A line is written as soon as a student is graded, so an interrupted run can resume and regrading one student leaves
-the other records untouched. `report` turns the grade book into files for people and learning platforms.
+A line is written as soon as a submission is graded, so an interrupted run can resume. Each line states its format;
+a line without one has format 1. `report` turns the grade book into files for people and learning platforms.
 """
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
+from ...errors import ArgumentError, warn
+from ..lesson import LESSONS
 from .records import StudentRecord, from_json
 
 FILE = "book.jsonl"
+FORMAT = 2
 
 
 class Gradebook:
-    """The grades of a class, stored in a folder. Iteration yields each `StudentRecord`, sorted by name."""
+    """The results of a class, stored in a folder. Iteration yields each `StudentRecord`, from oldest to newest.
+
+    Raises:
+        ArgumentError: If the folder has a grade book that is corrupt or was written by a later version.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._records: dict[tuple[str, str], StudentRecord] = {}
-
-        file = folder / FILE
-        if file.exists():
-            *lines, incomplete = file.read_bytes().split(b"\n")
-            for line in lines:
-                record = from_json(json.loads(line))
-                self._records[record.name, record.number] = record
-            if incomplete:  # The grader was killed in the middle of a write.
-                os.truncate(file, file.stat().st_size - len(incomplete))
+        self._file = folder / FILE
+        self._records: dict[tuple[str, str, str], StudentRecord] = {}
+        if self._file.exists():
+            self._load()
 
     def __iter__(self) -> Iterator[StudentRecord]:
-        return iter(sorted(self._records.values(), key=lambda record: (record.name.casefold(), record.number)))
+        return iter(list(self._records.values()))
 
-    def find(self, name: str, number: str) -> StudentRecord | None:
-        """Return a student's record, or None if the student has not been graded."""
-        return self._records.get((name, number))
+    def find(self, name: str, number: str, fingerprint: str = "") -> StudentRecord | None:
+        """Return the record with this `StudentRecord.key`, or None."""
+        return self._records.get((name, number, fingerprint))
 
-    def add(self, record: StudentRecord) -> None:
-        """Add a `StudentRecord` and flush it to disk, keeping the student's earlier results for other lessons."""
-        previous = self.find(record.name, record.number)
+    def add(self, record: StudentRecord, may_lower: bool = False) -> StudentRecord:
+        """Store a result without losing the same submission's earlier results, and return the combined record.
+
+        Args:
+            record: The new result.
+            may_lower: Whether it replaces earlier results for its lessons even if they have more points.
+        """
+        previous = self._records.get(record.key)
         if previous is not None:
-            record = record.carry_over(previous)
-        self._records[record.name, record.number] = record
+            record = record.carry_over(previous, may_lower)
+        self.write([record])
+        return record
 
-        with open(self.folder / FILE, "a", encoding="utf-8") as file:
-            file.write(json.dumps(record.as_json(), ensure_ascii=False) + "\n")
+    def write(self, records: Iterable[StudentRecord]) -> None:
+        """Store records as they are and flush them to disk."""
+        self._append([record.as_json() for record in records])
+
+    def remove(self, records: Iterable[StudentRecord]) -> None:
+        """Withdraw records. Their earlier lines remain in the file."""
+        self._append([{"removed": record.key} for record in records])
+
+    def _append(self, entries: list[dict[str, Any]]) -> None:
+        if not entries:
+            return
+        lines = "".join(json.dumps({"format": FORMAT, **entry}, ensure_ascii=False) + "\n" for entry in entries)
+        # A lone surrogate becomes a \u escape, which is valid JSON.
+        with open(self._file, "a", encoding="utf-8", errors="backslashreplace") as file:
+            file.write(lines)
             file.flush()
             os.fsync(file.fileno())
+        for entry in entries:
+            self._apply(entry)
+
+    def _apply(self, entry: dict[str, Any]) -> None:
+        if "removed" in entry:
+            self._records.pop(tuple(entry["removed"]), None)
+            return
+        record = from_json(entry)
+        for notebook in record.books:
+            if notebook.lesson not in LESSONS:
+                raise ValueError(f"there is no lesson {notebook.lesson}")
+        self._records[record.key] = record
+
+    def _load(self) -> None:
+        *lines, last = self._file.read_bytes().split(b"\n")
+        for number, line in enumerate(lines, start=1):
+            self._load_line(number, line)
+        if not last.strip():
+            return
+        try:
+            json.loads(last)
+        except ValueError:  # The grader was killed, or the disk filled up, in the middle of a write.
+            os.truncate(self._file, self._file.stat().st_size - len(last))
+        else:  # An editor has removed the final newline.
+            self._load_line(len(lines) + 1, last)
+            with open(self._file, "ab") as file:
+                file.write(b"\n")
+
+    def _load_line(self, number: int, line: bytes) -> None:
+        if not line.strip():
+            return
+        try:
+            entry = json.loads(line)
+            check_format(self._file, entry.pop("format", 1))
+            self._apply(entry)
+        except ArgumentError:
+            raise
+        except (ValueError, TypeError, KeyError, AttributeError) as error:
+            raise ArgumentError(
+                f"Line {number} of the grade book {str(self._file)!r} is corrupt ({type(error).__name__}: {error}). "
+                "Restore the file from a backup, or delete that line and grade its submission again."
+            ) from None
+
+
+def check_format(file: Path, format: int) -> None:
+    """Raise an `ArgumentError` if a file of the grade book was written by a later version."""
+    if format > FORMAT:
+        raise ArgumentError(
+            f"{str(file)!r} has format {format}, but this version of minilayup reads formats up to {FORMAT}. "
+            "Upgrade minilayup."
+        )
+
+
+@contextmanager
+def lock_folder(folder: Path) -> Iterator[None]:
+    """Keep other graders out of a grade book's folder, because they would overwrite each other's students."""
+    import fcntl  # Not available on Windows, where the rest of the package must still import.
+
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise ArgumentError(f"Another grader is writing to {str(folder)!r}. Wait until it has finished.") from None
+        except OSError as error:  # Some network file systems have no locks.
+            warn(f"{str(folder)!r} cannot be locked ({error.strerror}). Run only one grader at a time.")
+        yield
+    finally:
+        os.close(descriptor)

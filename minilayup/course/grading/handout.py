@@ -16,6 +16,7 @@ from ..lesson import LESSONS, Lesson, Numbers
 from ..notebook import serialize, source
 from ..origin import Origin, to_origin
 from .instructions import format_instructions
+from .notebook import SEED_VERSION, SEED_VERSION_KEY
 from .parameters import derive_parameters
 from .roster import Entry, make_folder_names
 from .text import read_text
@@ -75,12 +76,16 @@ def export_each(
     folder_names = make_folder_names(students)
 
     files: Files = {}
+    variants: dict[str, bytes] = {}  # A lesson has a few dozen, however large the class is.
     for student, name in zip(students, folder_names):
         files |= {f"{name}/{file}": content for file, content in shared.items()}
         for lesson, file in included.items():
-            if lesson in LESSONS and (parameters := derive_parameters(key, student.number or student.name, lesson)):
-                content = _prepare_notebook(lesson, parameters, included, origin, is_original=False)
-                files[f"{name}/{file.name}"] = content
+            if lesson in LESSONS and (parameters := derive_parameters(key, student.seed, lesson)):
+                if repr(parameters) not in variants:
+                    variants[repr(parameters)] = _prepare_notebook(
+                        lesson, parameters, included, origin, is_original=False, is_individual=True
+                    )
+                files[f"{name}/{file.name}"] = variants[repr(parameters)]
 
     write_new_files(Path(folder), files)
     return [Path(folder) / name for name in folder_names]
@@ -129,7 +134,12 @@ def _list_notebooks(lessons: Sequence[str]) -> dict[str, Path]:
 
 
 def _prepare_notebook(
-    lesson: str, numbers: Numbers, included: dict[str, Path], origin: Origin, is_original: bool
+    lesson: str,
+    numbers: Numbers,
+    included: dict[str, Path],
+    origin: Origin,
+    is_original: bool,
+    is_individual: bool = False,
 ) -> bytes:
     """Return a lesson's notebook as students receive it. See `make_standalone` for ``is_original``."""
     file = included[lesson]
@@ -137,6 +147,8 @@ def _prepare_notebook(
     if lesson in LESSONS:
         _prepare_exercises(document, lesson, numbers)
     make_standalone(document, file, origin, [path.name for path in included.values()], is_original)
+    if is_individual:
+        document["metadata"][SEED_VERSION_KEY] = SEED_VERSION
     return serialize(document)
 
 

@@ -1,7 +1,8 @@
 """The part of the grader that runs inside a student's kernel, where it collects and checks the answers.
 
 An exercise's answer is the last value other than the stub that its variable held after a cell. If there is none, the
-value passed to ``check`` counts. Moved cells or a leftover stub below the answer therefore cost no points.
+value passed to ``check`` counts. Moved cells or a leftover stub below the answer therefore cost no points. An answer is
+also copied when it is assigned or checked, so a later experiment that modifies it in place costs none either.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Any
 
 from IPython.core.getipython import get_ipython
 
-from ..exercise import is_untouched
+from ..exercise import is_untouched, to_builtin
 from ..lesson import Lesson, Numbers
 from .records import MISMATCH_NOTE
 
@@ -29,6 +30,10 @@ class NullStream(io.TextIOBase):
 
 def _get_shell() -> Any:
     return get_ipython()
+
+
+def _name_variable(id: str) -> str:
+    return f"answer_{id.replace('.', '_')}"
 
 
 class AnswerCollector:
@@ -46,6 +51,7 @@ class AnswerCollector:
         self.enforce_parameters = enforce_parameters
         self.from_variables: dict[str, Any] = {}
         self.from_checks: dict[str, Any] = {}
+        self.copies: dict[str, Any] = {}
 
         self.shell = _get_shell()
         self.shell.run_line_magic("xmode", "Minimal")  # Full tracebacks are slow to format and are never shown.
@@ -58,14 +64,18 @@ class AnswerCollector:
     def on_cell_finished(self, result: object = None) -> None:
         """Record the value of each ``answer_*`` variable that no longer holds its stub."""
         for id in self.lesson.exercises:
-            answer = self.shell.user_ns.get(f"answer_{id.replace('.', '_')}", ...)
-            if not is_untouched(answer):
+            answer = self.shell.user_ns.get(_name_variable(id), ...)
+            if not is_untouched(answer) and answer is not self.from_variables.get(id):
                 self.from_variables[id] = answer
+                if answer is not self.from_checks.get(id):  # Otherwise, `on_check` has made an earlier copy.
+                    self.copies[id] = to_builtin(answer)
 
     def on_check(self, id: str, answer: Any) -> None:
         """Record an answer passed to `Lesson.check`, without running the check."""
         if not is_untouched(answer):
             self.from_checks[id] = answer
+            if id not in self.from_variables or answer is self.shell.user_ns.get(_name_variable(id)):
+                self.copies[id] = to_builtin(answer)
 
     def resolve_parameters(self) -> None:
         """Adopt the notebook's exercise parameters, or compare them with the instructor's if those are enforced.
@@ -86,8 +96,16 @@ class AnswerCollector:
     def judge(self, id: str) -> None:
         """Check the answer to one exercise and write the verdict to ``<id>.json``."""
         answer = self.from_variables.get(id, self.from_checks.get(id, ...))
-        verdict = self.lesson.exercises[id].grade(answer)
+        exercise = self.lesson.exercises[id]
+        verdict = exercise.grade(answer)
+        if not verdict.passed and id in self.copies and _is_modified(to_builtin(answer), self.copies[id]):
+            verdict = max(verdict, exercise.grade(self.copies[id]), key=lambda verdict: verdict.passed)
         (self.folder / f"{id}.json").write_text(json.dumps(asdict(verdict)), encoding="utf-8")
+
+
+def _is_modified(answer: Any, copy: Any) -> bool:
+    # Unlike ==, repr also works for containers of tensors.
+    return answer is not copy and repr(answer) != repr(copy)
 
 
 def install(lesson: str, folder: str, numbers: Numbers | None) -> None:

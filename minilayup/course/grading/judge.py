@@ -4,6 +4,8 @@ The notebook runs from top to bottom in a new kernel, after the lesson's setup c
 notebook restarts without that cell. If a name from the original lesson is undefined, it restarts with the original
 cells in front, because students often delete cells after running them. Unchanged cells that train on the learner's
 hardware are skipped, because no answer depends on them.
+
+A failure that the student did not cause raises `EnvironmentFailed` instead of costing points.
 """
 
 from __future__ import annotations
@@ -15,21 +17,32 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from threading import Event
 
+from ...runtime.checkpoint.file import DISK_FULL_ERRNOS
 from ..exercise import Verdict
 from ..hosted import INSTALL_ID
 from ..lesson import Numbers
 from ..notebook import HARDWARE_PREFIX, first_line
 from .editions import find_exercises, find_original_cells
 from .kernel import CellError, Kernel, KernelDied, start_kernel
-from .sandbox import Sandbox, create_sandbox
+from .sandbox import Sandbox, copy_files, create_sandbox
 
 CELL_TIMEOUT = 120.0  # Seconds for each of the lesson's original cells.
 CHECK_TIMEOUT = 120.0  # Seconds for each check.
+MAX_TEXT_LENGTH = 2_000  # Characters of a note or of a verdict's field, which can quote any amount of output.
+DISK_FULL = re.compile("|".join(rf"OSError: \[Errno {number}\]" for number in DISK_FULL_ERRNOS))
 IN_KERNEL = f"__import__('{__package__}.in_kernel', fromlist=[''])"  # Binds no name in the student's namespace.
 
 
 class Stopped(Exception):
     """An exception that aborts a notebook after grading has been canceled."""
+
+
+class EnvironmentFailed(Exception):
+    """An error raised when the grader's environment prevents a verdict, for example because the disk is full."""
+
+
+class SetupFailed(EnvironmentFailed):
+    """An error raised when the lesson's setup fails, before any of the student's code or files is involved."""
 
 
 @dataclass
@@ -62,6 +75,9 @@ def judge(
         seconds: Time limit for each cell that the student wrote or changed.
         numbers: The assigned exercise parameters. Defaults to the values in the notebook's setup cell.
         stop: An event that cancels grading. Once it is set, `Stopped` is raised instead of running the next cell.
+
+    Raises:
+        EnvironmentFailed: If the lesson's setup fails or the disk is full.
     """
     runner = _NotebookRunner(lesson, list(cells), seconds=seconds, numbers=numbers, stop=stop or Event())
     return runner.run(source_folder)
@@ -84,7 +100,8 @@ class _NotebookRunner:
 
         excluded = (INSTALL_ID, HARDWARE_PREFIX, "stub", "check")
         originals = [text for id, text in handout.items() if not id.startswith(excluded)]
-        self.preamble = originals[:1]  # Runs before the student's cells.
+        self.setup = originals[0]
+        self.preamble: list[str] = []  # Runs between the setup and the student's cells.
         self.fallback = originals[1:]  # Joins the preamble if the student's cells need one of its names.
 
         self.verdicts = {id: exercise.grade(...) for id, exercise in find_exercises(lesson, cells).items()}
@@ -94,18 +111,29 @@ class _NotebookRunner:
     def run(self, source_folder: Path | None) -> Judgment:
         # The loop terminates because each restart drops a cell or an exercise, or uses up the fallback.
         while True:
-            with create_sandbox(source_folder) as sandbox, start_kernel(sandbox) as kernel:
-                install = f"{IN_KERNEL}.install({self.lesson!r}, {str(sandbox.folder)!r}, {self.numbers!r})"
-                kernel.run(install, CELL_TIMEOUT)
+            with create_sandbox() as sandbox, start_kernel(sandbox) as kernel:
+                self._set_up(kernel, sandbox)
+                if source_folder is not None:  # Only now, so that a submitted torch.py cannot break the setup.
+                    copy_files(source_folder, sandbox.work)
                 notes = self._run_cells(kernel)
                 if notes is not None and self._check_answers(kernel, sandbox):
-                    return Judgment(self.verdicts, self.skipped_notes + notes)
+                    return Judgment(self.verdicts, [note[:MAX_TEXT_LENGTH] for note in self.skipped_notes + notes])
+
+    def _set_up(self, kernel: Kernel, sandbox: Sandbox) -> None:
+        """Install the answer collector and run the lesson's setup cell."""
+        install = f"{IN_KERNEL}.install({self.lesson!r}, {str(sandbox.folder)!r}, {self.numbers!r})"
+        try:
+            error = kernel.run(install, CELL_TIMEOUT) or kernel.run(self.setup, CELL_TIMEOUT)
+        except KernelDied as reason:
+            error = CellError(None, str(reason))
+        if error is not None:
+            raise SetupFailed(f"the setup of lesson {self.lesson} failed: {error}")
 
     def _run_cells(self, kernel: Kernel) -> list[str] | None:
         """Run all cells and return notes on those that failed, or None if the notebook must restart."""
-        originals = {text.strip() for text in self.preamble + self.fallback}
+        originals = {text.strip() for text in [self.setup, *self.preamble, *self.fallback]}
         for text in self.preamble:
-            kernel.run(text, CELL_TIMEOUT)
+            _raise_if_disk_full(str(kernel.run(text, CELL_TIMEOUT)))
 
         notes = []
         for cell in list(self.cells):
@@ -122,6 +150,7 @@ class _NotebookRunner:
 
             if error is None:
                 continue
+            _raise_if_disk_full(str(error))
             if self._is_name_in_fallback(error):
                 self.preamble += self.fallback
                 self.fallback = []
@@ -150,19 +179,34 @@ class _NotebookRunner:
             except KernelDied as reason:
                 failure = str(reason)
 
+            _raise_if_disk_full(failure)
             file = sandbox.folder / f"{id}.json"
             if file.exists():
-                self.verdicts[id] = Verdict(**json.loads(file.read_text("utf-8")))
+                self.verdicts[id] = _read_verdict(file)
+                _raise_if_disk_full(self.verdicts[id].yours)
             else:
                 self.verdicts[id] = Verdict(
                     passed=False,
                     expected="an answer that can be checked",
-                    yours=failure,
+                    yours=failure[:MAX_TEXT_LENGTH],
                     hint="Does your function terminate?",
                 )
             if kernel.is_dead:
                 return False
         return True
+
+
+def _read_verdict(file: Path) -> Verdict:
+    """Read a verdict from the student's kernel, enforcing the types and lengths that the reports rely on."""
+    fields = json.loads(file.read_text("utf-8"))
+    expected, yours, hint = (str(fields[name])[:MAX_TEXT_LENGTH] for name in ("expected", "yours", "hint"))
+    return Verdict(bool(fields["passed"]), expected, yours, hint, tried=bool(fields["tried"]))
+
+
+def _raise_if_disk_full(error: str) -> None:
+    # The Jupyter protocol carries the error number only as part of Python's message.
+    if DISK_FULL.match(error):
+        raise EnvironmentFailed(f"the notebook could not write a file: {error[:MAX_TEXT_LENGTH]}")
 
 
 def _describe_cell(cell: str) -> str:

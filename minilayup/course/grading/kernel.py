@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 import nbformat
+from jupyter_client.kernelspec import KernelSpecManager
 from nbclient import NotebookClient
 from nbclient.exceptions import DeadKernelError
 from traitlets.config import Config
@@ -91,7 +92,7 @@ class Kernel:
 
 @contextmanager
 def start_kernel(sandbox: Sandbox) -> Iterator[Kernel]:
-    """Start a Jupyter kernel in the sandbox's working directory and shut it down on exit."""
+    """Start a kernel of this interpreter in the sandbox's working directory and shut it down on exit."""
     # IPC avoids port conflicts between kernels that start at the same time.
     config = Config({"KernelManager": {"transport": "ipc", "ip": str(sandbox.folder / "kernel")}})
     client = NotebookClient(
@@ -105,5 +106,7 @@ def start_kernel(sandbox: Sandbox) -> Iterator[Kernel]:
         iopub_timeout=10,
         shutdown_kernel="immediate",
     )
+    # Without kernel folders, "python3" is ipykernel on `sys.executable`, whichever kernels the user has installed.
+    client.create_kernel_manager().kernel_spec_manager = KernelSpecManager(kernel_dirs=[])
     with client.setup_kernel(cwd=str(sandbox.work), env=sandbox.environment):
         yield Kernel(client, sandbox)

@@ -7,17 +7,21 @@ import re
 import warnings
 from collections import Counter
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import nbformat
 
-from ..lesson import LESSONS
+from ..lesson import LESSONS, Numbers
 from .text import decode
 
 MAX_NOTEBOOK_BYTES = 200 * 10**6  # More than the plots of a hundred lessons.
 ANSWER_ASSIGNMENT = re.compile(r"^answer_\d\d_\d(?= *= *[^=\s])", re.MULTILINE)
 NON_STUB_ASSIGNMENT = re.compile(r"^answer_\d\d_\d(?= *=)(?! *= *\.\.\.)", re.MULTILINE)
+PARAMETERS = re.compile(r"""open\(\s*["']\d\d["'],\s*numbers=(\{[^()]{0,900}\})""")
+SEED_VERSION_KEY = "minilayup_seed_version"  # In the metadata of a handout with individual parameters.
+SEED_VERSION = 2
 
 
 class Unreadable(Exception):
@@ -33,12 +37,18 @@ class Notebook:
         lesson: The lesson number, such as "04".
         code: The source of each code cell.
         notes: Warnings for the student.
+        parameters: The exercise parameters that its setup cell states, or None if it states none.
+        seed_version: 2 if its handout was exported with `Entry.seed`, and 1 if it may use an earlier release's seed.
+        origin: The name of the submitted file that it is or was unpacked from.
     """
 
     file: Path
     lesson: str
     code: list[str]
     notes: list[str] = field(default_factory=list)
+    parameters: Numbers | None = None
+    seed_version: int = 1
+    origin: str = ""
 
 
 def read_notebook(file: Path) -> Notebook:
@@ -56,6 +66,7 @@ def read_notebook(file: Path) -> Notebook:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # nbformat warns about missing cell IDs, which some programs drop.
             document = nbformat.reads(text, as_version=4)
+        is_current_seed = document.get("metadata", {}).get(SEED_VERSION_KEY) == SEED_VERSION
         cells = [(cell.cell_type, cell.source.replace("\r\n", "\n")) for cell in document.cells]
     except Exception as error:  # nbformat raises many exception types for corrupt files.
         raise Unreadable(_explain_parse_error(text, error)) from None
@@ -78,7 +89,17 @@ def read_notebook(file: Path) -> Notebook:
         if cell_type != "code":
             for name in ANSWER_ASSIGNMENT.findall(source):
                 notes.append(f"{name} is in a text cell, which does not run. Change it to a code cell")
-    return Notebook(file, lesson, code, notes)
+    return Notebook(file, lesson, code, notes, _find_parameters(code), SEED_VERSION if is_current_seed else 1)
+
+
+def _find_parameters(cells: Iterable[str]) -> Numbers | None:
+    """Return the exercise parameters that a handout's setup cell passes to ``course.open``."""
+    for cell in cells:
+        if match := PARAMETERS.search(cell):
+            with suppress(json.JSONDecodeError):  # The student has edited them.
+                parameters: Numbers = json.loads(match[1].replace("'", '"'))
+                return parameters
+    return None
 
 
 def detect_lesson(cells: Iterable[str]) -> str | None:

@@ -6,11 +6,13 @@ import hashlib
 import hmac
 import json
 import math
+import re
 import unicodedata
+from collections.abc import Mapping
 from pathlib import Path
 
 from ...errors import ArgumentError, choose, number
-from ..exercise import Exercise
+from ..exercise import Asked, Exercise
 from ..lesson import LESSONS, Lesson, Numbers
 from .text import read_text
 
@@ -52,9 +54,45 @@ def read_parameters(file: str | Path) -> Numbers:
     for id, values in parameters.items():
         known = exercises[choose("parameterized exercise", id, exercises)].asked
         for name, value in values.items():
-            is_positive = known[choose(f"exercise {id} parameter", name, known)].own > 0
-            number(f"exercise {id} parameter {name}", value, low=0 if is_positive else -math.inf, open_low=is_positive)
+            parameter = known[choose(f"exercise {id} parameter", name, known)]
+            values[name] = _validate(f"exercise {id} parameter {name}", value, parameter)
     return parameters
+
+
+def _validate(what: str, value: float, parameter: Asked) -> float:
+    """Check an instructor's value for a parameter and return it, as an `int` if the parameter is an integer."""
+    is_positive = parameter.own > 0
+    number(what, value, low=0 if is_positive else -math.inf, high=parameter.maximum, open_low=is_positive)
+    if not parameter.is_integer:
+        return value
+    if value != int(value):
+        raise ArgumentError(f"{what}={value!r} is not allowed: it must be an integer.")
+    return int(value)
+
+
+def select_parameters(parameters: Numbers, lesson: str) -> Numbers:
+    """Return the parameters of one lesson's exercises."""
+    return {id: values for id, values in parameters.items() if id.startswith(lesson)}
+
+
+def derive_legacy_seed(row: Mapping[str, str]) -> str:
+    """Return the seed that release ce1e980 derived from a roster row. Its handouts depend on these exact rules.
+
+    Unlike `Entry.seed`, it can be a Moodle participant number, or a name although the row has an email address.
+    """
+    values = {
+        column.strip().casefold(): re.sub(r'^=?"(.*)"$', r"\1", cell.strip()).strip() for column, cell in row.items()
+    }
+
+    def pick(*columns: str) -> str:
+        return next((values[column] for column in columns if values.get(column)), "")
+
+    if identifier := pick("identifier"):
+        return re.sub(r"^\D+(?=\d+$)", "", identifier)
+    number = pick("id", "number", "student number", "student id", "id number", "matriculation number")
+    parts = [pick("last name", "surname", "family name"), pick("first name", "given name")]
+    name = pick("name", "full name", "student", "student name") or ", ".join(filter(None, parts))
+    return number or pick("matrikelnummer", "sis user id") or name
 
 
 def derive_parameters(key: str, student: str, lesson: str) -> Numbers:
@@ -62,7 +100,7 @@ def derive_parameters(key: str, student: str, lesson: str) -> Numbers:
 
     Args:
         key: The instructor's secret.
-        student: The student's number in the roster, or the name if there is no number.
+        student: The student's seed. See `Entry.seed`.
         lesson: The lesson number, such as "04".
     """
     parameters: dict[str, dict[str, float]] = {}

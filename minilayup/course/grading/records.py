@@ -1,13 +1,16 @@
-"""Grading results per notebook and per student. The field names are the JSON keys of the grade book."""
+"""Grading results per notebook and per submission. The field names are the JSON keys of the grade book."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any
+from functools import cache
+from typing import Any, Literal
 
-from ..exercise import Verdict
+from ..exercise import Exercise, Verdict
 from ..lesson import Lesson
+
+Status = Literal["graded", "failed", "unmatched", "ignored"]
 
 NO_SUBMISSION_NOTE = "nothing was handed in"
 
@@ -25,7 +28,8 @@ class GradedNotebook:
         file: The notebook's file name.
         verdicts: The verdict for each exercise ID.
         notes: Problems found while reading or running the notebook.
-        digest: The hash of the submission that contained the notebook.
+        digest: The `StudentRecord.digest` that it was graded under.
+        origin: The name of the submitted file that it is or was unpacked from.
     """
 
     lesson: str
@@ -33,6 +37,7 @@ class GradedNotebook:
     verdicts: dict[str, Verdict]
     notes: list[str] = field(default_factory=list)
     digest: str = ""
+    origin: str = ""
 
     @property
     def points(self) -> int:
@@ -42,22 +47,29 @@ class GradedNotebook:
     @property
     def edition(self) -> int:
         """The edition of the lesson that the notebook belongs to, which determines the exercises with a verdict."""
-        exercises = Lesson(self.lesson).exercises
+        exercises = get_exercises(self.lesson)
         return max((exercises[id].edition for id in self.verdicts if id in exercises), default=1)
 
 
 @dataclass(frozen=True)
 class StudentRecord:
-    """One student's entry in the grade book.
+    """The result for one submission. `collect_results` combines them into one record per student.
 
     Attributes:
-        student: The identifier taken from the submission's folder or file name.
-        name: The student's name.
-        number: The learning platform's ID for the student, or "".
+        student: The label taken from the submission's folder or file name.
+        name: The name in that label.
+        number: The learning platform's ID in that label, or "".
         platform: "canvas", "moodle" or "".
-        digest: The hash of the latest submission.
+        digest: The hash of the files and of the settings that they were graded with, or "" if grading is incomplete.
         books: The results for all notebooks.
         notes: Problems that belong to no graded notebook, such as unreadable files.
+        status: "graded", "failed" if the grader could not finish, "unmatched" if the author is unknown, or "ignored".
+        identity: The `Student.id` of the author, or "".
+        candidates: For an unmatched submission, the IDs of the students who may be its author.
+        fingerprint: The hash of the files alone. It is "" in format 1, where a record covers all files with its label.
+        source: The folder or archive that was graded, relative to the grade book.
+        assignment: The lessons of its notebooks, such as "04" or "04+05". For Moodle, those of the whole download.
+        files: The names of the submitted files.
     """
 
     student: str
@@ -67,9 +79,26 @@ class StudentRecord:
     digest: str = ""
     books: list[GradedNotebook] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    status: Status = "graded"
+    identity: str = ""
+    candidates: list[str] = field(default_factory=list)
+    fingerprint: str = ""
+    source: str = ""
+    assignment: str = ""
+    files: list[str] = field(default_factory=list)
+
+    @property
+    def key(self) -> tuple[str, str, str]:
+        """What distinguishes this record from the others in a grade book."""
+        return self.name, self.number, self.fingerprint
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the submission still needs to be graded."""
+        return self.status in ("failed", "unmatched")
 
     def has_digest(self, digest: str) -> bool:
-        """Return whether the submission with this hash has been graded and not superseded since."""
+        """Return whether the files and settings with this hash have been graded."""
         return digest == self.digest or any(notebook.digest == digest for notebook in self.books)
 
     def has_parameter_mismatch(self) -> bool:
@@ -80,10 +109,17 @@ class StudentRecord:
             for template in (MISMATCH_NOTE, LEGACY_MISMATCH_NOTE)
         )
 
-    def carry_over(self, previous: StudentRecord) -> StudentRecord:
-        """Return a copy of this record that includes the previous results for lessons that were not resubmitted."""
-        resubmitted = {notebook.lesson for notebook in self.books}
-        retained = [notebook for notebook in previous.books if notebook.lesson not in resubmitted]
+    def carry_over(self, previous: StudentRecord, may_lower: bool = False) -> StudentRecord:
+        """Return a copy of this record that includes the previous results for lessons that it lacks.
+
+        Unless ``may_lower`` is set, it also includes the previous results that have more points.
+        """
+        best = self.best
+        retained = [
+            notebook
+            for notebook in previous.books
+            if notebook.lesson not in best or (notebook.points > best[notebook.lesson].points and not may_lower)
+        ]
         return replace(self, books=retained + self.books)
 
     @property
@@ -105,7 +141,8 @@ class StudentRecord:
         remarks = list(self.notes)
         for lesson, notebook in self.best.items():
             remarks += notebook.notes
-            if sum(other.lesson == lesson for other in self.books) > 1:
+            others = [other for other in self.books if other.lesson == lesson]
+            if any((other.file, other.verdicts) != (notebook.file, notebook.verdicts) for other in others):
                 remarks.append(f"lesson {lesson} has several notebooks, and the best one counts: {notebook.file}")
         return remarks
 
@@ -123,9 +160,25 @@ def from_json(data: dict[str, Any]) -> StudentRecord:
     return StudentRecord(**{**data, "books": notebooks})
 
 
+def join_assignment(lessons: Iterable[str]) -> str:
+    """Return the name of the assignment that consists of these lessons, such as "04+05"."""
+    return "+".join(sorted(set(lessons)))
+
+
+def split_assignment(assignment: str) -> list[str]:
+    """Return the lessons of an assignment."""
+    return assignment.split("+") if assignment else []
+
+
+@cache
+def get_exercises(lesson: str) -> Mapping[str, Exercise]:
+    """Return a lesson's exercises by ID, with their default parameters."""
+    return Lesson(lesson).exercises
+
+
 def list_graded_exercises(lesson: str) -> list[str]:
     """Return the IDs of a lesson's exercises that are worth a point, leaving out the optional ones."""
-    return [id for id, exercise in Lesson(lesson).exercises.items() if exercise.graded]
+    return [id for id, exercise in get_exercises(lesson).items() if exercise.graded]
 
 
 def count_max_points(lessons: Iterable[str], only: str | None = None) -> int:
@@ -140,5 +193,5 @@ def count_max_points(lessons: Iterable[str], only: str | None = None) -> int:
         exercise.graded and exercise.edition <= edition
         for lesson, edition in editions.items()
         if only in (None, lesson)
-        for exercise in Lesson(lesson).exercises.values()
+        for exercise in get_exercises(lesson).values()
     )

@@ -1,71 +1,125 @@
-"""Generation of grade tables, class statistics and student feedback from the grade book."""
+"""Generation of student feedback, grade tables and class statistics from the grade book."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 from . import tables
-from .editions import apply_editions, choose_editions
-from .enrollment import Enrollment
+from .enrollment import CANVAS, Enrollment
 from .feedback import format_feedback
 from .gradebook import Gradebook
-from .records import StudentRecord
+from .records import split_assignment
+from .resolutions import make_files_key
+from .results import ClassResults, collect_results
 from .statistics import render_page
+from .text import to_printable
 
 
 def write_reports(book: Gradebook, enrollment: Enrollment | None = None) -> list[Path]:
-    """Write the grade tables, the statistics page and each student's feedback into the grade book's folder.
-
-    Lessons without any submission do not count toward the maximum points.
+    """Write all reports into the grade book's folder. See `write_results`.
 
     Args:
         book: The grade book.
-        enrollment: The roster, which adds students without a submission. Defaults to the students in the grade book.
+        enrollment: The class. Defaults to the one stored with the grade book.
+    """
+    return write_results(book.folder, collect_results(book, enrollment))
+
+
+def write_tables(book: Gradebook, enrollment: Enrollment | None = None) -> list[Path]:
+    """Write only the grade tables, and return the spreadsheet followed by the import files."""
+    return _write_tables(book.folder, collect_results(book, enrollment))
+
+
+def write_results(folder: Path, results: ClassResults) -> list[Path]:
+    """Write each student's feedback, the grade tables and the statistics page, in this order.
+
+    Lessons without any submission do not count toward the maximum points.
 
     Returns:
         The files that an instructor needs first: the spreadsheet, the statistics page and the platform import files.
     """
-    spreadsheet, *import_files = write_tables(book, enrollment)
-    records, lessons = _collect_class(book, enrollment)
+    _write_feedback(folder / "feedback", results)
+    spreadsheet, *import_files = _write_tables(folder, results)
 
-    page = book.folder / "class.html"
-    page.write_text(render_page(records, lessons), encoding="utf-8")
-
-    for record in records:
-        folder = book.folder / "feedback" / record.student
-        folder.mkdir(parents=True, exist_ok=True)
-        (folder / "feedback.txt").write_text(format_feedback(record, lessons), encoding="utf-8")
+    page = folder / "class.html"
+    graded = [record for record in results.students if record.books or not record.is_pending]
+    with tables.replace_atomically(page) as temporary:
+        temporary.write_text(render_page(graded, results.editions), encoding="utf-8")
     return [spreadsheet, page, *import_files]
 
 
-def write_tables(book: Gradebook, enrollment: Enrollment | None = None) -> list[Path]:
-    """Write only the grade tables, which is fast enough to repeat after each student.
+def _write_feedback(folder: Path, results: ClassResults) -> None:
+    # A student's folder can get a new name, such as the next Moodle participant number.
+    current = {record.student for record in results.students}
+    for file in list(folder.glob("*/feedback.txt")):
+        if file.parent.name not in current:
+            file.unlink()
+            if not any(file.parent.iterdir()):
+                file.parent.rmdir()
 
-    Returns:
-        The spreadsheet, followed by one import file per learning platform in use.
-    """
-    records, lessons = _collect_class(book, enrollment)
-    points = tables.tabulate_points(records, lessons)
-    exercises = tables.tabulate_exercises(records)
-    spreadsheet = book.folder / "grades.xlsx"
+    for record in results.students:
+        file = folder / record.student / "feedback.txt"
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(to_printable(format_feedback(record, results.editions)), encoding="utf-8")
+
+
+def _write_tables(folder: Path, results: ClassResults) -> list[Path]:
+    unmatched = [
+        replace(record, name=record.name or record.student, notes=[f"not graded: {note}" for note in record.notes])
+        for record in results.submissions
+        if record.status == "unmatched"
+    ]
+    points = tables.tabulate_points([*results.students, *unmatched], results.editions)
+    exercises = tables.tabulate_exercises(results.students)
+    files = _tabulate_files(results)
+
+    import_files = _write_imports(folder, results)
+    tables.write_csv(folder / "points.csv", points)
+    tables.write_csv(folder / "grades.csv", exercises)
+    tables.write_csv(folder / "files.csv", files)
+    spreadsheet = folder / "grades.xlsx"
     tables.write_spreadsheet(spreadsheet, {"points": points, "exercises": exercises})
-    tables.write_csv(book.folder / "points.csv", points)
-    tables.write_csv(book.folder / "grades.csv", exercises)
+    return [spreadsheet, *import_files]
 
-    # Import files need the platform's student numbers, whereas `records` has the roster's.
-    merged = enrollment.merge(book) if enrollment else list(book)
-    files = [spreadsheet]
-    for platform, tabulate in (("canvas", tables.tabulate_canvas), ("moodle", tables.tabulate_moodle)):
-        platform_records = [apply_editions(record, lessons) for record in merged if record.platform == platform]
-        if platform_records:
-            file = book.folder / f"{platform}.csv"
-            tables.write_csv(file, tabulate(platform_records, lessons))
-            files.append(file)
+
+def _write_imports(folder: Path, results: ClassResults) -> list[Path]:
+    """Write the import files, and return those for Canvas and for the Moodle assignment that was graded last."""
+    files = []
+    if CANVAS in results.imports or (folder / "canvas.csv").exists():
+        files.append(folder / "canvas.csv")
+        tables.write_csv(files[-1], tables.tabulate_canvas(results.imports.get(CANVAS, []), results.editions))
+
+    for assignment, records in results.imports.items():
+        if assignment == CANVAS:
+            continue
+        rows = tables.tabulate_moodle(records, split_assignment(assignment))
+        if assignment:
+            (folder / "moodle").mkdir(exist_ok=True)
+            tables.write_csv(folder / "moodle" / f"{assignment}.csv", rows)
+        if assignment == results.enrollment.assignment:
+            files.append(folder / "moodle.csv")
+            tables.write_csv(files[-1], rows)
+    for file in list(folder.glob("moodle/[0-9][0-9]*.csv")):
+        if file.stem not in results.imports and file.stem.replace("+", "").isdigit():
+            file.unlink()
     return files
 
 
-def _collect_class(book: Gradebook, enrollment: Enrollment | None) -> tuple[list[StudentRecord], dict[str, int]]:
-    """Return the records of the whole class, and the edition of each lesson that has at least one submission."""
-    records = enrollment.list_class(book) if enrollment and enrollment.entries else list(book)
-    editions = choose_editions(records)
-    return [apply_editions(record, editions) for record in records], editions
+def _tabulate_files(results: ClassResults) -> tables.Rows:
+    """Build a table with one row per submitted file, which says whose it is and what became of it."""
+    rows: tables.Rows = [["download", "file", "student", "number", "outcome", "submission"]]
+    students = {record.identity: record for record in results.students}
+    for record in results.submissions:
+        author = students.get(record.identity)
+        outcomes: dict[str, list[str]] = {file: [] for file in record.files}
+        for notebook in record.books:
+            outcomes.setdefault(notebook.origin or notebook.file, []).append(f"graded for lesson {notebook.lesson}")
+
+        for file, graded in outcomes.items():
+            outcome = "; ".join(dict.fromkeys(graded)) or "no notebook to grade"
+            if record.status == "ignored" or (record.is_pending and not graded):
+                outcome = record.status
+            name, number = (author.name, author.number) if author else ("", "")
+            rows.append([record.source, file, name, number, outcome, make_files_key(record)])
+    return rows

@@ -2,38 +2,32 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import re
-import unicodedata
+from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from ...errors import ArgumentError
-from .text import read_text
+from .columns import NAME_ROLES, find_columns, parse_participant, score_header
+from .file_names import make_unique, to_file_name
+from .names import split_plain_words, split_words
+from .text import Row, decode, parse_table, read_bytes, to_printable
 
-NAME_COLUMNS = ("name", "full name", "student", "student name")
-LAST_NAME_COLUMNS = ("last name", "surname", "family name")
-FIRST_NAME_COLUMNS = ("first name", "given name")
-# The learning platforms' IDs take precedence, because downloaded submissions are named after them.
-NUMBER_COLUMNS = (
-    "identifier",
-    "id",
-    "number",
-    "student number",
-    "student id",
-    "id number",
-    "matriculation number",
-    "matrikelnummer",
-    "sis user id",
-)
-KNOWN_COLUMNS = {*NAME_COLUMNS, *NUMBER_COLUMNS, *LAST_NAME_COLUMNS, *FIRST_NAME_COLUMNS}
-HEADER_SEARCH_ROWS = 20  # Title rows may precede the header.
+MAX_STUDENTS = 20_000
+MAX_NAME_LENGTH = 200
 
-WINDOWS_FORBIDDEN = re.compile(r'[<>:"/\\|?*\x00-\x1f\x7f]')
-WINDOWS_RESERVED = re.compile(r"(con|prn|aux|nul|com\d|lpt\d)(\..*)?", re.IGNORECASE)
-MAX_FOLDER_NAME_LENGTH = 60  # Fits file system limits even at four bytes per character.
+# Systems of IDs that stay the same for a whole term, from the most to the least reliable.
+ID_SYSTEMS = {"canvas": "Canvas ID", "number": "student number", "email": "email address", "login": "login"}
+PLACEHOLDERS = {"", "n a", "na", "none", "null", "nan", "tbd", "unknown"}
+CANVAS_PLACEHOLDERS = ("Points Possible", "Student, Test")
+SUMMARY_WORDS = {
+    *("total", "totals", "subtotal", "grand", "sum", "average", "mean", "median", "count", "number", "of", "class"),
+    *("students", "rows", "summe", "gesamt", "gesamtergebnis", "insgesamt", "anzahl", "mittelwert", "durchschnitt"),
+    *("totale", "totaal", "moyenne", "promedio", "razem", "suma", "celkem"),
+}
+# What the letters of other code pages become in Windows-1252: symbols, undefined bytes or runs of accented letters.
+MISDECODED = re.compile("[\xa1-\xac\xae-\xb3\xb5-\xbf×÷ƒ†‡ˆ‰‹›˜™Ÿ\ufffd]|[^\\x00-\\x7f]{4}")
 
 
 @dataclass(frozen=True)
@@ -42,114 +36,261 @@ class Entry:
 
     Attributes:
         name: The student's name.
-        number: The student number as text, which preserves leading zeros, or "" if the roster has none.
+        number: The ID to show next to the name, or "". It is text, which preserves leading zeros.
         row: The complete roster row as ``{column: text}``.
+        ids: The student's ID in each of the `ID_SYSTEMS` that the roster has.
+        participant: Moodle's participant number, which is valid for one assignment only, or "".
+        aliases: Other names for the student: the name with the middle name, and user names from further columns.
     """
 
     name: str
     number: str
     row: dict[str, str]
+    ids: dict[str, str] = field(default_factory=dict)
+    participant: str = ""
+    aliases: tuple[str, ...] = ()
+
+    @property
+    def seed(self) -> str:
+        """The text that determines the student's exercise parameters: the most reliable ID, or else the name."""
+        number = "" if self.participant else self.number
+        return number or next((self.ids[system] for system in ID_SYSTEMS if system in self.ids), self.name)
+
+
+@dataclass(frozen=True)
+class Roster:
+    """A parsed roster.
+
+    Attributes:
+        entries: The students.
+        summary: Lines that tell the instructor what was read from which columns, and what was skipped.
+    """
+
+    entries: list[Entry]
+    summary: list[str]
 
 
 def read_roster(file: str | Path) -> list[Entry]:
-    """Read a roster: either a CSV table with a name or number column, or a list with one name per line.
+    """Return the students of a roster. See `load_roster`."""
+    return load_roster(Path(file)).entries
+
+
+def load_roster(file: Path) -> Roster:
+    """Read a roster: either a CSV table with a name or ID column, or a list with one name per line.
 
     Raises:
-        ArgumentError: If the file cannot be read or parsed, or contains no students.
+        ArgumentError: If the file cannot be read, contains no students, or has a line that would be misread.
     """
-    text = read_text(Path(file))
-    try:
-        candidates = [list(csv.reader(io.StringIO(text, newline=None), delimiter=delimiter)) for delimiter in ",;\t"]
-    except csv.Error as error:
-        raise ArgumentError(f"The roster {str(file)!r} cannot be parsed ({error}). Save it as CSV.") from None
+    text, is_legacy_encoding = decode(read_bytes(file))
+    table = parse_table(file, text, score_header) or _parse_name_list(file, text)
+    if len(table) > MAX_STUDENTS + 1:
+        raise ArgumentError(f"The roster {str(file)!r} exceeds the limit of {MAX_STUDENTS:,} students. Split it.")
 
-    # The correct delimiter is the one that splits the header into the most columns.
-    table = max(map(_skip_to_header, candidates), key=lambda rows: len(rows[0]) if rows else 0)
-    entries = _parse_table(table) if table else _parse_name_list(file, text)
-    if not entries:
+    roster = parse_roster(str(file), table)
+    if not roster.entries:
         raise ArgumentError(f"The roster {str(file)!r} contains no students. Add one line per student.")
-    return entries
+    if is_legacy_encoding:
+        roster.summary.extend(_check_encoding(file, roster.entries))
+    return roster
 
 
-def _skip_to_header(rows: Sequence[list[str]]) -> list[list[str]]:
-    """Return a roster's non-empty rows starting at the header, or an empty list if it has no header."""
-    non_empty = [row for row in rows if any(cell.strip() for cell in row)]
-    for index, row in enumerate(non_empty[:HEADER_SEARCH_ROWS]):
-        if {_normalize_column(cell) for cell in row} & KNOWN_COLUMNS:
-            return non_empty[index:]
-    return []
+def parse_roster(source: str, table: Sequence[Row]) -> Roster:
+    """Convert a table with a header to a roster. ``source`` names the table in messages."""
+    header = [cell.strip() for cell in table[0].cells]
+    rows = [_fit_row(source, row, header) for row in table[1:]]
+    columns = find_columns(header, [row.cells for row in rows])
 
-
-def _parse_table(table: list[list[str]]) -> list[Entry]:
-    """Convert a table with a header to roster entries, dropping duplicates and Canvas's placeholder rows."""
-    header = [cell.strip() for cell in table[0]]
-    is_canvas = {"student", "id"} <= {_normalize_column(cell) for cell in header}
-
-    entries: list[Entry] = []
-    for cells in table[1:]:
-        if len(header) == 1:  # Rejoin an unquoted "Müller, Jörg".
-            cells = [",".join(cells)]
-        entry = _parse_row(dict(zip(header, cells)))
-        if is_canvas and entry.name in ("Points Possible", "Student, Test"):
+    entries: dict[int, Entry] = {}  # By line.
+    skipped = []
+    for row in rows:
+        entry = _parse_row(header, row.cells, columns)
+        first_cell = next((_unquote(cell) for cell in row.cells if cell.strip()), "")
+        if "canvas" in columns and (
+            first_cell in CANVAS_PLACEHOLDERS or not entry.name or entry.name == "Student, Test"
+        ):
             continue
-        if entry.number and any(other.name == entry.name and other.number == entry.number for other in entries):
-            continue
-        if entry.name:
-            entries.append(entry)
-    return entries
+        if _is_student(entry, first_cell, columns) and [cell.strip() for cell in row.cells] != header:
+            entries[row.line] = entry
+        else:
+            skipped.append(f"Skipped line {row.line}, which is not a student: {first_cell[:40]!r}")
+
+    _check_entries(source, entries, columns)
+    students = _add_user_names(_drop_duplicates(source, entries), header, columns)
+    if not any(role in columns for role in NAME_ROLES):
+        _check_unnamed(source, students, header)
+    return Roster(students, [_describe(source, len(students), header, columns), *skipped])
 
 
-def _parse_row(row: dict[str, str]) -> Entry:
-    """Extract a student's name and number from one roster row."""
-    values = {_normalize_column(column): _unquote(cell) for column, cell in row.items()}
-
-    def pick(columns: Sequence[str]) -> str:
-        return next((values[column] for column in columns if values.get(column)), "")
-
-    number = pick(NUMBER_COLUMNS)
-    identifier = values.get("identifier", "")
-    if identifier:  # Moodle writes "Participant 4711".
-        number = re.sub(r"^\D+(?=\d+$)", "", number)
-
-    joined_name = ", ".join(filter(None, [pick(LAST_NAME_COLUMNS), pick(FIRST_NAME_COLUMNS)]))
-    return Entry(pick(NAME_COLUMNS) or joined_name or identifier or number, number, row)
-
-
-def _parse_name_list(file: str | Path, text: str) -> list[Entry]:
-    """Parse a roster with one name per line. A name may contain a comma, as in "Müller, Jörg"."""
-    names = [_unquote(line) for line in text.splitlines() if line.strip()]
-    if any(re.search(r"[;\t]|,.*[,@\d]", name) for name in names):
+def _parse_name_list(file: Path, text: str) -> list[Row]:
+    """Convert a list with one name per line to a table. A name may contain a comma, as in "Müller, Jörg"."""
+    rows = [Row(line, [name]) for line, name in enumerate(text.splitlines(), start=1) if name.strip()]
+    if any(re.search(r"[;\t|]|,[^,@\d]*[,@\d]", row.cells[0].strip()) for row in rows):
         raise ArgumentError(
-            f"The roster {str(file)!r} has no 'name' column; its first line is {names[0]!r}. "
+            f"The roster {str(file)!r} has no 'name' column; its first line is {rows[0].cells[0][:80]!r}. "
             "Add a header with the columns 'name' and, optionally, 'number'."
         )
-    return [Entry(name, "", {"name": name}) for name in names]
+    return [Row(0, ["name"]), *rows]
 
 
-def _normalize_column(cell: str) -> str:
-    return cell.strip().casefold()
+def _fit_row(source: str, row: Row, header: Sequence[str]) -> Row:
+    """Return a row with exactly one cell per column."""
+    cells = list(row.cells)
+    while len(cells) > len(header) and not cells[-1].strip():
+        cells.pop()
+    if len(header) == 1 and not re.search(r"[\d@]", "".join(cells[1:])):  # Rejoin an unquoted "Müller, Jörg".
+        cells = [",".join(cells)]
+    if len(cells) > len(header):
+        raise ArgumentError(
+            f"Line {row.line} of the roster {source!r} has {len(cells)} cells, but the header has {len(header)}. "
+            'Put names that contain a comma in quotes, as in "Berg, Anna", or complete the header.'
+        )
+    return Row(row.line, cells + [""] * (len(header) - len(cells)))
+
+
+def _parse_row(header: Sequence[str], cells: Sequence[str], columns: dict[str, list[int]]) -> Entry:
+    """Extract a student's name and IDs from one row."""
+
+    def pick(role: str) -> str:
+        values = (_unquote(cells[index]) for index in columns.get(role, []))
+        return next((value for value in values if value and (role in NAME_ROLES or not _is_placeholder(value))), "")
+
+    name = pick("name")
+    first = pick("first name")
+    last = " ".join(filter(None, [pick("particle"), pick("last name"), pick("second last name")]))
+    # Next to "Vorname", a column "Name" holds the last name. Next to "Apellidos", "Nombre" holds the first name.
+    is_part = bool(first) != bool(last) and not set(split_words(first or last)) < set(split_words(name))
+    if is_part or not name:
+        name = ", ".join(filter(None, [last or name, first or name]))
+    aliases = (f"{name} {pick('middle name')}",) if pick("middle name") else ()
+
+    ids = {system: pick(system) for system in ID_SYSTEMS if pick(system)}
+    participant = parse_participant(pick("participant"))
+    number = participant or ids.get("canvas") or ids.get("number", "")
+    name = name or pick("participant") or next(iter(ids.values()), "")
+    return Entry(name, number, dict(zip(header, cells)), ids, participant, aliases)
+
+
+def _is_student(entry: Entry, first_cell: str, columns: dict[str, list[int]]) -> bool:
+    """Return whether a row describes a student rather than a total or a footer."""
+    if not split_words(entry.name) and not entry.ids:
+        return False
+    if entry.participant or "canvas" in entry.ids or "email" in entry.ids:
+        return True
+    for text in (first_cell, entry.name):
+        words = {word for word in split_plain_words(text) if not word.isdigit()}
+        if words and words <= SUMMARY_WORDS:
+            return False
+    has_names = any(role in columns for role in NAME_ROLES)
+    if has_names and entry.name == entry.number:  # A count below the column of numbers is shorter than they are.
+        return len(entry.number) > 3
+    return bool(entry.ids) or not re.search(r":|^#|\d{4}[-./]\d|\d[-./]\d{4}", entry.name)
+
+
+def _check_entries(source: str, entries: dict[int, Entry], columns: dict[str, list[int]]) -> None:
+    """Raise an error for the first row whose cells are damaged or in the wrong columns."""
+    numbers = [entry.ids["number"] for entry in entries.values() if "number" in entry.ids]
+    has_digits = any(re.search(r"\d", number) for number in numbers)
+    for line, entry in entries.items():
+        number = entry.ids.get("number", "")
+        where = f"Line {line} of the roster {source!r}"
+        if len(entry.name) > MAX_NAME_LENGTH or any("\n" in text for text in (entry.name, *entry.ids.values())):
+            raise ArgumentError(f"{where} has a name that spans several lines or is too long. Check its quotes.")
+        if re.fullmatch(r"\d[.,]\d+E\+\d+", entry.number):
+            raise ArgumentError(
+                f"{where} has the number {entry.number!r}, which a spreadsheet has rounded. Export the roster again."
+            )
+        is_shifted = number.istitle() and number.replace(" ", "").isalpha()
+        if is_shifted and (has_digits or len(split_words(entry.name)) == 1) and "canvas" not in columns:
+            raise ArgumentError(
+                f'{where} has the number {number!r}. Put names that contain a comma in quotes, as in "Berg, Anna".'
+            )
+
+
+def _drop_duplicates(source: str, entries: dict[int, Entry]) -> list[Entry]:
+    """Keep the first of several rows for one student, such as one per section."""
+    first_lines: dict[tuple[str, str], int] = {}
+    kept = []
+    for line, entry in entries.items():
+        id = normalize_id(entry.number or entry.ids.get("email", "") or entry.ids.get("login", ""))
+        name = " ".join(sorted(split_words(entry.name)))
+        first_line = first_lines.setdefault((id, "" if entry.number else name), line) if id else line
+        if first_line == line:
+            kept.append(entry)
+        elif name != " ".join(sorted(split_words(entries[first_line].name))):
+            raise ArgumentError(
+                f"Lines {first_line} and {line} of the roster {source!r} have the same number {entry.number!r}, but "
+                "different names. Correct the number or delete it."
+            )
+
+    counts = Counter((system, normalize_id(id)) for entry in kept for system, id in entry.ids.items())
+    for entry in kept:  # An address that students share identifies none of them.
+        for system, id in list(entry.ids.items()):
+            if counts[system, normalize_id(id)] > 1:
+                del entry.ids[system]
+    return kept
+
+
+def _add_user_names(entries: list[Entry], header: Sequence[str], columns: dict[str, list[int]]) -> list[Entry]:
+    """Add aliases from each unrecognized column that has a different single word for every student."""
+    recognized = {index for group in columns.values() for index in group}
+    user_columns = []
+    for column in (column for index, column in enumerate(header) if index not in recognized):
+        values = [entry.row[column].strip() for entry in entries]
+        if len(set(values)) == len(values) and all(re.fullmatch(r"[^\W\d][\w.-]{2,}", value) for value in values):
+            user_columns.append(column)
+    return [
+        replace(entry, aliases=(*entry.aliases, *(entry.row[column].strip() for column in user_columns)))
+        for entry in entries
+    ]
+
+
+def _check_unnamed(source: str, entries: Sequence[Entry], header: Sequence[str]) -> None:
+    """Raise an error if a roster without a recognized name column appears to have one."""
+    for column in header:
+        values = {entry.row[column] for entry in entries if not entry.participant}
+        if 2 * sum(not re.search(r"[\d@]", value) and len(split_words(value)) > 1 for value in values) > len(entries):
+            raise ArgumentError(
+                f"The roster {source!r} has no 'name' column. If {column!r} contains the names, rename it to 'name'."
+            )
+
+
+def _check_encoding(file: Path, entries: Sequence[Entry]) -> list[str]:
+    """Return a warning about the names that depend on the code page, or raise an error if one is clearly misread."""
+    fix = "Save it as 'CSV UTF-8'"
+    names = [entry.name for entry in entries if not entry.name.isascii()]
+    for name in names:
+        if MISDECODED.search(name):
+            raise ArgumentError(f"The roster {str(file)!r} has an unknown encoding, in which {name!r} is wrong. {fix}.")
+    examples = ", ".join(map(repr, names[:5]))
+    return [f"The encoding is not UTF-8, so Windows-1252 is assumed. {fix} if a name is wrong: {examples}"] * bool(
+        names
+    )
+
+
+def _describe(source: str, num_students: int, header: Sequence[str], columns: dict[str, list[int]]) -> str:
+    parts = []
+    if names := [repr(header[columns[role][0]]) for role in NAME_ROLES if role in columns]:
+        parts.append(f"name from {' and '.join(names)}")
+    for role, title in {"participant": "Moodle participant number", **ID_SYSTEMS}.items():
+        if role in columns:
+            parts.append(f"{title} from {header[columns[role][0]]!r}")
+    return f"Roster: {num_students} student{'s' * (num_students != 1)} in {source} ({', '.join(parts)})"
+
+
+def _is_placeholder(text: str) -> bool:
+    return " ".join(split_words(text)) in PLACEHOLDERS
 
 
 def _unquote(cell: str) -> str:
-    """Strip the quotes from a cell, including the ``="0042"`` form that preserves leading zeros in spreadsheets."""
-    return re.sub(r'^=?"(.*)"$', r"\1", cell.strip()).strip()
+    """Strip the quotes from a cell, including the forms ``="0042"`` and ``'=x`` that keep it text in spreadsheets."""
+    return to_printable(re.sub(r"^'(?=[-+=@\d])", "", re.sub(r'^=?"(.*)"$', r"\1", cell.strip())).strip())
+
+
+def normalize_id(id: str) -> str:
+    """Normalize an ID for comparison. A spreadsheet may have turned "0042" into "42" or "42.0"."""
+    return re.sub(r"^0*(\d+?)(?:[.,]0+)?$", r"\1", id.strip().casefold())
 
 
 def make_folder_names(students: Sequence[Entry]) -> list[str]:
     """Return a unique folder name for each student that is also valid on Windows."""
-    names = []
-    taken: set[str] = set()
-    for student in students:
-        label = unicodedata.normalize("NFC", f"{student.name} {student.number}")
-        base = WINDOWS_FORBIDDEN.sub("_", label)[:MAX_FOLDER_NAME_LENGTH].strip(" .") or "student"
-        if WINDOWS_RESERVED.fullmatch(base):
-            base = f"_{base}"
-
-        name = base
-        suffix = 2
-        while name.casefold() in taken:
-            name = f"{base} ({suffix})"
-            suffix += 1
-        names.append(name)
-        taken.add(name.casefold())
-    return names
+    return make_unique(to_file_name(f"{student.name} {student.number}") for student in students)

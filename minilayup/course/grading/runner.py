@@ -1,28 +1,71 @@
-"""Parallel, resumable grading of a whole class."""
+"""Parallel, resumable grading of the matched submissions of a download."""
 
 from __future__ import annotations
 
-import hashlib
+import hmac
 import os
-import tempfile
-from collections.abc import Callable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from threading import Event
 
 from ...errors import ArgumentError, number, positive_int
 from ...experiments.parallel import cores, iter_completed
 from ..lesson import LESSONS, Numbers
-from .enrollment import ParameterLookup
+from .contents import open_submission, open_working_folder
+from .download import Download, match_download
 from .gradebook import Gradebook
-from .judge import CELL_TIMEOUT, judge
-from .notebook import Unreadable
+from .judge import CELL_TIMEOUT, SetupFailed, judge
+from .migration import iter_legacy_digests
+from .notebook import SEED_VERSION, Notebook
+from .parameters import derive_parameters
 from .records import GradedNotebook, StudentRecord
 from .sandbox import get_tag_prefix, kill_processes
-from .submissions import Submission, find_submissions, open_submission, unpack
+from .submissions import Submission
+from .text import to_printable
 
-ADDED_LESSONS = ("13",)  # Since release ce1e980, whose grade books must not be regraded.
+MAX_SETUP_FAILURES = 3  # After this many in a row for a lesson, its other notebooks are left for the next run.
+
+ParameterLookup = Callable[[Submission, str], Numbers]  # (submission, lesson) -> assigned exercise parameters
+OnGraded = Callable[[StudentRecord, int], None]
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The options of a grading run.
+
+    Attributes:
+        seconds: Time limit for each cell that a student wrote or changed.
+        jobs: Number of submissions to grade in parallel. Defaults to the number of cores.
+        again: Whether to regrade unchanged submissions too, and replace their results even with fewer points.
+        numbers: Looks up the exercise parameters to enforce.
+        lessons: Lessons to grade, such as "04". Defaults to all. Other notebooks are skipped with a note.
+        key: The secret that individual handouts were exported with. Without it and ``numbers``, each notebook is
+            graded with the parameters in its setup cell.
+
+    Raises:
+        ArgumentError: If the operating system is not supported, or ``seconds`` or ``jobs`` is not positive.
+    """
+
+    seconds: float = CELL_TIMEOUT
+    jobs: int | None = None
+    again: bool = False
+    numbers: ParameterLookup | None = None
+    lessons: Sequence[str] = ()
+    key: str = ""
+
+    def __post_init__(self) -> None:
+        if os.name != "posix":
+            raise ArgumentError(
+                "Grading is not supported on this system, where a hanging notebook cannot be stopped. "
+                "Use Linux, macOS or WSL."
+            )
+        number("seconds", self.seconds, low=0, open_low=True)
+        if self.jobs is not None:
+            positive_int("jobs", self.jobs)
 
 
 def grade(
@@ -33,138 +76,230 @@ def grade(
     again: bool = False,
     numbers: ParameterLookup | None = None,
     lessons: Sequence[str] = (),
-    finished: Callable[[StudentRecord, int], None] = lambda record, remaining: None,
+    finished: OnGraded = lambda record, remaining: None,
 ) -> list[StudentRecord]:
-    """Grade every new or changed submission and add the results to the grade book.
+    """Match the submissions in a folder or zip archive and grade them. See `Settings` and `grade_download`."""
+    settings = Settings(seconds, jobs, again, numbers, lessons)
+    with match_download(received, book, lessons=lessons) as download:
+        return grade_download(download, book, settings, finished)
+
+
+def grade_download(download: Download, book: Gradebook, settings: Settings, on_graded: OnGraded) -> list[StudentRecord]:
+    """Grade every matched submission that is new, has changed or failed last time, and add it to the grade book.
 
     Args:
-        received: A folder, or a learning platform's zip archive, with one folder or notebook per student.
+        download: The matched submissions.
         book: The grade book to update.
-        seconds: Time limit for each cell that a student wrote or changed.
-        jobs: Number of students to grade in parallel. Defaults to the number of cores.
-        again: Whether to regrade unchanged submissions too.
-        numbers: Looks up a student's exercise parameters. Defaults to the values in the notebook's setup cell.
-        lessons: Lessons to grade, such as "04". Defaults to all. Other notebooks are skipped with a note.
-        finished: Called with each record, once it is saved, and the number of students remaining.
+        settings: The options.
+        on_graded: Called with each record, once it is saved, and the number of submissions remaining.
 
     Returns:
-        The records of the students graded by this call.
-
-    Raises:
-        ArgumentError: If there are no submissions, the operating system is not supported, or ``seconds`` or ``jobs``
-            is not positive.
+        The records of the submissions that this call graded or failed to grade.
     """
-    if os.name != "posix":
-        raise ArgumentError(
-            "Grading is not supported on this system, where a hanging notebook cannot be stopped. "
-            "Use Linux, macOS or WSL."
-        )
-    number("seconds", seconds, low=0, open_low=True)
-    num_threads = positive_int("jobs", len(cores()) if jobs is None else jobs)
-    stop = Event()
-
-    def grade_submission(submission: Submission) -> StudentRecord | None:
-        parameters = {lesson: numbers(submission, lesson) for lesson in LESSONS} if numbers else {}
-        digest = _compute_digest(submission, parameters, lessons)
-        previous = book.find(submission.name, submission.number)
-        if previous is not None and not again and is_graded(submission, previous, digest, parameters):
-            return None
-
-        record = StudentRecord(submission.student, submission.name, submission.number, submission.platform)
-        try:
-            notebooks, notes = grade_notebooks(submission, digest, parameters)
-        except Exception as error:  # One failure, such as no memory for a kernel, must not stop the whole class.
-            if stop.is_set():
-                raise
-            # The record has no digest, so the next run grades this submission again.
-            note = f"grading failed and will be retried on the next run ({type(error).__name__}: {error})"
-            return replace(record, notes=[note])
-        return replace(record, digest=digest, books=notebooks, notes=notes)
-
-    def is_graded(submission: Submission, previous: StudentRecord, digest: str, parameters: dict[str, Numbers]) -> bool:
-        if previous.has_digest(digest):
-            return True
-        # Earlier releases hashed the parameters of the lessons that existed then.
-        earlier = {lesson: values for lesson, values in parameters.items() if lesson not in ADDED_LESSONS}
-        return bool(earlier) and previous.has_digest(_compute_digest(submission, earlier, lessons))
-
-    def grade_notebooks(
-        submission: Submission, digest: str, parameters: dict[str, Numbers]
-    ) -> tuple[list[GradedNotebook], list[str]]:
-        results = []
-        with open_submission(submission) as (notebooks, notes):
-            for notebook in notebooks:
-                if lessons and notebook.lesson not in lessons:
-                    notes.append(f"{notebook.file.name} was skipped: lesson {notebook.lesson} is not being graded")
-                    continue
-                judgment = judge(
-                    notebook.lesson,
-                    notebook.code,
-                    source_folder=notebook.file.parent,
-                    seconds=seconds,
-                    numbers=parameters.get(notebook.lesson),
-                    stop=stop,
-                )
-                result = GradedNotebook(
-                    lesson=notebook.lesson,
-                    file=notebook.file.name,
-                    verdicts=judgment.verdicts,
-                    notes=notebook.notes + judgment.notes,
-                    digest=digest,
-                )
-                results.append(result)
-        return results, notes
-
+    history = _History(book)
+    jobs = list(_plan_jobs(download, history, settings))
+    grader = _Grader(settings)
     records = []
-    with tempfile.TemporaryDirectory(prefix="received-") as scratch:
-        submissions = find_submissions(_ensure_folder(received, Path(scratch)))
-        with ThreadPoolExecutor(num_threads) as pool:
-            try:
-                futures = [pool.submit(grade_submission, submission) for submission in submissions]
-                for completed, future in enumerate(iter_completed(futures), start=1):
-                    record = future.result()
-                    if record is not None:
-                        book.add(record)
-                        records.append(record)
-                        finished(record, len(futures) - completed)
-            except BaseException:  # Includes Ctrl-C. Saved records remain, so the same call resumes later.
-                stop.set()
-                pool.shutdown(wait=False, cancel_futures=True)
-                kill_processes(get_tag_prefix())
-                raise
+    with ThreadPoolExecutor(settings.jobs or len(cores())) as pool:
+        try:
+            futures = [pool.submit(grader.grade, job) for job in jobs]
+            for completed, future in enumerate(iter_completed(futures), start=1):
+                records.append(history.add(future.result(), settings.again))
+                on_graded(records[-1], len(futures) - completed)
+        except BaseException:  # Includes Ctrl-C. Saved records remain, so the same call resumes later.
+            grader.stop.set()
+            pool.shutdown(wait=False, cancel_futures=True)
+            kill_processes(get_tag_prefix())
+            raise
     return records
 
 
-def _ensure_folder(path: Path, scratch: Path) -> Path:
-    """Return the folder of submissions at ``path``, unpacking it into ``scratch`` if it is a zip archive."""
-    if path.is_dir():
-        return path
+@dataclass(frozen=True)
+class _Job:
+    """A submission to grade.
 
-    fix = "Pass the folder or zip archive that contains the submissions."
-    if not path.exists():
-        raise ArgumentError(f"{str(path)!r} does not exist. {fix}")
-    try:
-        return unpack(path, scratch)
-    except Unreadable as error:
-        raise ArgumentError(f"{str(path)!r} is not a folder and cannot be unpacked ({error}). {fix}") from None
-
-
-def _compute_digest(submission: Submission, parameters: dict[str, Numbers], lessons: Sequence[str]) -> str:
-    """Hash a submission's file names and contents together with the settings that affect its points.
-
-    Grade books store the digest, so any change to the hashed bytes causes every submission to be regraded.
+    Attributes:
+        submission: Its files.
+        record: Its record, with the author but without results.
+        seeds: The seeds that the author's handout may have been exported with. Empty if the author is on no roster.
+        legacy_seeds: Further seeds that a handout of an earlier release may have used.
+        graded_lessons: The lessons for which these files already have results.
     """
-    digest = hashlib.sha256()
-    if parameters:
-        digest.update(repr(parameters).encode())
-    if lessons:
-        digest.update(repr(list(lessons)).encode())
 
-    for path in submission.paths:
-        files = sorted(path.rglob("*")) if path.is_dir() else [path]
-        for file in filter(Path.is_file, files):
-            digest.update(f"{file.relative_to(path.parent)}\0".encode("utf-8", "surrogateescape"))
-            with open(file, "rb") as stream:
-                while chunk := stream.read(1 << 20):
-                    digest.update(chunk)
-    return digest.hexdigest()
+    submission: Submission
+    record: StudentRecord
+    seeds: list[str]
+    legacy_seeds: list[str]
+    graded_lessons: Sequence[str] = ()
+
+    def compute_digest(self, settings: Settings, has_mismatch: bool) -> str:
+        """Hash the files together with the settings that affect their points."""
+        numbers = [settings.numbers(self.submission, lesson) for lesson in LESSONS] if settings.numbers else []
+        # Each Moodle worksheet adds a legacy seed, which matters only if the notebook fit none of the earlier seeds.
+        seeds = self.seeds + self.legacy_seeds * has_mismatch if settings.key else []
+        message = repr((self.record.fingerprint, sorted(settings.lessons), numbers, seeds))
+        return hmac.new(settings.key.encode(), message.encode(), "sha256").hexdigest()
+
+
+def _plan_jobs(download: Download, history: _History, settings: Settings) -> Iterator[_Job]:
+    """Yield a job for each submission that needs grading, and update the author of those that do not."""
+    reassigned = []
+    planned = set()
+    for submission, match in download.matches:
+        if match.student is None or match.record.key in planned:  # Two subfolders can hold the very same files.
+            continue
+        planned.add(match.record.key)
+        record = replace(match.record, identity=match.student.id)
+        seeds, legacy_seeds = download.resolutions.list_seeds(match.student)
+        previous = history.book.find(*record.key)
+        graded_lessons = list(previous.best) if previous else []
+        job = _Job(submission, record, seeds, legacy_seeds if seeds else [record.number or record.name], graded_lessons)
+
+        if settings.again:
+            yield job
+        elif previous is None:
+            if not _is_graded_in_format_1(job, history.list_earlier(record), settings):
+                yield job
+        elif previous.status != "graded" or not any(
+            previous.has_digest(job.compute_digest(settings, has_mismatch)) for has_mismatch in (False, True)
+        ):
+            yield job
+        elif previous.identity != record.identity:
+            reassigned.append(replace(previous, identity=record.identity))
+    history.book.write(reassigned)
+
+
+def _is_graded_in_format_1(job: _Job, earlier: Sequence[StudentRecord], settings: Settings) -> bool:
+    records = [record for record in earlier if not record.fingerprint and record.identity == job.record.identity]
+    if not records:
+        return False
+    look_ups: list[Callable[[str], Numbers] | None] = [None]
+    if settings.numbers:
+        look_ups = [partial(settings.numbers, job.submission)]
+    elif settings.key:
+        look_ups = [partial(derive_parameters, settings.key, seed) for seed in job.seeds + job.legacy_seeds]
+
+    digests = (
+        digest for look_up in look_ups for digest in iter_legacy_digests(job.submission, look_up, settings.lessons)
+    )
+    try:
+        return any(record.has_digest(digest) for digest in digests for record in records)
+    except OSError:  # Grading reports the error.
+        return False
+
+
+class _History:
+    """A grade book with an index of the records that have the same label."""
+
+    def __init__(self, book: Gradebook) -> None:
+        self.book = book
+        self._keys: defaultdict[tuple[str, str], list[tuple[str, str, str]]] = defaultdict(list)
+        for record in book:
+            self._keys[record.name, record.number].append(record.key)
+
+    def list_earlier(self, record: StudentRecord) -> list[StudentRecord]:
+        """Return the records from before this run that have the same label but other files."""
+        records = (self.book.find(*key) for key in self._keys[record.name, record.number] if key != record.key)
+        return [other for other in records if other is not None]
+
+    def add(self, record: StudentRecord, again: bool) -> StudentRecord:
+        """Save a result. With ``again``, it replaces the earlier versions of the submission for the same lessons."""
+        previous = self.book.find(*record.key)
+        is_reassigned = previous is not None and previous.identity != record.identity
+        saved = self.book.add(record, may_lower=again or is_reassigned)
+
+        for other in self.list_earlier(record):
+            if other.identity != record.identity or record.is_pending:
+                continue
+            updated = other if other.fingerprint else replace(other, notes=[])  # Format 1 kept only the latest notes.
+            # Files under the same name in another folder, such as one for email, are a separate submission.
+            if again and (other.platform or other.source in ("", record.source)):
+                kept = [notebook for notebook in other.books if notebook.lesson not in record.best]
+                updated = replace(updated, books=kept)
+            if updated != other:
+                self.book.write([updated])
+        return saved
+
+
+@dataclass
+class _Grader:
+    """The part of a run that executes in the worker threads.
+
+    Attributes:
+        settings: The options.
+        stop: An event that cancels grading.
+        setup_failures: The latest consecutive failures of each lesson's setup.
+    """
+
+    settings: Settings
+    stop: Event = field(default_factory=Event)
+    setup_failures: defaultdict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
+
+    def grade(self, job: _Job) -> StudentRecord:
+        """Grade a submission. If that fails, the record keeps the finished notebooks and is retried on the next run."""
+        books: list[GradedNotebook] = []
+        try:
+            with open_submission(job.submission) as (notebooks, notes):
+                for notebook in notebooks:
+                    if not self.settings.lessons or notebook.lesson in self.settings.lessons:
+                        books.append(self._grade_notebook(job, notebook))
+                    elif notebook.lesson not in job.graded_lessons:
+                        notes.append(f"{notebook.file.name} was skipped: lesson {notebook.lesson} is not being graded")
+        except Exception as error:  # One failure, such as no memory for a kernel, must not stop the whole class.
+            if self.stop.is_set():
+                raise
+            note = f"grading failed and will be retried on the next run ({type(error).__name__}: {error})"
+            return replace(job.record, status="failed", books=books, notes=[note])
+
+        record = replace(job.record, books=books, notes=notes)
+        digest = job.compute_digest(self.settings, record.has_parameter_mismatch())
+        return replace(record, digest=digest, books=[replace(notebook, digest=digest) for notebook in books])
+
+    def _grade_notebook(self, job: _Job, notebook: Notebook) -> GradedNotebook:
+        failures = self.setup_failures[notebook.lesson]
+        if len(failures) >= MAX_SETUP_FAILURES:
+            raise SetupFailed(failures[-1])
+
+        results = []
+        with open_working_folder(job.submission, notebook) as folder:
+            for numbers in self._list_parameters(job, notebook):
+                try:
+                    judgment = judge(
+                        notebook.lesson,
+                        notebook.code,
+                        source_folder=folder,
+                        seconds=self.settings.seconds,
+                        numbers=numbers,
+                        stop=self.stop,
+                    )
+                except SetupFailed as error:
+                    self.setup_failures[notebook.lesson].append(str(error))
+                    raise
+                file, origin = to_printable(notebook.file.name), to_printable(notebook.origin)
+                notes = notebook.notes + judgment.notes
+                results.append(GradedNotebook(notebook.lesson, file, judgment.verdicts, notes, origin=origin))
+        self.setup_failures[notebook.lesson] = []  # Other threads may still be reading the old list.
+        return max(results, key=lambda result: result.points)
+
+    def _list_parameters(self, job: _Job, notebook: Notebook) -> Sequence[Numbers | None]:
+        """Return the exercise parameters to try, of which the best result counts. None means the notebook's own."""
+        settings = self.settings
+        if settings.numbers is not None:
+            return [settings.numbers(job.submission, notebook.lesson)]
+        if not settings.key:
+            return [None]
+
+        def derive(seeds: Sequence[str]) -> list[Numbers]:
+            variants = [derive_parameters(settings.key, seed, notebook.lesson) for seed in seeds]
+            return list({repr(variant): variant for variant in variants}.values())
+
+        legacy_seeds = [] if notebook.seed_version == SEED_VERSION and job.seeds else job.legacy_seeds
+        variants = derive(job.seeds + legacy_seeds)
+        if stated := [variant for variant in variants if variant == notebook.parameters]:
+            return stated
+        if not job.seeds:
+            return [None]
+        if notebook.parameters is not None:  # They are another student's, or have been edited.
+            return variants[:1]
+        # The setup cell was deleted. A handout was most likely exported from the first or the latest roster.
+        return derive(job.seeds + legacy_seeds[:1] + legacy_seeds[-1:])

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import shutil
 import site
+import stat
 import subprocess
 import sys
 import tempfile
@@ -20,6 +21,8 @@ from pathlib import Path
 
 import matplotlib
 import psutil
+
+from .files import list_files
 
 TAG_VARIABLE = "MINILAYUP_GRADES"  # The environment variable that identifies a sandbox's processes.
 
@@ -73,10 +76,9 @@ def create_sandbox(source_folder: Path | None = None) -> Iterator[Sandbox]:
 
         temporary.mkdir()
         shutil.copytree(matplotlib.get_cachedir(), home / "matplotlib")  # Rebuilding the font cache takes seconds.
-        if source_folder is None:
-            work.mkdir()
-        else:
-            shutil.copytree(source_folder, work, symlinks=True)
+        work.mkdir()
+        if source_folder is not None:
+            copy_files(source_folder, work)
 
         python_path = [str(_create_venv(venv))]
         if inherited := os.environ.get("PYTHONPATH"):
@@ -98,6 +100,15 @@ def create_sandbox(source_folder: Path | None = None) -> Iterator[Sandbox]:
             yield Sandbox(folder, work, environment)
         finally:
             kill_processes(environment[TAG_VARIABLE])
+
+
+def copy_files(source: Path, destination: Path) -> None:
+    """Copy a student's files into a working directory. Links are left out, since they can lead to others' files."""
+    for file in list_files(source):
+        copy = destination / file.relative_to(source)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(file, copy)
+        copy.chmod(file.stat().st_mode | stat.S_IWUSR)
 
 
 def _create_venv(path: Path) -> Path:

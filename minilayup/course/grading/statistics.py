@@ -13,6 +13,7 @@ import matplotlib
 from ...experiments.race.report import STYLE
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .hints import anonymize_hint
 from .records import StudentRecord, count_max_points
 
 MAX_PLOTTED_HINTS = 12  # The table lists all hints.
@@ -24,7 +25,7 @@ class Misconception:
 
     Attributes:
         exercise: The exercise ID.
-        hint: The hint, as worded for the first student who received it.
+        hint: The hint, without any student's text, as worded for the first student who received it.
         students: The number of students who received the hint.
         tried: The number of students who attempted the exercise.
     """
@@ -44,7 +45,7 @@ def count_misconceptions(records: Iterable[StudentRecord]) -> list[Misconception
             for id, verdict in notebook.verdicts.items():
                 attempts[id] += verdict.tried
                 if verdict.tried and not verdict.passed:
-                    hint = verdict.hint or verdict.yours
+                    hint = anonymize_hint(verdict)
                     # Hints that differ only in a student's numbers describe the same misconception.
                     template = re.sub(r"\d+([.,]\d+)*", "…", hint)
                     groups.setdefault((id, template), []).append(hint)
@@ -103,7 +104,7 @@ def _plot_hints(misconceptions: Sequence[Misconception]) -> str:
         bars = axes.barh(range(len(counts)), counts, color=plotting.COLORS[1], height=0.3)
         axes.bar_label(bars, padding=3)
         for index, label in enumerate(labels):
-            axes.annotate(label, (0, index - 0.24), va="bottom")
+            axes.annotate(label, (0, index - 0.24), va="bottom", parse_math=False)
         for side in ("left", "bottom"):
             axes.spines[side].set_visible(False)
         axes.set(title=title, xticks=[], yticks=[])

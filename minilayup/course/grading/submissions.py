@@ -1,38 +1,35 @@
-"""Discovery of student submissions in a plain folder or in a Canvas or Moodle download."""
+"""Discovery of submissions in a plain folder or in a Canvas or Moodle download."""
 
 from __future__ import annotations
 
 import re
-import tempfile
 import zipfile
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from ...errors import ArgumentError
-from ..lesson import LESSONS
-from .notebook import MAX_NOTEBOOK_BYTES, Notebook, Unreadable, read_notebook
-from .records import NO_SUBMISSION_NOTE
+from .files import ARCHIVE_ERRORS, is_system_file, list_files, unpack
+from .labels import LESSON_NAME, Label, is_generic, parse_label
+from .names import split_words
+from .notebook import Unreadable
+from .text import to_printable
 
-CANVAS_NAME = re.compile(r"(?P<name>[^_]+)_(?:LATE_)?(?P<id>\d+)_\d+_.+")
-MOODLE_NAME = re.compile(r"(?P<name>.+?)_(?P<id>\d+)_assignsubmission_[a-z]+_?.*")
-LESSON_NAME = re.compile("|".join(rf"{number}_{name}" for number, name in LESSONS.items()), re.IGNORECASE)
-MAX_UNPACKED_BYTES = 5 * 10**9
-MAX_ARCHIVE_DEPTH = 2  # A zip archive can contain itself.
-SYSTEM_FILES = ("__MACOSX", ".DS_Store", "Thumbs.db", "desktop.ini")
+MAX_FOLDER_DEPTH = 4  # Of the folders that may enclose the students' submissions.
 
 
 @dataclass
 class Submission:
-    """The files submitted by one student.
+    """The files that one author submitted in one download.
 
     Attributes:
-        student: The identifier taken from the folder or file name. The number in it distinguishes namesakes.
-        name: The name according to the learning platform, or ``student`` without a platform.
-        number: The learning platform's ID for the student, or "".
+        student: The label taken from the folder or file name, including the platform's ID.
+        name: The author's name as written in the label, or "" if the files name no author.
+        number: The learning platform's ID for the author, or "".
         platform: "canvas", "moodle" or "".
-        paths: The submitted files and folders.
+        paths: The submitted files and folders, which all have the same parent.
     """
 
     student: str
@@ -41,102 +38,169 @@ class Submission:
     platform: str = ""
     paths: list[Path] = field(default_factory=list)
 
+    def list_files(self) -> list[tuple[str, Path]]:
+        """Return each submitted file with its name relative to the folder that contains the submission."""
+        return [(str(file.relative_to(path.parent)), file) for path in self.paths for file in list_files(path)]
 
-def find_submissions(folder: Path) -> list[Submission]:
-    """Group the contents of a folder by student. An empty subfolder also counts as a submission.
-
-    For a file named after a lesson, such as 04_hogwild.ipynb, the name of ``folder`` identifies the student.
-    """
-    submissions: dict[tuple[str, str], Submission] = {}
-    for path in sorted(folder.iterdir()):
-        if path.name.startswith(".") or path.name in SYSTEM_FILES:
-            continue
-        has_lesson_name = path.is_file() and LESSON_NAME.match(path.name)
-        submission = _identify_student(folder.resolve() if has_lesson_name else path)
-        submissions.setdefault((submission.name, submission.number), submission).paths.append(path)
-
-    if not submissions:
-        raise ArgumentError(f"{str(folder)!r} contains no submissions. Add one folder or notebook per student.")
-    return list(submissions.values())
-
-
-def _identify_student(path: Path) -> Submission:
-    """Return an empty submission for the student that a file or folder is named after."""
-    if match := MOODLE_NAME.fullmatch(path.name):
-        folder = path.name if path.is_dir() else f"{match['name']}_{match['id']}_assignsubmission_file_"
-        return Submission(folder, name=match["name"], number=match["id"], platform="moodle")
-    if not path.is_dir() and (match := CANVAS_NAME.fullmatch(path.name)):
-        return Submission(f"{match['name']}_{match['id']}", name=match["name"], number=match["id"], platform="canvas")
-    name = path.name if path.is_dir() else path.name.split(".")[0]
-    return Submission(name, name=name)
+    def may_have_notebook(self) -> bool:
+        """Return whether a file is named like a notebook or an archive, or whether that cannot be determined."""
+        try:
+            return any(re.search(r"\.(ipynb|zip)\b", file.name.lower()) for _, file in self.list_files())
+        except OSError:  # Grading reports the error.
+            return True
 
 
 @contextmanager
-def open_submission(submission: Submission) -> Iterator[tuple[list[Notebook], list[str]]]:
-    """Yield a submission's notebooks and notes on unusable files. Archives are unpacked into a temporary folder."""
-    with tempfile.TemporaryDirectory(prefix="received-") as scratch:
-        notes: list[str] = []
-        files = [file for path in submission.paths for file in _list_files(path, Path(scratch), notes)]
-        # Jupyter's backup copies count only if nothing else was submitted.
-        files = [file for file in files if ".ipynb_checkpoints" not in file.parts] or files
+def open_download(
+    path: Path, is_known: Callable[[str], bool], excluded: Collection[Path] = ()
+) -> Iterator[list[Submission]]:
+    """Yield the submissions in a folder or zip archive. See `find_submissions` for the arguments."""
+    fix = "Pass the folder or zip archive that contains the submissions."
+    if not path.exists():
+        raise ArgumentError(f"{str(path)!r} does not exist. {fix}")
 
-        notebooks = []
-        for file in filter(_is_notebook_like, files):
-            try:
-                notebooks.append(read_notebook(file))
-            except Unreadable as error:
-                notes.append(f"{file.name} cannot be graded: {error}")
-
-        if not files and not notes:
-            notes.append(NO_SUBMISSION_NOTE)
-        elif not notebooks and not notes:
-            names = ", ".join(file.name for file in files[:5])
-            notes.append(f"the submission ({names}) contains no notebook. Submit the .ipynb file")
-        yield notebooks, notes
-
-
-def _is_notebook_like(file: Path) -> bool:
-    """Return whether a file looks like a notebook by name or content. Some programs save them as .txt or .json."""
-    if ".ipynb" in file.name.lower():
-        return True
-    with open(file, "rb") as stream:
-        is_json_object = stream.read(1000).lstrip(b"\xef\xbb\xbf \r\n").startswith(b"{")
-    return is_json_object and file.stat().st_size <= MAX_NOTEBOOK_BYTES and b'"cells"' in file.read_bytes()
+    with TemporaryDirectory(prefix="received-") as scratch:
+        try:
+            folder = path if path.is_dir() else unpack(path, Path(scratch))
+            submissions = find_submissions(folder, is_known, excluded, Path(scratch))
+        except Unreadable as error:
+            raise ArgumentError(
+                f"{str(path)!r} is not a folder and cannot be unpacked ({error}). "
+                "Download it again, or unpack it yourself and pass the folder."
+            ) from None
+        except PermissionError as error:
+            raise ArgumentError(f"{str(path)!r} cannot be read ({error.strerror}). {fix}") from None
+        yield submissions
 
 
-def _list_files(path: Path, scratch: Path, notes: list[str], depth: int = 0) -> list[Path]:
-    """List the files in a folder or zip archive recursively, skipping symbolic links and operating system metadata.
+def find_submissions(
+    folder: Path,
+    is_known: Callable[[str], bool] = lambda name: False,
+    excluded: Collection[Path] = (),
+    scratch: Path | None = None,
+) -> list[Submission]:
+    """Group the contents of a folder by author. An empty subfolder also counts as a submission.
 
-    Archives are unpacked into ``scratch``, and failures are appended to ``notes``.
+    A subfolder that holds the work of several students, such as a download that was zipped again, is searched too.
+    Files that name no author, such as 04_hogwild.ipynb, belong to the student that their folder is named after.
+
+    Args:
+        folder: The folder to search.
+        is_known: Returns whether a name belongs to a student of the class.
+        excluded: Files and folders that are not submissions, such as the roster.
+        scratch: A temporary folder. With it, archives that hold the work of several students are searched too.
     """
-    if path.is_symlink() or path.name in SYSTEM_FILES or path.name.startswith("._"):
-        return []
-    if path.is_dir():
-        return [file for child in sorted(path.iterdir()) for file in _list_files(child, scratch, notes, depth)]
-    if path.suffix.lower() != ".zip":
-        return [path]
-
-    try:
-        if depth == MAX_ARCHIVE_DEPTH:
-            raise Unreadable(f"archives are nested more than {MAX_ARCHIVE_DEPTH} levels deep")
-        return _list_files(unpack(path, scratch), scratch, notes, depth + 1)
-    except Unreadable as error:
-        notes.append(f"{path.name} cannot be unpacked: {error}")
-        return []
+    scanner = _Scanner(is_known, {path.resolve() for path in excluded}, scratch)
+    submissions = scanner.scan(folder.resolve(), depth=0)
+    if not submissions:
+        raise ArgumentError(f"{str(folder)!r} contains no submissions. Add one folder or notebook per student.")
+    return submissions
 
 
-def unpack(archive: Path, scratch: Path) -> Path:
-    """Unpack a zip archive into a new subfolder of ``scratch`` and return that subfolder.
+@dataclass
+class _Scanner:
+    """A recursive search for submissions. See `find_submissions` for the attributes."""
 
-    Raises:
-        Unreadable: If the archive is corrupt, password-protected or too large.
-    """
-    destination = Path(tempfile.mkdtemp(dir=scratch))
-    try:
-        with zipfile.ZipFile(archive) as zip_file:
-            if sum(member.file_size for member in zip_file.infolist()) > MAX_UNPACKED_BYTES:
-                raise Unreadable(f"the archive expands to more than {MAX_UNPACKED_BYTES // 10**9} GB")
-            zip_file.extractall(destination)  # zipfile sanitizes member names, so none escapes the folder.
-    except (zipfile.BadZipFile, RuntimeError, NotImplementedError, OSError, EOFError) as error:
-        raise Unreadable(str(error)) from None
-    return destination
+    is_known: Callable[[str], bool]
+    excluded: set[Path]
+    scratch: Path | None
+
+    def scan(self, folder: Path, depth: int) -> list[Submission]:
+        paths = [path for path in sorted(folder.iterdir()) if path not in self.excluded and not is_system_file(path)]
+        is_canvas = any(parse_label(path.name, path.is_dir()).platform == "canvas" for path in paths)
+        labels = {path: parse_label(to_printable(path.name), path.is_dir(), is_canvas) for path in paths}
+        labels = {path: label for path, label in labels.items() if label.platform or not _is_hidden(path)}
+
+        named: dict[tuple[str, ...], Submission] = {}
+        enclosed: list[Submission] = []
+        unnamed: list[Path] = []
+        for path, label in labels.items():
+            is_identified = bool(label.platform) or self.is_known(label.name)
+            if not is_identified and (inner := self._scan_class(path, label, len(labels) == 1, depth)):
+                enclosed += inner
+            elif not is_identified and is_generic(label.name) and not path.is_dir():
+                unnamed.append(path)
+            else:
+                # A student's Canvas name can change between two downloads, but the ID cannot.
+                key = (label.platform, label.number, "" if label.platform == "canvas" else label.name)
+                named.setdefault(key, _make_submission(path, label)).paths.append(path)
+        return self._assign_to_folder(folder, [*named.values(), *enclosed], unnamed)
+
+    def _scan_class(self, path: Path, label: Label, is_only_entry: bool, depth: int) -> list[Submission]:
+        """Return the submissions in a folder or archive, or an empty list if it is itself one student's work."""
+        if depth == MAX_FOLDER_DEPTH:
+            return []
+        is_wrapper = is_only_entry or is_generic(label.name)
+        inner: list[Submission] = []
+        # An entry that cannot be searched counts as a submission, whose grading then reports the error.
+        with suppress(Unreadable, PermissionError):
+            if path.is_dir():
+                inner = self.scan(path, depth + 1)
+            elif self.scratch and path.suffix.lower() == ".zip" and (is_wrapper or _has_platform_names(path)):
+                inner = self.scan(unpack(path, self.scratch), depth + 1)
+
+        others = [submission for submission in inner if submission.name != label.name or not submission.name]
+        authors = [submission for submission in others if submission.may_have_notebook()]
+        identified = [author for author in authors if author.platform or self.is_known(author.name)]
+        if len(identified) >= (1 if is_wrapper else 2):
+            return inner
+        if is_generic(label.name):
+            return inner if len(authors) > 1 or any(author.name for author in authors) else []
+        # Nothing is known about the authors, as in the first run without a roster.
+        is_unpacked = self.scratch is not None and path.is_relative_to(self.scratch.resolve())
+        has_names = is_unpacked or all(map(_is_named_like_a_student, authors))
+        return inner if is_only_entry and len(authors) > 1 and len(others) == len(inner) and has_names else []
+
+    def _assign_to_folder(self, folder: Path, named: list[Submission], unnamed: list[Path]) -> list[Submission]:
+        """Add the files that name no author to a folder's other submissions, under the name of the folder."""
+        label = parse_label(to_printable(folder.name), is_folder=True)
+        is_student = bool(label.platform) or self.is_known(label.name)
+        if not unnamed and not is_student:
+            return named
+
+        def is_attachment(submission: Submission) -> bool:
+            if submission.platform or self.is_known(submission.name) or submission.paths[0].parent != folder:
+                return False
+            return is_student or not submission.may_have_notebook()
+
+        others = [submission for submission in named if not is_attachment(submission)]
+        lessons = [match[0] for path in unnamed if ".ipynb" in path.name and (match := LESSON_NAME.search(path.name))]
+        has_repeats = len(set(lessons)) < len(lessons)
+        # Several notebooks for one lesson in a class's folder are typically email attachments of different students.
+        if (is_student and others) or (has_repeats and not is_student and (others or is_generic(label.name))):
+            return named + [Submission(to_printable(path.name), "", paths=[path]) for path in unnamed]
+
+        submission = _make_submission(folder, label)
+        if others:
+            submission.paths = unnamed
+            return [*named, submission]
+        submission.paths = sorted([*unnamed, *(path for attachment in named for path in attachment.paths)])
+        return [submission] if submission.paths else []
+
+
+def _make_submission(path: Path, label: Label) -> Submission:
+    """Return a submission without files for the author that a label names."""
+    student = label.name or to_printable(path.name)
+    if label.platform == "canvas":
+        student = f"{label.name}_{label.number}"
+    elif label.platform == "moodle":
+        student = f"{label.name}_{label.number}_assignsubmission_file_"
+    return Submission(student, label.name if label.platform else student, label.number, label.platform)
+
+
+def _is_hidden(path: Path) -> bool:
+    """Return whether a path is a tool's settings or backups, such as .gitignore or .ipynb_checkpoints."""
+    return path.name.startswith(".") and path.suffix.lower() != ".ipynb"
+
+
+def _is_named_like_a_student(submission: Submission) -> bool:
+    first = submission.paths[0]
+    return first.is_dir() or len(split_words(submission.name)) > 1 or bool(LESSON_NAME.search(first.name))
+
+
+def _has_platform_names(archive: Path) -> bool:
+    """Return whether an archive looks like a Canvas or Moodle download, without unpacking it."""
+    names: Sequence[str] = ()
+    with suppress(*ARCHIVE_ERRORS, OSError), zipfile.ZipFile(archive) as zip_file:  # Grading reports the error.
+        names = zip_file.namelist()
+    return any(parse_label(part, is_folder=False).platform for name in names for part in name.split("/"))

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import csv
+import io
 import os
+import re
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,8 +14,11 @@ import xlsxwriter
 
 from ..lesson import LESSONS
 from .records import StudentRecord, count_max_points, list_graded_exercises
+from .text import to_printable
 
 MAX_CELL_LENGTH = 32_767  # The spreadsheet format's limit, in characters.
+# In a locale whose delimiter is the semicolon, a spreadsheet starts a new cell after one. "-" alone is not a formula.
+FORMULA_START = re.compile(r"(^\s*|[;\t\n])(?=[=+@]|-.)", re.DOTALL)
 
 Cell = str | int
 Rows = list[list[Cell]]
@@ -24,8 +29,11 @@ def tabulate_points(records: Iterable[StudentRecord], lessons: Collection[str]) 
     max_points = count_max_points(lessons)
     rows: Rows = [["name", "number", "points", "out of", *lessons, "remarks"]]
     for record in records:
-        points = [record.points([lesson]) for lesson in lessons]
-        rows.append([record.name, record.number, sum(points), max_points, *points, "; ".join(record.remarks)])
+        best = record.best
+        missing: Cell = "" if record.is_pending else 0  # What the grader has not finished is not a zero.
+        points = [best[lesson].points if lesson in best else missing for lesson in lessons]
+        total = record.points(lessons) if best else missing
+        rows.append([record.name, record.number, total, max_points, *points, "; ".join(record.remarks)])
     return rows
 
 
@@ -61,20 +69,26 @@ def tabulate_moodle(records: Iterable[StudentRecord], lessons: Collection[str]) 
     """Build a Moodle grading worksheet with the required columns, named in English."""
     rows: Rows = [["Identifier", "Full name", "Grade", "Last modified (grade)"]]
     for record in records:
-        grade = record.points(lessons) if record.best else ""  # Moodle skips empty grades.
+        has_notebook = any(lesson in lessons for lesson in record.best)
+        grade = record.points(lessons) if has_notebook else ""  # Moodle skips empty grades.
         rows.append([f"Participant {record.number}", record.name, grade, "-"])
     return rows
 
 
-def write_csv(path: Path, rows: Rows) -> None:
-    """Write a CSV file for other programs. A spreadsheet application may misread its text as numbers or formulas."""
-    with replace_atomically(path) as temporary, open(temporary, "w", newline="", encoding="utf-8") as file:
-        csv.writer(file).writerows(rows)
+def write_csv(path: Path, rows: Rows, encoding: str = "utf-8") -> None:
+    """Write a CSV file. Text that a spreadsheet application would run as a formula gets a leading apostrophe."""
+    with replace_atomically(path) as temporary, open(temporary, "w", newline="", encoding=encoding) as file:
+        csv.writer(file).writerows([_escape_formula(cell) for cell in row] for row in rows)
+
+
+def _escape_formula(cell: Cell) -> Cell:
+    return FORMULA_START.sub(r"\1'", to_printable(cell)) if isinstance(cell, str) else cell
 
 
 def write_spreadsheet(path: Path, sheets: dict[str, Rows]) -> None:
     """Write an Excel workbook in which strings such as "0042" and "=1+1" remain text."""
-    with replace_atomically(path) as temporary, xlsxwriter.Workbook(temporary) as workbook:
+    content = io.BytesIO()  # xlsxwriter would wrap the OSError of a full disk in an exception of its own.
+    with xlsxwriter.Workbook(content, {"in_memory": True}) as workbook:
         bold = workbook.add_format({"bold": True})
         for name, rows in sheets.items():
             sheet = workbook.add_worksheet(name)
@@ -84,16 +98,23 @@ def write_spreadsheet(path: Path, sheets: dict[str, Rows]) -> None:
                     if isinstance(cell, int):
                         sheet.write_number(row, column, cell)
                     else:
-                        sheet.write_string(row, column, cell[:MAX_CELL_LENGTH], bold if row == 0 else None)
+                        sheet.write_string(
+                            row, column, to_printable(cell[:MAX_CELL_LENGTH]), bold if row == 0 else None
+                        )
 
             for column, values in enumerate(zip(*rows)):
                 width = 2 + max(len(str(value)) for value in values)
                 sheet.set_column(column, column, min(60, width))
+    with replace_atomically(path) as temporary:
+        temporary.write_bytes(content.getvalue())
 
 
 @contextmanager
 def replace_atomically(path: Path) -> Iterator[Path]:
     """Yield a temporary path and move it to ``path`` on success, so that an interruption leaves the old file intact."""
     temporary = path.with_name(f"{path.name}.part")
-    yield temporary
-    os.replace(temporary, path)
+    try:
+        yield temporary
+        os.replace(temporary, path)
+    finally:
+        temporary.unlink(missing_ok=True)

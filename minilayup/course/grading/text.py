@@ -1,8 +1,13 @@
-"""Reading of text files whose encoding is unknown."""
+"""Reading of text files and tables whose encoding and delimiter are unknown, and cleaning of text for output."""
 
 from __future__ import annotations
 
 import codecs
+import csv
+import io
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 
 from ...errors import ArgumentError
@@ -15,6 +20,29 @@ BOM_ENCODINGS = {
     codecs.BOM_UTF16_BE: "utf-16",
 }
 EXCEL_SIGNATURES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
+MAX_FILE_BYTES = 20 * 10**6
+DELIMITERS = ",;\t|"
+HEADER_SEARCH_ROWS = 20  # Title rows may precede the header.
+# Control characters other than tab and newline, and the surrogates that stand for undecodable bytes in file names.
+UNPRINTABLE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\ud800-\udfff\ufffe\uffff]")
+
+
+@dataclass(frozen=True)
+class Row:
+    """A row of a table.
+
+    Attributes:
+        line: The line of the file on which the row starts, counting from 1.
+        cells: The text of each cell.
+    """
+
+    line: int
+    cells: list[str]
+
+
+def to_printable(text: str) -> str:
+    """Replace the characters that cannot be encoded or that would control a terminal."""
+    return UNPRINTABLE.sub("\ufffd", text)
 
 
 def decode(raw: bytes) -> tuple[str, bool]:
@@ -39,15 +67,61 @@ def read_text(file: Path) -> str:
     """Read a text file supplied by an instructor, detecting its encoding.
 
     Raises:
-        ArgumentError: If the file cannot be read, or is an Excel workbook or a zip archive.
+        ArgumentError: If the file cannot be read, is too large, or is an Excel workbook or a zip archive.
     """
+    text, _ = decode(read_bytes(file))
+    return text
+
+
+def read_bytes(file: Path) -> bytes:
+    """Read a text file supplied by an instructor without decoding it. See `read_text` for the errors."""
     try:
-        raw = file.read_bytes()
+        with open(file, "rb") as stream:
+            raw = stream.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         raise ArgumentError(f"{str(file)!r} cannot be read ({error.strerror}). Check the path.") from None
     if raw.startswith(EXCEL_SIGNATURES):
         raise ArgumentError(
             f"{str(file)!r} is a workbook or an archive. Open it in a spreadsheet application and save it as CSV."
         )
-    text, _ = decode(raw)
-    return text
+    if len(raw) > MAX_FILE_BYTES:
+        raise ArgumentError(f"{str(file)!r} exceeds the limit of {MAX_FILE_BYTES // 10**6} MB. Check the path.")
+    return raw
+
+
+def parse_table(file: Path, text: str, score: Callable[[list[Row]], int]) -> list[Row]:
+    """Return a CSV table's non-empty rows starting at its header, or an empty list if it has no header.
+
+    Args:
+        file: The file that the text came from, for error messages.
+        text: The file's content.
+        score: Given a row and the next one, returns the number of columns recognized if the first is the header. The
+            delimiter and the row with the highest score are used.
+
+    Raises:
+        ArgumentError: If the text is not CSV.
+    """
+    best: list[Row] = []
+    best_score = (0, 0)
+    for delimiter in DELIMITERS:
+        rows = _split_rows(file, text, delimiter)
+        for index, row in enumerate(rows[:HEADER_SEARCH_ROWS]):
+            num_recognized = score(rows[index : index + 2])
+            if num_recognized and (num_recognized, len(row.cells)) > best_score:
+                best = rows[index:]
+                best_score = (num_recognized, len(row.cells))
+    return best
+
+
+def _split_rows(file: Path, text: str, delimiter: str) -> list[Row]:
+    reader = csv.reader(io.StringIO(text, newline=None), delimiter=delimiter)
+    rows = []
+    line = 1
+    try:
+        for cells in reader:
+            if any(cell.strip() for cell in cells):
+                rows.append(Row(line, cells))
+            line = reader.line_num + 1
+    except csv.Error as error:
+        raise ArgumentError(f"{str(file)!r} cannot be parsed at line {line} ({error}). Save it as CSV.") from None
+    return rows

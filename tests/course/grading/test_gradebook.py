@@ -72,7 +72,7 @@ def test_regrading_one_student_changes_one_row(book):
     assert [row["points"] for row in changed[0]] == ["1", "2"]
 
 
-def test_adding_lesson_keeps_earlier_lessons(tmp_path):
+def test_new_result_keeps_other_lessons_and_lowers_points_only_on_request(tmp_path):
     book = Gradebook(tmp_path)
     book.add(StudentRecord("ann", "ann", digest="first", books=[make_result([True, True])]))
     book.add(StudentRecord("ann", "ann", digest="second", books=[make_result([True, False], "05")]))
@@ -80,6 +80,9 @@ def test_adding_lesson_keeps_earlier_lessons(tmp_path):
     assert record.points(["04", "05"]) == 3
     assert record.has_digest("second")
     book.add(StudentRecord("ann", "ann", digest="third", books=[make_result([False, False])]))
+    (record,) = Gradebook(tmp_path)
+    assert record.points(["04", "05"]) == 3
+    book.add(StudentRecord("ann", "ann", digest="third", books=[make_result([False, False])]), may_lower=True)
     (record,) = Gradebook(tmp_path)
     assert record.points(["04", "05"]) == 1
 
@@ -108,9 +111,10 @@ def test_spreadsheet_stores_names_as_text(book):
     assert first == ["s"] * (1 + len(NAMES))
 
 
-def test_csv_preserves_names(book):
+def test_csv_preserves_names_and_escapes_formulas(book):
     write_tables(book)
-    assert {row["student"] for row in read_rows(book.folder / "grades.csv")} == set(NAMES)
+    expected = {f"'{name}" if name[0] in "=+-@" else name for name in NAMES}
+    assert {row["name"] for row in read_rows(book.folder / "grades.csv")} == expected
     (line, *_) = [row for row in read_rows(book.folder / "grades.csv") if row["student"] == "0042"]
     assert (line["exercise"], line["counts"], line["passed"], line["tried"]) == ("04.1", "1", "1", "1")
 
@@ -154,9 +158,7 @@ def test_emailed_notebook_merges_with_platform_submission(tmp_path):
 @pytest.mark.parametrize("name", ["Müller, Jörg", "Jörg Müller"])
 def test_roster_name_matches_canvas_file_name(name):
     enrollment = Enrollment([Entry(name, "0042", {"name": name}), Entry("Smith, John", "0043", {})])
-    entry = enrollment.find(StudentRecord("müllerjörg_12345", "müllerjörg", "12345", "canvas"))
-    assert entry
-    assert entry.number == "0042"
+    assert [student.number for student in enrollment.find_by_name("müllerjörg")] == ["0042"]
 
 
 def test_misconceptions_are_grouped_by_hint():

@@ -24,6 +24,9 @@ KEY = "a secret of 2026"
         ('{"04.1": {"lr": 0,04}}', "line 1, column"),
         ('{"04.1": {"lr": "0.04"}}', "finite number"),
         ('{"04.1": {"lr": 0}}', "above 0"),
+        ('{"00.1": {"workers": 2.5}}', "must be an integer"),
+        ('{"01.1": {"width": 12.5}}', "must be an integer"),
+        ('{"04.2": {"goal": 150}}', "at most 100"),
         ('{"04.1": 0.04}', "does not map exercise IDs"),
         ("", "not valid JSON"),
     ],
@@ -32,6 +35,11 @@ def test_invalid_parameter_file_is_rejected(tmp_path, text, message):
     (tmp_path / "numbers.json").write_text(text, encoding="utf-8")
     with pytest.raises(ArgumentError, match=re.escape(message)):
         read_parameters(tmp_path / "numbers.json")
+
+
+def test_integer_parameter_may_be_written_with_a_decimal_point(tmp_path):
+    (tmp_path / "numbers.json").write_text('{"00.1": {"workers": 6.0, "factor": 2.5}}', encoding="utf-8")
+    assert repr(read_parameters(tmp_path / "numbers.json")) == "{'00.1': {'workers': 6, 'factor': 2.5}}"
 
 
 def test_derived_parameters_depend_on_student_and_key():

@@ -60,7 +60,7 @@ def test_platform_exports_and_name_lists_are_parsed(tmp_path, text, students):
         (b"PK\x03\x04\0\0", "save it as CSV"),
         (b"", "no student"),
         (b"Name,Number\n", "no student"),
-        (b"Nom;Numero\nBerg;1\n", "no 'name' column"),
+        (b"Isim;Kod\nBerg;1\n", "no 'name' column"),
         (b"Berg,0042\n", "no 'name' column"),
         (None, "cannot be read"),
     ],

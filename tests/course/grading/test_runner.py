@@ -41,8 +41,7 @@ def test_grading_resumes_after_kill(tmp_path):
         write_notebook(tmp_path / "in" / f"{name}.ipynb", ["answer_04_1 = 8"])
     command = [sys.executable, "-m", "minilayup", "course", "grade", "in", "--out", "out", "--jobs", "1"]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as process:
-        process.stdout.readline()  # Skip the time estimate.
-        first = process.stdout.readline()
+        first = next(line for line in process.stdout if "remaining" in line)
         process.send_signal(signal.SIGKILL)
     assert first.startswith("ann: lesson 04: 1 pt")
     book = Gradebook(tmp_path / "out")

@@ -8,8 +8,9 @@ import zipfile
 
 import pytest
 
+from minilayup.course.grading.contents import open_submission
 from minilayup.course.grading.notebook import Unreadable, read_notebook
-from minilayup.course.grading.submissions import find_submissions, open_submission
+from minilayup.course.grading.submissions import find_submissions
 from minilayup.errors import ArgumentError
 
 CELLS = ["answer_04_1 = 8  # η·λ", 'check("04.1", answer_04_1)']

@@ -1,0 +1,102 @@
+"""Recognition of a roster's columns, by their headers in several languages and by their content."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from .names import split_plain_words
+from .text import Row
+
+# role: headers in order of precedence, in lowercase and without accents, spaces or punctuation.
+HEADERS = {
+    "name": """
+        fullname studentname student name displayname sortablename vollstandigername nomcomplet nombrecompleto
+        nomecompleto volledigenaam imieinazwisko nazwiskoiimie celejmeno fullstandigtnamn etudiant estudiante alumno
+        studente aluno nom nombre nome naam namn navn nimi jmeno
+    """,
+    "last name": """
+        lastname surname familyname nachname familienname nomdefamille apellidos apellido primerapellido cognome
+        sobrenome apelido achternaam nazwisko prijmeni efternamn etternavn efternavn sukunimi last
+    """,
+    "second last name": "segundoapellido",
+    "particle": "tussenvoegsel voorvoegsel namenszusatz",
+    "first name": """
+        firstname givenname givennames forename vorname prenom nombres voornaam imie krestnijmeno fornamn fornavn
+        etunimi first
+    """,
+    "middle name": "middlename middlenames",
+    "number": """
+        identifier id number studentnumber studentid idnumber matriculationnumber matrikelnummer sisuserid studentno
+        matrikelnr matrnr idnummer nummer numero numeroetudiant numerodetudiant numerodidentification numerodeid
+        matricule matricula matricola studentnummer nralbumu numeralbumu
+    """,
+    "email": "email emailaddress emailadresse mail adressedecourriel courriel direcciondecorreo correo",
+    "login": "sisloginid login loginid username userid netid anmeldename benutzername nomdutilisateur nombredeusuario",
+}
+ROLES = {header: role for role, headers in HEADERS.items() for header in headers.split()}
+NAME_ROLES = ("name", "last name", "second last name", "particle", "first name", "middle name")
+
+PARTICIPANT = re.compile(r"(?P<word>\D+)(?P<number>\d+)")
+# Moodle's translations of "Participant" that could be mistaken for the start of a login.
+PARTICIPANT_WORD = re.compile(r"partic|partec|teilnehm|deelnem|uczestn|delta[gk]|osallist", re.IGNORECASE)
+EMAIL = re.compile(r"[^@\s]+@[^@\s]+")
+
+
+def normalize_header(header: str) -> str:
+    """Reduce a header to the form used in `HEADERS`."""
+    return "".join(split_plain_words(header))
+
+
+def score_header(rows: Sequence[Row]) -> int:
+    """Return the number of columns recognized in the first row, given the next one."""
+    score = sum(normalize_header(cell) in ROLES for cell in rows[0].cells)
+    starts_worksheet = len(rows) > 1 and len(rows[1].cells) > 1 and parse_participant(rows[1].cells[0])
+    return score + bool(starts_worksheet and not parse_participant(rows[0].cells[0]))
+
+
+def parse_participant(cell: str) -> str:
+    """Return the number in a Moodle identifier such as "Participant 71" or "Teilnehmer/in71", or "" for other text."""
+    match = PARTICIPANT.fullmatch(cell.strip())
+    return match["number"] if match and (PARTICIPANT_WORD.match(match["word"]) or not match["word"].isascii()) else ""
+
+
+def find_columns(header: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[str, list[int]]:
+    """Map each role to the indices of the columns that have it, in order of precedence.
+
+    In addition to the roles in `HEADERS`, "canvas" and "participant" are the IDs of Canvas and Moodle.
+
+    Args:
+        header: The table's header.
+        rows: Its other rows, each as long as the header.
+    """
+    headers = [normalize_header(cell) for cell in header]
+    indices = {name: index for index, name in reversed(list(enumerate(headers)))}
+    columns: dict[str, list[int]] = {}
+
+    # Canvas never translates these headers. A table with only "Student" and "ID" may contain any kind of ID.
+    is_canvas = (
+        any(name.startswith("sis") and name in ROLES for name in headers)
+        or {"student", "section"} <= set(headers)
+        or any(row[0].strip() == "Points Possible" for row in rows[:3])
+    )
+    if is_canvas and "id" in indices:
+        columns["canvas"] = [indices.pop("id")]
+    elif len(header) > 1 and 2 * sum(bool(parse_participant(row[0])) for row in rows) > len(rows):
+        columns["participant"] = [0]
+        indices.pop(headers[0])
+
+    for name, role in ROLES.items():
+        if name in indices:
+            columns.setdefault(role, []).append(indices[name])
+
+    recognized = {index for group in columns.values() for index in group}
+    unknown = [index for index in range(len(header)) if index not in recognized]
+    for index in unknown:
+        if "email" not in columns and 2 * sum(bool(EMAIL.fullmatch(row[index].strip())) for row in rows) > len(rows):
+            columns["email"] = [index]
+    # In any language, a Moodle worksheet has the name next to the identifier, unless submissions are anonymous.
+    is_unnamed_worksheet = "participant" in columns and not any(role in columns for role in NAME_ROLES)
+    if is_unnamed_worksheet and 1 in unknown and columns.get("email") != [1] and headers[1] != "status":
+        columns["name"] = [1]
+    return columns

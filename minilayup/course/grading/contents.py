@@ -1,0 +1,130 @@
+"""Access to the notebooks of one submission, and to the files that each notebook may see."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from .files import check_size, list_files, unpack
+from .labels import parse_label
+from .notebook import MAX_NOTEBOOK_BYTES, Notebook, Unreadable, read_notebook
+from .records import NO_SUBMISSION_NOTE
+from .sandbox import copy_files
+from .submissions import Submission
+
+MAX_ARCHIVE_DEPTH = 2  # A zip archive can contain itself.
+CANVAS_REUPLOAD = re.compile(r"-\d+(?=\.\w+$)")  # Canvas renames a second upload of helper.py to helper-1.py.
+
+
+@contextmanager
+def open_submission(submission: Submission) -> Iterator[tuple[list[Notebook], list[str]]]:
+    """Yield a submission's notebooks and notes on unusable files. Archives are unpacked into a temporary folder.
+
+    Raises:
+        OSError: If this machine cannot read or unpack the files. A problem with their content becomes a note instead.
+    """
+    with tempfile.TemporaryDirectory(prefix="received-") as scratch:
+        collector = _FileCollector(Path(scratch))
+        origins = collector.origins
+        notes = collector.notes
+        try:
+            for name, file in submission.list_files():
+                collector.add(file, origin=name)
+        except Unreadable as error:
+            origins.clear()
+            notes.append(f"the submission cannot be graded: {error}")
+
+        # Jupyter's backup copies count only if no other notebook was submitted.
+        candidates = list(filter(_is_notebook_like, origins))
+        candidates = [file for file in candidates if ".ipynb_checkpoints" not in file.parts] or candidates
+        notebooks = []
+        for file in candidates:
+            try:
+                notebooks.append(replace(read_notebook(file), origin=origins[file]))
+            except Unreadable as error:
+                notes.append(f"{file.name} cannot be graded: {error}")
+
+        if not origins and not notes:
+            notes.append(NO_SUBMISSION_NOTE)
+        elif not notebooks and not notes:
+            names = ", ".join(file.name for file in list(origins)[:5])
+            notes.append(f"the submission ({names}) contains no notebook. Submit the .ipynb file")
+        yield notebooks, notes
+
+
+@contextmanager
+def open_working_folder(submission: Submission, notebook: Notebook) -> Iterator[Path]:
+    """Yield a folder with the files that were submitted next to a notebook, under their original names."""
+    if notebook.file not in submission.paths:
+        yield notebook.file.parent
+        return
+
+    # The notebook's own folder is shared with the rest of the class.
+    with tempfile.TemporaryDirectory(prefix="received-") as scratch:
+        folder = Path(scratch)
+        is_canvas = submission.platform == "canvas"
+        labels = {path: parse_label(path.name, path.is_dir(), is_canvas) for path in submission.paths}
+        for path, label in sorted(labels.items(), key=lambda item: item[1].version):  # The latest upload wins.
+            name = label.file if submission.platform and label.file.strip(".") else path.name
+            if path.is_dir():
+                copy_files(path, folder / name)
+            elif path.is_file():
+                shutil.copyfile(path, folder / name)
+                if is_canvas and path.suffix != ".ipynb":
+                    _restore_name(folder / name, {label.file for label in labels.values()})
+        yield folder
+
+
+def _restore_name(file: Path, submitted: set[str]) -> None:
+    """Copy a file that Canvas may have renamed to its former name, unless a submitted file has that name."""
+    name = CANVAS_REUPLOAD.sub("", file.name)
+    if name not in submitted:
+        shutil.copyfile(file, file.with_name(name))
+
+
+@dataclass
+class _FileCollector:
+    """A list of a submission's files, in which archives are replaced by their contents.
+
+    Attributes:
+        scratch: The folder that archives are unpacked into.
+        origins: For each file, the name of the submitted file that it is or came from.
+        notes: Notes on the files that were left out.
+        num_bytes: The total size of the files.
+    """
+
+    scratch: Path
+    origins: dict[Path, str] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+    num_bytes: int = 0
+
+    def add(self, file: Path, origin: str, depth: int = 0) -> None:
+        if file.suffix.lower() != ".zip":
+            self.origins[file] = origin
+            self.num_bytes += file.stat().st_size
+            check_size(self.num_bytes, len(self.origins))
+            return
+
+        try:
+            if depth == MAX_ARCHIVE_DEPTH:
+                raise Unreadable(f"archives are nested more than {MAX_ARCHIVE_DEPTH} levels deep")
+            folder = unpack(file, self.scratch, used_bytes=self.num_bytes, used_files=len(self.origins))
+        except Unreadable as error:
+            self.notes.append(f"{file.name} cannot be unpacked: {error}")
+            return
+        for member in list_files(folder):
+            self.add(member, origin, depth + 1)
+
+
+def _is_notebook_like(file: Path) -> bool:
+    """Return whether a file looks like a notebook by name or content. Some programs save them as .txt or .json."""
+    if ".ipynb" in file.name.lower():
+        return True
+    with open(file, "rb") as stream:
+        is_json_object = stream.read(1000).lstrip(b"\xef\xbb\xbf \r\n").startswith(b"{")
+    return is_json_object and file.stat().st_size <= MAX_NOTEBOOK_BYTES and b'"cells"' in file.read_bytes()

@@ -1,0 +1,221 @@
+"""The step before grading: find the submissions of a download, match them to students and save the outcome."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from ..lesson import Numbers
+from .contents import open_submission
+from .enrollment import Enrollment
+from .files import check_size, hash_files
+from .gradebook import Gradebook
+from .matching import MOODLE, Match, Matcher
+from .migration import open_enrollment
+from .notebook import Unreadable
+from .parameters import derive_parameters
+from .records import StudentRecord, join_assignment, split_assignment
+from .resolutions import Question, Resolutions, make_canvas_key, make_files_key, normalize_key
+from .roster import Roster
+from .roster_update import RosterUpdate, update_roster
+from .submissions import Submission, open_download
+from .text import to_printable
+
+
+@dataclass
+class Download:
+    """The submissions of a download, matched to students.
+
+    Attributes:
+        matches: Each submission with its match.
+        resolutions: The instructor's decisions, and through them the enrollment.
+        update: The changes that the roster made, or None if no roster was passed.
+        is_worksheet_used: Whether the roster's participant numbers belong to this download.
+        withdrawn: The records that were waiting to be graded, but whose files have been renamed, changed or removed.
+    """
+
+    matches: list[tuple[Submission, Match]]
+    resolutions: Resolutions
+    update: RosterUpdate | None
+    is_worksheet_used: bool
+    withdrawn: list[StudentRecord] = field(default_factory=list)
+
+
+@contextmanager
+def match_download(
+    path: Path,
+    book: Gradebook,
+    roster: Roster | None = None,
+    lessons: Sequence[str] = (),
+    key: str = "",
+    excluded: Collection[Path] = (),
+) -> Iterator[Download]:
+    """Match the submissions at ``path`` to students, and keep their files available inside the block.
+
+    The enrollment, the unmatched submissions and the questions for the instructor are saved before the block starts.
+
+    Args:
+        path: A folder or zip archive.
+        book: The grade book.
+        roster: A new roster. None keeps the stored one.
+        lessons: The lessons to grade. Defaults to all.
+        key: The secret that individual handouts were exported with, or "".
+        excluded: Files in the folder that are not submissions.
+
+    Raises:
+        ArgumentError: If there are no submissions, or a file of the grade book cannot be read. Nothing is changed.
+    """
+    enrollment, adopted = open_enrollment(book)
+    classes = [enrollment, Enrollment(roster.entries if roster else ())]
+
+    def is_known(name: str) -> bool:
+        return any(students.find_by_label(name) for students in classes)
+
+    with open_download(path, is_known, [*excluded, book.folder]) as submissions:
+        stated = [_preview(submission, lessons) for submission in submissions]
+        assignments = _detect_assignments(submissions, stated, lessons, enrollment)
+        source = to_printable(os.path.relpath(path.resolve(), book.folder.resolve()))
+        records = [_describe(*pair, source) for pair in zip(submissions, assignments)]
+
+        update = None
+        if roster is not None:
+            known = enrollment.accounts.get(max(assignments), {})
+            update = update_roster(enrollment, roster.entries, participants=known)
+        resolutions = Resolutions(book.folder, enrollment)
+        earlier = {record.key: record for record in [*book, *adopted]}
+        matcher = Matcher(resolutions, earlier.values(), update.worksheet if update else None)
+        matches = matcher.match(records)
+        for match, parameters in zip(matches, stated):
+            if key:
+                _require_handout(match, parameters, key, resolutions)
+            _apply_problem(match, resolutions)
+
+        enrollment.save(book.folder)
+        book.write(adopted)
+        download = Download(list(zip(submissions, matches)), resolutions, update, matcher.is_worksheet_used)
+        download.withdrawn = _withdraw_replaced(book, records)
+        _save_unmatched(book, matches, resolutions)
+        yield download
+
+
+def _preview(submission: Submission, lessons: Collection[str]) -> dict[str, Numbers | None]:
+    """Map each selected lesson that a submission has a notebook for to the parameters that the notebook states."""
+    # Grading opens the submission again, and then reports the error and schedules a retry.
+    with suppress(Exception), open_submission(submission) as (notebooks, _):
+        selected = [notebook for notebook in notebooks if not lessons or notebook.lesson in lessons]
+        return {notebook.lesson: notebook.parameters for notebook in selected}
+    return {}
+
+
+def _detect_assignments(
+    submissions: Sequence[Submission], found: Sequence[Collection[str]], lessons: Sequence[str], enrollment: Enrollment
+) -> list[str]:
+    """Return each submission's assignment: its own lessons, or for Moodle those of its folder as a whole."""
+    folders: defaultdict[Path, list[Collection[str]]] = defaultdict(list)
+    for submission, own in zip(submissions, found):
+        if submission.platform == MOODLE:
+            folders[submission.paths[0].parent] += [own] if own else []
+
+    assignments = {}
+    for folder, group in folders.items():
+        counts = Counter(lesson for own in group for lesson in own)
+        chosen = list(counts or lessons)
+        if not lessons:  # Some students upload last week's notebook by mistake.
+            rank = {lesson: (count, not enrollment.find_assignments(lesson)) for lesson, count in counts.items()}
+            chosen = [lesson for lesson, count in counts.items() if 2 * count > len(group)]
+            chosen = chosen or [lesson for lesson in counts if rank[lesson] == max(rank.values())]
+        # A few late submissions may cover only a part of their assignment.
+        larger = [other for other in enrollment.accounts if chosen and set(chosen) <= set(split_assignment(other))]
+        is_part = not lessons and larger and join_assignment(chosen) not in larger
+        assignments[folder] = larger[-1] if is_part else join_assignment(chosen)
+
+    return [
+        assignments[submission.paths[0].parent] if submission.platform == MOODLE else join_assignment(own)
+        for submission, own in zip(submissions, found)
+    ]
+
+
+def _describe(submission: Submission, assignment: str, source: str) -> StudentRecord:
+    """Return a submission's record without results."""
+    names = [path.name for path in submission.paths]
+    try:
+        files = submission.list_files()
+        check_size(sum(file.stat().st_size for _, file in files), len(files))
+        fingerprint = hash_files("", files)
+        names = [name for name, _ in files]
+    except (OSError, Unreadable) as error:  # Grading reports the error.
+        fingerprint = hash_files(repr((names, source, assignment, type(error).__name__)), [])
+    return StudentRecord(
+        submission.student,
+        submission.name,
+        submission.number,
+        submission.platform,
+        fingerprint=fingerprint,
+        source=source,
+        assignment=assignment,
+        files=[to_printable(name) for name in names],
+    )
+
+
+def _require_handout(match: Match, stated: dict[str, Numbers | None], key: str, resolutions: Resolutions) -> None:
+    """Reject a match if it is unknown which parameters the student was given, instead of judging by others."""
+    student = match.student
+    if student is None or match.evidence == "decision" or resolutions.list_seeds(student)[0]:
+        return
+    seed = match.record.number or match.record.name  # Correct if the handouts came from the platform's roster.
+    if any((parameters or {}) != derive_parameters(key, seed, lesson) for lesson, parameters in stated.items()):
+        reason = "the author is on no roster, so the parameters of the handout are unknown"
+        match.reject(reason, is_name_ambiguous=False)
+
+
+def _apply_problem(match: Match, resolutions: Resolutions) -> None:
+    """Explain to the instructor why an answer for an unmatched submission had no effect."""
+    if match.reason:
+        match.reason = resolutions.problems.get(normalize_key(match.key), match.reason)
+
+
+def _withdraw_replaced(book: Gradebook, records: Sequence[StudentRecord]) -> list[StudentRecord]:
+    """Stop waiting for submissions that this download replaces, and return those that it has no files for."""
+    keys = {record.key for record in records}
+    sources = {record.source for record in records}
+    labels = {(record.student, record.assignment) for record in records if record.platform}
+    lessons = {lesson for record in records for lesson in split_assignment(record.assignment)}
+
+    def is_replaced(record: StudentRecord) -> bool:
+        is_same_source = record.source in sources and lessons.issuperset(split_assignment(record.assignment))
+        return is_same_source or (record.student, record.assignment) in labels
+
+    replaced = [record for record in book if record.is_pending and record.key not in keys and is_replaced(record)]
+    book.remove(record for record in replaced if not record.books)
+    book.write(replace(record, status="graded", notes=[]) for record in replaced if record.books)
+    present = {record.student for record in records}
+    return [record for record in replaced if record.student not in present]
+
+
+def _save_unmatched(book: Gradebook, matches: Sequence[Match], resolutions: Resolutions) -> None:
+    """Store the unmatched and the ignored submissions, and ask the instructor about the former."""
+    changed = []
+    questions = []
+    for match in (match for match in matches if match.student is None):
+        previous = book.find(*match.record.key)
+        if not match.reason:
+            record = replace(previous or match.record, status="ignored", candidates=[])
+        else:
+            file = next(iter(match.record.files), match.record.student)
+            questions.append(Question(match.key, match.candidates, match.reason, file))
+            if previous is not None and previous.books and previous.status != "ignored":
+                continue  # A new doubt does not erase points.
+            candidates = [student.id for student in match.candidates]
+            record = replace(match.record, status="unmatched", notes=[match.reason], candidates=candidates)
+        if record != previous:
+            changed.append(record)
+    book.write(changed)
+
+    matched = {match.record.key for match in matches if match.student is not None}
+    waiting = [record for record in book if record.status == "unmatched" and record.key not in matched]
+    keys = [key for r in waiting for key in (make_files_key(r), make_canvas_key(r.number), r.name)]
+    resolutions.save(questions, open_keys=keys)

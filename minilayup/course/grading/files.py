@@ -1,0 +1,132 @@
+"""Listing, hashing and unpacking of submitted files."""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import lzma
+import os
+import struct
+import tempfile
+import zipfile
+import zlib
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from shutil import copyfileobj
+
+from .notebook import Unreadable
+
+# These limits apply to each zip archive and to each student's submission.
+MAX_BYTES = 5 * 10**9
+MAX_FILES = 100_000
+MAX_PATH_BYTES = 700  # Of a path inside an archive. macOS allows 1,024, including the temporary folder.
+MAX_NAME_BYTES = 240  # File systems allow 255, which leaves space for a suffix that makes the name unique.
+
+SYSTEM_FILES = ("__MACOSX", ".DS_Store", "Thumbs.db", "desktop.ini", ".git", "__pycache__")
+UTF8_FLAG = 0x800  # Of a zip member whose name is declared to be UTF-8.
+ARCHIVE_ERRORS = (zipfile.BadZipFile, zlib.error, lzma.LZMAError, struct.error, EOFError, RuntimeError, ValueError)
+
+
+def is_system_file(path: Path) -> bool:
+    """Return whether a tool created a file or folder: operating system metadata, a cache or a virtual environment."""
+    return path.name in SYSTEM_FILES or path.name.startswith("._") or os.path.isfile(path / "pyvenv.cfg")
+
+
+def list_files(path: Path) -> list[Path]:
+    """List the regular files at or below a path in sorted order, without following links or entering system folders."""
+    files = []
+    stack = [path]
+    while stack:
+        current = stack.pop()
+        if current is not path and (current.is_symlink() or is_system_file(current)):
+            continue
+        if current.is_dir():
+            stack += sorted(current.iterdir(), reverse=True)
+        elif current.is_file():
+            files.append(current)
+    return files
+
+
+def hash_files(prefix: str, files: Iterable[tuple[str, Path]]) -> str:
+    """Return the SHA-256 hash of a text followed by the name and content of each ``(name, path)``."""
+    digest = hashlib.sha256(prefix.encode("utf-8", "surrogateescape"))
+    for name, file in files:
+        digest.update(f"{name}\0".encode("utf-8", "surrogateescape"))
+        with open(file, "rb") as stream:
+            while chunk := stream.read(1 << 20):
+                digest.update(chunk)
+    return digest.hexdigest()
+
+
+def check_size(num_bytes: int, num_files: int) -> None:
+    """Raise `Unreadable` if a submission or an archive exceeds the size limits."""
+    if num_bytes > MAX_BYTES:
+        raise Unreadable(f"the files exceed the limit of {MAX_BYTES // 10**9} GB")
+    if num_files > MAX_FILES:
+        raise Unreadable(f"there are more than {MAX_FILES:,} files")
+
+
+def unpack(archive: Path, scratch: Path, used_bytes: int = 0, used_files: int = 0) -> Path:
+    """Unpack a zip archive into a new folder below ``scratch`` that is named after it, and return that folder.
+
+    Args:
+        archive: The zip archive.
+        scratch: A temporary folder.
+        used_bytes: The size of other files that count toward the same limit.
+        used_files: The number of those files.
+
+    Raises:
+        Unreadable: If the archive is corrupt, password-protected or too large.
+        OSError: If this machine cannot read or write a file, for example because the disk is full.
+    """
+    destination = Path(tempfile.mkdtemp(dir=scratch)) / (archive.stem.strip(".") or "archive")
+    destination.mkdir()
+    try:
+        with zipfile.ZipFile(archive) as zip_file:
+            members = zip_file.infolist()
+            check_size(used_bytes + sum(member.file_size for member in members), used_files + len(members))
+            for index, member in enumerate(members):
+                _extract(zip_file, member, destination, index)
+    except ARCHIVE_ERRORS as error:
+        raise Unreadable(str(error) or "the archive is truncated") from None
+    except OSError as error:
+        if error.errno not in (None, errno.EINVAL):  # Corrupt bzip2 data and corrupt offsets raise these two.
+            raise
+        raise Unreadable(str(error)) from None
+    return destination
+
+
+def _extract(zip_file: zipfile.ZipFile, member: zipfile.ZipInfo, destination: Path, index: int) -> None:
+    """Write one member below ``destination``. Unlike `ZipFile.extract`, accept any name and overwrite nothing."""
+    name = member.filename
+    if not member.flag_bits & UTF8_FLAG:  # macOS and some servers write UTF-8 without declaring it.
+        with suppress(UnicodeError):
+            name = name.encode("cp437").decode("utf-8")
+    name = name.replace("\\", "/")  # Windows PowerShell 5 writes backslashes.
+
+    parts = [_shorten(part) for part in name.split("/") if part not in ("", ".", "..")]
+    if len("/".join(parts).encode()) > MAX_PATH_BYTES:
+        parts = [parts[0], parts[-1]]
+    file_name = "" if name.endswith("/") or not parts else parts.pop()
+
+    folder = destination
+    for part in parts:
+        folder /= part
+        while folder.is_file():
+            folder = folder.with_name(f"{folder.name}_")
+        folder.mkdir(exist_ok=True)
+    if file_name:
+        file = folder / file_name
+        if file.exists():
+            file = file.with_name(f"{file.stem} ({index}){file.suffix}")
+        with zip_file.open(member) as source, open(file, "wb") as target:
+            copyfileobj(source, target)
+
+
+def _shorten(name: str) -> str:
+    """Cut the middle out of a name that is too long for the file system. The start tells whose file it is."""
+    raw = name.encode()
+    if len(raw) <= MAX_NAME_BYTES:
+        return name
+    return (raw[: MAX_NAME_BYTES - 30] + raw[-30:]).decode(errors="ignore")

@@ -1,0 +1,319 @@
+"""Matching of submissions to students. A match that is in doubt is left to the instructor."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from .enrollment import CANVAS, Student
+from .labels import is_generic
+from .names import MAX_SUGGESTIONS, split_plain_words
+from .records import StudentRecord, split_assignment
+from .resolutions import Resolutions, make_canvas_key, make_files_key, normalize_key
+
+MOODLE = "moodle"
+
+
+@dataclass
+class Match:
+    """The outcome of matching one submission.
+
+    Attributes:
+        record: The submission's label and files, without results.
+        student: The author, or None if the submission is unmatched or ignored.
+        evidence: What identified the author: "decision" (of the instructor), "ID", "earlier run", "name" or "new".
+        reason: Why the submission is unmatched, or "".
+        candidates: The students who may be the author of an unmatched submission.
+        key: For an unmatched submission, the key under which the instructor can resolve it.
+    """
+
+    record: StudentRecord
+    student: Student | None = None
+    evidence: str = ""
+    reason: str = ""
+    candidates: list[Student] = field(default_factory=list)
+    key: str = ""
+
+    def reject(self, reason: str, candidates: Sequence[Student] = (), is_name_ambiguous: bool = True) -> Match:
+        """Mark the submission as unmatched and return this match.
+
+        The instructor's answer applies to later submissions too, unless the name may mean someone else next time.
+        """
+        self.student = None
+        self.evidence = ""
+        self.reason = reason
+        self.candidates = list(candidates[:MAX_SUGGESTIONS])
+        if self.record.platform == CANVAS:
+            self.key = make_canvas_key(self.record.number)
+        else:
+            self.key = make_files_key(self.record) if is_name_ambiguous else self.record.name
+        return self
+
+
+class Matcher:
+    """A matcher for the submissions of one download, which records what it learns in the enrollment.
+
+    Args:
+        resolutions: The instructor's decisions, and through them the enrollment.
+        earlier: The grade book's records. Files that were matched before keep their author.
+        worksheet: The participant numbers of a Moodle worksheet that was passed as the roster.
+
+    Attributes:
+        is_worksheet_used: Whether the worksheet belongs to an assignment of this download.
+    """
+
+    def __init__(
+        self, resolutions: Resolutions, earlier: Iterable[StudentRecord], worksheet: Mapping[str, str] | None = None
+    ) -> None:
+        self.resolutions = resolutions
+        self.enrollment = resolutions.enrollment
+        self.worksheet = worksheet or {}
+        self.is_worksheet_used = False
+        authors = {record.key: resolutions.find_author(record) for record in earlier}
+        self._authors = {key: student for key, student in authors.items() if student is not None}
+        self._with_results = set(self._authors.values())
+        self._named: dict[str, list[Student]] = {}
+
+    def match(self, records: Sequence[StudentRecord]) -> list[Match]:
+        """Return one `Match` per record, in the same order."""
+        matches = [Match(record) for record in records]
+        batches: defaultdict[str, list[Match]] = defaultdict(list)  # By key in `Enrollment.accounts`.
+        for match in matches:
+            if match.record.platform:
+                batches[CANVAS if match.record.platform == CANVAS else match.record.assignment].append(match)
+        for system, batch in batches.items():
+            self._match_platform(system, batch)
+
+        # Other files come last, because they may be from a student whom only the platform's files introduce.
+        others = [match for match in matches if not match.record.platform]
+        self._match_others(others, is_only_submission=len(matches) == 1)
+        if others and not batches:
+            counts = Counter(match.record.assignment for match in others if match.record.assignment)
+            self._select_assignment(max(counts, key=counts.__getitem__, default=""))
+        return matches
+
+    def _match_platform(self, system: str, matches: Sequence[Match]) -> None:
+        self._named.clear()
+        if system != CANVAS:
+            self._load_participants(system, [match.record for match in matches])
+        numbers = self.enrollment.list_platform_ids(system)
+        holders = [self._find_holder(system, match.record) for match in matches]
+        is_confirmed = any(holder in self._find_named(match.record) for match, holder in zip(matches, holders))
+
+        unknown = []
+        for match, holder in zip(matches, holders):
+            if not self._match_by_evidence(match, holder, is_confirmed):
+                named = self._find_named(match.record)
+                # Two IDs of one system belong to two people, even if the names are equal.
+                if all(student.id in numbers for student in named):
+                    unknown.append(match)
+                else:
+                    self._match_by_name(match, named)
+        self._reject_shared_authors(matches)
+
+        enrolled = [student for student in self.enrollment.students.values() if student.is_enrolled]
+        is_new_certain = all(system == CANVAS and CANVAS in student.ids for student in enrolled)
+        for match in unknown:
+            if is_new_certain:
+                match.student = self.enrollment.add(match.record.name)
+                match.evidence = "new"
+            elif named := self._find_named(match.record):
+                match.reject("a student with this name has another ID on the platform", named)
+            else:
+                self._reject_unknown(match)
+        for match in matches:
+            self._remember(system, match)
+
+    def _match_others(self, matches: Sequence[Match], is_only_submission: bool) -> None:
+        self._named.clear()
+        unknown = []
+        for match in matches:
+            if not self._match_by_evidence(match):
+                if named := self._find_named(match.record):
+                    self._match_by_name(match, named)
+                else:
+                    unknown.append(match)
+
+        # Without a roster, nothing says that "Li Wei" and "Wei Li" in the same folder are one student.
+        exact = {match.student for match in matches if match.student and match.record.name in match.student.names}
+        for match in matches:
+            student = match.student
+            is_guess = student and match.evidence == "name" and match.record.name not in student.names
+            if student and is_guess and student in exact and not student.is_enrolled:
+                match.reject("another submission has exactly this student's name", [student], is_name_ambiguous=False)
+
+        is_first = is_only_submission and not self.enrollment.students
+        has_platform = any(self.enrollment.accounts.values())
+        added: dict[str, Student] = {}
+        for match in unknown:
+            record = match.record
+            if not record.name or (is_generic(record.name) and not is_first):
+                match.reject("the files do not name their author")
+            elif self.enrollment.has_roster or (has_platform and not record.assignment):
+                self._reject_unknown(match)
+            else:
+                added[record.name] = added.get(record.name) or self.enrollment.add(record.name)
+                match.student = added[record.name]
+                match.evidence = "new"
+
+    def _match_by_evidence(self, match: Match, holder: Student | None = None, is_confirmed: bool = False) -> bool:
+        """Settle a match by anything but its name alone, and return whether that was possible.
+
+        Args:
+            match: The match to settle.
+            holder: The student who has the submission's platform ID, if any.
+            is_confirmed: Whether other submissions have both the ID and the name of a known student.
+        """
+        record = match.record
+        named = self._find_named(record)
+        is_canvas = record.platform == CANVAS
+
+        def accept(student: Student | None, evidence: str) -> bool:
+            match.student = student
+            match.evidence = evidence
+            return True
+
+        if key := self.resolutions.find_key(record):
+            return accept(self.resolutions[key], "decision")
+        if holder and (holder in named or (is_canvas and (CANVAS in holder.ids or not named))):
+            return accept(holder, "ID")
+
+        is_name_decided = not is_canvas and bool(record.name) and record.name in self.resolutions
+        chosen = self.resolutions[record.name] if is_name_decided else None
+        # A student who really has this name may have enrolled since the decision.
+        if is_name_decided and (chosen is None or chosen in named or not any(other.is_enrolled for other in named)):
+            return accept(chosen, "decision")
+        if record.key in self._authors:
+            return accept(self._authors[record.key], "earlier run")
+        if chosen is not None:
+            match.reject("the name belongs to one student, but is assigned to another", [*named, chosen])
+            return True
+        if holder is None:
+            return False
+
+        shares_word = not set(split_plain_words(record.name)).isdisjoint(split_plain_words(holder.name))
+        if is_confirmed and shares_word and not named:
+            return accept(holder, "ID")
+        match.reject("the ID belongs to a student with another name", [holder, *named])
+        return True
+
+    def _match_by_name(self, match: Match, named: Sequence[Student]) -> None:
+        if len(named) > 1:
+            match.reject(f"{len(named)} students have this name", named)
+        else:
+            match.student = named[0]
+            match.evidence = "name"
+
+    def _reject_shared_authors(self, matches: Sequence[Match]) -> None:
+        """Reject the matches by name for a student to whom several of a platform's accounts were matched."""
+        claims: defaultdict[Student, set[str]] = defaultdict(set)
+        for match in matches:
+            if match.student is not None:
+                claims[match.student].add(match.record.number)
+        for match in matches:
+            is_by_name = match.evidence in ("name", "decision") and not self.resolutions.find_key(match.record)
+            if match.student is not None and is_by_name and len(claims[match.student]) > 1:
+                match.reject("several accounts on the platform match this student's name", [match.student])
+
+    def _reject_unknown(self, match: Match) -> None:
+        name = match.record.name
+        partial = self.enrollment.names.find_partial(name)
+        ids = (partial or self.enrollment.names.suggest(name))[:MAX_SUGGESTIONS]
+        candidates = [self.enrollment.students[id] for id in ids]
+        match.reject("no student has this name", candidates, is_name_ambiguous=len(partial) > 1 or not name)
+
+    def _find_named(self, record: StudentRecord) -> list[Student]:
+        """Return the students whom a submission's name may mean."""
+        if not record.platform:
+            is_file = all("/" not in file for file in record.files)
+            return self._narrow(self.enrollment.find_by_label(record.name, is_file), record.name)
+        if record.name not in self._named:
+            self._named[record.name] = self._narrow(self.enrollment.find_by_name(record.name), record.name)
+        # An anonymous Moodle worksheet calls a student "Participant 71".
+        return self._named[record.name] or self.enrollment.find_by_name(f"{record.name} {record.number}")
+
+    def _narrow(self, students: Iterable[Student], name: str) -> list[Student]:
+        students = list(dict.fromkeys(map(self.resolutions.resolve, students)))
+        if any(student.is_enrolled for student in students):
+            return [student for student in students if student.is_enrolled or student in self._with_results]
+        return [student for student in students if name in student.names] or students
+
+    def _find_holder(self, system: str, record: StudentRecord) -> Student | None:
+        if system == CANVAS:
+            student = self.enrollment.get_by_id(CANVAS, record.number)
+        else:
+            student = self.enrollment.students.get(self.enrollment.accounts[system].get(record.number, ""))
+        return None if student is None else self.resolutions.resolve(student)
+
+    def _remember(self, system: str, match: Match) -> None:
+        """Record a matched submission's platform ID and, if the ID identified its author, the name."""
+        record = match.record
+        student = match.student
+        if student is None:
+            return
+        accounts = self.enrollment.accounts[system]
+        if system != CANVAS:
+            accounts.pop(record.number, None)  # The last number of a student is the one that gets imported.
+        if system != CANVAS or make_files_key(record) not in self.resolutions:
+            accounts.setdefault(record.number, student.id)
+
+        is_placeholder = normalize_key(student.name) == normalize_key(make_canvas_key(record.number))
+        if match.evidence == "ID" or is_placeholder:
+            self.enrollment.add_name(student, record.name)
+        if is_placeholder:
+            student.name = record.name
+
+    def _load_participants(self, assignment: str, records: Sequence[StudentRecord]) -> None:
+        """Collect the participant numbers that are valid for a Moodle download in `Enrollment.accounts`."""
+        accounts = self.enrollment.accounts
+        numbers: dict[str, str] = {}
+        for other in self.enrollment.find_assignments(assignment):
+            if self._is_same_numbering(accounts[other], records):
+                numbers |= accounts.pop(other)
+        accounts[assignment] = numbers
+        self.enrollment.assignment = assignment
+
+        others = [known for system, known in accounts.items() if system not in (CANVAS, assignment)]
+        if (
+            self.worksheet
+            and self._is_same_numbering(self.worksheet, records)
+            and not any(known and _is_subset(known, self.worksheet) for known in others)
+            and (records or _is_subset(numbers, self.worksheet))
+        ):
+            numbers |= self.worksheet
+            self.is_worksheet_used = True
+
+    def _select_assignment(self, assignment: str) -> None:
+        """Find the Moodle assignment for files that arrived outside the platform."""
+        known = self.enrollment.find_assignments(assignment)
+        if known:
+            best = max(known, key=lambda other: len(set(split_assignment(other)) & set(split_assignment(assignment))))
+            self._load_participants(best, [])
+        elif self.worksheet and assignment:
+            self._load_participants(assignment, [])
+
+    def _is_same_numbering(self, numbers: Mapping[str, str], records: Collection[StudentRecord]) -> bool:
+        """Return whether participant numbers belong to the assignment of a download, judging by the names."""
+        resolve = self.resolutions.resolve
+        holders = {number: resolve(self.enrollment.students[id]) for number, id in numbers.items()}
+        numbered = set(holders.values())
+        num_same = 0
+        num_different = 0
+        for record in records:
+            holder = holders.get(record.number)
+            named = self._find_named(record)
+            if holder is not None and (holder in named or holder is self._authors.get(record.key)):
+                num_same += 1
+            elif holder is not None and named:
+                return False
+            elif named and numbered.issuperset(named):
+                num_different += 1
+        return num_different <= num_same
+
+
+def _is_subset(numbers: Mapping[str, str], worksheet: Mapping[str, str]) -> bool:
+    """Return whether a worksheet has the same participant numbers for the students that it shares with ``numbers``."""
+    listed = set(worksheet.values())
+    shared = [worksheet.get(number) == id for number, id in numbers.items() if id in listed]
+    return all(shared) and (bool(shared) or not numbers)

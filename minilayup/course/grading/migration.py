@@ -1,0 +1,130 @@
+"""Opening of a grade book's enrollment, including the migration from format 1.
+
+Format 1 has no student identities. It stores the latest roster in roster.json and one record per label.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from ...errors import ArgumentError
+from ..lesson import LESSONS, Numbers
+from . import enrollment as enrollment_module
+from .enrollment import CANVAS, Enrollment
+from .files import hash_files
+from .gradebook import Gradebook
+from .matching import MOODLE, Matcher
+from .records import StudentRecord, join_assignment
+from .resolutions import Resolutions
+from .roster import Entry, parse_roster
+from .roster_update import update_roster
+from .submissions import Submission
+from .text import Row
+
+ROSTER_FILE = "roster.json"
+ADDED_LESSONS = ("13",)  # Since release ce1e980, whose grade books must not be regraded.
+
+
+def open_enrollment(book: Gradebook, enrollment: Enrollment | None = None) -> tuple[Enrollment, list[StudentRecord]]:
+    """Load a grade book's enrollment and find an author for each result that has none. Nothing is written.
+
+    Args:
+        book: The grade book.
+        enrollment: An enrollment to use instead of the stored one.
+
+    Returns:
+        The enrollment, and updated copies of the records that had no author.
+    """
+    worksheet: Mapping[str, str] = {}
+    if enrollment is None and (book.folder / enrollment_module.FILE).exists():
+        enrollment = Enrollment.load(book.folder)
+    elif enrollment is None:
+        enrollment = Enrollment()
+        if (book.folder / ROSTER_FILE).exists():
+            worksheet = update_roster(enrollment, _read_stored_roster(book.folder / ROSTER_FILE)).worksheet
+
+    students = enrollment.students
+    records = [record for record in book if record.status in ("graded", "failed") and record.identity not in students]
+    return enrollment, _adopt(book.folder, enrollment, _add_assignments(records), worksheet) if records else []
+
+
+def _read_stored_roster(file: Path) -> list[Entry]:
+    """Read the roster of format 1, and parse its rows again because it does not say what kind of ID a number is."""
+    try:
+        entries = [Entry(fields["name"], fields["number"], fields["row"]) for fields in json.loads(file.read_bytes())]
+    except (ValueError, TypeError, KeyError) as error:
+        raise ArgumentError(f"{str(file)!r} is corrupt ({error}). Delete it and pass --roster.") from None
+
+    header = list(dict.fromkeys(column for entry in entries for column in entry.row))
+    rows = [Row(line, [entry.row.get(column, "") for column in header]) for line, entry in enumerate(entries, start=2)]
+    try:
+        return (parse_roster(str(file), [Row(1, header), *rows]).entries if header else []) or entries
+    except ArgumentError:  # A roster that would now be rejected still says what the points were reported under.
+        return entries
+
+
+def _add_assignments(records: Sequence[StudentRecord]) -> list[StudentRecord]:
+    """Derive each record's assignment from its lessons. Moodle users were told to keep one grade book for each."""
+    moodle = [record for record in records if record.platform == MOODLE and not record.assignment]
+    counts = Counter(join_assignment(record.best) for record in moodle if record.best)
+    has_several = len({record.name for record in moodle}) < len(moodle) and len(counts) > 1
+    default = max(counts, default="") if has_several else join_assignment(lesson for r in moodle for lesson in r.best)
+
+    def find_assignment(record: StudentRecord) -> str:
+        is_default = record.platform == MOODLE and not (has_several and record.best)
+        return record.assignment or (default if is_default else join_assignment(record.best))
+
+    return [replace(record, assignment=find_assignment(record)) for record in records]
+
+
+def _adopt(
+    folder: Path, enrollment: Enrollment, records: Sequence[StudentRecord], worksheet: Mapping[str, str]
+) -> list[StudentRecord]:
+    """Match stored results to students. None stays unmatched, because its points have already been reported."""
+    matches = Matcher(Resolutions(folder, enrollment), [], worksheet).match(records)
+    taken = {(match.student, match.record.platform) for match in matches if match.record.platform}
+    by_number = {student.number: student for student in enrollment.students.values() if student.number}
+
+    adopted = []
+    for match in matches:
+        record = match.record
+        student = match.student
+        if student is None:
+            student = by_number.get(record.number or record.name)  # As format 1 did.
+            if student is None or (student, record.platform) in taken:
+                student = enrollment.add(record.name)
+            if record.platform:
+                system = CANVAS if record.platform == CANVAS else record.assignment
+                enrollment.accounts.setdefault(system, {})[record.number] = student.id
+        adopted.append(replace(record, identity=student.id))
+    return adopted
+
+
+def iter_legacy_digests(
+    submission: Submission, look_up: Callable[[str], Numbers] | None, lessons: Sequence[str]
+) -> Iterator[str]:
+    """Yield the digests that format 1 would have stored for a submission.
+
+    Args:
+        submission: The submission.
+        look_up: Returns the exercise parameters that were enforced for a lesson.
+        lessons: The lessons that were selected for grading.
+    """
+    files = [
+        (str(file.relative_to(path.parent)), file)
+        for path in submission.paths
+        for file in (sorted(path.rglob("*")) if path.is_dir() else [path])
+        if file.is_file()
+    ]
+    suffix = repr(list(lessons)) if lessons else ""
+    if look_up is None:
+        yield hash_files(suffix, files)
+        return
+    parameters = {lesson: look_up(lesson) for lesson in LESSONS}
+    earlier = {lesson: values for lesson, values in parameters.items() if lesson not in ADDED_LESSONS}
+    for values in (earlier, parameters):
+        yield hash_files(repr(values) + suffix, files)

@@ -1,0 +1,213 @@
+"""The file in which the instructor says whose an unmatched submission is."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from ...errors import ArgumentError
+from .enrollment import CANVAS, Enrollment, Student
+from .names import split_words
+from .records import StudentRecord
+from .roster import normalize_id
+from .tables import Rows, write_csv
+from .text import Row, parse_table, read_text
+
+FILE = "matches.csv"
+COLUMNS = ("submission", "student", "candidates", "reason", "file")
+IGNORE = "ignore"
+NEW = "new"
+CANVAS_KEY = re.compile(r"canvas id (\d+)")
+FILES_KEY = re.compile(r"#[0-9a-f]{11}$")
+
+
+@dataclass(frozen=True)
+class Question:
+    """A row that the grader adds for an unmatched submission. The attributes are the columns of the same names."""
+
+    submission: str
+    candidates: Sequence[Student]
+    reason: str
+    file: str
+
+
+class Resolutions:
+    """The instructor's decisions, applied to an enrollment.
+
+    The column "submission" holds a key: a name, which applies to every submission under that name, "Canvas ID 377",
+    or the result of `make_files_key`. A key that names a student who is not on the roster merges that student into
+    the one in the column "student". Decisions are applied anew on each run, so editing a row reverts it.
+
+    Args:
+        folder: The grade book's folder.
+        enrollment: The class. Students for rows that say "new" are added to it.
+
+    Attributes:
+        problems: For each key whose row names no student or several, an explanation.
+
+    Raises:
+        ArgumentError: If the file cannot be parsed or contradicts itself.
+    """
+
+    def __init__(self, folder: Path, enrollment: Enrollment) -> None:
+        self.file = folder / FILE
+        self.enrollment = enrollment
+        self.problems: dict[str, str] = {}
+        self._header = list(COLUMNS)
+        self._rows: list[dict[str, str]] = []
+        self._decisions: dict[str, Student | None] = {}  # None stands for "ignore".
+        self._merged: dict[str, Student] = {}
+        if self.file.exists():
+            self._load()
+
+    def __contains__(self, key: str) -> bool:
+        return normalize_key(key) in self._decisions
+
+    def __getitem__(self, key: str) -> Student | None:
+        """Return the student that a key is assigned to, or None if it is to be ignored."""
+        student = self._decisions[normalize_key(key)]
+        return None if student is None else self.resolve(student)
+
+    def resolve(self, student: Student) -> Student:
+        """Return the student that this one was merged into, or else this one."""
+        seen = set()
+        while student.id in self._merged and student.id not in seen:
+            seen.add(student.id)
+            student = self._merged[student.id]
+        return student
+
+    def list_seeds(self, student: Student) -> tuple[list[str], list[str]]:
+        """Return the seeds and the legacy seeds of a student and of those who were merged into that student."""
+        merged = [self.enrollment.students[id] for id in self._merged]
+        group = [student, *(other for other in merged if self.resolve(other) is student)]
+        seeds = [seed for member in group for seed in member.seeds]
+        return seeds, [seed for member in group for seed in member.legacy_seeds]
+
+    def find_key(self, record: StudentRecord) -> str | None:
+        """Return the key of the row that applies to exactly this submission or to its Canvas account, or None."""
+        keys = [make_files_key(record), *([make_canvas_key(record.number)] if record.platform == CANVAS else [])]
+        return next((key for key in keys if key in self), None)
+
+    def find_author(self, record: StudentRecord) -> Student | None:
+        """Return the student whom a stored result counts for, or None if it counts for nobody."""
+        if record.status in ("unmatched", "ignored"):
+            return None
+        if key := self.find_key(record):
+            return self[key]
+        return self.resolve(self.enrollment.students[record.identity])
+
+    def save(self, questions: Iterable[Question], open_keys: Iterable[str]) -> None:
+        """Add a row for each new question, and drop the unanswered rows whose keys are not among ``open_keys``."""
+        new = {normalize_key(question.submission): question for question in questions}
+        kept = {*map(normalize_key, open_keys), *new}
+        rows = [row for row in self._rows if row["student"].strip() or normalize_key(row["submission"]) in kept]
+        existing = {normalize_key(row["submission"]) for row in rows}
+        for key, question in new.items():
+            if key not in existing:
+                candidates = " / ".join(map(str, question.candidates))
+                rows.append(dict(zip(COLUMNS, [question.submission, "", candidates, question.reason, question.file])))
+
+        if rows != self._rows:
+            header = list(dict.fromkeys([*self._header, *COLUMNS]))
+            table: Rows = [[row.get(column, "") for column in header] for row in rows]
+            table.insert(0, list(header))
+            write_csv(self.file, table, encoding="utf-8-sig")  # Excel needs the byte order mark to detect UTF-8.
+            self._rows = rows
+
+    def _load(self) -> None:
+        text = read_text(self.file)
+        table = parse_table(self.file, text, _score_header)
+        if not table:
+            if text.strip():
+                raise ArgumentError(f"{str(self.file)!r} has no header. Add the line: {','.join(COLUMNS)}")
+            return
+        self._header = [_normalize_column(cell) or f"column {index + 1}" for index, cell in enumerate(table[0].cells)]
+
+        answers: dict[str, tuple[int, str, str]] = {}  # key -> line, submission, student
+        for row in table[1:]:
+            cells = self._parse_row(row)
+            self._rows.append(cells)
+            if student := cells["student"].strip():
+                key = normalize_key(cells["submission"])
+                line, _, earlier = answers.setdefault(key, (row.line, cells["submission"].strip(), student))
+                if earlier != student:
+                    raise ArgumentError(
+                        f"Lines {line} and {row.line} of {str(self.file)!r} assign {cells['submission']!r} to "
+                        "different students. Delete one of them."
+                    )
+
+        # New students come first, because other rows may refer to them.
+        for key, (line, submission, student) in sorted(answers.items(), key=lambda item: item[1][2].lower() != NEW):
+            self._decide(key, line, submission, student)
+
+    def _parse_row(self, row: Row) -> dict[str, str]:
+        if any(cell.strip() for cell in row.cells[len(self._header) :]):
+            raise ArgumentError(
+                f"Line {row.line} of {str(self.file)!r} has more cells than the header. "
+                'Put names that contain a comma in quotes, as in "Berg, Anna".'
+            )
+        return dict.fromkeys(self._header, "") | dict(zip(self._header, row.cells))
+
+    def _decide(self, key: str, line: int, submission: str, answer: str) -> None:
+        if answer.lower() == IGNORE:
+            self._decisions[key] = None
+            return
+
+        # Only a student who is not on the roster can be a duplicate of another.
+        account = CANVAS_KEY.fullmatch(key)
+        named = (
+            [self.enrollment.get_by_id(CANVAS, account[1])] if account else self.enrollment.find_by_label(submission)
+        )
+        unlisted = [student for student in named if student is not None and not student.is_enrolled]
+        duplicate = unlisted[0] if len(unlisted) == len(named) == 1 else None
+
+        if answer.lower() == NEW:
+            id = f"s{hash_key(key)}"
+            name = FILES_KEY.sub("", submission).strip(" '")
+            students = [self.enrollment.students.get(id) or duplicate or self.enrollment.add(name, id)]
+        else:
+            students = self.enrollment.find_by_reference(answer.lstrip("'"))
+            students = [student for student in students if student is not duplicate] or students
+        if len(students) != 1:
+            found = f"several students: {' / '.join(map(str, students[:5]))}" if students else "no student"
+            self.problems[key] = f"line {line} of {FILE} says {answer!r}, which matches {found}"
+            return
+        self._decisions[key] = students[0]
+        if duplicate is not None and duplicate is not students[0]:
+            self._merged[duplicate.id] = students[0]
+        elif account:
+            self.enrollment.accounts[CANVAS][account[1]] = students[0].id
+
+
+def make_files_key(record: StudentRecord) -> str:
+    """Return the key that applies to exactly these files, such as "John Smith #3fa2b1c0d94"."""
+    label = record.name or record.student
+    return f"{label} #{hash_key(repr(record.key))}"
+
+
+def make_canvas_key(number: str) -> str:
+    """Return the key that applies to every submission of a Canvas account."""
+    return f"Canvas ID {number}"
+
+
+def hash_key(key: str) -> str:
+    """Return a short, reproducible hash of a text."""
+    return hashlib.sha256(key.encode()).hexdigest()[:11]
+
+
+def normalize_key(key: str) -> str:
+    """Normalize a key so that it survives being saved by a spreadsheet application."""
+    if match := FILES_KEY.search(key.strip()):  # The name before it may have lost characters.
+        return match[0]
+    return " ".join(map(normalize_id, split_words(key))) or key.strip(" '")
+
+
+def _normalize_column(cell: str) -> str:
+    return cell.strip().lower() if cell.strip().lower() in COLUMNS else cell.strip()
+
+
+def _score_header(rows: list[Row]) -> int:
+    return int({"submission", "student"} <= set(map(_normalize_column, rows[0].cells)))

@@ -1,0 +1,179 @@
+"""The results of a class: the grade book's records, combined into one record per student."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from .editions import apply_editions, choose_editions
+from .enrollment import CANVAS, Enrollment, Student
+from .file_names import make_unique, to_file_name
+from .gradebook import Gradebook
+from .matching import MOODLE
+from .migration import open_enrollment
+from .records import NO_SUBMISSION_NOTE, StudentRecord, split_assignment
+from .resolutions import Resolutions
+
+UNMATCHED_NOTE = "a submission that may be this student's has not been assigned yet"
+MAX_MOODLE_NAME_LENGTH = 45  # Leaves space in a file name for the participant number and Moodle's suffix.
+
+
+@dataclass(frozen=True)
+class ClassResults:
+    """Everything that the reports show.
+
+    Attributes:
+        students: One record per student who is on the roster or has submitted work. Its ``student`` is the name of the
+            feedback folder.
+        submissions: The grade book's records. Their ``identity`` is the student whom they count for, or "".
+        editions: The edition of each lesson that has at least one graded notebook.
+        imports: For "canvas" and for each Moodle assignment, the students' records under the platform's IDs.
+        enrollment: The class.
+    """
+
+    students: list[StudentRecord]
+    submissions: list[StudentRecord]
+    editions: dict[str, int]
+    imports: dict[str, list[StudentRecord]]
+    enrollment: Enrollment
+
+    def count_authors(self) -> int:
+        """Return the number of students who have submitted anything."""
+        return len({record.identity for record in self.submissions if record.identity})
+
+    def list_unimported(self) -> Iterator[str]:
+        """Yield each student who has points that are in no import file, if the class uses a learning platform."""
+        imported = {
+            (record.identity, lesson)
+            for system, records in self.imports.items()
+            for record in records
+            for lesson in (self.editions if system == CANVAS else split_assignment(system))
+        }
+        for record in self.students if self.imports else []:
+            if lessons := [lesson for lesson in record.best if (record.identity, lesson) not in imported]:
+                yield f"{record.name}, lesson {' and '.join(lessons)}"
+
+
+def collect_results(book: Gradebook, enrollment: Enrollment | None = None) -> ClassResults:
+    """Combine a grade book's records by student.
+
+    Args:
+        book: The grade book.
+        enrollment: The class. Defaults to the one stored with the grade book.
+    """
+    enrollment, adopted = open_enrollment(book, enrollment)
+    resolutions = Resolutions(book.folder, enrollment)
+
+    submissions = []
+    owned: defaultdict[str, list[StudentRecord]] = defaultdict(list)
+    awaited: defaultdict[str, set[str]] = defaultdict(set)  # The lessons of unmatched submissions, by candidate.
+    for record in {record.key: record for record in [*book, *adopted]}.values():
+        author = resolutions.find_author(record)
+        if author is not None:
+            submissions.append(replace(record, identity=author.id))
+            owned[author.id].append(record)
+        else:
+            is_unmatched = record.status == "unmatched"
+            submissions.append(replace(record, identity="", status="unmatched" if is_unmatched else "ignored"))
+            for id in record.candidates:
+                awaited[id].update(split_assignment(record.assignment))
+
+    listed = [student for student in enrollment.students.values() if student.is_enrolled or student.id in owned]
+    numbers = {system: _list_platform_ids(system, resolutions) for system in enrollment.accounts}
+    students = [_combine(student, owned[student.id], awaited[student.id], enrollment) for student in listed]
+    folders = [_name_folder(student, owned[student.id], numbers, enrollment) for student in listed]
+    students = [replace(record, student=folder) for record, folder in zip(students, make_unique(folders))]
+    students.sort(key=lambda record: () if enrollment.students[record.identity].is_enrolled else _sort_key(record))
+
+    # An edition that was reported once stays, because going back to an earlier one would take points away.
+    editions = choose_editions(students)
+    editions = {lesson: max(edition, enrollment.editions.get(lesson, 1)) for lesson, edition in editions.items()}
+    students = [apply_editions(record, editions) for record in students]
+    imports = {system: _select_imported(system, students, owned, numbers[system]) for system in numbers}
+    imports = {system: records for system, records in imports.items() if records or system == enrollment.assignment}
+    return ClassResults(students, submissions, editions, imports, enrollment)
+
+
+def finalize_results(book: Gradebook, enrollment: Enrollment, regraded: Iterable[str] = ()) -> ClassResults:
+    """Collect the results at the end of a run, and store the editions that they use.
+
+    Args:
+        book: The grade book.
+        enrollment: The class.
+        regraded: The lessons whose edition is chosen anew, even if that lowers points.
+    """
+    for lesson in regraded:
+        enrollment.editions.pop(lesson, None)
+    results = collect_results(book, enrollment)
+    enrollment.editions |= results.editions
+    enrollment.save(book.folder)
+    return results
+
+
+def _combine(
+    student: Student, records: Sequence[StudentRecord], awaited: set[str], enrollment: Enrollment
+) -> StudentRecord:
+    """Return the record that combines all submissions of a student."""
+    books = [notebook for record in records for notebook in record.books]
+    notes = list(dict.fromkeys(note for record in records for note in record.notes if note != NO_SUBMISSION_NOTE))
+    if awaited - {notebook.lesson for notebook in books}:
+        notes.append(UNMATCHED_NOTE)
+    if not books and not notes:
+        notes.append(NO_SUBMISSION_NOTE)
+    if enrollment.has_roster and not student.is_enrolled:
+        notes.append("this student is not on the roster")
+
+    number = student.number
+    if not student.is_enrolled:
+        number = number or next((record.number for record in reversed(records) if record.number), "")
+    combined = StudentRecord("", student.name, number, books=books, notes=notes, identity=student.id)
+    return replace(combined, status="failed") if any(record.is_pending for record in records) else combined
+
+
+def _list_platform_ids(system: str, resolutions: Resolutions) -> dict[str, str]:
+    """Return `Enrollment.list_platform_ids`, where a student also inherits the ID of a merged duplicate."""
+    enrollment = resolutions.enrollment
+    numbers = enrollment.list_platform_ids(system)
+    return {resolutions.resolve(enrollment.students[id]).id: number for id, number in numbers.items()} | numbers
+
+
+def _select_imported(
+    system: str, students: Sequence[StudentRecord], owned: dict[str, list[StudentRecord]], numbers: dict[str, str]
+) -> list[StudentRecord]:
+    """Return the records for one import file: the students who have an ID there and have submitted work."""
+    selected = []
+    for student in students:
+        records = owned[student.identity]
+        number = numbers.get(student.identity, "")
+        on_platform = [record for record in records if record.platform and record.number == number]
+        if system == CANVAS:
+            has_work = bool(records)
+        else:
+            on_platform = [record for record in on_platform if record.assignment == system]
+            has_work = bool(on_platform) or not set(student.best).isdisjoint(split_assignment(system))
+        if number and has_work:
+            selected.append(replace(student, name=on_platform[-1].name if on_platform else student.name, number=number))
+    return sorted(selected, key=_sort_key)
+
+
+def _name_folder(
+    student: Student, records: Sequence[StudentRecord], numbers: dict[str, dict[str, str]], enrollment: Enrollment
+) -> str:
+    """Return the name of a student's feedback folder, which follows the student's submissions where possible."""
+    if enrollment.assignment is not None and student.id in numbers[enrollment.assignment]:
+        # Moodle assigns uploaded feedback files by the number after the first underscore.
+        name = to_file_name(student.name, MAX_MOODLE_NAME_LENGTH).replace("_", " ")
+        return f"{name}_{numbers[enrollment.assignment][student.id]}_assignsubmission_file_"
+
+    for record in records:
+        if record.platform == CANVAS and record.number == numbers[CANVAS].get(student.id):
+            return to_file_name(record.student)
+    for label in [*(record.student for record in records if record.platform != MOODLE), student.name]:
+        if enrollment.find_by_label(label) == [student]:
+            return to_file_name(label)
+    return to_file_name(str(student))
+
+
+def _sort_key(record: StudentRecord) -> tuple[str, ...]:
+    return record.name.casefold(), record.number

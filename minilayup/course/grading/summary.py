@@ -1,0 +1,103 @@
+"""The messages that tell the instructor how a download was matched and what remains to be done."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from .download import Download
+from .gradebook import Gradebook
+from .records import split_assignment
+from .results import ClassResults
+from .roster import Roster
+
+MAX_LISTED = 20  # Names in one line. The tables have all of them.
+
+
+def describe_matches(download: Download, book: Gradebook, roster: Roster | None) -> Iterator[str]:
+    """Yield lines on the roster and on the matched, missing and unmatched submissions."""
+    resolutions = download.resolutions
+    yield from _describe_roster(download, roster)
+    yield from (f"Warning: {problem}." for problem in resolutions.problems.values())
+
+    matches = [match for _, match in download.matches]
+    yield f"Matched submissions: {sum(match.student is not None for match in matches)} of {len(matches)}"
+    for match in matches:
+        if match.student is not None and match.evidence in ("name", "decision"):
+            if match.record.name != match.student.name or match.evidence == "decision":
+                yield f"  {match.record.student} is {match.student}, by {match.evidence}"
+    new = [match.record.student for match in matches if match.evidence == "new"]
+    if resolutions.enrollment.has_roster:
+        yield from _list("  Not on the roster", new)
+    elif len(new) < len(resolutions.enrollment.students):
+        yield from _list("  New students", new)
+    yield from _list("Ignored", [match.record.student for match in matches if not (match.student or match.reason)])
+    yield from _list("No longer in the download", [record.student for record in download.withdrawn])
+
+    lessons = {lesson for match in matches for lesson in split_assignment(match.record.assignment)}
+    authors = {match.student for match in matches}
+    authors |= {resolutions.find_author(record) for record in book if lessons & set(record.best)}
+    enrolled = [student for student in resolutions.enrollment.students.values() if student.is_enrolled]
+    if enrolled:
+        missing = [str(student) for student in enrolled if student not in authors]
+        yield from _list("Missing", missing) if missing else ["Missing: none"]
+
+    unmatched = [match for match in matches if match.reason]
+    yield f"Ambiguous or unknown ({len(unmatched)}):" if unmatched else "Ambiguous or unknown: none"
+    for match in unmatched:
+        candidates = f". Candidates: {' / '.join(map(str, match.candidates))}" if match.candidates else ""
+        yield f"  {match.record.student}: {match.reason}{candidates}"
+
+
+def _describe_roster(download: Download, roster: Roster | None) -> Iterator[str]:
+    enrollment = download.resolutions.enrollment
+    update = download.update
+    if roster is None or update is None:
+        num_enrolled = sum(student.is_enrolled for student in enrollment.students.values())
+        if num_enrolled:
+            yield f"Roster: {num_enrolled} students, saved by an earlier run"
+        else:
+            yield "Roster: none, so the file names define the students. Pass --roster to check them."
+        return
+
+    yield roster.summary[0]
+    yield from (f"  {line}" for line in roster.summary[1:])
+    yield from _list("  Renamed", [f"{old} to {new}" for old, new in update.renamed])
+    yield from _list("  Added", map(str, update.joined))
+    yield from _list("  No longer listed", map(str, update.left))
+    if update.joined and update.left:
+        yield (
+            f"  If one of them is the same student as before, add a row to {download.resolutions.file} "
+            "with the old name under 'submission' and the new one under 'student'."
+        )
+    if update.worksheet and not download.is_worksheet_used:
+        yield "  The participant numbers are not used, because they do not belong to this assignment."
+
+
+def describe_open_items(download: Download, results: ClassResults) -> Iterator[str]:
+    """Yield lines on the submissions that have no grade yet and on the grades that are in no import file."""
+    fix = "Pass the Canvas grade book or the assignment's Moodle worksheet as --roster, or enter the grades manually."
+    yield from _list("In no import file, because the platform's ID is unknown", results.list_unimported(), fix)
+
+    current = {match.record.key for _, match in download.matches}
+    pending = [record for record in results.submissions if record.is_pending]
+    earlier = [f"{record.student} in {record.source}" for record in pending if record.key not in current]
+    yield from _list("Still not graded from earlier runs", earlier, "Grade those downloads again.")
+
+    failed = [record.student for record in pending if record.key in current and record.status == "failed"]
+    yield from _list("Not graded because the grader failed", failed, "Fix the cause above and rerun the command.")
+    unmatched = [match.record.student for _, match in download.matches if match.reason]
+    fix = (
+        f"In {download.resolutions.file}, fill in the column 'student' with a name or ID, 'new' or 'ignore'. "
+        "Then rerun the command."
+    )
+    yield from _list("Not graded because the author is ambiguous or unknown", unmatched, fix)
+
+
+def _list(title: str, items: Iterable[str], fix: str = "") -> Iterator[str]:
+    """Yield a line that counts and lists the items, and one with the fix, unless there are no items."""
+    items = list(items)
+    if items:
+        rest = f"; and {len(items) - MAX_LISTED} more" if len(items) > MAX_LISTED else ""
+        yield f"{title} ({len(items)}): {'; '.join(items[:MAX_LISTED])}{rest}"
+    if items and fix:
+        yield f"  {fix}"
