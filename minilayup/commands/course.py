@@ -292,7 +292,7 @@ def grade(
         typer.echo(
             f"\nStudents: {num_graded} graded, {results.count_authors()} in all. Wrote {', '.join(map(str, files))}"
         )
-        _echo_lines(describe_open_items(download, results))
+        _echo_lines(describe_open_items(download, book, results))
         if any(record.is_pending for record in records) or any(match.reason for _, match in download.matches):
             raise typer.Exit(1)
 

@@ -11,27 +11,31 @@ from .text import Row
 # role: headers in order of precedence, in lowercase and without accents, spaces or punctuation.
 HEADERS = {
     "name": """
-        fullname studentname student name displayname sortablename vollstandigername nomcomplet nombrecompleto
+        fullname studentname name student displayname sortablename vollstandigername nomcomplet nombrecompleto
         nomecompleto volledigenaam imieinazwisko nazwiskoiimie celejmeno fullstandigtnamn etudiant estudiante alumno
-        studente aluno nom nombre nome naam namn navn nimi jmeno
+        studente aluno nom nombre nome naam namn navn nimi jmeno фио 姓名 氏名
     """,
     "last name": """
         lastname surname familyname nachname familienname nomdefamille apellidos apellido primerapellido cognome
-        sobrenome apelido achternaam nazwisko prijmeni efternamn etternavn efternavn sukunimi last
+        sobrenome apelido achternaam nazwisko prijmeni efternamn etternavn efternavn sukunimi last фамилия
     """,
     "second last name": "segundoapellido",
     "particle": "tussenvoegsel voorvoegsel namenszusatz",
     "first name": """
         firstname givenname givennames forename vorname prenom nombres voornaam imie krestnijmeno fornamn fornavn
-        etunimi first
+        etunimi first имя
     """,
     "middle name": "middlename middlenames",
     "number": """
         identifier id number studentnumber studentid idnumber matriculationnumber matrikelnummer sisuserid studentno
         matrikelnr matrnr idnummer nummer numero numeroetudiant numerodetudiant numerodidentification numerodeid
-        matricule matricula matricola studentnummer nralbumu numeralbumu
+        matricule matricula matricola studentnummer nralbumu numeralbumu netudiant dni personnummer
+        opiskelijanumero 学号 学籍番号
     """,
-    "email": "email emailaddress emailadresse mail adressedecourriel courriel direcciondecorreo correo",
+    "email": """
+        email emailaddress studentemail emailadresse mail adressedecourriel courriel adresseemail direcciondecorreo
+        correo correoelectronico emailadres epost epostadress sahkoposti
+    """,
     "login": "sisloginid login loginid username userid netid anmeldename benutzername nomdutilisateur nombredeusuario",
 }
 ROLES = {header: role for role, headers in HEADERS.items() for header in headers.split()}
@@ -92,7 +96,7 @@ def find_columns(header: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[s
 
     recognized = {index for group in columns.values() for index in group}
     unknown = [index for index in range(len(header)) if index not in recognized]
-    for index in unknown:
+    for index in unknown if "participant" in columns else []:  # Elsewhere, it could be an advisor's address.
         if "email" not in columns and 2 * sum(bool(EMAIL.fullmatch(row[index].strip())) for row in rows) > len(rows):
             columns["email"] = [index]
     # In any language, a Moodle worksheet has the name next to the identifier, unless submissions are anonymous.

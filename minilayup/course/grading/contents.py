@@ -32,12 +32,14 @@ def open_submission(submission: Submission) -> Iterator[tuple[list[Notebook], li
         collector = _FileCollector(Path(scratch))
         origins = collector.origins
         notes = collector.notes
+        skipped: list[str] = []
         try:
-            for name, file in submission.list_files():
+            for name, file in submission.list_files(skipped):
                 collector.add(file, origin=name)
         except Unreadable as error:
             origins.clear()
             notes.append(f"the submission cannot be graded: {error}")
+        notes += [f"{name} was skipped, because it is a link or a special file" for name in skipped[:5]]
 
         # Jupyter's backup copies count only if no other notebook was submitted.
         candidates = list(filter(_is_notebook_like, origins))

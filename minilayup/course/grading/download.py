@@ -6,12 +6,13 @@ import os
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
+from ...errors import ArgumentError
 from ..lesson import Numbers
 from .contents import open_submission
-from .enrollment import Enrollment
+from .enrollment import CANVAS, Enrollment
 from .files import check_size, hash_files
 from .gradebook import Gradebook
 from .matching import MOODLE, Match, Matcher
@@ -19,11 +20,15 @@ from .migration import open_enrollment
 from .notebook import Unreadable
 from .parameters import derive_parameters
 from .records import StudentRecord, join_assignment, split_assignment
-from .resolutions import Question, Resolutions, make_canvas_key, make_files_key, normalize_key
+from .resolutions import Question, Resolutions, list_keys, normalize_key
 from .roster import Roster
 from .roster_update import RosterUpdate, update_roster
 from .submissions import Submission, open_download
 from .text import to_printable
+
+MIN_MISMATCHES = 3  # Fewer notebooks with unexpected parameters may well be copies.
+
+Stated = dict[str, Numbers | None]
 
 
 @dataclass
@@ -35,6 +40,7 @@ class Download:
         resolutions: The instructor's decisions, and through them the enrollment.
         update: The changes that the roster made, or None if no roster was passed.
         is_worksheet_used: Whether the roster's participant numbers belong to this download.
+        is_other_lesson: Whether hardly any notebook belongs to the selected lessons.
         withdrawn: The records that were waiting to be graded, but whose files have been renamed, changed or removed.
     """
 
@@ -42,7 +48,8 @@ class Download:
     resolutions: Resolutions
     update: RosterUpdate | None
     is_worksheet_used: bool
-    withdrawn: list[StudentRecord] = field(default_factory=list)
+    is_other_lesson: bool
+    withdrawn: list[StudentRecord]
 
 
 @contextmanager
@@ -67,7 +74,8 @@ def match_download(
         excluded: Files in the folder that are not submissions.
 
     Raises:
-        ArgumentError: If there are no submissions, or a file of the grade book cannot be read. Nothing is changed.
+        ArgumentError: If there are no submissions, a file of the grade book cannot be read, or the key does not fit
+            the class's notebooks. Nothing is changed.
     """
     enrollment, adopted = open_enrollment(book)
     classes = [enrollment, Enrollment(roster.entries if roster else ())]
@@ -76,8 +84,15 @@ def match_download(
         return any(students.find_by_label(name) for students in classes)
 
     with open_download(path, is_known, [*excluded, book.folder]) as submissions:
-        stated = [_preview(submission, lessons) for submission in submissions]
-        assignments = _detect_assignments(submissions, stated, lessons, enrollment)
+        found = [_preview(submission) for submission in submissions]
+        selected = [{n: preview for n, preview in own.items() if not lessons or n in lessons} for own in found]
+        is_other_lesson = 4 * sum(map(bool, selected)) < sum(map(bool, found))
+        # Moodle's numbers for another assignment must not be stored for the selected lessons.
+        assignments = (
+            [""] * len(submissions)
+            if is_other_lesson
+            else _detect_assignments(submissions, selected, lessons, enrollment)
+        )
         source = to_printable(os.path.relpath(path.resolve(), book.folder.resolve()))
         records = [_describe(*pair, source) for pair in zip(submissions, assignments)]
 
@@ -89,25 +104,26 @@ def match_download(
         earlier = {record.key: record for record in [*book, *adopted]}
         matcher = Matcher(resolutions, earlier.values(), update.worksheet if update else None)
         matches = matcher.match(records)
-        for match, parameters in zip(matches, stated):
-            if key:
-                _require_handout(match, parameters, key, resolutions)
-            _apply_problem(match, resolutions)
+        if key:
+            _check_handouts(matches, selected, key, resolutions)
+        for match in matches:
+            _question_unlisted(match, resolutions)
+            if match.reason:  # Explain why an answer had no effect.
+                match.reason = resolutions.problems.get(normalize_key(match.key), match.reason)
 
         enrollment.save(book.folder)
         book.write(adopted)
-        download = Download(list(zip(submissions, matches)), resolutions, update, matcher.is_worksheet_used)
-        download.withdrawn = _withdraw_replaced(book, records)
+        withdrawn = _withdraw_replaced(book, records)
         _save_unmatched(book, matches, resolutions)
-        yield download
+        pairs = list(zip(submissions, matches))
+        yield Download(pairs, resolutions, update, matcher.is_worksheet_used, is_other_lesson, withdrawn)
 
 
-def _preview(submission: Submission, lessons: Collection[str]) -> dict[str, Numbers | None]:
-    """Map each selected lesson that a submission has a notebook for to the parameters that the notebook states."""
+def _preview(submission: Submission) -> Stated:
+    """Map each lesson that a submission has a notebook for to the parameters that the notebook states."""
     # Grading opens the submission again, and then reports the error and schedules a retry.
     with suppress(Exception), open_submission(submission) as (notebooks, _):
-        selected = [notebook for notebook in notebooks if not lessons or notebook.lesson in lessons]
-        return {notebook.lesson: notebook.parameters for notebook in selected}
+        return {notebook.lesson: notebook.parameters for notebook in notebooks}
     return {}
 
 
@@ -143,10 +159,11 @@ def _describe(submission: Submission, assignment: str, source: str) -> StudentRe
     """Return a submission's record without results."""
     names = [path.name for path in submission.paths]
     try:
-        files = submission.list_files()
+        skipped: list[str] = []
+        files = submission.list_files(skipped)
         check_size(sum(file.stat().st_size for _, file in files), len(files))
-        fingerprint = hash_files("", files)
-        names = [name for name, _ in files]
+        fingerprint = hash_files("".join(skipped), files)
+        names = [name for name, _ in files] + skipped
     except (OSError, Unreadable) as error:  # Grading reports the error.
         fingerprint = hash_files(repr((names, source, assignment, type(error).__name__)), [])
     return StudentRecord(
@@ -161,21 +178,46 @@ def _describe(submission: Submission, assignment: str, source: str) -> StudentRe
     )
 
 
-def _require_handout(match: Match, stated: dict[str, Numbers | None], key: str, resolutions: Resolutions) -> None:
-    """Reject a match if it is unknown which parameters the student was given, instead of judging by others."""
+def _check_handouts(matches: Sequence[Match], stated: Sequence[Stated], key: str, resolutions: Resolutions) -> None:
+    """Make sure that nobody is judged by parameters that were never handed out.
+
+    Raises:
+        ArgumentError: If the key and the rosters explain the parameters of less than half of the notebooks.
+    """
+    is_explained = []
+    for match, own in zip(matches, stated):
+        if match.student is None:
+            continue
+        seeds, legacy_seeds = resolutions.list_seeds(match.student)
+        if seeds:
+            is_explained += [
+                any(parameters == derive_parameters(key, seed, lesson) for seed in seeds + legacy_seeds)
+                for lesson, parameters in own.items()
+                if parameters
+            ]
+        elif not resolutions.is_confirmed(match.student):
+            seed = match.record.number or match.record.name  # Correct if the handouts came from the platform's roster.
+            if any((parameters or {}) != derive_parameters(key, seed, lesson) for lesson, parameters in own.items()):
+                reason = "the author is on no roster, so the parameters of the handout are unknown"
+                match.reject(reason, is_name_ambiguous=False)
+
+    num_mismatches = is_explained.count(False)
+    if num_mismatches >= MIN_MISMATCHES and 2 * num_mismatches > len(is_explained):
+        raise ArgumentError(
+            f"{num_mismatches} of {len(is_explained)} notebooks have other exercise parameters than the key gives "
+            "their authors. Pass the --key (MINILAYUP_KEY) and, once, the --roster of the export."
+        )
+
+
+def _question_unlisted(match: Match, resolutions: Resolutions) -> None:
+    """Reject a match to a student who was taken from a file name before there was a roster, and is not on it."""
+    enrollment = resolutions.enrollment
     student = match.student
-    if student is None or match.evidence == "decision" or resolutions.list_seeds(student)[0]:
+    if student is None or student.seeds or not enrollment.has_roster or resolutions.is_confirmed(student):
         return
-    seed = match.record.number or match.record.name  # Correct if the handouts came from the platform's roster.
-    if any((parameters or {}) != derive_parameters(key, seed, lesson) for lesson, parameters in stated.items()):
-        reason = "the author is on no roster, so the parameters of the handout are unknown"
-        match.reject(reason, is_name_ambiguous=False)
-
-
-def _apply_problem(match: Match, resolutions: Resolutions) -> None:
-    """Explain to the instructor why an answer for an unmatched submission had no effect."""
-    if match.reason:
-        match.reason = resolutions.problems.get(normalize_key(match.key), match.reason)
+    if match.record.platform != CANVAS or not enrollment.has_canvas_ids:
+        similar = [enrollment.students[id] for id in enrollment.names.suggest(match.record.name, excluded=student.id)]
+        match.reject("the author is not on the roster", similar, is_name_ambiguous=False)
 
 
 def _withdraw_replaced(book: Gradebook, records: Sequence[StudentRecord]) -> list[StudentRecord]:
@@ -207,8 +249,9 @@ def _save_unmatched(book: Gradebook, matches: Sequence[Match], resolutions: Reso
         else:
             file = next(iter(match.record.files), match.record.student)
             questions.append(Question(match.key, match.candidates, match.reason, file))
-            if previous is not None and previous.books and previous.status != "ignored":
-                continue  # A new doubt does not erase points.
+            author = resolutions.find_author(previous) if previous else None
+            if author is not None and not (author.is_enrolled and resolutions.is_open(match.record)):
+                continue  # Only a cleared answer takes a result away from its author.
             candidates = [student.id for student in match.candidates]
             record = replace(match.record, status="unmatched", notes=[match.reason], candidates=candidates)
         if record != previous:
@@ -217,5 +260,4 @@ def _save_unmatched(book: Gradebook, matches: Sequence[Match], resolutions: Reso
 
     matched = {match.record.key for match in matches if match.student is not None}
     waiting = [record for record in book if record.status == "unmatched" and record.key not in matched]
-    keys = [key for r in waiting for key in (make_files_key(r), make_canvas_key(r.number), r.name)]
-    resolutions.save(questions, open_keys=keys)
+    resolutions.save(questions, open_keys=[key for record in waiting for key in list_keys(record)])

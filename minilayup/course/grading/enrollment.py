@@ -12,7 +12,7 @@ from pathlib import Path
 from ...errors import ArgumentError
 from .gradebook import FORMAT, check_format
 from .labels import strip_generic_words
-from .names import NameIndex, split_words
+from .names import NameIndex, split_plain_words, split_words
 from .records import split_assignment
 from .roster import Entry, normalize_id
 from .tables import replace_atomically
@@ -32,7 +32,7 @@ class Student:
         is_enrolled: Whether the student is on the latest roster.
         ids: The current ID in each of the `ID_SYSTEMS` that a roster had.
         names: All names that the student has had, including user names.
-        numbers: All numbers that rosters have had for the student, which appear in the names of handout folders.
+        numbers: All numbers that have stood next to the name, as they do in the names of handout folders.
         seeds: The `Entry.seed` of each roster, latest first. A handout may have been exported from any of them.
         legacy_seeds: The other seeds that earlier releases derived from these rosters, latest first.
     """
@@ -50,7 +50,8 @@ class Student:
     def __str__(self) -> str:
         """Describe the student unambiguously, as in "John Smith (7002)"."""
         ids = (self.ids[system] for system in ("number", "canvas", "email", "login") if system in self.ids)
-        return f"{self.name} ({next(ids, f'#{self.id}')})"
+        fallback = " ".join([*self.numbers[:1], f"#{self.id}"])  # The first number tells which submissions are meant.
+        return f"{self.name} ({next(ids, fallback)})"
 
 
 class Enrollment:
@@ -65,6 +66,9 @@ class Enrollment:
             "canvas", or a Moodle assignment such as "04", because Moodle renumbers the participants for each.
         assignment: The Moodle assignment that was graded last, or None.
         editions: The edition that each lesson's points were last reported for.
+        names: An index of the students' names.
+        has_roster: Whether a roster has been passed.
+        has_canvas_ids: Whether every student on the roster has a Canvas ID.
     """
 
     def __init__(self, entries: Iterable[Entry] = ()) -> None:
@@ -86,7 +90,9 @@ class Enrollment:
         self._by_id: dict[tuple[str, str], Student] = {}
         self._by_handle: defaultdict[str, list[Student]] = defaultdict(list)
         self._by_description: dict[tuple[str, ...], Student] = {}
-        self.has_roster = any(student.is_enrolled for student in self.students.values())
+        enrolled = [student for student in self.students.values() if student.is_enrolled]
+        self.has_roster = bool(enrolled)
+        self.has_canvas_ids = self.has_roster and all(CANVAS in student.ids for student in enrolled)
         for student in reversed(self.students.values()):  # An enrolled student wins if an ID was reassigned.
             self._by_id |= {(system, normalize_id(id)): student for system, id in student.ids.items()}
         for student in self.students.values():
@@ -101,9 +107,9 @@ class Enrollment:
         for handle in dict.fromkeys(map(normalize_id, [*handles, *(id.partition("@")[0] for id in handles)])):
             self._by_handle[handle].append(student)
 
-    def add(self, name: str, id: str = "") -> Student:
+    def add(self, name: str, number: str = "", id: str = "") -> Student:
         """Add a student who is not on the roster."""
-        student = Student(id or make_id(), name, names=[name])
+        student = Student(id or make_id(), name, names=[name], numbers=[number] if number else [])
         self.students[student.id] = student
         self._index(student)
         return student
@@ -129,9 +135,9 @@ class Enrollment:
         """Return the students that a label typed by a person may mean: a name, an ID, or a name with a number."""
         for text in dict.fromkeys([label, strip_generic_words(label, is_file)]):
             # People omit accents, so "Jose" may also be José.
-            students = self.find_by_name(text, is_exact=not text.isascii()) + self._by_handle.get(
-                normalize_id(text), []
-            )
+            students = self.find_by_name(text, is_exact=not text.isascii())
+            if holders := self._by_handle.get(normalize_id(text)):  # One Anna's login may be another's first name.
+                students += holders + [self.students[id] for id in self.names.find_partial(text) if text.isalpha()]
             if students := students or self._find_by_name_and_number(text):
                 return list({student.id: student for student in students}.values())
         return []
@@ -143,6 +149,9 @@ class Enrollment:
         for cut in range(1, min(len(words), 8)):
             for name, number in ((words[:-cut], words[-cut:]), (words[cut:], words[:cut])):
                 students = self.find_by_name(" ".join(name), is_exact=False)
+                holder = self.get_by_id("number", " ".join(number))
+                if holder is not None and set(split_plain_words(" ".join(name))) < set(split_plain_words(holder.name)):
+                    students.append(holder)  # A part of the name suffices next to the student number.
                 if matches := [student for student in students if _has_number(student, number)]:
                     return matches
         return []

@@ -33,18 +33,26 @@ def is_system_file(path: Path) -> bool:
     return path.name in SYSTEM_FILES or path.name.startswith("._") or os.path.isfile(path / "pyvenv.cfg")
 
 
-def list_files(path: Path) -> list[Path]:
-    """List the regular files at or below a path in sorted order, without following links or entering system folders."""
+def list_files(path: Path, skipped: list[Path] | None = None) -> list[Path]:
+    """List the regular files at or below a path in sorted order, without following links or entering system folders.
+
+    Args:
+        path: A file or folder, or a link to one.
+        skipped: A list that receives the links and special files below it.
+    """
     files = []
     stack = [path]
     while stack:
         current = stack.pop()
-        if current is not path and (current.is_symlink() or is_system_file(current)):
+        is_link = current is not path and current.is_symlink()
+        if current is not path and is_system_file(current):
             continue
-        if current.is_dir():
+        if current.is_dir() and not is_link:
             stack += sorted(current.iterdir(), reverse=True)
-        elif current.is_file():
+        elif current.is_file() and not is_link:
             files.append(current)
+        elif skipped is not None:
+            skipped.append(current)
     return files
 
 

@@ -13,7 +13,7 @@ CHECKS = Path(__file__).parents[1] / "lessons"
 JUDGE = Path(__file__).with_name("judge.py")  # It gives the hint for an answer that hangs.
 QUOTED_LINE = re.compile(r"\bline \d+ of ")  # Every check introduces a student's code with these words.
 SENTENCE_END = re.compile(r"(?<=[.?!])\s+")
-WORD = re.compile(r"[^\W\d_]+")
+WORD = re.compile(r"[^\W\d_]+|[^\s\d]")  # Any other character counts as a word too.
 LONG_NUMBER = re.compile(r"(?<![\d.])\d{5,}")  # Possibly a student number that was entered as an answer.
 
 
@@ -34,7 +34,11 @@ def _keep_own_sentences(hint: str) -> str:
         sentences.pop()
     # A hint can also contain a student's names and messages, so only words that the checks themselves use may pass.
     vocabulary = _load_vocabulary()
-    kept = [sentence for sentence in sentences if vocabulary.issuperset(WORD.findall(sentence.casefold()))]
+    kept = [
+        sentence
+        for sentence in sentences
+        if any(map(str.isalpha, sentence)) and vocabulary.issuperset(WORD.findall(sentence.casefold()))
+    ]
     return LONG_NUMBER.sub("…", " ".join(kept))
 
 

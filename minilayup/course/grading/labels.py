@@ -26,9 +26,10 @@ GROUP_NAME = re.compile(r"(group|gruppe|groupe|grupo|gruppo|groep|team)\b", re.I
 EXTENSIONS = re.compile(r"(\.ipynb)?\.\w{1,5}$", re.IGNORECASE)
 GENERIC_WORD = re.compile(
     r"(submissions?|downloads?|uploads?|received|attachments?|archive|abgaben?|late|e?mail|inbox|week|woche|lesson"
-    r"|assignment|homework|hw|exercises?|lab|section|group|tutorial|handout|notebooks?|solutions?|answers?|minilayup"
-    r"|final|draft|copy|of|old|new|backup|version|v|untitled|checkpoint|ipynb|checkpoints)\d*"
+    r"|assignment|homework|hw|exercises?|lab|section|tutorial|handout|notebooks?|solutions?|answers?|minilayup"
+    r"|final|draft|copy|of|old|new|backup|version|v|untitled|checkpoint|ipynb|checkpoints|my|kopie|von|copia|copie|de|di)\d*"
 )
+NUMBERED_SUBMISSION = re.compile(r"submission[_ -]?\d+", re.IGNORECASE)  # Another platform's ID for one student's work.
 
 
 @dataclass(frozen=True)
@@ -71,13 +72,16 @@ def parse_label(name: str, is_folder: bool, is_in_canvas_download: bool = False)
     stem = name if is_folder else EXTENSIONS.sub("", name)
     if LESSON_NAME.search(stem):
         stem = LESSON_NAME.sub(" ", stem).strip(" _-.")
+        stem = "" if re.fullmatch(r"\d\d?", stem) else stem  # The number of a repeated download.
     return Label(stem, file=name)
 
 
 def is_generic(name: str) -> bool:
     """Return whether a name, such as "week 4" or "final (1)", says nothing about its author."""
     words = split_plain_words(name)
-    rest = [word for word in words if not GENERIC_WORD.fullmatch(word)]
+    if NUMBERED_SUBMISSION.fullmatch(name):
+        return False
+    rest = [word for word in words if not _is_generic_word(word)]
     if len(rest) < len(words):  # As in "section B" or "submissions 2026".
         return all(word.isdigit() or (len(word) == 1 and word.isascii()) for word in rest)
     return not name.strip() or bool(re.fullmatch(r"\(\d+\)", name.strip()))
@@ -87,4 +91,17 @@ def strip_generic_words(name: str, is_file: bool) -> str:
     """Reduce a name such as "hw4_anna_berg_final" to the words that may identify its author."""
     if is_file:  # A browser numbers repeated downloads, whereas a numbered folder may belong to a namesake.
         name = re.sub(r"\s*(\(\d\)|-\d)$", "", name)
-    return " ".join(word for word in split_words(name) if not GENERIC_WORD.fullmatch(word) and word not in LESSONS)
+    words = split_words(name)
+    kept = [word for word in words if not _is_generic_word(word)]
+    if NUMBERED_SUBMISSION.fullmatch(name) or len(kept) == len(words):
+        return name
+    return " ".join(word for word in kept if not re.fullmatch(r"\d\d?", word))  # As in "week 4".
+
+
+def is_full_name(name: str) -> bool:
+    """Return whether a name has the form of a person's first and last name."""
+    return sum(word.isalpha() and len(word) > 1 and not _is_generic_word(word) for word in split_words(name)) > 1
+
+
+def _is_generic_word(word: str) -> bool:
+    return bool(GENERIC_WORD.fullmatch(word)) or word in LESSONS or word in LESSONS.values()

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from .enrollment import CANVAS, Student
 from .labels import is_generic
-from .names import MAX_SUGGESTIONS, split_plain_words
+from .names import MAX_SUGGESTIONS, has_common_word
 from .records import StudentRecord, split_assignment
 from .resolutions import Resolutions, make_canvas_key, make_files_key, normalize_key
 
 MOODLE = "moodle"
+AUXILIARY_FILE = re.compile(r"(?<!\.ipynb)\.(txt|md|csv|xlsx|ya?ml|log)$|^index\.html$", re.IGNORECASE)
 
 
 @dataclass
@@ -112,11 +114,10 @@ class Matcher:
                     self._match_by_name(match, named)
         self._reject_shared_authors(matches)
 
-        enrolled = [student for student in self.enrollment.students.values() if student.is_enrolled]
-        is_new_certain = all(system == CANVAS and CANVAS in student.ids for student in enrolled)
+        is_new_certain = not self.enrollment.has_roster or (system == CANVAS and self.enrollment.has_canvas_ids)
         for match in unknown:
             if is_new_certain:
-                match.student = self.enrollment.add(match.record.name)
+                match.student = self.enrollment.add(match.record.name, match.record.number)
                 match.evidence = "new"
             elif named := self._find_named(match.record):
                 match.reject("a student with this name has another ID on the platform", named)
@@ -148,6 +149,8 @@ class Matcher:
         added: dict[str, Student] = {}
         for match in unknown:
             record = match.record
+            if self._is_stray(record):
+                continue
             if not record.name or (is_generic(record.name) and not is_first):
                 match.reject("the files do not name their author")
             elif self.enrollment.has_roster or (has_platform and not record.assignment):
@@ -176,6 +179,11 @@ class Matcher:
 
         if key := self.resolutions.find_key(record):
             return accept(self.resolutions[key], "decision")
+        earlier = self._authors.get(record.key)
+        if self.resolutions.is_open(record):  # What was learned from a cleared answer no longer counts.
+            is_listed = holder and record.number in (holder.ids.get(CANVAS), holder.number)
+            holder = None if holder and holder.is_enrolled and not is_listed else holder
+            earlier = None if earlier and earlier.is_enrolled else earlier
         if holder and (holder in named or (is_canvas and (CANVAS in holder.ids or not named))):
             return accept(holder, "ID")
 
@@ -184,16 +192,15 @@ class Matcher:
         # A student who really has this name may have enrolled since the decision.
         if is_name_decided and (chosen is None or chosen in named or not any(other.is_enrolled for other in named)):
             return accept(chosen, "decision")
-        if record.key in self._authors:
-            return accept(self._authors[record.key], "earlier run")
+        if earlier is not None:
+            return accept(earlier, "earlier run")
         if chosen is not None:
             match.reject("the name belongs to one student, but is assigned to another", [*named, chosen])
             return True
         if holder is None:
             return False
 
-        shares_word = not set(split_plain_words(record.name)).isdisjoint(split_plain_words(holder.name))
-        if is_confirmed and shares_word and not named:
+        if is_confirmed and has_common_word(record.name, holder.name) and not named:
             return accept(holder, "ID")
         match.reject("the ID belongs to a student with another name", [holder, *named])
         return True
@@ -213,7 +220,8 @@ class Matcher:
                 claims[match.student].add(match.record.number)
         for match in matches:
             is_by_name = match.evidence in ("name", "decision") and not self.resolutions.find_key(match.record)
-            if match.student is not None and is_by_name and len(claims[match.student]) > 1:
+            is_new = match.student is not self._authors.get(match.record.key)
+            if match.student is not None and is_by_name and is_new and len(claims[match.student]) > 1:
                 match.reject("several accounts on the platform match this student's name", [match.student])
 
     def _reject_unknown(self, match: Match) -> None:
@@ -221,13 +229,20 @@ class Matcher:
         partial = self.enrollment.names.find_partial(name)
         ids = (partial or self.enrollment.names.suggest(name))[:MAX_SUGGESTIONS]
         candidates = [self.enrollment.students[id] for id in ids]
-        match.reject("no student has this name", candidates, is_name_ambiguous=len(partial) > 1 or not name)
+        # Any student may call a file "my_work.ipynb", so such a name says nothing about next week's author.
+        is_arbitrary = not match.record.platform and _is_loose(match.record) and not candidates
+        is_name_ambiguous = len(partial) > 1 or is_arbitrary or not name
+        match.reject("the name fits no student", candidates, is_name_ambiguous)
+
+    def _is_stray(self, record: StudentRecord) -> bool:
+        """Return whether a submission is only files such as README.txt, which are ignored without a question."""
+        is_auxiliary = bool(record.files) and _is_loose(record) and all(map(AUXILIARY_FILE.search, record.files))
+        return is_auxiliary and not record.assignment and not self.enrollment.names.find_partial(record.name)
 
     def _find_named(self, record: StudentRecord) -> list[Student]:
         """Return the students whom a submission's name may mean."""
         if not record.platform:
-            is_file = all("/" not in file for file in record.files)
-            return self._narrow(self.enrollment.find_by_label(record.name, is_file), record.name)
+            return self._narrow(self.enrollment.find_by_label(record.name, _is_loose(record)), record.name)
         if record.name not in self._named:
             self._named[record.name] = self._narrow(self.enrollment.find_by_name(record.name), record.name)
         # An anonymous Moodle worksheet calls a student "Participant 71".
@@ -271,17 +286,26 @@ class Matcher:
         for other in self.enrollment.find_assignments(assignment):
             if self._is_same_numbering(accounts[other], records):
                 numbers |= accounts.pop(other)
+            elif other == assignment:  # Another section, or a second attempt. Those who are not in it keep theirs.
+                taken = {record.number for record in records}
+                named = {student.id for record in records for student in self._find_named(record)}
+                numbers |= {
+                    number: id for number, id in accounts[other].items() if number not in taken and id not in named
+                }
         accounts[assignment] = numbers
         self.enrollment.assignment = assignment
 
-        others = [known for system, known in accounts.items() if system not in (CANVAS, assignment)]
+        others = [known for system, known in accounts.items() if system not in (CANVAS, assignment, "")]
         if (
             self.worksheet
             and self._is_same_numbering(self.worksheet, records)
             and not any(known and _is_subset(known, self.worksheet) for known in others)
             and (records or _is_subset(numbers, self.worksheet))
         ):
-            numbers |= self.worksheet
+            listed = set(self.worksheet.values())
+            accounts[assignment] = {number: id for number, id in numbers.items() if id not in listed} | dict(
+                self.worksheet
+            )
             self.is_worksheet_used = True
 
     def _select_assignment(self, assignment: str) -> None:
@@ -310,6 +334,11 @@ class Matcher:
             elif named and numbered.issuperset(named):
                 num_different += 1
         return num_different <= num_same
+
+
+def _is_loose(record: StudentRecord) -> bool:
+    """Return whether a submission consists of files without a folder of their own."""
+    return all("/" not in file for file in record.files)
 
 
 def _is_subset(numbers: Mapping[str, str], worksheet: Mapping[str, str]) -> bool:

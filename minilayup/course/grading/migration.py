@@ -96,7 +96,7 @@ def _adopt(
         if student is None:
             student = by_number.get(record.number or record.name)  # As format 1 did.
             if student is None or (student, record.platform) in taken:
-                student = enrollment.add(record.name)
+                student = enrollment.add(record.name, record.number)
             if record.platform:
                 system = CANVAS if record.platform == CANVAS else record.assignment
                 enrollment.accounts.setdefault(system, {})[record.number] = student.id

@@ -40,6 +40,11 @@ def split_plain_words(text: str) -> Words:
     return tuple(map(strip_accents, split_words(text)))
 
 
+def has_common_word(name: str, other: str) -> bool:
+    """Return whether two names share a word, as they usually do before and after a change of name."""
+    return not set(split_plain_words(name)).isdisjoint(split_plain_words(other))
+
+
 class NameIndex:
     """An index from names to student IDs.
 
@@ -82,14 +87,15 @@ class NameIndex:
         groups = [self._by_word.get(word, {}) for word in split_plain_words(name) if len(word) > 1]
         return [id for id in min(groups, key=len, default={}) if all(id in group for group in groups)]
 
-    def suggest(self, name: str) -> list[str]:
-        """Return the IDs of the students whose names share the most words with this one."""
+    def suggest(self, name: str, excluded: str = "") -> list[str]:
+        """Return the IDs of the students whose names share the most words with this one, except ``excluded``."""
         words = split_plain_words(name)[:MAX_WORDS]
         if len(words) == 1:  # Possibly a concatenation.
             cuts = range(3, len(words[0]) - 1)
             words += (*(words[0][:cut] for cut in cuts), *(words[0][-cut:] for cut in cuts))
         groups = [self._by_word.get(word, {}) for word in dict.fromkeys(words)]
         scores = Counter(id for group in groups if len(group) <= MAX_WORD_FREQUENCY for id in group)
+        scores.pop(excluded, None)
         best = scores.most_common(MAX_SUGGESTIONS)
         return [id for id, score in best if score == best[0][1]]
 

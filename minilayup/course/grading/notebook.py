@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import warnings
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
@@ -62,12 +61,11 @@ def read_notebook(file: Path) -> Notebook:
 
     text, is_lossy = decode(file.read_bytes())
     try:
-        json.loads(text)  # Unlike nbformat, this reports the position of a syntax error.
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # nbformat warns about missing cell IDs, which some programs drop.
+        document = json.loads(text)
+        if "cells" not in document:  # The current format needs no nbformat, which rejects harmless omissions.
             document = nbformat.reads(text, as_version=4)
         is_current_seed = document.get("metadata", {}).get(SEED_VERSION_KEY) == SEED_VERSION
-        cells = [(cell.cell_type, cell.source.replace("\r\n", "\n")) for cell in document.cells]
+        cells = [(cell["cell_type"], "".join(cell["source"]).replace("\r\n", "\n")) for cell in document["cells"]]
     except Exception as error:  # nbformat raises many exception types for corrupt files.
         raise Unreadable(_explain_parse_error(text, error)) from None
 

@@ -143,7 +143,7 @@ class StudentRecord:
             remarks += notebook.notes
             others = [other for other in self.books if other.lesson == lesson]
             if any((other.file, other.verdicts) != (notebook.file, notebook.verdicts) for other in others):
-                remarks.append(f"lesson {lesson} has several notebooks, and the best one counts: {notebook.file}")
+                remarks.append(f"lesson {lesson} has several results, and the best one counts: {notebook.file}")
         return remarks
 
     def as_json(self) -> dict[str, Any]:

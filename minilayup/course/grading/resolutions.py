@@ -6,6 +6,7 @@ import hashlib
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 
 from ...errors import ArgumentError
@@ -60,6 +61,9 @@ class Resolutions:
         self._rows: list[dict[str, str]] = []
         self._decisions: dict[str, Student | None] = {}  # None stands for "ignore".
         self._merged: dict[str, Student] = {}
+        self._chosen: set[Student] = set()
+        self._open: set[str] = set()
+        self._lines: dict[str, int] = {}  # Of the answered rows that merge no students.
         if self.file.exists():
             self._load()
 
@@ -88,8 +92,28 @@ class Resolutions:
 
     def find_key(self, record: StudentRecord) -> str | None:
         """Return the key of the row that applies to exactly this submission or to its Canvas account, or None."""
-        keys = [make_files_key(record), *([make_canvas_key(record.number)] if record.platform == CANVAS else [])]
-        return next((key for key in keys if key in self), None)
+        return (
+            next((key for key in list_keys(record, with_name=False) if key in self), None) if self._decisions else None
+        )
+
+    def is_open(self, record: StudentRecord) -> bool:
+        """Return whether a submission has a row without an answer, for example because the instructor cleared it."""
+        return bool(self._open) and any(normalize_key(key) in self._open for key in list_keys(record))
+
+    def is_confirmed(self, student: Student) -> bool:
+        """Return whether a row names this student."""
+        return student in self._chosen
+
+    def list_warnings(self, records: Iterable[StudentRecord]) -> list[str]:
+        """Describe the rows that have no effect on any of a grade book's records."""
+        unused = {key: line for key, line in self._lines.items() if key not in self.problems}
+        for record in records if unused else []:
+            author = self.find_author(record)
+            for key in map(normalize_key, list_keys(record)):
+                if key in unused and (self[key] is author or self.find_key(record)):
+                    del unused[key]
+        fix = "Copy the value of 'submission' from files.csv, and grade that download again"
+        return [*self.problems.values(), *(f"line {line} of {FILE} has no effect. {fix}" for line in unused.values())]
 
     def find_author(self, record: StudentRecord) -> Student | None:
         """Return the student whom a stored result counts for, or None if it counts for nobody."""
@@ -130,14 +154,17 @@ class Resolutions:
         for row in table[1:]:
             cells = self._parse_row(row)
             self._rows.append(cells)
-            if student := cells["student"].strip():
-                key = normalize_key(cells["submission"])
-                line, _, earlier = answers.setdefault(key, (row.line, cells["submission"].strip(), student))
-                if earlier != student:
-                    raise ArgumentError(
-                        f"Lines {line} and {row.line} of {str(self.file)!r} assign {cells['submission']!r} to "
-                        "different students. Delete one of them."
-                    )
+            key = normalize_key(cells["submission"])
+            student = cells["student"].strip()
+            if not student:
+                self._open.add(key)
+                continue
+            line, _, earlier = answers.setdefault(key, (row.line, cells["submission"].strip(), student))
+            if earlier != student:
+                raise ArgumentError(
+                    f"Lines {line} and {row.line} of {str(self.file)!r} assign {cells['submission']!r} to "
+                    "different students. Delete one of them."
+                )
 
         # New students come first, because other rows may refer to them.
         for key, (line, submission, student) in sorted(answers.items(), key=lambda item: item[1][2].lower() != NEW):
@@ -152,6 +179,7 @@ class Resolutions:
         return dict.fromkeys(self._header, "") | dict(zip(self._header, row.cells))
 
     def _decide(self, key: str, line: int, submission: str, answer: str) -> None:
+        self._lines[key] = line
         if answer.lower() == IGNORE:
             self._decisions[key] = None
             return
@@ -167,7 +195,7 @@ class Resolutions:
         if answer.lower() == NEW:
             id = f"s{hash_key(key)}"
             name = FILES_KEY.sub("", submission).strip(" '")
-            students = [self.enrollment.students.get(id) or duplicate or self.enrollment.add(name, id)]
+            students = [self.enrollment.students.get(id) or duplicate or self.enrollment.add(name, id=id)]
         else:
             students = self.enrollment.find_by_reference(answer.lstrip("'"))
             students = [student for student in students if student is not duplicate] or students
@@ -176,16 +204,25 @@ class Resolutions:
             self.problems[key] = f"line {line} of {FILE} says {answer!r}, which matches {found}"
             return
         self._decisions[key] = students[0]
+        self._chosen.add(students[0])
         if duplicate is not None and duplicate is not students[0]:
             self._merged[duplicate.id] = students[0]
-        elif account:
+            del self._lines[key]
+        elif account and account[1] in self.enrollment.accounts[CANVAS]:
             self.enrollment.accounts[CANVAS][account[1]] = students[0].id
+
+
+def list_keys(record: StudentRecord, with_name: bool = True) -> list[str]:
+    """Return the keys that can apply to a submission, from the most to the least specific."""
+    keys = [make_files_key(record)]
+    if record.platform == CANVAS:
+        return [*keys, make_canvas_key(record.number), record.student]
+    return [*keys, record.name] if with_name and record.name else keys
 
 
 def make_files_key(record: StudentRecord) -> str:
     """Return the key that applies to exactly these files, such as "John Smith #3fa2b1c0d94"."""
-    label = record.name or record.student
-    return f"{label} #{hash_key(repr(record.key))}"
+    return f"{record.name or record.student} #{hash_key(repr(record.key))}"
 
 
 def make_canvas_key(number: str) -> str:
@@ -198,6 +235,7 @@ def hash_key(key: str) -> str:
     return hashlib.sha256(key.encode()).hexdigest()[:11]
 
 
+@lru_cache(maxsize=1 << 16)
 def normalize_key(key: str) -> str:
     """Normalize a key so that it survives being saved by a spreadsheet application."""
     if match := FILES_KEY.search(key.strip()):  # The name before it may have lost characters.

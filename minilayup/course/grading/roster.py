@@ -20,12 +20,25 @@ MAX_NAME_LENGTH = 200
 # Systems of IDs that stay the same for a whole term, from the most to the least reliable.
 ID_SYSTEMS = {"canvas": "Canvas ID", "number": "student number", "email": "email address", "login": "login"}
 PLACEHOLDERS = {"", "n a", "na", "none", "null", "nan", "tbd", "unknown"}
-CANVAS_PLACEHOLDERS = ("Points Possible", "Student, Test")
+DECORATION = re.compile(r"^\d{1,4}[.)]\s+|\s*<[^<>@]+@[^<>@]+>$")  # As in "1. Anna Berg <anna@example.org>".
 SUMMARY_WORDS = {
     *("total", "totals", "subtotal", "grand", "sum", "average", "mean", "median", "count", "number", "of", "class"),
-    *("students", "rows", "summe", "gesamt", "gesamtergebnis", "insgesamt", "anzahl", "mittelwert", "durchschnitt"),
+    *(
+        "student",
+        "students",
+        "rows",
+        "summe",
+        "gesamt",
+        "gesamtergebnis",
+        "insgesamt",
+        "anzahl",
+        "mittelwert",
+        "durchschnitt",
+    ),
+    *("list", "roster", "participants", "teilnehmer", "teilnehmerliste", "group", "gruppe", "section"),
     *("totale", "totaal", "moyenne", "promedio", "razem", "suma", "celkem"),
 }
+TOTAL = re.compile(r"(grand |sub)?total\b|gesamt|summe\b", re.IGNORECASE)
 # What the letters of other code pages become in Windows-1252: symbols, undefined bytes or runs of accented letters.
 MISDECODED = re.compile("[\xa1-\xac\xae-\xb3\xb5-\xbf×÷ƒ†‡ˆ‰‹›˜™Ÿ\ufffd]|[^\\x00-\\x7f]{4}")
 
@@ -105,9 +118,7 @@ def parse_roster(source: str, table: Sequence[Row]) -> Roster:
     for row in rows:
         entry = _parse_row(header, row.cells, columns)
         first_cell = next((_unquote(cell) for cell in row.cells if cell.strip()), "")
-        if "canvas" in columns and (
-            first_cell in CANVAS_PLACEHOLDERS or not entry.name or entry.name == "Student, Test"
-        ):
+        if "canvas" in columns and (not entry.ids or entry.name == "Student, Test"):
             continue
         if _is_student(entry, first_cell, columns) and [cell.strip() for cell in row.cells] != header:
             entries[row.line] = entry
@@ -118,13 +129,16 @@ def parse_roster(source: str, table: Sequence[Row]) -> Roster:
     students = _add_user_names(_drop_duplicates(source, entries), header, columns)
     if not any(role in columns for role in NAME_ROLES):
         _check_unnamed(source, students, header)
-    return Roster(students, [_describe(source, len(students), header, columns), *skipped])
+    layout = _describe_columns(header, columns) if table[0].line else "one name per line"
+    return Roster(
+        students, [f"Roster: {len(students)} student{'s' * (len(students) != 1)} in {source} ({layout})", *skipped]
+    )
 
 
 def _parse_name_list(file: Path, text: str) -> list[Row]:
     """Convert a list with one name per line to a table. A name may contain a comma, as in "Müller, Jörg"."""
     rows = [Row(line, [name]) for line, name in enumerate(text.splitlines(), start=1) if name.strip()]
-    if any(re.search(r"[;\t|]|,[^,@\d]*[,@\d]", row.cells[0].strip()) for row in rows):
+    if any(re.search(r"[;\t|]|,[^,@\d]*[,@\d]|^\d+,", DECORATION.sub("", row.cells[0].strip())) for row in rows):
         raise ArgumentError(
             f"The roster {str(file)!r} has no 'name' column; its first line is {rows[0].cells[0][:80]!r}. "
             "Add a header with the columns 'name' and, optionally, 'number'."
@@ -154,7 +168,7 @@ def _parse_row(header: Sequence[str], cells: Sequence[str], columns: dict[str, l
         values = (_unquote(cells[index]) for index in columns.get(role, []))
         return next((value for value in values if value and (role in NAME_ROLES or not _is_placeholder(value))), "")
 
-    name = pick("name")
+    name = DECORATION.sub("", pick("name"))
     first = pick("first name")
     last = " ".join(filter(None, [pick("particle"), pick("last name"), pick("second last name")]))
     # Next to "Vorname", a column "Name" holds the last name. Next to "Apellidos", "Nombre" holds the first name.
@@ -176,14 +190,15 @@ def _is_student(entry: Entry, first_cell: str, columns: dict[str, list[int]]) ->
         return False
     if entry.participant or "canvas" in entry.ids or "email" in entry.ids:
         return True
+    if re.search(r"\d{4}", entry.number) and not TOTAL.match(first_cell):  # "Sum" and "Mean" are also names.
+        return True
     for text in (first_cell, entry.name):
-        words = {word for word in split_plain_words(text) if not word.isdigit()}
+        words = {word for word in split_plain_words(text) if len(word) > 1 and not word.isdigit()}
         if words and words <= SUMMARY_WORDS:
             return False
-    has_names = any(role in columns for role in NAME_ROLES)
-    if has_names and entry.name == entry.number:  # A count below the column of numbers is shorter than they are.
-        return len(entry.number) > 3
-    return bool(entry.ids) or not re.search(r":|^#|\d{4}[-./]\d|\d[-./]\d{4}", entry.name)
+    if entry.name == entry.number and any(role in columns for role in NAME_ROLES):
+        return False
+    return bool(entry.ids) or not re.search(r":|^#|\b20\d\d\b", entry.name)
 
 
 def _check_entries(source: str, entries: dict[int, Entry], columns: dict[str, list[int]]) -> None:
@@ -236,7 +251,7 @@ def _add_user_names(entries: list[Entry], header: Sequence[str], columns: dict[s
     user_columns = []
     for column in (column for index, column in enumerate(header) if index not in recognized):
         values = [entry.row[column].strip() for entry in entries]
-        if len(set(values)) == len(values) and all(re.fullmatch(r"[^\W\d][\w.-]{2,}", value) for value in values):
+        if len(set(values)) == len(values) and all(re.fullmatch(r"[^\W\d][\w.@-]{2,}", value) for value in values):
             user_columns.append(column)
     return [
         replace(entry, aliases=(*entry.aliases, *(entry.row[column].strip() for column in user_columns)))
@@ -267,14 +282,14 @@ def _check_encoding(file: Path, entries: Sequence[Entry]) -> list[str]:
     )
 
 
-def _describe(source: str, num_students: int, header: Sequence[str], columns: dict[str, list[int]]) -> str:
+def _describe_columns(header: Sequence[str], columns: dict[str, list[int]]) -> str:
     parts = []
     if names := [repr(header[columns[role][0]]) for role in NAME_ROLES if role in columns]:
         parts.append(f"name from {' and '.join(names)}")
     for role, title in {"participant": "Moodle participant number", **ID_SYSTEMS}.items():
         if role in columns:
             parts.append(f"{title} from {header[columns[role][0]]!r}")
-    return f"Roster: {num_students} student{'s' * (num_students != 1)} in {source} ({', '.join(parts)})"
+    return ", ".join(parts)
 
 
 def _is_placeholder(text: str) -> bool:

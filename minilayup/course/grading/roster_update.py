@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from .enrollment import CANVAS, Enrollment, Student, make_id
+from .names import has_common_word
 from .parameters import derive_legacy_seed
 from .roster import ID_SYSTEMS, Entry, normalize_id
 
@@ -106,7 +107,11 @@ class _Linker:
             return
         stronger = list(ID_SYSTEMS)[: list(ID_SYSTEMS).index(system)]
         for index, student in holders.items():
-            if student is not None and not self._has_conflict(index, student, stronger):
+            if student is None or self._has_conflict(index, student, stronger):
+                continue
+            id = self.entries[index].ids[system]
+            is_row_number = system != CANVAS and id.isdecimal() and int(id[:9]) <= len(self.enrollment.students)
+            if self._resembles(index, student) or not is_row_number:
                 self._link(index, student)
 
     def link_by_participant(self, participants: Mapping[str, str]) -> None:
@@ -159,7 +164,7 @@ class _Linker:
     def _is_renumbered(self, system: str, holders: Mapping[int, Student | None]) -> bool:
         """Return whether a column holds other IDs than before, such as row numbers or those of another office."""
         unchanged = {holder.id for index, holder in holders.items() if holder and holder in self.named[index]}
-        reassigned = {holder.id for holder in holders.values() if holder and holder.id not in unchanged}
+        reassigned = {holder.id for index, holder in holders.items() if holder and not self._resembles(index, holder)}
         moved = {
             student.id
             for index, holder in holders.items()
@@ -167,7 +172,15 @@ class _Linker:
             for student in self.named[index]
             if system in student.ids and student.id not in unchanged
         }
-        return bool(moved & reassigned) or len(moved) > len(unchanged)
+        return bool(moved & reassigned) or len(moved) > max(1, len(self.entries) / 2)
+
+    def _resembles(self, index: int, student: Student) -> bool:
+        """Return whether an entry shares a part of the name, or more than one ID, with a student."""
+        entry = self.entries[index]
+        num_shared = sum(
+            normalize_id(id) == normalize_id(student.ids.get(system, "")) for system, id in entry.ids.items()
+        )
+        return num_shared > 1 or student in self.named[index] or has_common_word(entry.name, student.name)
 
 
 def _copy_entry(student: Student, entry: Entry) -> None:

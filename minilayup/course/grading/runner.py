@@ -251,9 +251,10 @@ class _Grader:
             note = f"grading failed and will be retried on the next run ({type(error).__name__}: {error})"
             return replace(job.record, status="failed", books=books, notes=[note])
 
-        record = replace(job.record, books=books, notes=notes)
-        digest = job.compute_digest(self.settings, record.has_parameter_mismatch())
-        return replace(record, digest=digest, books=[replace(notebook, digest=digest) for notebook in books])
+        has_mismatch = any(notebook.parameters not in self._list_parameters(job, notebook) for notebook in notebooks)
+        digest = job.compute_digest(self.settings, has_mismatch)
+        books = [replace(notebook, digest=digest) for notebook in books]
+        return replace(job.record, digest=digest, books=books, notes=notes)
 
     def _grade_notebook(self, job: _Job, notebook: Notebook) -> GradedNotebook:
         failures = self.setup_failures[notebook.lesson]

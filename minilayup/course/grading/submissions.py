@@ -12,12 +12,12 @@ from tempfile import TemporaryDirectory
 
 from ...errors import ArgumentError
 from .files import ARCHIVE_ERRORS, is_system_file, list_files, unpack
-from .labels import LESSON_NAME, Label, is_generic, parse_label
-from .names import split_words
+from .labels import LESSON_NAME, Label, is_full_name, is_generic, parse_label
 from .notebook import Unreadable
 from .text import to_printable
 
 MAX_FOLDER_DEPTH = 4  # Of the folders that may enclose the students' submissions.
+NOTEBOOK_OR_ARCHIVE = re.compile(r"\.(ipynb|zip)\b", re.IGNORECASE)
 
 
 @dataclass
@@ -38,14 +38,23 @@ class Submission:
     platform: str = ""
     paths: list[Path] = field(default_factory=list)
 
-    def list_files(self) -> list[tuple[str, Path]]:
-        """Return each submitted file with its name relative to the folder that contains the submission."""
-        return [(str(file.relative_to(path.parent)), file) for path in self.paths for file in list_files(path)]
+    def list_files(self, skipped: list[str] | None = None) -> list[tuple[str, Path]]:
+        """Return each submitted file with its name relative to the folder that contains the submission.
+
+        Args:
+            skipped: A list that receives the names of links and special files.
+        """
+        parent = self.paths[0].parent
+        others: list[Path] = []
+        files = [(str(file.relative_to(parent)), file) for path in self.paths for file in list_files(path, others)]
+        if skipped is not None:
+            skipped += [str(path.relative_to(parent)) for path in others]
+        return files
 
     def may_have_notebook(self) -> bool:
         """Return whether a file is named like a notebook or an archive, or whether that cannot be determined."""
         try:
-            return any(re.search(r"\.(ipynb|zip)\b", file.name.lower()) for _, file in self.list_files())
+            return any(NOTEBOOK_OR_ARCHIVE.search(file.name) for _, file in self.list_files())
         except OSError:  # Grading reports the error.
             return True
 
@@ -111,26 +120,28 @@ class _Scanner:
         labels = {path: parse_label(to_printable(path.name), path.is_dir(), is_canvas) for path in paths}
         labels = {path: label for path, label in labels.items() if label.platform or not _is_hidden(path)}
 
+        num_entries = sum(path.is_dir() or bool(NOTEBOOK_OR_ARCHIVE.search(path.name)) for path in labels)
+
         named: dict[tuple[str, ...], Submission] = {}
         enclosed: list[Submission] = []
         unnamed: list[Path] = []
         for path, label in labels.items():
             is_identified = bool(label.platform) or self.is_known(label.name)
-            if not is_identified and (inner := self._scan_class(path, label, len(labels) == 1, depth)):
+            if not is_identified and (inner := self._scan_class(path, label, num_entries == 1, depth)):
                 enclosed += inner
-            elif not is_identified and is_generic(label.name) and not path.is_dir():
+            elif not is_identified and is_generic(label.name):
                 unnamed.append(path)
             else:
                 # A student's Canvas name can change between two downloads, but the ID cannot.
                 key = (label.platform, label.number, "" if label.platform == "canvas" else label.name)
                 named.setdefault(key, _make_submission(path, label)).paths.append(path)
-        return self._assign_to_folder(folder, [*named.values(), *enclosed], unnamed)
+        return self._assign_to_folder(folder, [*named.values(), *enclosed], unnamed, is_top=depth == 0)
 
     def _scan_class(self, path: Path, label: Label, is_only_entry: bool, depth: int) -> list[Submission]:
         """Return the submissions in a folder or archive, or an empty list if it is itself one student's work."""
         if depth == MAX_FOLDER_DEPTH:
             return []
-        is_wrapper = is_only_entry or is_generic(label.name)
+        is_wrapper = is_only_entry or is_generic(label.name) or len(label.name) <= 2  # As in section "B".
         inner: list[Submission] = []
         # An entry that cannot be searched counts as a submission, whose grading then reports the error.
         with suppress(Unreadable, PermissionError):
@@ -147,11 +158,16 @@ class _Scanner:
         if is_generic(label.name):
             return inner if len(authors) > 1 or any(author.name for author in authors) else []
         # Nothing is known about the authors, as in the first run without a roster.
+        if len(authors) < 2 or len(others) < len(inner):
+            return []
+        if not is_full_name(label.name) and all(is_full_name(author.name) for author in authors):
+            return inner
         is_unpacked = self.scratch is not None and path.is_relative_to(self.scratch.resolve())
-        has_names = is_unpacked or all(map(_is_named_like_a_student, authors))
-        return inner if is_only_entry and len(authors) > 1 and len(others) == len(inner) and has_names else []
+        return inner if is_only_entry and (is_unpacked or all(map(_is_named_like_a_student, authors))) else []
 
-    def _assign_to_folder(self, folder: Path, named: list[Submission], unnamed: list[Path]) -> list[Submission]:
+    def _assign_to_folder(
+        self, folder: Path, named: list[Submission], unnamed: list[Path], is_top: bool
+    ) -> list[Submission]:
         """Add the files that name no author to a folder's other submissions, under the name of the folder."""
         label = parse_label(to_printable(folder.name), is_folder=True)
         is_student = bool(label.platform) or self.is_known(label.name)
@@ -164,11 +180,13 @@ class _Scanner:
             return is_student or not submission.may_have_notebook()
 
         others = [submission for submission in named if not is_attachment(submission)]
-        lessons = [match[0] for path in unnamed if ".ipynb" in path.name and (match := LESSON_NAME.search(path.name))]
+        separate = [Submission(to_printable(path.name), "", paths=[path]) for path in unnamed]
+        lessons = ["".join(LESSON_NAME.findall(one.student)).lower() for one in separate if one.may_have_notebook()]
         has_repeats = len(set(lessons)) < len(lessons)
+        is_class = bool(others) or is_generic(label.name) or (is_top and not is_full_name(label.name))
         # Several notebooks for one lesson in a class's folder are typically email attachments of different students.
-        if (is_student and others) or (has_repeats and not is_student and (others or is_generic(label.name))):
-            return named + [Submission(to_printable(path.name), "", paths=[path]) for path in unnamed]
+        if (is_student and others) or (not is_student and is_class and has_repeats):
+            return named + separate
 
         submission = _make_submission(folder, label)
         if others:
@@ -195,7 +213,7 @@ def _is_hidden(path: Path) -> bool:
 
 def _is_named_like_a_student(submission: Submission) -> bool:
     first = submission.paths[0]
-    return first.is_dir() or len(split_words(submission.name)) > 1 or bool(LESSON_NAME.search(first.name))
+    return first.is_dir() or is_full_name(submission.name) or bool(LESSON_NAME.search(first.name))
 
 
 def _has_platform_names(archive: Path) -> bool:

@@ -17,7 +17,6 @@ def describe_matches(download: Download, book: Gradebook, roster: Roster | None)
     """Yield lines on the roster and on the matched, missing and unmatched submissions."""
     resolutions = download.resolutions
     yield from _describe_roster(download, roster)
-    yield from (f"Warning: {problem}." for problem in resolutions.problems.values())
 
     matches = [match for _, match in download.matches]
     yield f"Matched submissions: {sum(match.student is not None for match in matches)} of {len(matches)}"
@@ -25,6 +24,8 @@ def describe_matches(download: Download, book: Gradebook, roster: Roster | None)
         if match.student is not None and match.evidence in ("name", "decision"):
             if match.record.name != match.student.name or match.evidence == "decision":
                 yield f"  {match.record.student} is {match.student}, by {match.evidence}"
+    if download.is_other_lesson:
+        yield "Warning: most notebooks in this download belong to a lesson that --lesson does not select."
     new = [match.record.student for match in matches if match.evidence == "new"]
     if resolutions.enrollment.has_roster:
         yield from _list("  Not on the roster", new)
@@ -73,8 +74,9 @@ def _describe_roster(download: Download, roster: Roster | None) -> Iterator[str]
         yield "  The participant numbers are not used, because they do not belong to this assignment."
 
 
-def describe_open_items(download: Download, results: ClassResults) -> Iterator[str]:
+def describe_open_items(download: Download, book: Gradebook, results: ClassResults) -> Iterator[str]:
     """Yield lines on the submissions that have no grade yet and on the grades that are in no import file."""
+    yield from (f"Warning: {warning}." for warning in download.resolutions.list_warnings(book))
     fix = "Pass the Canvas grade book or the assignment's Moodle worksheet as --roster, or enter the grades manually."
     yield from _list("In no import file, because the platform's ID is unknown", results.list_unimported(), fix)
 
