@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from minilayup.course.bundled import notebook, shipped_notebooks
-from minilayup.course.grading.judge import judge
+from minilayup.course.grading.judge import EnvironmentFailed, SetupFailed, judge
 from minilayup.course.grading.records import MISMATCH_NOTE
 from minilayup.course.grading.sandbox import TAG_VARIABLE, get_tag_prefix
 from minilayup.course.lesson import LESSONS
@@ -82,6 +82,39 @@ def test_answers_are_found_in_moved_cells_and_check_calls():
     changed_later = judge("04", ["answer_04_1 = 8", "answer_04_1 = 7", "check('04.1', 8)"])
     assert list_passed(changed_later) == []
     assert changed_later.verdicts["04.1"].tried
+
+
+def test_modifying_an_answer_in_place_costs_no_point():
+    correct, wrong = "{'block': 358440, 'layer': 314000}", "{'block': 358440, 'layer': 1}"
+    experiment = [f"answer_05_1 = {correct}", "check('05.1', answer_05_1)", "trial = answer_05_1; trial['layer'] = 1"]
+    assert list_passed(judge("05", experiment)) == ["05.1"]
+    correction = [f"answer_05_1 = {wrong}", "check('05.1', answer_05_1)", "answer_05_1['layer'] = 314000"]
+    assert list_passed(judge("05", correction)) == ["05.1"]
+
+
+def test_neither_another_kernel_nor_a_submitted_module_replaces_the_graders(tmp_path, monkeypatch):
+    spec = tmp_path / "jupyter" / "kernels" / "python3" / "kernel.json"
+    spec.parent.mkdir(parents=True)
+    spec.write_text(json.dumps({"argv": ["false"], "display_name": "Python 3", "language": "python"}))
+    monkeypatch.setenv("JUPYTER_PATH", str(tmp_path / "jupyter"))
+    (tmp_path / "ann").mkdir()
+    (tmp_path / "ann" / "torch.py").write_text("raise ImportError")
+    (tmp_path / "ann" / "others").symlink_to(tmp_path)
+    cells = ["import os\nassert os.listdir() == ['torch.py']\nanswer_04_1 = 8"]
+    assert list_passed(judge("04", cells, tmp_path / "ann")) == ["04.1"]
+
+
+def test_failed_setup_raises_instead_of_scoring_zero(tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['minilayup'] = None")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with pytest.raises(SetupFailed, match="ModuleNotFoundError"):
+        judge("04", ["answer_04_1 = 8"])
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="Needs /dev/full.")
+def test_full_disk_in_a_cell_raises_instead_of_scoring_zero():
+    with pytest.raises(EnvironmentFailed, match="No space left"):
+        judge("04", ["open('/dev/full', 'wb', buffering=0).write(b'x')\nanswer_04_1 = 8"])
 
 
 def test_assigned_parameters_override_those_in_notebook():

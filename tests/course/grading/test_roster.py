@@ -7,7 +7,7 @@ import re
 import pytest
 
 from minilayup import ArgumentError
-from minilayup.course.grading.roster import Entry, make_folder_names, read_roster
+from minilayup.course.grading.roster import Entry, load_roster, make_folder_names, read_roster
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp1252"])
@@ -46,6 +46,31 @@ Participant 4711,Jörg Müller,0042,joerg@example.org,No submission,-
         ("Last name,First name,Matriculation number\nMüller,Jörg,0042\n", [("Müller, Jörg", "0042")]),
         ("Müller, Jörg\n\nAnna Berg\n", [("Müller, Jörg", ""), ("Anna Berg", "")]),
         ("Name\nMüller, Jörg\n", [("Müller, Jörg", "")]),
+        ("Name;Vorname;Matrikelnummer\nMüller;Jörg;0042\nSumme;;1\n", [("Müller, Jörg", "0042")]),
+        ("Nom;Prénom;Numéro étudiant\nDupont;Zoé;7\n", [("Dupont, Zoé", "7")]),
+        ("Nombre,Apellidos\nAna,García López\n", [("García López, Ana", "")]),
+        ("Voornaam,Tussenvoegsel,Achternaam\nJan,van der,Meer\n", [("van der Meer, Jan", "")]),
+        ("Name,First name\nAnna Berg,Anna\n", [("Anna Berg", "")]),
+        (
+            "LastName,FirstName,ID,SIS Login ID\n    Points Possible,,,\nBerg,Anna,1,a\nStudent,Test,2,t\n",
+            [("Berg, Anna", "1")],
+        ),
+        ("Идентификатор,Полное имя,Статус\nУчастник 71,Иван Петров,Нет\n", [("Иван Петров", "71")]),
+        ("name,number\nSum,7001\nSum Wei,7002\nTotal,2\n", [("Sum", "7001"), ("Sum Wei", "7002")]),
+        (
+            "name,number\nBerg,7001\nname,number\nLi,7002\n,2\nExported: 2026-10-01,\n",
+            [("Berg", "7001"), ("Li", "7002")],
+        ),
+        ("Anna Berg\nTotal: 1 student\n", [("Anna Berg", "")]),
+        (
+            "Deep Learning WS 2026\nClass list\n1. Anna Berg\n2. Wei Li <wl@example.org>\n",
+            [("Anna Berg", ""), ("Wei Li", "")],
+        ),
+        ("name,number\nGroup A,\nBerg,7001\n", [("Berg", "7001")]),
+        ("Student,ID,Section\n    Mögliche Punkte,,\nBerg,1,A\n", [("Berg", "1")]),
+        ("学号,姓名\n7001,李小龙\n", [("李小龙", "7001")]),
+        ("Student,Name\n7001,Anna Berg\n", [("Anna Berg", "")]),
+        ("sep=;\nname;number\nBerg;-\nLi;-\n", [("Berg", ""), ("Li", "")]),
         ("Name,Number,Group\nBerg,1,a\nBerg,1,b\nBerg,2,a\n", [("Berg", "1"), ("Berg", "2")]),
     ],
 )
@@ -62,6 +87,15 @@ def test_platform_exports_and_name_lists_are_parsed(tmp_path, text, students):
         (b"Name,Number\n", "no student"),
         (b"Isim;Kod\nBerg;1\n", "no 'name' column"),
         (b"Berg,0042\n", "no 'name' column"),
+        (b"name,number\nBerg, Anna,7001\n", "Line 2 .* has 3 cells"),
+        (b"name,number,section\nLi,7002,A\nBerg, Anna,7001\n", "Line 3 .* number 'Anna'"),
+        (b'name,number\n"Berg,7001\nLi,7002\n', "Line 2 .* spans several lines"),
+        (b"name,number\nBerg,7001\nLi,7001\n", "Lines 2 and 3 .* same number"),
+        (b"name,number\nBerg,1.23E+11\n", "rounded"),
+        (b"Isim,ID\nAnna Berg,1\n", "If 'Isim' contains the names"),
+        ("name\nŁukasz Nowak\n".encode("cp1250"), "unknown encoding"),
+        ("name\nИван Петров\n".encode("cp1251"), "unknown encoding"),
+        pytest.param(b"name\n" + b"A\n" * 20_001, "limit of 20,000", id="too many students"),
         (None, "cannot be read"),
     ],
 )
@@ -70,6 +104,16 @@ def test_unusable_roster_is_rejected(tmp_path, content, message):
         (tmp_path / "class.csv").write_bytes(content)
     with pytest.raises(ArgumentError, match=message):
         read_roster(tmp_path / "class.csv")
+
+
+def test_summary_names_columns_skipped_lines_and_an_assumed_encoding(tmp_path):
+    (tmp_path / "class.csv").write_bytes("Name;Vorname;E-Mail\nDvořák;Jan;jd@example.org\nGesamt\n".encode("cp1250"))
+    columns, skipped, encoding = load_roster(tmp_path / "class.csv").summary
+    assert "1 student " in columns
+    assert "name from 'Name' and 'Vorname', email address from 'E-Mail'" in columns
+    assert "line 3" in skipped
+    assert "Windows-1252 is assumed" in encoding
+    assert "Dvoøák" in encoding
 
 
 def test_folder_names_are_portable_and_unique():

@@ -40,6 +40,30 @@ def test_notebook_encoding_is_detected(tmp_path, encoding):
     assert (notebook.lesson, notebook.code, notebook.notes) == ("04", CELLS, [])
 
 
+@pytest.mark.parametrize(
+    "document",
+    [
+        {"cells": [{"cell_type": "code", "source": CELLS[0]}]},
+        {
+            "nbformat": 3,
+            "nbformat_minor": 0,
+            "metadata": {},
+            "worksheets": [
+                {
+                    "cells": [
+                        {"cell_type": "code", "input": CELLS[0], "language": "python", "metadata": {}, "outputs": []}
+                    ]
+                }
+            ],
+        },
+    ],
+    ids=["no metadata", "format 3"],
+)
+def test_notebook_of_another_program_is_read(tmp_path, document):
+    (tmp_path / "x.ipynb").write_text(json.dumps(document), encoding="utf-8")
+    assert read_notebook(tmp_path / "x.ipynb").code == CELLS[:1]
+
+
 def test_windows_code_page_adds_note(tmp_path):
     (tmp_path / "x.ipynb").write_bytes(make_notebook(["answer_04_1 = 8  # größer"]).encode("cp1252"))
     notebook = read_notebook(tmp_path / "x.ipynb")

@@ -1,0 +1,14 @@
+"""A fixture that runs the real grading command, with the kernel replaced by a fast stand-in."""
+
+import pytest
+
+from tests.course.grading.harness import Course, judge_without_kernel
+
+
+@pytest.fixture
+def course(tmp_path, monkeypatch):
+    monkeypatch.delenv("MINILAYUP_KEY", raising=False)
+    monkeypatch.setattr("minilayup.course.grading.runner.judge", judge_without_kernel)
+    # Drawing the charts would take most of a test's time. test_reports.py covers them.
+    monkeypatch.setattr("minilayup.course.grading.report.render_page", lambda records, lessons: "")
+    return Course(tmp_path)
