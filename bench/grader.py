@@ -1,7 +1,7 @@
 """Measure the grader's own work for classes of several sizes: ``python bench/grader.py``.
 
-Every student submits a full copy of lessons 04 and 05 through Canvas. The kernels are replaced by a constant result,
-which leaves the roster, matching, the grade book and the reports.
+Every student submits a full copy of each lesson through Canvas, one lesson per run. The kernels are replaced by a
+constant result, which leaves the roster, matching, the grade book and the reports.
 """
 
 import tempfile
@@ -16,12 +16,15 @@ from minilayup.cli import app
 from minilayup.course.bundled import notebook
 from minilayup.course.exercise import Verdict
 from minilayup.course.grading.judge import Judgment
+from minilayup.course.grading.records import get_exercises
+from minilayup.course.lesson import LESSONS
 
-CLASS_SIZES = (500, 1_000, 2_000)
+CLASS_SIZES = (500, 2_000)
 
 
 def judge(lesson: str, *arguments: object, **options: object) -> Judgment:
-    return Judgment({f"{lesson}.{k}": Verdict(k == 1, "a number", "another", "Use the formula.") for k in (1, 2, 3)})
+    hint = "Use the formula."
+    return Judgment({id: Verdict(id.endswith("1"), "a number", "another", hint) for id in get_exercises(lesson)})
 
 
 def measure(size: int, lesson: str, folder: Path) -> float:
@@ -44,5 +47,5 @@ def measure(size: int, lesson: str, folder: Path) -> float:
 if __name__ == "__main__":
     for size in CLASS_SIZES:
         with tempfile.TemporaryDirectory() as scratch:
-            first, second = (measure(size, lesson, Path(scratch)) for lesson in ("04", "05"))
-        print(f"{size:,} students: {first:.1f} CPU seconds for the first week, {second:.1f} for the second")
+            seconds = [measure(size, lesson, Path(scratch)) for lesson in LESSONS]
+        print(f"{size:,} students, CPU seconds per run:", *(f"{value:.1f}" for value in seconds), flush=True)

@@ -6,7 +6,7 @@ import re
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -28,8 +28,8 @@ def open_submission(submission: Submission) -> Iterator[tuple[list[Notebook], li
     Raises:
         OSError: If this machine cannot read or unpack the files. A problem with their content becomes a note instead.
     """
-    with tempfile.TemporaryDirectory(prefix="received-") as scratch:
-        collector = _FileCollector(Path(scratch))
+    with ExitStack() as stack:
+        collector = _FileCollector(stack)
         origins = collector.origins
         notes = collector.notes
         skipped: list[str] = []
@@ -94,13 +94,13 @@ class _FileCollector:
     """A list of a submission's files, in which archives are replaced by their contents.
 
     Attributes:
-        scratch: The folder that archives are unpacked into.
+        stack: Holds the temporary folders that archives are unpacked into.
         origins: For each file, the name of the submitted file that it is or came from.
         notes: Notes on the files that were left out.
         num_bytes: The total size of the files.
     """
 
-    scratch: Path
+    stack: ExitStack
     origins: dict[Path, str] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     num_bytes: int = 0
@@ -115,7 +115,8 @@ class _FileCollector:
         try:
             if depth == MAX_ARCHIVE_DEPTH:
                 raise Unreadable(f"archives are nested more than {MAX_ARCHIVE_DEPTH} levels deep")
-            folder = unpack(file, self.scratch, used_bytes=self.num_bytes, used_files=len(self.origins))
+            scratch = Path(self.stack.enter_context(tempfile.TemporaryDirectory(prefix="received-")))
+            folder = unpack(file, scratch, used_bytes=self.num_bytes, used_files=len(self.origins))
         except Unreadable as error:
             self.notes.append(f"{file.name} cannot be unpacked: {error}")
             return

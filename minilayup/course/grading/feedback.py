@@ -16,8 +16,9 @@ def format_feedback(record: StudentRecord, lessons: Collection[str]) -> str:
         lines += [f"* {remark}" for remark in record.remarks]
         lines.append("")
 
+    best = record.best
     for lesson in lessons:
-        notebook = record.best.get(lesson)
+        notebook = best.get(lesson)
         title = f"Lesson {lesson}, {LESSONS[lesson].replace('_', ' ')}"
         if notebook is None:
             lines += [f"{title}: no notebook to grade", ""]

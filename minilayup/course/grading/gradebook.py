@@ -57,11 +57,16 @@ class Gradebook:
 
     def write(self, records: Iterable[StudentRecord]) -> None:
         """Store records as they are and flush them to disk."""
+        records = list(records)
         self._append([record.as_json() for record in records])
+        self._records |= {record.key: record for record in records}
 
     def remove(self, records: Iterable[StudentRecord]) -> None:
         """Withdraw records. Their earlier lines remain in the file."""
-        self._append([{"removed": record.key} for record in records])
+        keys = [record.key for record in records]
+        self._append([{"removed": key} for key in keys])
+        for key in keys:
+            del self._records[key]
 
     def _append(self, entries: list[dict[str, Any]]) -> None:
         if not entries:
@@ -72,8 +77,6 @@ class Gradebook:
             file.write(lines)
             file.flush()
             os.fsync(file.fileno())
-        for entry in entries:
-            self._apply(entry)
 
     def _apply(self, entry: dict[str, Any]) -> None:
         if "removed" in entry:

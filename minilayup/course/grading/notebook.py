@@ -69,7 +69,8 @@ def read_notebook(file: Path) -> Notebook:
     except Exception as error:  # nbformat raises many exception types for corrupt files.
         raise Unreadable(_explain_parse_error(text, error)) from None
 
-    lesson = detect_lesson(source for _, source in cells)
+    with_answers = [(cell_type, source) for cell_type, source in cells if "answer_" in source]
+    lesson = detect_lesson(source for _, source in with_answers)
     if lesson is None:
         raise Unreadable("the notebook is not part of this course, since no cell mentions an exercise's answer")
 
@@ -78,12 +79,17 @@ def read_notebook(file: Path) -> Notebook:
         notes.append("the file was saved in a Windows code page, so some characters may be lost")
 
     code = [source for cell_type, source in cells if cell_type == "code"]
-    assignments = Counter(name for source in code for name in set(NON_STUB_ASSIGNMENT.findall(source)))
+    assignments = Counter(
+        name
+        for cell_type, source in with_answers
+        if cell_type == "code"
+        for name in set(NON_STUB_ASSIGNMENT.findall(source))
+    )
     for name, count in assignments.items():
         if count > 1:
             notes.append(f"{name} is assigned in {count} cells, and the last one counts")
 
-    for cell_type, source in cells:
+    for cell_type, source in with_answers:
         if cell_type != "code":
             for name in ANSWER_ASSIGNMENT.findall(source):
                 notes.append(f"{name} is in a text cell, which does not run. Change it to a code cell")

@@ -8,6 +8,7 @@ import os
 import re
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
+from itertools import chain
 from pathlib import Path
 
 import xlsxwriter
@@ -43,8 +44,9 @@ def tabulate_exercises(records: Iterable[StudentRecord]) -> Rows:
     for record in records:
         notes = "; ".join(record.remarks)
         for lesson, notebook in record.best.items():
+            graded = list_graded_exercises(lesson)
             for id, verdict in notebook.verdicts.items():
-                flags = [int(id in list_graded_exercises(lesson)), int(verdict.passed), int(verdict.tried)]
+                flags = [int(id in graded), int(verdict.passed), int(verdict.tried)]
                 hint = "" if verdict.passed else verdict.hint
                 rows.append([record.student, record.name, id, *flags, verdict.yours, notes, notebook.file, hint])
         if not record.best:
@@ -60,7 +62,8 @@ def tabulate_canvas(records: Iterable[StudentRecord], lessons: Collection[str]) 
         ["Points Possible", "", "", *(count_max_points(lessons, only=lesson) for lesson in lessons)],
     ]
     for record in records:
-        points = [record.best[lesson].points if lesson in record.best else "" for lesson in lessons]
+        best = record.best
+        points = [best[lesson].points if lesson in best else "" for lesson in lessons]
         rows.append([record.name, record.number, "", *points])
     return rows
 
@@ -78,7 +81,8 @@ def tabulate_moodle(records: Iterable[StudentRecord], lessons: Collection[str]) 
 def write_csv(path: Path, rows: Rows, encoding: str = "utf-8") -> None:
     """Write a CSV file. Text that a spreadsheet application would run as a formula gets a leading apostrophe."""
     with replace_atomically(path) as temporary, open(temporary, "w", newline="", encoding=encoding) as file:
-        csv.writer(file).writerows([_escape_formula(cell) for cell in row] for row in rows)
+        escaped = {cell: _escape_formula(cell) for cell in set(chain.from_iterable(rows))}  # Most cells repeat.
+        csv.writer(file).writerows(map(escaped.__getitem__, row) for row in rows)
 
 
 def _escape_formula(cell: Cell) -> Cell:
@@ -93,18 +97,14 @@ def write_spreadsheet(path: Path, sheets: dict[str, Rows]) -> None:
         for name, rows in sheets.items():
             sheet = workbook.add_worksheet(name)
             sheet.freeze_panes(1, 1)
-            for row, cells in enumerate(rows):
-                for column, cell in enumerate(cells):
+            for column, cells in enumerate(zip(*rows)):
+                texts = {cell: to_printable(str(cell)[:MAX_CELL_LENGTH]) for cell in set(cells)}
+                sheet.set_column(column, column, min(60, 2 + max(map(len, texts.values()))))
+                for row, cell in enumerate(cells):
                     if isinstance(cell, int):
                         sheet.write_number(row, column, cell)
-                    else:
-                        sheet.write_string(
-                            row, column, to_printable(cell[:MAX_CELL_LENGTH]), bold if row == 0 else None
-                        )
-
-            for column, values in enumerate(zip(*rows)):
-                width = 2 + max(len(str(value)) for value in values)
-                sheet.set_column(column, column, min(60, width))
+                    elif cell:
+                        sheet.write_string(row, column, texts[cell], bold if row == 0 else None)
     with replace_atomically(path) as temporary:
         temporary.write_bytes(content.getvalue())
 
