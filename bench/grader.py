@@ -4,6 +4,7 @@ Every student submits a full copy of each lesson through Canvas, one lesson per 
 constant result, which leaves the roster, matching, the grade book and the reports.
 """
 
+import json
 import tempfile
 import time
 import zipfile
@@ -16,6 +17,7 @@ from minilayup.cli import app
 from minilayup.course.bundled import notebook
 from minilayup.course.exercise import Verdict
 from minilayup.course.grading.judge import Judgment
+from minilayup.course.grading.parameters import derive_parameters
 from minilayup.course.grading.records import get_exercises
 from minilayup.course.lesson import LESSONS
 
@@ -31,9 +33,12 @@ def measure(size: int, lesson: str, folder: Path) -> float:
     """Grade one lesson for a class, and return the CPU time in seconds."""
     roster = folder / "class.csv"
     roster.write_text("name,number\n" + "".join(f"First{k} Last{k},{7000 + k}\n" for k in range(size)), "utf-8")
-    with zipfile.ZipFile(folder / "in.zip", "w", zipfile.ZIP_DEFLATED) as archive:
+    text = notebook(lesson).read_text("utf-8")
+    with zipfile.ZipFile(folder / "in.zip", "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
         for k in range(size):
-            archive.write(notebook(lesson), f"last{k}first{k}_{100 + k}_9001_{notebook(lesson).name}")
+            parameters = json.dumps(derive_parameters("secret", str(7000 + k), lesson)).replace('"', "'")
+            handout = text.replace(f'open(\\"{lesson}\\")', f"open('{lesson}', numbers={parameters})")
+            archive.writestr(f"last{k}first{k}_{100 + k}_9001_{lesson}.ipynb", handout)
 
     options = ["--out", str(folder / "grades"), "--roster", str(roster), "--key", "secret"]
     start = time.process_time()

@@ -268,7 +268,7 @@ def grade(
         stack.enter_context(lock_folder(out))
         book = Gradebook(out)
         excluded = [file for file in (roster, numbers) if file is not None]
-        download = stack.enter_context(match_download(folder, book, class_list, lessons, settings.key, excluded))
+        download = stack.enter_context(match_download(folder, book, class_list, lessons, settings.key, again, excluded))
         _echo_lines(describe_matches(download, book, class_list))
 
         typer.echo("\nGrading takes about ten seconds per notebook. Press Ctrl-C to stop; rerun the command to resume.")

@@ -54,7 +54,8 @@ def normalize_header(header: str) -> str:
 
 def score_header(rows: Sequence[Row]) -> int:
     """Return the number of columns recognized in the first row, given the next one."""
-    score = sum(normalize_header(cell) in ROLES for cell in rows[0].cells)
+    known = [header for header in map(normalize_header, rows[0].cells) if header in ROLES]
+    score = 0 if known in (["first"], ["last"]) else len(known)  # "Last, Peter" is a name.
     starts_worksheet = len(rows) > 1 and len(rows[1].cells) > 1 and parse_participant(rows[1].cells[0])
     return score + bool(starts_worksheet and not parse_participant(rows[0].cells[0]))
 
@@ -78,12 +79,9 @@ def find_columns(header: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[s
     indices = {name: index for index, name in reversed(list(enumerate(headers)))}
     columns: dict[str, list[int]] = {}
 
-    # Canvas never translates these headers. A table with only "Student" and "ID" may contain any kind of ID.
-    is_canvas = (
-        any(name.startswith("sis") and name in ROLES for name in headers)
-        or {"student", "section"} <= set(headers)
-        or any(row[0].strip() == "Points Possible" for row in rows[:3])
-    )
+    # Canvas never translates these headers. A table with only "Student", "ID" and "Section" may contain any kind of ID.
+    has_sis_column = any(name.startswith("sis") and name in ROLES for name in headers)
+    is_canvas = has_sis_column or any(row[0].strip() == "Points Possible" for row in rows[:3])
     if is_canvas and "id" in indices:
         columns["canvas"] = [indices.pop("id")]
     elif len(header) > 1 and 2 * sum(bool(parse_participant(row[0])) for row in rows) > len(rows):

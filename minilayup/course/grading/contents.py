@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from .files import check_size, list_files, unpack
-from .labels import parse_label
+from .labels import CANVAS, parse_label
 from .notebook import MAX_NOTEBOOK_BYTES, Notebook, Unreadable, read_notebook
 from .records import NO_SUBMISSION_NOTE
 from .sandbox import copy_files
@@ -69,7 +69,7 @@ def open_working_folder(submission: Submission, notebook: Notebook) -> Iterator[
     # The notebook's own folder is shared with the rest of the class.
     with tempfile.TemporaryDirectory(prefix="received-") as scratch:
         folder = Path(scratch)
-        is_canvas = submission.platform == "canvas"
+        is_canvas = submission.platform == CANVAS
         labels = {path: parse_label(path.name, path.is_dir(), is_canvas) for path in submission.paths}
         for path, label in sorted(labels.items(), key=lambda item: item[1].version):  # The latest upload wins.
             name = label.file if submission.platform and label.file.strip(".") else path.name
@@ -85,7 +85,7 @@ def open_working_folder(submission: Submission, notebook: Notebook) -> Iterator[
 def _restore_name(file: Path, submitted: set[str]) -> None:
     """Copy a file that Canvas may have renamed to its former name, unless a submitted file has that name."""
     name = CANVAS_REUPLOAD.sub("", file.name)
-    if name not in submitted:
+    if name != file.name and name not in submitted:
         shutil.copyfile(file, file.with_name(name))
 
 

@@ -12,10 +12,11 @@ from pathlib import Path
 from ...errors import ArgumentError
 from ..lesson import Numbers
 from .contents import open_submission
-from .enrollment import CANVAS, Enrollment
-from .files import check_size, hash_files
+from .enrollment import Enrollment
+from .files import MAX_FILES, check_size, hash_files
 from .gradebook import Gradebook
-from .matching import MOODLE, Match, Matcher
+from .labels import CANVAS, MOODLE
+from .matching import Match, Matcher
 from .migration import open_enrollment
 from .notebook import Unreadable
 from .parameters import derive_parameters
@@ -28,7 +29,7 @@ from .text import to_printable
 
 MIN_MISMATCHES = 3  # Fewer notebooks with unexpected parameters may well be copies.
 
-Stated = dict[str, Numbers | None]
+Stated = dict[str, Numbers | None]  # The exercise parameters that a submission's notebooks state, by lesson.
 
 
 @dataclass
@@ -41,7 +42,7 @@ class Download:
         update: The changes that the roster made, or None if no roster was passed.
         is_worksheet_used: Whether the roster's participant numbers belong to this download.
         is_other_lesson: Whether hardly any notebook belongs to the selected lessons.
-        withdrawn: The records that were waiting to be graded, but whose files have been renamed, changed or removed.
+        withdrawn: The records that were waiting to be graded, but whose files have been renamed or removed.
     """
 
     matches: list[tuple[Submission, Match]]
@@ -59,6 +60,7 @@ def match_download(
     roster: Roster | None = None,
     lessons: Sequence[str] = (),
     key: str = "",
+    again: bool = False,
     excluded: Collection[Path] = (),
 ) -> Iterator[Download]:
     """Match the submissions at ``path`` to students, and keep their files available inside the block.
@@ -71,11 +73,12 @@ def match_download(
         roster: A new roster. None keeps the stored one.
         lessons: The lessons to grade. Defaults to all.
         key: The secret that individual handouts were exported with, or "".
+        again: Whether ``lessons`` may replace those that a Moodle assignment had before.
         excluded: Files in the folder that are not submissions.
 
     Raises:
         ArgumentError: If there are no submissions, a file of the grade book cannot be read, or the key does not fit
-            the class's notebooks. Nothing is changed.
+            the class's notebooks. No result or student has changed then.
     """
     enrollment, adopted = open_enrollment(book)
     classes = [enrollment, Enrollment(roster.entries if roster else ())]
@@ -84,39 +87,38 @@ def match_download(
         return any(students.find_by_label(name) for students in classes)
 
     with open_download(path, is_known, [*excluded, book.folder]) as submissions:
-        found = [_preview(submission) for submission in submissions]
-        selected = [{n: preview for n, preview in own.items() if not lessons or n in lessons} for own in found]
-        is_other_lesson = 4 * sum(map(bool, selected)) < sum(map(bool, found))
-        # Moodle's numbers for another assignment must not be stored for the selected lessons.
-        assignments = (
-            [""] * len(submissions)
-            if is_other_lesson
-            else _detect_assignments(submissions, selected, lessons, enrollment)
-        )
         source = to_printable(os.path.relpath(path.resolve(), book.folder.resolve()))
-        records = [_describe(*pair, source) for pair in zip(submissions, assignments)]
+        found = [_preview(submission) for submission in submissions]
+        selected = [{lesson: own[lesson] for lesson in own if not lessons or lesson in lessons} for own in found]
+        # After a mistaken --lesson, Moodle's numbers for another assignment must not be stored for these lessons.
+        is_other_lesson = 4 * sum(map(bool, selected)) < sum(map(bool, found))
+        assignments = [""] * len(found) if is_other_lesson else _detect_assignments(submissions, selected, lessons)
+        records = _describe_all(submissions, assignments, source)
+        main_assignment = Counter(filter(None, assignments)).most_common(1)
+        assignment = main_assignment[0][0] if main_assignment else join_assignment(lessons)
 
         update = None
         if roster is not None:
-            known = enrollment.accounts.get(max(assignments), {})
-            update = update_roster(enrollment, roster.entries, participants=known)
+            update = update_roster(enrollment, roster.entries, participants=enrollment.accounts.get(assignment))
         resolutions = Resolutions(book.folder, enrollment)
-        earlier = {record.key: record for record in [*book, *adopted]}
-        matcher = Matcher(resolutions, earlier.values(), update.worksheet if update else None)
+        worksheet = update.worksheet if update else {}
+        matcher = Matcher(resolutions, book.list_with(adopted), worksheet, may_shrink=again and bool(lessons))
         matches = matcher.match(records)
         if key:
             _check_handouts(matches, selected, key, resolutions)
         for match in matches:
             _question_unlisted(match, resolutions)
+            if not match.record.assignment and not is_other_lesson:  # It has no readable notebook.
+                match.record = replace(match.record, assignment=assignment)
             if match.reason:  # Explain why an answer had no effect.
                 match.reason = resolutions.problems.get(normalize_key(match.key), match.reason)
 
         enrollment.save(book.folder)
         book.write(adopted)
-        withdrawn = _withdraw_replaced(book, records)
+        withdrawn = _withdraw_replaced(book, [match.record for match in matches])
         _save_unmatched(book, matches, resolutions)
         pairs = list(zip(submissions, matches))
-        yield Download(pairs, resolutions, update, matcher.is_worksheet_used, is_other_lesson, withdrawn)
+        yield Download(pairs, resolutions, update, matcher.participants.is_worksheet_used, is_other_lesson, withdrawn)
 
 
 def _preview(submission: Submission) -> Stated:
@@ -128,31 +130,40 @@ def _preview(submission: Submission) -> Stated:
 
 
 def _detect_assignments(
-    submissions: Sequence[Submission], found: Sequence[Collection[str]], lessons: Sequence[str], enrollment: Enrollment
+    submissions: Sequence[Submission], found: Sequence[Stated], lessons: Sequence[str]
 ) -> list[str]:
     """Return each submission's assignment: its own lessons, or for Moodle those of its folder as a whole."""
-    folders: defaultdict[Path, list[Collection[str]]] = defaultdict(list)
+    folders: defaultdict[Path, list[Stated]] = defaultdict(list)
     for submission, own in zip(submissions, found):
         if submission.platform == MOODLE:
-            folders[submission.paths[0].parent] += [own] if own else []
+            folders[submission.paths[0].parent].append(own)
 
     assignments = {}
     for folder, group in folders.items():
         counts = Counter(lesson for own in group for lesson in own)
-        chosen = list(counts or lessons)
-        if not lessons:  # Some students upload last week's notebook by mistake.
-            rank = {lesson: (count, not enrollment.find_assignments(lesson)) for lesson, count in counts.items()}
-            chosen = [lesson for lesson, count in counts.items() if 2 * count > len(group)]
-            chosen = chosen or [lesson for lesson in counts if rank[lesson] == max(rank.values())]
-        # A few late submissions may cover only a part of their assignment.
-        larger = [other for other in enrollment.accounts if chosen and set(chosen) <= set(split_assignment(other))]
-        is_part = not lessons and larger and join_assignment(chosen) not in larger
-        assignments[folder] = larger[-1] if is_part else join_assignment(chosen)
+        # Unless lessons were selected, one that comes without the most common one is taken for a mistaken upload.
+        most_common = {lesson for lesson, count in counts.items() if count == max(counts.values())}
+        chosen = [lesson for own in group if lessons or not most_common.isdisjoint(own) for lesson in own]
+        assignments[folder] = join_assignment(chosen or lessons)
 
     return [
         assignments[submission.paths[0].parent] if submission.platform == MOODLE else join_assignment(own)
         for submission, own in zip(submissions, found)
     ]
+
+
+def _describe_all(submissions: Sequence[Submission], assignments: Sequence[str], source: str) -> list[StudentRecord]:
+    """Return a record with a distinct key for each submission, even if two subfolders hold the very same files."""
+    records: dict[tuple[str, str, str], StudentRecord] = {}
+    for submission, assignment in zip(submissions, assignments):
+        record = _describe(submission, assignment, source)
+        if record.key in records:
+            folder = f"{to_printable(submission.paths[0].parent.name)}/"
+            record = replace(record, files=[folder + file for file in record.files])
+        while record.key in records:
+            record = replace(record, fingerprint=hash_files(record.fingerprint, []))
+        records[record.key] = record
+    return list(records.values())
 
 
 def _describe(submission: Submission, assignment: str, source: str) -> StudentRecord:
@@ -161,9 +172,9 @@ def _describe(submission: Submission, assignment: str, source: str) -> StudentRe
     try:
         skipped: list[str] = []
         files = submission.list_files(skipped)
+        names = [name for name, _ in files] + skipped
         check_size(sum(file.stat().st_size for _, file in files), len(files))
         fingerprint = hash_files("".join(skipped), files)
-        names = [name for name, _ in files] + skipped
     except (OSError, Unreadable) as error:  # Grading reports the error.
         fingerprint = hash_files(repr((names, source, assignment, type(error).__name__)), [])
     return StudentRecord(
@@ -174,7 +185,7 @@ def _describe(submission: Submission, assignment: str, source: str) -> StudentRe
         fingerprint=fingerprint,
         source=source,
         assignment=assignment,
-        files=[to_printable(name) for name in names],
+        files=[to_printable(name) for name in names[:MAX_FILES]],
     )
 
 
@@ -193,7 +204,7 @@ def _check_handouts(matches: Sequence[Match], stated: Sequence[Stated], key: str
             is_explained += [
                 any(parameters == derive_parameters(key, seed, lesson) for seed in seeds + legacy_seeds)
                 for lesson, parameters in own.items()
-                if parameters
+                if parameters is not None and derive_parameters(key, "", lesson)
             ]
         elif not resolutions.is_confirmed(match.student):
             seed = match.record.number or match.record.name  # Correct if the handouts came from the platform's roster.
@@ -205,7 +216,8 @@ def _check_handouts(matches: Sequence[Match], stated: Sequence[Stated], key: str
     if num_mismatches >= MIN_MISMATCHES and 2 * num_mismatches > len(is_explained):
         raise ArgumentError(
             f"{num_mismatches} of {len(is_explained)} notebooks have other exercise parameters than the key gives "
-            "their authors. Pass the --key (MINILAYUP_KEY) and, once, the --roster of the export."
+            "their authors. Pass the --key and, once, the --roster of the export. If the export had no key, omit --key "
+            "and unset MINILAYUP_KEY."
         )
 
 
@@ -227,7 +239,11 @@ def _withdraw_replaced(book: Gradebook, records: Sequence[StudentRecord]) -> lis
     labels = {(record.student, record.assignment) for record in records if record.platform}
     lessons = {lesson for record in records for lesson in split_assignment(record.assignment)}
 
+    files = {(record.student, *record.files) for record in records}
+
     def is_replaced(record: StudentRecord) -> bool:
+        if record.status == "failed" and not record.assignment:  # It may be from any week.
+            return record.source in sources and (record.student, *record.files) in files
         is_same_source = record.source in sources and lessons.issuperset(split_assignment(record.assignment))
         return is_same_source or (record.student, record.assignment) in labels
 

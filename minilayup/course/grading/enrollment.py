@@ -11,14 +11,14 @@ from pathlib import Path
 
 from ...errors import ArgumentError
 from .gradebook import FORMAT, check_format
-from .labels import strip_generic_words
+from .labels import CANVAS, strip_generic_words
 from .names import NameIndex, split_plain_words, split_words
+from .parameters import derive_legacy_seed
 from .records import split_assignment
 from .roster import Entry, normalize_id
 from .tables import replace_atomically
 
 FILE = "students.json"
-CANVAS = "canvas"  # The key of Canvas's IDs in `Enrollment.accounts`.
 
 
 @dataclass(eq=False)
@@ -47,6 +47,23 @@ class Student:
     seeds: list[str] = field(default_factory=list)
     legacy_seeds: list[str] = field(default_factory=list)
 
+    def update(self, entry: Entry) -> None:
+        """Take the name and the IDs from a roster entry, and remember the earlier ones."""
+        self.name = entry.name
+        self.number = entry.number
+        self.ids |= entry.ids
+        self.names = list(dict.fromkeys([*self.names, entry.name, *entry.aliases]))
+        self.numbers = list(dict.fromkeys(filter(None, [*self.numbers, entry.number])))
+        self.add_seeds(entry)
+
+    def add_seeds(self, entry: Entry) -> None:
+        """Remember the seeds of a roster entry that is, or may be, this student's."""
+        if entry.seed not in self.seeds:
+            self.seeds.insert(0, entry.seed)
+        legacy_seed = derive_legacy_seed(entry.row)
+        if legacy_seed and legacy_seed not in self.seeds + self.legacy_seeds:
+            self.legacy_seeds.insert(0, legacy_seed)
+
     def __str__(self) -> str:
         """Describe the student unambiguously, as in "John Smith (7002)"."""
         ids = (self.ids[system] for system in ("number", "canvas", "email", "login") if system in self.ids)
@@ -71,16 +88,15 @@ class Enrollment:
         has_canvas_ids: Whether every student on the roster has a Canvas ID.
     """
 
-    def __init__(self, entries: Iterable[Entry] = ()) -> None:
+    def __init__(self, entries: Sequence[Entry] = ()) -> None:
+        self.entries = entries
         self.students: dict[str, Student] = {}
         self.accounts: dict[str, dict[str, str]] = {CANVAS: {}}
         self.assignment: str | None = None
         self.editions: dict[str, int] = {}
         for entry in entries:
-            student = Student(make_id(), entry.name, entry.number, is_enrolled=True, seeds=[entry.seed])
-            student.ids = dict(entry.ids)
-            student.names = [entry.name, *entry.aliases]
-            student.numbers = [entry.number] if entry.number else []
+            student = Student(make_id(), entry.name, is_enrolled=True)
+            student.update(entry)
             self.students[student.id] = student
         self.reindex()
 
@@ -227,4 +243,5 @@ def _has_number(student: Student, words: Sequence[str]) -> bool:
     def normalize(words: Iterable[str]) -> list[str]:
         return [normalize_id(word) for word in words]
 
-    return any(normalize(split_words(id)) == normalize(words) for id in [*student.numbers, *student.ids.values()])
+    ids = [*student.numbers, *student.ids.values(), *student.names]  # The names include further ID columns.
+    return any(normalize(split_words(id)) == normalize(words) for id in ids)

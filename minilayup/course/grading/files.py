@@ -24,13 +24,15 @@ MAX_PATH_BYTES = 700  # Of a path inside an archive. macOS allows 1,024, includi
 MAX_NAME_BYTES = 240  # File systems allow 255, which leaves space for a suffix that makes the name unique.
 
 SYSTEM_FILES = ("__MACOSX", ".DS_Store", "Thumbs.db", "desktop.ini", ".git", "__pycache__")
+VENV_FOLDERS = ("bin", "etc", "include", "lib", "lib64", "share", "Include", "Lib", "Scripts")
 UTF8_FLAG = 0x800  # Of a zip member whose name is declared to be UTF-8.
 ARCHIVE_ERRORS = (zipfile.BadZipFile, zlib.error, lzma.LZMAError, struct.error, EOFError, RuntimeError, ValueError)
 
 
 def is_system_file(path: Path) -> bool:
-    """Return whether a tool created a file or folder: operating system metadata, a cache or a virtual environment."""
-    return path.name in SYSTEM_FILES or path.name.startswith("._") or os.path.isfile(path / "pyvenv.cfg")
+    """Return whether a tool created a file or folder: operating system metadata, a cache or installed packages."""
+    is_installed = path.name in VENV_FOLDERS and os.path.isfile(path.parent / "pyvenv.cfg")
+    return is_installed or path.name in SYSTEM_FILES or path.name.startswith("._")
 
 
 def list_files(path: Path, skipped: list[Path] | None = None) -> list[Path]:
@@ -126,7 +128,7 @@ def _extract(zip_file: zipfile.ZipFile, member: zipfile.ZipInfo, destination: Pa
         folder.mkdir(exist_ok=True)
     if file_name:
         file = folder / file_name
-        if file.exists():
+        while file.exists():
             file = file.with_name(f"{file.stem} ({index}){file.suffix}")
         with zip_file.open(member) as source, open(file, "wb") as target:
             copyfileobj(source, target)

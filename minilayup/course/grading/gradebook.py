@@ -38,9 +38,15 @@ class Gradebook:
     def __iter__(self) -> Iterator[StudentRecord]:
         return iter(list(self._records.values()))
 
-    def find(self, name: str, number: str, fingerprint: str = "") -> StudentRecord | None:
-        """Return the record with this `StudentRecord.key`, or None."""
-        return self._records.get((name, number, fingerprint))
+    def find(self, name: str, number: str, fingerprint: str | None = None) -> StudentRecord | None:
+        """Return the record with this `StudentRecord.key`, or None. Without a fingerprint, return the latest one."""
+        if fingerprint is not None:
+            return self._records.get((name, number, fingerprint))
+        return next((record for key, record in reversed(self._records.items()) if key[:2] == (name, number)), None)
+
+    def list_with(self, updated: Iterable[StudentRecord]) -> list[StudentRecord]:
+        """Return the records as they would be after writing ``updated``."""
+        return list((self._records | {record.key: record for record in updated}).values())
 
     def add(self, record: StudentRecord, may_lower: bool = False) -> StudentRecord:
         """Store a result without losing the same submission's earlier results, and return the combined record.

@@ -8,13 +8,16 @@ from dataclasses import dataclass
 from ..lesson import LESSONS
 from .names import split_plain_words, split_words
 
+CANVAS = "canvas"
+MOODLE = "moodle"
+
 LESSON_PATTERN = "|".join(f"{number}_{name}".replace("_", "[_ -]") for number, name in LESSONS.items())
 LESSON_NAME = re.compile(rf"(?<!\d)(?:{LESSON_PATTERN})(?![^\W\d_])", re.IGNORECASE)
 
 # From lib/content_zipper.rb in Canvas: NAME_[LATE_]USER_ATTACHMENT_FILE, or NAME_[LATE_]USER_link.html for a URL and
-# _text.html for a text entry. In "anna_7001_10_gpu_lab.ipynb", the second number is a lesson instead of an attachment.
+# _text.html for a text entry. The lookaheads exclude "anna_2026_10_12.ipynb" and "anna_7001_10_gpu_lab.ipynb".
 CANVAS_NAME = re.compile(
-    r"(?P<name>.*?)_(?:late_)?(?P<id>[1-9]\d{0,19})_"
+    rf"(?P<name>[^\s.,]*?)_(?:late_)?(?!20\d\d_1?\d_(?!{LESSON_PATTERN})\d\d?(?!\d))(?P<id>[1-9]\d{{0,19}})_"
     rf"(?:(?!{LESSON_PATTERN})(?P<version>[1-9]\d{{0,19}})_(?P<file>.+)|(?P<page>(?:link|text)\.html))",
     re.IGNORECASE | re.DOTALL,
 )
@@ -24,10 +27,11 @@ MOODLE_NAME = re.compile(r"(?P<name>.*?)_(?P<id>\d{1,20})_assignsubmission_[a-z]
 GROUP_NAME = re.compile(r"(group|gruppe|groupe|grupo|gruppo|groep|team)\b", re.IGNORECASE)
 
 EXTENSIONS = re.compile(r"(\.ipynb)?\.\w{1,5}$", re.IGNORECASE)
+COPY_PREFIX = re.compile(r"^(copy of|kopie von|copi[ae] d[ei]) ", re.IGNORECASE)  # Added by Colab.
 GENERIC_WORD = re.compile(
     r"(submissions?|downloads?|uploads?|received|attachments?|archive|abgaben?|late|e?mail|inbox|week|woche|lesson"
     r"|assignment|homework|hw|exercises?|lab|section|tutorial|handout|notebooks?|solutions?|answers?|minilayup"
-    r"|final|draft|copy|of|old|new|backup|version|v|untitled|checkpoint|ipynb|checkpoints|my|kopie|von|copia|copie|de|di)\d*"
+    r"|final|draft|copy|of|old|new|backup|version|v|untitled|checkpoint|ipynb|checkpoints)\d*"
 )
 NUMBERED_SUBMISSION = re.compile(r"submission[_ -]?\d+", re.IGNORECASE)  # Another platform's ID for one student's work.
 
@@ -63,17 +67,28 @@ def parse_label(name: str, is_folder: bool, is_in_canvas_download: bool = False)
     if match := MOODLE_NAME.fullmatch(name):
         if GROUP_NAME.match(match["name"]):
             return Label(f"{match['name']} {match['id']}", file=match["file"] or name)
-        return Label(match["name"], "moodle", match["id"], match["file"] or name)
+        return Label(match["name"], MOODLE, match["id"], match["file"] or name)
 
     match = None if is_folder else CANVAS_NAME.fullmatch(name)
-    if match and ("_" not in match["name"] or is_in_canvas_download) and not LESSON_NAME.search(match["name"]):
-        return Label(match["name"], "canvas", match["id"], match["file"] or match["page"], int(match["version"] or 0))
+    is_plausible = match and not LESSON_NAME.search(match["name"]) and not GENERIC_WORD.fullmatch(match["name"].lower())
+    if match and is_plausible and ("_" not in match["name"] or is_in_canvas_download):
+        return Label(match["name"], CANVAS, match["id"], match["file"] or match["page"], int(match["version"] or 0))
 
-    stem = name if is_folder else EXTENSIONS.sub("", name)
+    return parse_plain_label(name, is_folder)
+
+
+def parse_plain_label(name: str, is_folder: bool) -> Label:
+    """Interpret a name that a person chose."""
+    stem = name if is_folder else COPY_PREFIX.sub("", EXTENSIONS.sub("", name))
     if LESSON_NAME.search(stem):
         stem = LESSON_NAME.sub(" ", stem).strip(" _-.")
         stem = "" if re.fullmatch(r"\d\d?", stem) else stem  # The number of a repeated download.
     return Label(stem, file=name)
+
+
+def format_label(name: str, platform: str, number: str) -> str:
+    """Return the text that stands for an author. For Moodle, it is the folder name that a feedback upload needs."""
+    return {CANVAS: f"{name}_{number}", MOODLE: f"{name}_{number}_assignsubmission_file_"}.get(platform, name)
 
 
 def is_generic(name: str) -> bool:
@@ -81,7 +96,7 @@ def is_generic(name: str) -> bool:
     words = split_plain_words(name)
     if NUMBERED_SUBMISSION.fullmatch(name):
         return False
-    rest = [word for word in words if not _is_generic_word(word)]
+    rest = [word for word in words if word.isdigit() or not _is_generic_word(word)]
     if len(rest) < len(words):  # As in "section B" or "submissions 2026".
         return all(word.isdigit() or (len(word) == 1 and word.isascii()) for word in rest)
     return not name.strip() or bool(re.fullmatch(r"\(\d+\)", name.strip()))

@@ -5,15 +5,15 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
-from .enrollment import CANVAS, Student
-from .labels import is_generic
+from .enrollment import Student
+from .labels import CANVAS, is_generic
 from .names import MAX_SUGGESTIONS, has_common_word
-from .records import StudentRecord, split_assignment
+from .participants import Participants
+from .records import StudentRecord
 from .resolutions import Resolutions, make_canvas_key, make_files_key, normalize_key
 
-MOODLE = "moodle"
 AUXILIARY_FILE = re.compile(r"(?<!\.ipynb)\.(txt|md|csv|xlsx|ya?ml|log)$|^index\.html$", re.IGNORECASE)
 
 
@@ -60,22 +60,24 @@ class Matcher:
         resolutions: The instructor's decisions, and through them the enrollment.
         earlier: The grade book's records. Files that were matched before keep their author.
         worksheet: The participant numbers of a Moodle worksheet that was passed as the roster.
-
-    Attributes:
-        is_worksheet_used: Whether the worksheet belongs to an assignment of this download.
+        may_shrink: See `Participants`.
     """
 
     def __init__(
-        self, resolutions: Resolutions, earlier: Iterable[StudentRecord], worksheet: Mapping[str, str] | None = None
+        self,
+        resolutions: Resolutions,
+        earlier: Collection[StudentRecord],
+        worksheet: Mapping[str, str],
+        may_shrink: bool = False,
     ) -> None:
         self.resolutions = resolutions
         self.enrollment = resolutions.enrollment
-        self.worksheet = worksheet or {}
-        self.is_worksheet_used = False
         authors = {record.key: resolutions.find_author(record) for record in earlier}
-        self._authors = {key: student for key, student in authors.items() if student is not None}
-        self._with_results = set(self._authors.values())
+        self._earlier_authors = {key: student for key, student in authors.items() if student is not None}
+        self._with_results = set(self._earlier_authors.values())
+        self._decided = {_locate(record) for record in earlier if make_files_key(record) in resolutions}
         self._named: dict[str, list[Student]] = {}
+        self.participants = Participants(resolutions, worksheet, self._find_named, self._earlier_authors, may_shrink)
 
     def match(self, records: Sequence[StudentRecord]) -> list[Match]:
         """Return one `Match` per record, in the same order."""
@@ -92,20 +94,22 @@ class Matcher:
         self._match_others(others, is_only_submission=len(matches) == 1)
         if others and not batches:
             counts = Counter(match.record.assignment for match in others if match.record.assignment)
-            self._select_assignment(max(counts, key=counts.__getitem__, default=""))
+            self.participants.open_for_email(max(counts, key=counts.__getitem__, default=""))
         return matches
 
     def _match_platform(self, system: str, matches: Sequence[Match]) -> None:
         self._named.clear()
         if system != CANVAS:
-            self._load_participants(system, [match.record for match in matches])
+            system = self.participants.open_download(system, [match.record for match in matches])
+            for match in matches:
+                match.record = replace(match.record, assignment=system)
         numbers = self.enrollment.list_platform_ids(system)
         holders = [self._find_holder(system, match.record) for match in matches]
-        is_confirmed = any(holder in self._find_named(match.record) for match, holder in zip(matches, holders))
+        are_ids_reliable = any(holder in self._find_named(match.record) for match, holder in zip(matches, holders))
 
         unknown = []
         for match, holder in zip(matches, holders):
-            if not self._match_by_evidence(match, holder, is_confirmed):
+            if not self._match_by_evidence(match, holder, are_ids_reliable):
                 named = self._find_named(match.record)
                 # Two IDs of one system belong to two people, even if the names are equal.
                 if all(student.id in numbers for student in named):
@@ -160,13 +164,21 @@ class Matcher:
                 match.student = added[record.name]
                 match.evidence = "new"
 
-    def _match_by_evidence(self, match: Match, holder: Student | None = None, is_confirmed: bool = False) -> bool:
+        # Nor does anything say that two sections' "John Smith" are one student.
+        seen = set()
+        for match in matches:
+            claim = (match.student, match.record.name, match.record.assignment)
+            if claim in seen and match.student and match.evidence in ("name", "new") and not match.student.is_enrolled:
+                match.reject("another folder has a submission under the same name", [match.student])
+            seen.add(claim)
+
+    def _match_by_evidence(self, match: Match, holder: Student | None = None, are_ids_reliable: bool = False) -> bool:
         """Settle a match by anything but its name alone, and return whether that was possible.
 
         Args:
             match: The match to settle.
             holder: The student who has the submission's platform ID, if any.
-            is_confirmed: Whether other submissions have both the ID and the name of a known student.
+            are_ids_reliable: Whether other submissions have both the ID and the name of a known student.
         """
         record = match.record
         named = self._find_named(record)
@@ -179,18 +191,22 @@ class Matcher:
 
         if key := self.resolutions.find_key(record):
             return accept(self.resolutions[key], "decision")
-        earlier = self._authors.get(record.key)
+        earlier = self._earlier_authors.get(record.key)
+        if earlier is None and _locate(record) in self._decided:
+            match.reject("the files have changed since your decision", named)
+            return True
         if self.resolutions.is_open(record):  # What was learned from a cleared answer no longer counts.
             is_listed = holder and record.number in (holder.ids.get(CANVAS), holder.number)
             holder = None if holder and holder.is_enrolled and not is_listed else holder
             earlier = None if earlier and earlier.is_enrolled else earlier
-        if holder and (holder in named or (is_canvas and (CANVAS in holder.ids or not named))):
+        if holder and (holder in named or (is_canvas and not named)):
             return accept(holder, "ID")
 
-        is_name_decided = not is_canvas and bool(record.name) and record.name in self.resolutions
+        enrolled = [student for student in named if student.is_enrolled]
+        is_name_decided = not is_canvas and bool(record.name) and record.name in self.resolutions and len(enrolled) < 2
         chosen = self.resolutions[record.name] if is_name_decided else None
         # A student who really has this name may have enrolled since the decision.
-        if is_name_decided and (chosen is None or chosen in named or not any(other.is_enrolled for other in named)):
+        if is_name_decided and (chosen is None or chosen in named or not enrolled):
             return accept(chosen, "decision")
         if earlier is not None:
             return accept(earlier, "earlier run")
@@ -200,7 +216,7 @@ class Matcher:
         if holder is None:
             return False
 
-        if is_confirmed and has_common_word(record.name, holder.name) and not named:
+        if are_ids_reliable and has_common_word(record.name, holder.name) and not named:
             return accept(holder, "ID")
         match.reject("the ID belongs to a student with another name", [holder, *named])
         return True
@@ -220,7 +236,7 @@ class Matcher:
                 claims[match.student].add(match.record.number)
         for match in matches:
             is_by_name = match.evidence in ("name", "decision") and not self.resolutions.find_key(match.record)
-            is_new = match.student is not self._authors.get(match.record.key)
+            is_new = match.student is not self._earlier_authors.get(match.record.key)
             if match.student is not None and is_by_name and is_new and len(claims[match.student]) > 1:
                 match.reject("several accounts on the platform match this student's name", [match.student])
 
@@ -231,7 +247,8 @@ class Matcher:
         candidates = [self.enrollment.students[id] for id in ids]
         # Any student may call a file "my_work.ipynb", so such a name says nothing about next week's author.
         is_arbitrary = not match.record.platform and _is_loose(match.record) and not candidates
-        is_name_ambiguous = len(partial) > 1 or is_arbitrary or not name
+        is_inherited = not any(name in file for file in match.record.files)  # It is the enclosing folder's.
+        is_name_ambiguous = len(partial) > 1 or is_arbitrary or is_inherited or not name
         match.reject("the name fits no student", candidates, is_name_ambiguous)
 
     def _is_stray(self, record: StudentRecord) -> bool:
@@ -279,70 +296,12 @@ class Matcher:
         if is_placeholder:
             student.name = record.name
 
-    def _load_participants(self, assignment: str, records: Sequence[StudentRecord]) -> None:
-        """Collect the participant numbers that are valid for a Moodle download in `Enrollment.accounts`."""
-        accounts = self.enrollment.accounts
-        numbers: dict[str, str] = {}
-        for other in self.enrollment.find_assignments(assignment):
-            if self._is_same_numbering(accounts[other], records):
-                numbers |= accounts.pop(other)
-            elif other == assignment:  # Another section, or a second attempt. Those who are not in it keep theirs.
-                taken = {record.number for record in records}
-                named = {student.id for record in records for student in self._find_named(record)}
-                numbers |= {
-                    number: id for number, id in accounts[other].items() if number not in taken and id not in named
-                }
-        accounts[assignment] = numbers
-        self.enrollment.assignment = assignment
 
-        others = [known for system, known in accounts.items() if system not in (CANVAS, assignment, "")]
-        if (
-            self.worksheet
-            and self._is_same_numbering(self.worksheet, records)
-            and not any(known and _is_subset(known, self.worksheet) for known in others)
-            and (records or _is_subset(numbers, self.worksheet))
-        ):
-            listed = set(self.worksheet.values())
-            accounts[assignment] = {number: id for number, id in numbers.items() if id not in listed} | dict(
-                self.worksheet
-            )
-            self.is_worksheet_used = True
-
-    def _select_assignment(self, assignment: str) -> None:
-        """Find the Moodle assignment for files that arrived outside the platform."""
-        known = self.enrollment.find_assignments(assignment)
-        if known:
-            best = max(known, key=lambda other: len(set(split_assignment(other)) & set(split_assignment(assignment))))
-            self._load_participants(best, [])
-        elif self.worksheet and assignment:
-            self._load_participants(assignment, [])
-
-    def _is_same_numbering(self, numbers: Mapping[str, str], records: Collection[StudentRecord]) -> bool:
-        """Return whether participant numbers belong to the assignment of a download, judging by the names."""
-        resolve = self.resolutions.resolve
-        holders = {number: resolve(self.enrollment.students[id]) for number, id in numbers.items()}
-        numbered = set(holders.values())
-        num_same = 0
-        num_different = 0
-        for record in records:
-            holder = holders.get(record.number)
-            named = self._find_named(record)
-            if holder is not None and (holder in named or holder is self._authors.get(record.key)):
-                num_same += 1
-            elif holder is not None and named:
-                return False
-            elif named and numbered.issuperset(named):
-                num_different += 1
-        return num_different <= num_same
+def _locate(record: StudentRecord) -> tuple[str, str, str]:
+    """Return what stays the same when the files of a submission change."""
+    return record.source, record.student, record.assignment
 
 
 def _is_loose(record: StudentRecord) -> bool:
     """Return whether a submission consists of files without a folder of their own."""
     return all("/" not in file for file in record.files)
-
-
-def _is_subset(numbers: Mapping[str, str], worksheet: Mapping[str, str]) -> bool:
-    """Return whether a worksheet has the same participant numbers for the students that it shares with ``numbers``."""
-    listed = set(worksheet.values())
-    shared = [worksheet.get(number) == id for number, id in numbers.items() if id in listed]
-    return all(shared) and (bool(shared) or not numbers)

@@ -14,10 +14,11 @@ from pathlib import Path
 from ...errors import ArgumentError
 from ..lesson import LESSONS, Numbers
 from . import enrollment as enrollment_module
-from .enrollment import CANVAS, Enrollment
+from .enrollment import Enrollment
 from .files import hash_files
 from .gradebook import Gradebook
-from .matching import MOODLE, Matcher
+from .labels import CANVAS, MOODLE
+from .matching import Matcher
 from .records import StudentRecord, join_assignment
 from .resolutions import Resolutions
 from .roster import Entry, parse_roster
@@ -29,20 +30,16 @@ ROSTER_FILE = "roster.json"
 ADDED_LESSONS = ("13",)  # Since release ce1e980, whose grade books must not be regraded.
 
 
-def open_enrollment(book: Gradebook, enrollment: Enrollment | None = None) -> tuple[Enrollment, list[StudentRecord]]:
+def open_enrollment(book: Gradebook) -> tuple[Enrollment, list[StudentRecord]]:
     """Load a grade book's enrollment and find an author for each result that has none. Nothing is written.
-
-    Args:
-        book: The grade book.
-        enrollment: An enrollment to use instead of the stored one.
 
     Returns:
         The enrollment, and updated copies of the records that had no author.
     """
     worksheet: Mapping[str, str] = {}
-    if enrollment is None and (book.folder / enrollment_module.FILE).exists():
+    if (book.folder / enrollment_module.FILE).exists():
         enrollment = Enrollment.load(book.folder)
-    elif enrollment is None:
+    else:
         enrollment = Enrollment()
         if (book.folder / ROSTER_FILE).exists():
             worksheet = update_roster(enrollment, _read_stored_roster(book.folder / ROSTER_FILE)).worksheet

@@ -18,7 +18,7 @@ from .text import decode
 MAX_NOTEBOOK_BYTES = 200 * 10**6  # More than the plots of a hundred lessons.
 ANSWER_ASSIGNMENT = re.compile(r"^answer_\d\d_\d(?= *= *[^=\s])", re.MULTILINE)
 NON_STUB_ASSIGNMENT = re.compile(r"^answer_\d\d_\d(?= *=)(?! *= *\.\.\.)", re.MULTILINE)
-PARAMETERS = re.compile(r"""open\(\s*["']\d\d["'],\s*numbers=(\{[^()]{0,900}\})""")
+PARAMETERS = re.compile(r"""course\.open\(["']\d\d["'](?:\)|, *numbers=(\{[^()]{0,900}\}))""")
 SEED_VERSION_KEY = "minilayup_seed_version"  # In the metadata of a handout with individual parameters.
 SEED_VERSION = 2
 
@@ -36,7 +36,7 @@ class Notebook:
         lesson: The lesson number, such as "04".
         code: The source of each code cell.
         notes: Warnings for the student.
-        parameters: The exercise parameters that its setup cell states, or None if it states none.
+        parameters: The exercise parameters that its setup cell states, or None if it has no setup cell.
         seed_version: 2 if its handout was exported with `Entry.seed`, and 1 if it may use an earlier release's seed.
         origin: The name of the submitted file that it is or was unpacked from.
     """
@@ -101,7 +101,7 @@ def _find_parameters(cells: Iterable[str]) -> Numbers | None:
     for cell in cells:
         if match := PARAMETERS.search(cell):
             with suppress(json.JSONDecodeError):  # The student has edited them.
-                parameters: Numbers = json.loads(match[1].replace("'", '"'))
+                parameters: Numbers = json.loads((match[1] or "{}").replace("'", '"'))
                 return parameters
     return None
 

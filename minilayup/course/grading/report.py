@@ -6,12 +6,13 @@ from dataclasses import replace
 from pathlib import Path
 
 from . import tables
-from .enrollment import CANVAS, Enrollment
+from .enrollment import Enrollment
 from .feedback import format_feedback
 from .gradebook import Gradebook
+from .labels import CANVAS
 from .records import split_assignment
 from .resolutions import make_files_key
-from .results import ClassResults, collect_results
+from .results import ClassResults, load_results
 from .statistics import render_page
 from .text import to_printable
 
@@ -21,14 +22,14 @@ def write_reports(book: Gradebook, enrollment: Enrollment | None = None) -> list
 
     Args:
         book: The grade book.
-        enrollment: The class. Defaults to the one stored with the grade book.
+        enrollment: A class whose roster entries replace the stored ones in these reports.
     """
-    return write_results(book.folder, collect_results(book, enrollment))
+    return write_results(book.folder, load_results(book, enrollment.entries if enrollment else ()))
 
 
 def write_tables(book: Gradebook, enrollment: Enrollment | None = None) -> list[Path]:
     """Write only the grade tables, and return the spreadsheet followed by the import files."""
-    return _write_tables(book.folder, collect_results(book, enrollment))
+    return _write_tables(book.folder, load_results(book, enrollment.entries if enrollment else ()))
 
 
 def write_results(folder: Path, results: ClassResults) -> list[Path]:
@@ -108,10 +109,11 @@ def _write_imports(folder: Path, results: ClassResults) -> list[Path]:
 
 def _tabulate_files(results: ClassResults) -> tables.Rows:
     """Build a table with one row per submitted file, which says whose it is and what became of it."""
-    rows: tables.Rows = [["download", "file", "student", "number", "outcome", "submission"]]
+    keys: dict[tuple[str, ...], str] = {}  # A file that stays in a changing folder is listed under its latest key.
     students = {record.identity: record for record in results.students}
     for record in results.submissions:
         author = students.get(record.identity)
+        key = make_files_key(record)
         outcomes: dict[str, list[str]] = {file: [] for file in record.files}
         for notebook in record.books:
             outcomes.setdefault(notebook.origin or notebook.file, []).append(f"graded for lesson {notebook.lesson}")
@@ -121,5 +123,8 @@ def _tabulate_files(results: ClassResults) -> tables.Rows:
             if record.status == "ignored" or (record.is_pending and not graded):
                 outcome = record.status
             name, number = (author.name, author.number) if author else ("", "")
-            rows.append([record.source, file, name, number, outcome, make_files_key(record)])
+            keys[record.source, file, name, number, outcome, "" if graded else record.assignment] = key
+
+    rows: tables.Rows = [["download", "file", "student", "number", "outcome", "submission"]]
+    rows.extend([*row[:-1], key] for row, key in keys.items())
     return rows

@@ -10,7 +10,8 @@ from functools import lru_cache
 from pathlib import Path
 
 from ...errors import ArgumentError
-from .enrollment import CANVAS, Enrollment, Student
+from .enrollment import Enrollment, Student
+from .labels import CANVAS
 from .names import split_words
 from .records import StudentRecord
 from .roster import normalize_id
@@ -40,11 +41,11 @@ class Resolutions:
 
     The column "submission" holds a key: a name, which applies to every submission under that name, "Canvas ID 377",
     or the result of `make_files_key`. A key that names a student who is not on the roster merges that student into
-    the one in the column "student". Decisions are applied anew on each run, so editing a row reverts it.
+    the one in the column "student". Decisions are applied anew on each run, so editing a row corrects them.
 
     Args:
         folder: The grade book's folder.
-        enrollment: The class. Students for rows that say "new" are added to it.
+        enrollment: The class. Students for rows that say "new" are added, and Canvas IDs are reassigned.
 
     Attributes:
         problems: For each key whose row names no student or several, an explanation.
@@ -166,9 +167,10 @@ class Resolutions:
                     "different students. Delete one of them."
                 )
 
+        questions = {normalize_key(row["submission"]) for row in self._rows if row.get("reason")}
         # New students come first, because other rows may refer to them.
         for key, (line, submission, student) in sorted(answers.items(), key=lambda item: item[1][2].lower() != NEW):
-            self._decide(key, line, submission, student)
+            self._decide(key, line, submission, student, is_question=key in questions)
 
     def _parse_row(self, row: Row) -> dict[str, str]:
         if any(cell.strip() for cell in row.cells[len(self._header) :]):
@@ -178,20 +180,14 @@ class Resolutions:
             )
         return dict.fromkeys(self._header, "") | dict(zip(self._header, row.cells))
 
-    def _decide(self, key: str, line: int, submission: str, answer: str) -> None:
+    def _decide(self, key: str, line: int, submission: str, answer: str, is_question: bool) -> None:
         self._lines[key] = line
         if answer.lower() == IGNORE:
             self._decisions[key] = None
             return
 
-        # Only a student who is not on the roster can be a duplicate of another.
         account = CANVAS_KEY.fullmatch(key)
-        named = (
-            [self.enrollment.get_by_id(CANVAS, account[1])] if account else self.enrollment.find_by_label(submission)
-        )
-        unlisted = [student for student in named if student is not None and not student.is_enrolled]
-        duplicate = unlisted[0] if len(unlisted) == len(named) == 1 else None
-
+        duplicate = self._find_duplicate(submission, account, is_exact=is_question or answer.lower() == NEW)
         if answer.lower() == NEW:
             id = f"s{hash_key(key)}"
             name = FILES_KEY.sub("", submission).strip(" '")
@@ -210,6 +206,19 @@ class Resolutions:
             del self._lines[key]
         elif account and account[1] in self.enrollment.accounts[CANVAS]:
             self.enrollment.accounts[CANVAS][account[1]] = students[0].id
+
+    def _find_duplicate(self, submission: str, account: re.Match[str] | None, is_exact: bool) -> Student | None:
+        """Return the one student whom a key names and who is not on the roster. Only such a student can be merged."""
+        if account:
+            students = list(filter(None, [self.enrollment.get_by_id(CANVAS, account[1])]))
+        else:
+            students = self.enrollment.find_by_label(submission)
+            if is_exact:  # A question about "Wei Li" says nothing about "Li Wei".
+                students = [
+                    student for student in students if split_words(submission) in map(split_words, student.names)
+                ]
+        unlisted = [student for student in students if not student.is_enrolled]
+        return unlisted[0] if len(unlisted) == 1 else None
 
 
 def list_keys(record: StudentRecord, with_name: bool = True) -> list[str]:

@@ -7,13 +7,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from .editions import apply_editions, choose_editions
-from .enrollment import CANVAS, Enrollment, Student
+from .enrollment import Enrollment, Student
 from .file_names import make_unique, to_file_name
 from .gradebook import Gradebook
-from .matching import MOODLE
+from .labels import CANVAS, MOODLE, format_label
 from .migration import open_enrollment
 from .records import NO_SUBMISSION_NOTE, StudentRecord, split_assignment
 from .resolutions import Resolutions
+from .roster import Entry
+from .roster_update import update_roster
 
 UNMATCHED_NOTE = "a submission that may be this student's has not been assigned yet"
 MAX_MOODLE_NAME_LENGTH = 45  # Leaves space in a file name for the participant number and Moodle's suffix.
@@ -55,20 +57,22 @@ class ClassResults:
                 yield f"{record.name}, lesson {' and '.join(lessons)}"
 
 
-def collect_results(book: Gradebook, enrollment: Enrollment | None = None) -> ClassResults:
-    """Combine a grade book's records by student.
+def load_results(book: Gradebook, entries: Sequence[Entry] = ()) -> ClassResults:
+    """Return the results of a stored class, or those that it would have with the roster ``entries``."""
+    enrollment, adopted = open_enrollment(book)
+    if entries:
+        update_roster(enrollment, entries)
+    return collect_results(book, enrollment, adopted)
 
-    Args:
-        book: The grade book.
-        enrollment: The class. Defaults to the one stored with the grade book.
-    """
-    enrollment, adopted = open_enrollment(book, enrollment)
+
+def collect_results(book: Gradebook, enrollment: Enrollment, adopted: Iterable[StudentRecord] = ()) -> ClassResults:
+    """Combine a grade book's records by student. See `open_enrollment` for ``adopted``."""
     resolutions = Resolutions(book.folder, enrollment)
 
     submissions = []
     owned: defaultdict[str, list[StudentRecord]] = defaultdict(list)
     awaited: defaultdict[str, set[str]] = defaultdict(set)  # The lessons of unmatched submissions, by candidate.
-    for record in {record.key: record for record in [*book, *adopted]}.values():
+    for record in book.list_with(adopted):
         author = resolutions.find_author(record)
         if author is not None:
             submissions.append(replace(record, identity=author.id))
@@ -116,7 +120,8 @@ def _combine(
 ) -> StudentRecord:
     """Return the record that combines all submissions of a student."""
     books = [notebook for record in records for notebook in record.books]
-    notes = list(dict.fromkeys(note for record in records for note in record.notes if note != NO_SUBMISSION_NOTE))
+    current = [record for index, record in enumerate(records) if not _is_resubmitted(record, records[index + 1 :])]
+    notes = list(dict.fromkeys(note for record in current for note in record.notes if note != NO_SUBMISSION_NOTE))
     if awaited - {notebook.lesson for notebook in books}:
         notes.append(UNMATCHED_NOTE)
     if not books and not notes:
@@ -129,6 +134,13 @@ def _combine(
         number = number or next((record.number for record in reversed(records) if record.number), "")
     combined = StudentRecord("", student.name, number, books=books, notes=notes, identity=student.id)
     return replace(combined, status="failed") if any(record.is_pending for record in records) else combined
+
+
+def _is_resubmitted(record: StudentRecord, later: Iterable[StudentRecord]) -> bool:
+    """Return whether a later submission has replaced this one, which makes the advice in its notes obsolete."""
+    lessons = set(split_assignment(record.assignment))
+    versions = (other for other in later if other.student == record.student)
+    return not record.is_pending and any(lessons.issubset(split_assignment(other.assignment)) for other in versions)
 
 
 def _list_platform_ids(system: str, resolutions: Resolutions) -> dict[str, str]:
@@ -164,7 +176,7 @@ def _name_folder(
     if enrollment.assignment is not None and student.id in numbers[enrollment.assignment]:
         # Moodle assigns uploaded feedback files by the number after the first underscore.
         name = to_file_name(student.name, MAX_MOODLE_NAME_LENGTH).replace("_", " ")
-        return f"{name}_{numbers[enrollment.assignment][student.id]}_assignsubmission_file_"
+        return format_label(name, MOODLE, numbers[enrollment.assignment][student.id])
 
     for record in records:
         if record.platform == CANVAS and record.number == numbers[CANVAS].get(student.id):

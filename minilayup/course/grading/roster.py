@@ -21,23 +21,11 @@ MAX_NAME_LENGTH = 200
 ID_SYSTEMS = {"canvas": "Canvas ID", "number": "student number", "email": "email address", "login": "login"}
 PLACEHOLDERS = {"", "n a", "na", "none", "null", "nan", "tbd", "unknown"}
 DECORATION = re.compile(r"^\d{1,4}[.)]\s+|\s*<[^<>@]+@[^<>@]+>$")  # As in "1. Anna Berg <anna@example.org>".
-SUMMARY_WORDS = {
-    *("total", "totals", "subtotal", "grand", "sum", "average", "mean", "median", "count", "number", "of", "class"),
-    *(
-        "student",
-        "students",
-        "rows",
-        "summe",
-        "gesamt",
-        "gesamtergebnis",
-        "insgesamt",
-        "anzahl",
-        "mittelwert",
-        "durchschnitt",
-    ),
-    *("list", "roster", "participants", "teilnehmer", "teilnehmerliste", "group", "gruppe", "section"),
-    *("totale", "totaal", "moyenne", "promedio", "razem", "suma", "celkem"),
-}
+SUMMARY_WORDS = """
+    total totals subtotal grand sum average mean median count number of class student students rows list roster
+    participants group section summe gesamt gesamtergebnis insgesamt anzahl mittelwert durchschnitt teilnehmer
+    teilnehmerliste gruppe totale totaal moyenne promedio razem suma celkem
+""".split()
 TOTAL = re.compile(r"(grand |sub)?total\b|gesamt|summe\b", re.IGNORECASE)
 # What the letters of other code pages become in Windows-1252: symbols, undefined bytes or runs of accented letters.
 MISDECODED = re.compile("[\xa1-\xac\xae-\xb3\xb5-\xbf×÷ƒ†‡ˆ‰‹›˜™Ÿ\ufffd]|[^\\x00-\\x7f]{4}")
@@ -194,7 +182,7 @@ def _is_student(entry: Entry, first_cell: str, columns: dict[str, list[int]]) ->
         return True
     for text in (first_cell, entry.name):
         words = {word for word in split_plain_words(text) if len(word) > 1 and not word.isdigit()}
-        if words and words <= SUMMARY_WORDS:
+        if words and words.issubset(SUMMARY_WORDS):
             return False
     if entry.name == entry.number and any(role in columns for role in NAME_ROLES):
         return False
@@ -246,15 +234,18 @@ def _drop_duplicates(source: str, entries: dict[int, Entry]) -> list[Entry]:
 
 
 def _add_user_names(entries: list[Entry], header: Sequence[str], columns: dict[str, list[int]]) -> list[Entry]:
-    """Add aliases from each unrecognized column that has a different single word for every student."""
+    """Add aliases from further ID columns, and from other columns that have a different word for most students."""
     recognized = {index for group in columns.values() for index in group}
-    user_columns = []
+    user_columns = [header[index] for system in ID_SYSTEMS for index in columns.get(system, [])[1:]]
     for column in (column for index, column in enumerate(header) if index not in recognized):
-        values = [entry.row[column].strip() for entry in entries]
-        if len(set(values)) == len(values) and all(re.fullmatch(r"[^\W\d][\w.@-]{2,}", value) for value in values):
+        values = [entry.row[column].strip() for entry in entries if entry.row[column].strip()]
+        is_distinct = len(set(values)) == len(values) and 2 * len(values) >= len(entries)
+        if is_distinct and all(re.fullmatch(r"[^\W\d][\w.@-]{2,}", value) for value in values):
             user_columns.append(column)
     return [
-        replace(entry, aliases=(*entry.aliases, *(entry.row[column].strip() for column in user_columns)))
+        replace(
+            entry, aliases=(*entry.aliases, *filter(None, (_unquote(entry.row[column]) for column in user_columns)))
+        )
         for entry in entries
     ]
 
@@ -277,9 +268,8 @@ def _check_encoding(file: Path, entries: Sequence[Entry]) -> list[str]:
         if MISDECODED.search(name):
             raise ArgumentError(f"The roster {str(file)!r} has an unknown encoding, in which {name!r} is wrong. {fix}.")
     examples = ", ".join(map(repr, names[:5]))
-    return [f"The encoding is not UTF-8, so Windows-1252 is assumed. {fix} if a name is wrong: {examples}"] * bool(
-        names
-    )
+    warning = f"The encoding is not UTF-8, so Windows-1252 is assumed. {fix} if a name is wrong: {examples}"
+    return [warning] if names else []
 
 
 def _describe_columns(header: Sequence[str], columns: dict[str, list[int]]) -> str:

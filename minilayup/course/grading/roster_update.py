@@ -6,9 +6,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from .enrollment import CANVAS, Enrollment, Student, make_id
+from .enrollment import Enrollment, Student, make_id
+from .labels import CANVAS
 from .names import has_common_word
-from .parameters import derive_legacy_seed
 from .roster import ID_SYSTEMS, Entry, normalize_id
 
 
@@ -52,16 +52,20 @@ def update_roster(
     for index, entry in enumerate(entries):
         if namesakes := linker.undecided.get(index):
             for student in namesakes:
-                _add_seeds(student, entry)
+                student.add_seeds(entry)
                 enrolled[student.id] = student
             continue
 
         student = linker.links.get(index) or Student(make_id(), entry.name)
         if index not in linker.links:
             update.joined.append(student)
+            # The handout of a namesake without an ID may be this student's.
+            student.seeds = list(
+                dict.fromkeys(s for other in linker.named[index] if not other.ids for s in other.seeds)
+            )
         elif student not in linker.named[index] and student.is_enrolled:
             update.renamed.append((student.name, entry.name))
-        _copy_entry(student, entry)
+        student.update(entry)
         enrolled[student.id] = student
         if entry.participant:
             update.worksheet[entry.participant] = student.id
@@ -90,6 +94,14 @@ class _Linker:
         self.enrollment = enrollment
         self.entries = entries
         self.named = [enrollment.find_by_name(entry.name) for entry in entries]
+        # A student who was taken from a file name may be called "Anna Berg 7001" or "7002".
+        unlisted = [student for student in enrollment.students.values() if not student.seeds]
+        roster = Enrollment(entries if unlisted else ())
+        indices = {id: index for index, id in enumerate(roster.students)}
+        for student in unlisted:
+            found = roster.find_by_label(student.name)
+            if len(found) == 1 and student not in self.named[indices[found[0].id]]:
+                self.named[indices[found[0].id]].append(student)
         self.links: dict[int, Student] = {}
         self.undecided: dict[int, list[Student]] = {}
         self._linked: set[str] = set()
@@ -143,7 +155,8 @@ class _Linker:
                 continue
             namesakes = [student for student in students if student.is_enrolled]
             has_ids = any(self.entries[index].ids for index in indices)
-            if namesakes and (len(namesakes) >= len(indices) or not has_ids):
+            is_replaced = has_ids and not any(student.ids for student in namesakes)  # Now they can be told apart.
+            if namesakes and not is_replaced and (len(namesakes) >= len(indices) or not has_ids):
                 self.undecided |= dict.fromkeys(indices[: len(namesakes)], namesakes)
 
     def _link(self, index: int, student: Student) -> None:
@@ -181,20 +194,3 @@ class _Linker:
             normalize_id(id) == normalize_id(student.ids.get(system, "")) for system, id in entry.ids.items()
         )
         return num_shared > 1 or student in self.named[index] or has_common_word(entry.name, student.name)
-
-
-def _copy_entry(student: Student, entry: Entry) -> None:
-    student.name = entry.name
-    student.number = entry.number
-    student.ids |= entry.ids
-    student.names = list(dict.fromkeys([*student.names, entry.name, *entry.aliases]))
-    student.numbers = list(dict.fromkeys(filter(None, [*student.numbers, entry.number])))
-    _add_seeds(student, entry)
-
-
-def _add_seeds(student: Student, entry: Entry) -> None:
-    if entry.seed not in student.seeds:
-        student.seeds.insert(0, entry.seed)
-    legacy_seed = derive_legacy_seed(entry.row)
-    if legacy_seed and legacy_seed not in student.seeds + student.legacy_seeds:
-        student.legacy_seeds.insert(0, legacy_seed)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hmac
 import os
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -80,7 +80,7 @@ def grade(
 ) -> list[StudentRecord]:
     """Match the submissions in a folder or zip archive and grade them. See `Settings` and `grade_download`."""
     settings = Settings(seconds, jobs, again, numbers, lessons)
-    with match_download(received, book, lessons=lessons) as download:
+    with match_download(received, book, lessons=lessons, again=again) as download:
         return grade_download(download, book, settings, finished)
 
 
@@ -97,7 +97,7 @@ def grade_download(download: Download, book: Gradebook, settings: Settings, on_g
         The records of the submissions that this call graded or failed to grade.
     """
     history = _History(book)
-    jobs = list(_plan_jobs(download, history, settings))
+    jobs = _plan_jobs(download, history, settings)
     grader = _Grader(settings)
     records = []
     with ThreadPoolExecutor(settings.jobs or len(cores())) as pool:
@@ -136,37 +136,35 @@ class _Job:
         """Hash the files together with the settings that affect their points."""
         numbers = [settings.numbers(self.submission, lesson) for lesson in LESSONS] if settings.numbers else []
         # Each Moodle worksheet adds a legacy seed, which matters only if the notebook fit none of the earlier seeds.
-        seeds = self.seeds + self.legacy_seeds * has_mismatch if settings.key else []
-        message = repr((self.record.fingerprint, sorted(settings.lessons), numbers, seeds))
+        seeds = self.seeds + self.legacy_seeds if has_mismatch else self.seeds
+        message = repr((self.record.fingerprint, sorted(settings.lessons), numbers, seeds if settings.key else []))
         return hmac.new(settings.key.encode(), message.encode(), "sha256").hexdigest()
 
 
-def _plan_jobs(download: Download, history: _History, settings: Settings) -> Iterator[_Job]:
-    """Yield a job for each submission that needs grading, and update the author of those that do not."""
+def _plan_jobs(download: Download, history: _History, settings: Settings) -> list[_Job]:
+    """Return a job for each submission that needs grading, and update the author of those that do not."""
+    jobs = []
     reassigned = []
-    planned = set()
     for submission, match in download.matches:
-        if match.student is None or match.record.key in planned:  # Two subfolders can hold the very same files.
+        if match.student is None:
             continue
-        planned.add(match.record.key)
         record = replace(match.record, identity=match.student.id)
         seeds, legacy_seeds = download.resolutions.list_seeds(match.student)
         previous = history.book.find(*record.key)
         graded_lessons = list(previous.best) if previous else []
         job = _Job(submission, record, seeds, legacy_seeds if seeds else [record.number or record.name], graded_lessons)
 
-        if settings.again:
-            yield job
-        elif previous is None:
-            if not _is_graded_in_format_1(job, history.list_earlier(record), settings):
-                yield job
-        elif previous.status != "graded" or not any(
-            previous.has_digest(job.compute_digest(settings, has_mismatch)) for has_mismatch in (False, True)
-        ):
-            yield job
-        elif previous.identity != record.identity:
+        if previous is None:
+            is_graded = _is_graded_in_format_1(job, history.list_earlier(record), settings)
+        else:
+            digests = (job.compute_digest(settings, has_mismatch) for has_mismatch in (False, True))
+            is_graded = previous.status == "graded" and any(map(previous.has_digest, digests))
+        if settings.again or not is_graded:
+            jobs.append(job)
+        elif previous is not None and previous.identity != record.identity:
             reassigned.append(replace(previous, identity=record.identity))
     history.book.write(reassigned)
+    return jobs
 
 
 def _is_graded_in_format_1(job: _Job, earlier: Sequence[StudentRecord], settings: Settings) -> bool:
@@ -206,7 +204,7 @@ class _History:
         """Save a result. With ``again``, it replaces the earlier versions of the submission for the same lessons."""
         previous = self.book.find(*record.key)
         is_reassigned = previous is not None and previous.identity != record.identity
-        saved = self.book.add(record, may_lower=again or is_reassigned)
+        saved = self.book.add(record, may_lower=(again or is_reassigned) and not record.is_pending)
 
         for other in self.list_earlier(record):
             if other.identity != record.identity or record.is_pending:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import zipfile
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -11,12 +12,14 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from ...errors import ArgumentError
+from ..lesson import LESSONS
 from .files import ARCHIVE_ERRORS, is_system_file, list_files, unpack
-from .labels import LESSON_NAME, Label, is_full_name, is_generic, parse_label
+from .labels import CANVAS, LESSON_NAME, Label, format_label, is_full_name, is_generic, parse_label, parse_plain_label
 from .notebook import Unreadable
 from .text import to_printable
 
 MAX_FOLDER_DEPTH = 4  # Of the folders that may enclose the students' submissions.
+JUPYTER_COPY = re.compile(r"-Copy\d+\.ipynb$|^Untitled\d*\.ipynb$")
 NOTEBOOK_OR_ARCHIVE = re.compile(r"\.(ipynb|zip)\b", re.IGNORECASE)
 
 
@@ -115,33 +118,46 @@ class _Scanner:
     scratch: Path | None
 
     def scan(self, folder: Path, depth: int) -> list[Submission]:
-        paths = [path for path in sorted(folder.iterdir()) if path not in self.excluded and not is_system_file(path)]
-        is_canvas = any(parse_label(path.name, path.is_dir()).platform == "canvas" for path in paths)
-        labels = {path: parse_label(to_printable(path.name), path.is_dir(), is_canvas) for path in paths}
-        labels = {path: label for path, label in labels.items() if label.platform or not _is_hidden(path)}
-
+        labels = self._read_labels(folder)
         num_entries = sum(path.is_dir() or bool(NOTEBOOK_OR_ARCHIVE.search(path.name)) for path in labels)
 
         named: dict[tuple[str, ...], Submission] = {}
         enclosed: list[Submission] = []
         unnamed: list[Path] = []
         for path, label in labels.items():
-            is_identified = bool(label.platform) or self.is_known(label.name)
-            if not is_identified and (inner := self._scan_class(path, label, num_entries == 1, depth)):
+            is_student = bool(label.platform) or (is_full_name(label.name) and self.is_known(label.name))
+            if not is_student and (inner := self._scan_class(path, label, num_entries == 1, depth)):
                 enclosed += inner
-            elif not is_identified and is_generic(label.name):
+            elif not label.platform and is_generic(label.name):
                 unnamed.append(path)
             else:
-                # A student's Canvas name can change between two downloads, but the ID cannot.
-                key = (label.platform, label.number, "" if label.platform == "canvas" else label.name)
+                key = (label.platform, label.number, label.name)
                 named.setdefault(key, _make_submission(path, label)).paths.append(path)
         return self._assign_to_folder(folder, [*named.values(), *enclosed], unnamed, is_top=depth == 0)
+
+    def _read_labels(self, folder: Path) -> dict[Path, Label]:
+        """Return the label of each entry of a folder that can be a submission."""
+        paths = [path for path in sorted(folder.iterdir()) if path not in self.excluded and not is_system_file(path)]
+        is_canvas = any(parse_label(path.name, path.is_dir()).platform == CANVAS for path in paths)
+        labels = {path: parse_label(to_printable(path.name), path.is_dir(), is_canvas) for path in paths}
+
+        # A number that follows several names, such as a course number, only looks like a Canvas ID.
+        accounts = {(label.number, label.name) for label in labels.values() if label.platform == CANVAS}
+        num_names = Counter(number for number, _ in accounts)
+        for path, label in labels.items():
+            if label.platform == CANVAS and num_names[label.number] > 1:
+                labels[path] = parse_plain_label(to_printable(path.name), is_folder=False)
+        return {path: label for path, label in labels.items() if label.platform or not _is_hidden(path)}
+
+    def _is_identified(self, author: Submission | Label) -> bool:
+        return bool(author.platform) or (self.is_known(author.name) and not is_generic(author.name))
 
     def _scan_class(self, path: Path, label: Label, is_only_entry: bool, depth: int) -> list[Submission]:
         """Return the submissions in a folder or archive, or an empty list if it is itself one student's work."""
         if depth == MAX_FOLDER_DEPTH:
             return []
-        is_wrapper = is_only_entry or is_generic(label.name) or len(label.name) <= 2  # As in section "B".
+        is_section = len(label.name) <= 2  # As in "B" or "04".
+        is_wrapper = is_generic(label.name) or is_section or (is_only_entry and not self._is_identified(label))
         inner: list[Submission] = []
         # An entry that cannot be searched counts as a submission, whose grading then reports the error.
         with suppress(Unreadable, PermissionError):
@@ -152,40 +168,37 @@ class _Scanner:
 
         others = [submission for submission in inner if submission.name != label.name or not submission.name]
         authors = [submission for submission in others if submission.may_have_notebook()]
-        identified = [author for author in authors if author.platform or self.is_known(author.name)]
-        if len(identified) >= (1 if is_wrapper else 2):
+        if sum(map(self._is_identified, authors)) >= (1 if is_wrapper else 2):
             return inner
         if is_generic(label.name):
             return inner if len(authors) > 1 or any(author.name for author in authors) else []
-        # Nothing is known about the authors, as in the first run without a roster.
+
+        # Nothing is known about the authors, as in the first run without a roster, so their names must tell.
         if len(authors) < 2 or len(others) < len(inner):
             return []
-        if not is_full_name(label.name) and all(is_full_name(author.name) for author in authors):
-            return inner
+        has_full_names = not is_full_name(label.name) and all(is_full_name(author.name) for author in authors)
         is_unpacked = self.scratch is not None and path.is_relative_to(self.scratch.resolve())
-        return inner if is_only_entry and (is_unpacked or all(map(_is_named_like_a_student, authors))) else []
+        is_zipped_folder = is_only_entry and (is_unpacked or all(map(_is_named_like_a_student, authors)))
+        return inner if has_full_names or is_zipped_folder or label.name in LESSONS else []
 
     def _assign_to_folder(
         self, folder: Path, named: list[Submission], unnamed: list[Path], is_top: bool
     ) -> list[Submission]:
         """Add the files that name no author to a folder's other submissions, under the name of the folder."""
         label = parse_label(to_printable(folder.name), is_folder=True)
-        is_student = bool(label.platform) or self.is_known(label.name)
+        is_student = self._is_identified(label) or _is_repository(folder, named, unnamed)
         if not unnamed and not is_student:
             return named
 
         def is_attachment(submission: Submission) -> bool:
-            if submission.platform or self.is_known(submission.name) or submission.paths[0].parent != folder:
+            if self._is_identified(submission) or submission.paths[0].parent != folder:
                 return False
             return is_student or not submission.may_have_notebook()
 
         others = [submission for submission in named if not is_attachment(submission)]
         separate = [Submission(to_printable(path.name), "", paths=[path]) for path in unnamed]
-        lessons = ["".join(LESSON_NAME.findall(one.student)).lower() for one in separate if one.may_have_notebook()]
-        has_repeats = len(set(lessons)) < len(lessons)
         is_class = bool(others) or is_generic(label.name) or (is_top and not is_full_name(label.name))
-        # Several notebooks for one lesson in a class's folder are typically email attachments of different students.
-        if (is_student and others) or (not is_student and is_class and has_repeats):
+        if (is_student and others) or (not is_student and is_class and _has_repeats(separate)):
             return named + separate
 
         submission = _make_submission(folder, label)
@@ -198,17 +211,26 @@ class _Scanner:
 
 def _make_submission(path: Path, label: Label) -> Submission:
     """Return a submission without files for the author that a label names."""
-    student = label.name or to_printable(path.name)
-    if label.platform == "canvas":
-        student = f"{label.name}_{label.number}"
-    elif label.platform == "moodle":
-        student = f"{label.name}_{label.number}_assignsubmission_file_"
-    return Submission(student, label.name if label.platform else student, label.number, label.platform)
+    name = label.name if label.platform else label.name or to_printable(path.name)
+    return Submission(format_label(name, label.platform, label.number), name, label.number, label.platform)
 
 
 def _is_hidden(path: Path) -> bool:
     """Return whether a path is a tool's settings or backups, such as .gitignore or .ipynb_checkpoints."""
-    return path.name.startswith(".") and path.suffix.lower() != ".ipynb"
+    return path.name.startswith(".") and not NOTEBOOK_OR_ARCHIVE.search(path.name)
+
+
+def _is_repository(folder: Path, named: Sequence[Submission], unnamed: Sequence[Path]) -> bool:
+    """Return whether a folder is one student's Git repository, rather than a class's folder under version control."""
+    authors = [submission for submission in named if submission.may_have_notebook()]
+    has_authors = any(author.platform or _is_named_like_a_student(author) for author in authors)
+    return bool(unnamed) and not has_authors and (folder / ".git").exists()
+
+
+def _has_repeats(submissions: Sequence[Submission]) -> bool:
+    """Return whether there are several notebooks for one lesson, as with email attachments of different students."""
+    names = [one.student for one in submissions if one.may_have_notebook() and not JUPYTER_COPY.search(one.student)]
+    return len({"".join(LESSON_NAME.findall(name)).lower() for name in names}) < len(names)
 
 
 def _is_named_like_a_student(submission: Submission) -> bool:

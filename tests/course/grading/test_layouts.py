@@ -73,11 +73,50 @@ def test_attachments_without_names_are_not_merged_into_one_student(course, name,
 
 def test_students_repository_is_one_submission(course):
     course.out = course.folder / "homework" / "grades"
-    for name, content in {"04_hogwild.ipynb": 1, "START.md": "", "env/pyvenv.cfg": "", "env/a.ipynb": 2}.items():
+    for name, content in {"04_hogwild.ipynb": 1, "START.md": "", "env/pyvenv.cfg": "", "env/lib/a.ipynb": 2}.items():
         course.put(f"homework/{name}", content)
     course.grade("homework")
     assert "0 graded" in course.grade("homework")
     assert course.points() == [("homework", "1")]
+
+
+@pytest.mark.parametrize("extra", ["04_hogwild-Copy1.ipynb", "Untitled.ipynb", "scratch.ipynb", "old/04_hogwild.ipynb"])
+def test_git_repository_with_further_notebooks_is_one_submission(course, extra):
+    for name, content in {"04_hogwild.ipynb": 2, extra: 1, ".git/HEAD": ""}.items():
+        course.put(f"minilayup/{name}", content)
+    course.grade("minilayup")
+    assert course.points() == [("minilayup", "2")]
+
+
+@pytest.mark.parametrize("name", ["{}_2026_10_12.ipynb", "{}_4_1_final.ipynb", "hw_4_7001_{}.ipynb"])
+def test_numbers_in_file_names_are_not_taken_for_a_canvas_id(course, name):
+    course.put(f"in/{name.format('anna')}", 1)
+    course.put(f"in/{name.format('john')}", 2)
+    course.grade("in")
+    assert [points for _, points in course.points()] == ["1", "2"]
+    assert course.canvas() == {}
+
+
+def test_folder_named_like_a_student_number_can_enclose_the_class(course):
+    course.put_zip("in.zip", {"04/Anna Berg/a.ipynb": 1, "04/John Smith/a.ipynb": 2})
+    course.grade("in.zip", roster="name,number\nAnna Berg,1\nJohn Smith,2\nWei Li,4\n")
+    assert [points for _, points in course.points()] == ["1", "2", "0"]
+
+
+@pytest.mark.parametrize("file", ["04_hogwild.ipynb", "env/04_hogwild.ipynb"])
+def test_virtual_environment_hides_no_notebook_beside_it(course, file):
+    course.put(f"in/Anna Berg/{file}", 1).with_name("pyvenv.cfg").touch()
+    course.grade("in")
+    assert course.points() == [("Anna Berg", "1")]
+
+
+def test_same_name_in_two_sections_is_questioned_without_a_roster(course):
+    course.put("in/section A/John Smith/a.ipynb", 1)
+    course.put("in/section B/John Smith/a.ipynb", 1)
+    course.grade("in", exit_code=1)
+    course.answer({"section B": "new"})
+    course.grade("in")
+    assert course.points() == [("John Smith", "1"), ("John Smith", "1")]
 
 
 @pytest.mark.parametrize("page", ["link", "text"])

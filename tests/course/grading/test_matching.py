@@ -5,7 +5,7 @@ import unicodedata
 import pytest
 
 from minilayup.course.grading.parameters import derive_parameters
-from tests.course.grading.harness import CANVAS_ROSTER, KEY, judge_without_kernel, make_worksheet, solve
+from tests.course.grading.harness import CANVAS_ROSTER, KEY, judge_without_kernel, make_notebook, make_worksheet, solve
 
 NAMESAKES = "name,number\nAnna Berg,7001\nJohn Smith,7003\nJohn Smith,7004\n"
 ANNA = ("Anna Berg", "anna@example.org")
@@ -33,6 +33,7 @@ def moodle_file(folder, name, number):
         ("Anna Berg", "Anna Berg 7001/a.ipynb"),
         ("Anna Berg", "anna_berg_7001_10_gpu_lab.ipynb"),
         ("Anna Berg", "berg_7001_04_hogwild.ipynb"),
+        ("Anna Berg", "Kopie von anna_berg.ipynb"),
         ("Anna Berg", "B/anna_berg.ipynb"),
         ("Anna Berg", "7001/a.ipynb"),
         ("Anna Berg", "ab@example.org/a.ipynb"),
@@ -172,13 +173,17 @@ def test_last_weeks_worksheet_does_not_identify_namesakes(course, is_passed_agai
     assert course.moodle() == {"71": "1"}
 
 
-def test_late_moodle_submission_for_part_of_an_assignment_keeps_its_total(course):
+@pytest.mark.parametrize("options", [(), ("--lesson", "04"), ("--lesson", "04", "--lesson", "05")])
+def test_late_moodle_submission_for_part_of_an_assignment_keeps_its_total(course, options):
     course.put("in/Anna Berg_71_assignsubmission_file/a.ipynb", 1)
     course.put("in/Anna Berg_71_assignsubmission_file/b.ipynb", solve(2, "05"))
+    course.put(moodle_file("in", "Wei Li", 73), 1)
     course.grade("in")
     course.put(moodle_file("late", "John Smith", 72), 1)
-    course.grade("late")
-    assert course.moodle() == {"71": "3", "72": "1"}
+    course.grade("late", *options)
+    assert course.moodle() == {"71": "3", "72": "1", "73": "1"}
+    course.grade("in", "--lesson", "04", "--again")
+    assert course.moodle() == {"71": "1", "72": "1", "73": "1"}
 
 
 def test_last_weeks_notebook_does_not_count_for_this_weeks_moodle_assignment(course):
@@ -206,7 +211,7 @@ def test_roster_that_arrives_later_links_to_the_graded_students(course):
         "name,number\nAnna Neu,42\nJohn Smith,43\n",  # A new name, and a spreadsheet has dropped the zeros.
         "name,number\nAda Abel,0042\nAnna Berg,0043\nJohn Smith,0044\n",  # The numbers count the rows.
         "name,number\nAnna Berg,9001\nJohn Smith,9002\n",  # Another office's numbers.
-        'Student,ID,Section\n"Berg, Anna",43,A\n"Smith, John",42,A\n',
+        'Student,ID,SIS Login ID\n"Berg, Anna",43,ab\n"Smith, John",42,js\n',
     ],
 )
 def test_points_follow_the_student_to_a_new_roster(course, second):
@@ -241,6 +246,34 @@ def test_newcomer_inherits_no_points(course, first, second, expected):
     course.grade("in", roster=first)
     course.grade("in", roster=second)
     assert course.points() == expected
+
+
+def test_own_table_with_canvas_like_headers_holds_student_numbers(course):
+    course.put("in/berganna_101_9001_a.ipynb", 2)
+    course.grade("in", roster="Student,ID,Section\nAnna Berg,100,A\nWei Li,101,A\n")
+    assert course.points() == [("Anna Berg", "2"), ("Wei Li", "0")]
+
+
+def test_part_of_a_longer_name_is_not_dropped(course):
+    course.put("in/My Linh Tran/a.ipynb", 2)
+    course.grade("in", roster="name\nLinh Tran\nTran Thi My Linh\n", exit_code=1)
+
+
+@pytest.mark.parametrize("folder", ["Anna Berg 7001", "7001", "aberg"])
+def test_later_roster_recognizes_folders_named_by_id(course, folder):
+    course.put(f"in/{folder}/a.ipynb", 2)
+    course.grade("in")
+    course.grade("in", roster="ID,Name,Student Number,GitHub\n31,Anna Berg,7001,aberg\n32,Wei Li,7002,\n")
+    assert course.points() == [("Anna Berg", "2"), ("Wei Li", "0")]
+
+
+def test_namesakes_of_a_name_list_get_ids_from_a_later_roster(course):
+    handout = course.export("Smith, John\nSmith, John\n")["Smith, John"]
+    course.put("in/smithjohn_377_9001_a.ipynb", solve(2, handout=handout))
+    course.grade("in", "--key", KEY, roster="Smith, John\nSmith, John\n", exit_code=1)
+    course.grade("in", "--key", KEY, roster=CANVAS_ROSTER + '"Smith, John",377,js2,A\n')
+    assert course.canvas() == {"377": "2"}
+    assert len(course.points()) == 3
 
 
 def test_login_that_is_another_students_first_name_is_ambiguous(course):
@@ -286,6 +319,10 @@ def test_key_that_fits_few_notebooks_is_rejected_before_grading(course):
         course.put(f"in/{folder}/a.ipynb", solve(2, handout=handout))
     assert "Pass the --key" in course.grade("in", "--key", "another secret", roster=roster, exit_code=2)
     assert list(course.out.iterdir()) == []
+
+    for file in course.folder.glob("in/*/a.ipynb"):
+        course.put(file, make_notebook('lesson = course.open("04")', "answer_04_1 = [2, null]"))
+    assert "omit --key" in course.grade("in", "--key", KEY, roster=roster, exit_code=2)
 
 
 def test_keyed_answers_count_for_names_with_particles_and_accents(course):

@@ -50,7 +50,9 @@ def test_student_who_leaves_the_roster_keeps_the_points(course):
     course.put("04/berganna_101_9001_a.ipynb", 2)
     course.put("05/smithjohn_102_9002_a.ipynb", solve(1, "05"))
     course.grade("04", roster=CANVAS_ROSTER)
-    assert "No longer listed (1): Berg, Anna" in course.grade("05", roster='Student,ID,Section\n"Smith, John",102,A\n')
+    assert "No longer listed (1): Berg, Anna" in course.grade(
+        "05", roster='Student,ID,SIS Login ID\n"Smith, John",102,A\n'
+    )
     assert course.canvas() == {"101": "2", "102": ""}
 
 
@@ -94,6 +96,60 @@ def test_failure_is_not_a_zero_and_is_retried(course, monkeypatch, error):
     assert course.canvas() == {"101": "2", "102": "1"}
     assert "1 graded" in course.grade("in")
     assert [row["remarks"] for row in course.read("points.csv")] == ["", ""]
+
+
+def test_failure_under_again_keeps_the_better_notebook(course, monkeypatch):
+    def judge(lesson, cells, **options):
+        if "[2," in cells[0]:
+            raise MemoryError
+        return judge_without_kernel(lesson, cells, **options)
+
+    course.put("in/ann/a.ipynb", 0)
+    course.put("in/ann/b.ipynb", 2)
+    course.grade("in")
+    monkeypatch.setattr(runner, "judge", judge)
+    course.grade("in", "--again", exit_code=1)
+    assert course.points() == [("ann", "2")]
+
+
+@pytest.mark.parametrize("others", [{}, {"ben/a.ipynb": 1}])
+def test_unreadable_submission_is_still_awaited_next_week(course, monkeypatch, others):
+    def unpack(*arguments, **options):
+        raise OSError(errno.ENOSPC, "No space")
+
+    course.put_zip("in.zip", {"ann/a.zip": "", **others})
+    with monkeypatch.context() as patch:
+        patch.setattr("minilayup.course.grading.contents.unpack", unpack)
+        course.grade("in.zip", exit_code=1)
+    course.put_zip("in.zip", {"ann/b.ipynb": solve(1, "05")})
+    assert "Still not graded from earlier runs (1): ann" in course.grade("in.zip")
+
+
+def test_resubmission_clears_the_advice_and_lists_unchanged_files_once(course):
+    course.put("in/ann/a.ipynb", 1)
+    course.put("in/ann/b.ipynb", solve(1, "05")[:-9])
+    course.grade("in")
+    assert "truncated" in course.read("points.csv")[0]["remarks"]
+    course.put("in/ann/b.ipynb", solve(1, "05"))
+    course.grade("in")
+    assert course.read("points.csv")[0]["remarks"] == ""
+    assert [row["file"] for row in course.read("files.csv")].count("ann/a.ipynb") == 1
+
+
+def test_functions_of_release_ce1e980_grade_and_report(course):
+    from minilayup.grading import enrolled, grade, gradebook, report
+
+    handout = course.export(CANVAS_ROSTER)["Berg, Anna 101"]
+    course.put("in/berganna_101_9001_a.ipynb", solve(2, handout=handout))
+    course.out.mkdir()
+    book = gradebook.Gradebook(course.out)
+    students = enrolled.enrolled_in(course.out, course.folder / "class.csv")
+    (record,) = grade.grade(course.folder / "in", book, numbers=enrolled.asked_with(None, KEY, students))
+    report.write(book, enrolled.enrolled_in(course.out, None))
+    assert course.points() == [("Berg, Anna", "2"), ("Smith, John", "0")]
+    assert course.canvas() == {"101": "2"}
+    assert students.find(record).row["SIS Login ID"] == "aberg"
+    assert book.find("berganna", "101") == record
 
 
 def test_broken_setup_is_not_tried_for_the_whole_class(course, monkeypatch):

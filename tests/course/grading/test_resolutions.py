@@ -72,7 +72,7 @@ def test_clearing_an_answer_reopens_the_question(course, file):
     assert list_points(course) == ["0", "0", "2"]
 
 
-@pytest.mark.parametrize("name", ["Kopie von {}.ipynb", "mine_{}.ipynb"])
+@pytest.mark.parametrize("name", ["Kopie von {}.ipynb", "mine_{}.ipynb", "late/{}.ipynb"])
 def test_decision_on_an_arbitrary_file_name_does_not_carry_over(course, name):
     course.put(f"04/{name.format('04_hogwild')}", 1)
     course.grade("04", roster=ROSTER, exit_code=1)
@@ -119,6 +119,29 @@ def test_automatic_match_can_be_withdrawn(course):
     assert "Ignored (1): Anna Berg" in course.grade("in")
     assert list_points(course) == ["0", "0", "0"]
     assert [row["outcome"] for row in course.read("files.csv")] == ["ignored"]
+
+    course.put("in/Anna Berg/notes.txt", "")
+    assert "changed since your decision" in course.grade("in", exit_code=1)
+    assert list_points(course) == ["0", "0", "0", ""]
+
+
+def test_new_does_not_merge_with_a_similar_name(course):
+    course.put("in/Li Wei/a.ipynb", 1)
+    course.grade("in")
+    course.put("in/Wei Li/a.ipynb", 2)
+    course.grade("in", exit_code=1)
+    course.answer({"Wei Li": "new"})
+    course.grade("in")
+    assert course.points() == [("Li Wei", "1"), ("Wei Li", "2")]
+
+
+def test_merging_an_earlier_student_does_not_decide_between_namesakes(course):
+    course.put("04/John Smith/a.ipynb", 1)
+    course.grade("04", roster="John Smith\n")
+    course.write_matches([{"submission": "John Smith", "student": "7003"}])
+    course.put("05/John Smith/a.ipynb", solve(2, "05"))
+    course.grade("05", roster=ROSTER, exit_code=1)
+    assert list_points(course) == ["0", "1", "0", ""]
 
 
 def test_renaming_the_folder_resolves_it_too(course):
