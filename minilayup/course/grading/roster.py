@@ -165,7 +165,7 @@ def _parse_row(header: Sequence[str], cells: Sequence[str], columns: dict[str, l
         name = ", ".join(filter(None, [last or name, first or name]))
     aliases = (f"{name} {pick('middle name')}",) if pick("middle name") else ()
 
-    ids = {system: pick(system) for system in ID_SYSTEMS if pick(system)}
+    ids = {system: re.sub(r"^(\d+)\.0$", r"\1", pick(system)) for system in ID_SYSTEMS if pick(system)}
     participant = parse_participant(pick("participant"))
     number = participant or ids.get("canvas") or ids.get("number", "")
     name = name or pick("participant") or next(iter(ids.values()), "")

@@ -72,6 +72,7 @@ Participant 4711,Jörg Müller,0042,joerg@example.org,No submission,-
         ("Student,Name\n7001,Anna Berg\n", [("Anna Berg", "")]),
         ("Berg, Anna\nLast, Peter\n", [("Berg, Anna", ""), ("Last, Peter", "")]),
         ("Last,First\nBerg,Anna\n", [("Berg, Anna", "")]),
+        ("Student,ID,SIS Login ID\nBerg,101.0,aberg\n", [("Berg", "101")]),
         ("sep=;\nname;number\nBerg;-\nLi;-\n", [("Berg", ""), ("Li", "")]),
         ("Name,Number,Group\nBerg,1,a\nBerg,1,b\nBerg,2,a\n", [("Berg", "1"), ("Berg", "2")]),
     ],
