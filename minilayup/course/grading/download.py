@@ -190,7 +190,7 @@ def _describe(submission: Submission, assignment: str, source: str) -> StudentRe
 
 
 def _check_handouts(matches: Sequence[Match], stated: Sequence[Stated], key: str, resolutions: Resolutions) -> None:
-    """Make sure that nobody is judged by parameters that were never handed out.
+    """Reject the matches for which the exercise parameters of the student's handout are unknown.
 
     Raises:
         ArgumentError: If the key and the rosters explain the parameters of less than half of the notebooks.

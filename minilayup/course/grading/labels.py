@@ -38,7 +38,7 @@ NUMBERED_SUBMISSION = re.compile(r"submission[_ -]?\d+", re.IGNORECASE)  # Anoth
 
 @dataclass(frozen=True)
 class Label:
-    """What a file's or folder's name says about its author.
+    """The author information parsed from a file or folder name.
 
     Attributes:
         name: The author's name, login or number as written, or "" if there is none.

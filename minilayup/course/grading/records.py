@@ -89,7 +89,7 @@ class StudentRecord:
 
     @property
     def key(self) -> tuple[str, str, str]:
-        """What distinguishes this record from the others in a grade book."""
+        """The record's unique key in a grade book: name, number and fingerprint."""
         return self.name, self.number, self.fingerprint
 
     @property

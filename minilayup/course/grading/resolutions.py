@@ -41,7 +41,7 @@ class Resolutions:
 
     The column "submission" holds a key: a name, which applies to every submission under that name, "Canvas ID 377",
     or the result of `make_files_key`. A key that names a student who is not on the roster merges that student into
-    the one in the column "student". Decisions are applied anew on each run, so editing a row corrects them.
+    the one in the column "student". Decisions are reapplied on each run, so editing a row corrects them.
 
     Args:
         folder: The grade book's folder.
@@ -117,7 +117,7 @@ class Resolutions:
         return [*self.problems.values(), *(f"line {line} of {FILE} has no effect. {fix}" for line in unused.values())]
 
     def find_author(self, record: StudentRecord) -> Student | None:
-        """Return the student whom a stored result counts for, or None if it counts for nobody."""
+        """Return the author of a stored result, or None if the result is unmatched or ignored."""
         if record.status in ("unmatched", "ignored"):
             return None
         if key := self.find_key(record):

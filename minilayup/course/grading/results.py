@@ -105,7 +105,7 @@ def finalize_results(book: Gradebook, enrollment: Enrollment, regraded: Iterable
     Args:
         book: The grade book.
         enrollment: The class.
-        regraded: The lessons whose edition is chosen anew, even if that lowers points.
+        regraded: The lessons whose edition is selected again, even if that lowers points.
     """
     for lesson in regraded:
         enrollment.editions.pop(lesson, None)
