@@ -32,7 +32,7 @@ REMOVED_INTERNALS = {
 }
 
 
-@pytest.fixture(params=["9e1a84e", "ce1e980"])
+@pytest.fixture(params=["9e1a84e", "ce1e980", "1d36fb8"])
 def snapshot(request):
     return json.loads((SNAPSHOTS / f"{request.param}.json").read_text(encoding="utf-8"))
 

@@ -10,8 +10,8 @@ from tests.compat.make_checkpoints import resume_copy
 CHECKPOINTS = sorted(path for path in Path(__file__).parent.glob("checkpoints/*/*.pt") if path.stem != "expected")
 
 
-def test_both_releases_have_checkpoints():
-    assert [path.parent.name for path in CHECKPOINTS] == ["9e1a84e"] * 9 + ["ce1e980"] * 11
+def test_every_release_has_checkpoints():
+    assert [path.parent.name for path in CHECKPOINTS] == ["1d36fb8"] * 16 + ["9e1a84e"] * 9 + ["ce1e980"] * 11
 
 
 @pytest.mark.parametrize("path", CHECKPOINTS, ids=lambda path: f"{path.parent.name}-{path.stem}")
@@ -21,6 +21,8 @@ def test_old_checkpoint_resumes_to_same_result(path):
     assert actual["samples"] == expected["samples"]
     assert actual["updates"] == expected["updates"]
     assert actual["seconds"] == pytest.approx(expected["seconds"], rel=1e-12)
-    # CPUs with different vector instructions round differently, by about 2e-7 after these steps.
-    torch.testing.assert_close(actual["weights"], expected["weights"], rtol=1e-5, atol=2e-6)
+    # CPUs with different vector instructions round differently, by about 2e-7 after these steps. In float16, one
+    # activation that rounds the other way changes by a thousandth.
+    tolerance = 1e-3 if "float16" in path.stem else 2e-6
+    torch.testing.assert_close(actual["weights"], expected["weights"], rtol=1e-5, atol=tolerance)
     assert actual["score"] == pytest.approx(expected["score"], abs=2 / 512)

@@ -1,0 +1,22 @@
+"""A grade book of format 2 opens without regrading. ``tests/course/grading/test_regrading.py`` covers format 1."""
+
+import shutil
+from pathlib import Path
+
+from tests.course.grading.harness import Course
+
+FORMAT_2 = Path(__file__).parent / "gradebooks" / "1d36fb8"
+
+
+def test_grade_book_of_format_2_keeps_its_points_without_a_kernel(tmp_path, monkeypatch):
+    monkeypatch.setattr("minilayup.course.grading.runner.judge", None)
+    shutil.copytree(FORMAT_2, tmp_path, dirs_exist_ok=True)
+    course = Course(tmp_path)
+    expected = {name: course.read(name) for name in ("points.csv", "canvas.csv")}
+    roster = ("--roster", tmp_path / "class.csv")
+
+    for download, lesson, options in (("week1", "04", roster), ("mail", "04", ()), ("week2", "02", roster)):
+        (course.out / "canvas.csv").unlink()
+        assert "0 graded, 4 in all" in course.grade(download, *options, "--key", "compat", "--lesson", lesson)
+        assert {name: course.read(name) for name in expected} == expected
+    assert [points for _, points in course.points()] == ["6", "3", "1", "2"]
