@@ -12,28 +12,28 @@ _importer.install()  # The hook adds the names of earlier releases to each modul
 
 from . import methods, models, rules, tasks
 from ._compat import adapters as _adapters
-from .clocks import RealClock, VirtualClock
 from .errors import ArgumentError, WorkerLost
 from .experiments import theory
 from .experiments.compare import compare
 from .experiments.comparison import Comparison
 from .experiments.sweep import Sweep, sweep
-from .links import Link
 from .methods import *  # noqa: F403
 from .resume import resume
-from .run import Diverged, Run
+from .runtime.clocks import RealClock, VirtualClock
 from .runtime.engines.devices import gpus
 from .runtime.engines.in_process import Threads, Virtual
 from .runtime.engines.processes import Processes
+from .runtime.links import Link
 from .runtime.loops.launch import launch
 from .runtime.loops.layerwise import layerwise
 from .runtime.loops.layup import layup
 from .runtime.multinode.engine import Torchrun
 from .runtime.results.result import Point, Result
 from .runtime.results.table import Table
-from .stragglers import MovingStraggler
+from .runtime.run import Diverged, Run
+from .runtime.stragglers import MovingStraggler
+from .runtime.threads import Deadlock, Program, ProgramError, Stop
 from .task import Task
-from .threads import Deadlock, Program, ProgramError, Stop
 from .train import train
 
 __version__ = "0.1.0"

@@ -11,11 +11,11 @@ from typing import Any
 import torch
 from torch import nn
 
-from . import validation
-from .budget import Budget
 from .errors import ArgumentError, DataError, check_type, choose
 from .methods.base import Method
 from .rules import Rule, Schedule
+from .runtime import validation
+from .runtime.budget import Budget
 from .runtime.checkpoint.config import deserialize, deserialize_plan, make_task, summarize_plan
 from .runtime.checkpoint.restart import read_run
 from .runtime.engines.devices import select_devices

@@ -12,11 +12,11 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from .copying import copy_model
 from .data.batches import tensors
 from .data.sampler import Stream, shards
 from .data.samples import Rows
 from .errors import ArgumentError, number
+from .runtime.copying import copy_model
 
 
 @dataclass

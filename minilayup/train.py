@@ -12,15 +12,13 @@ from typing import Any
 import torch
 from torch import nn
 
-from . import validation
-from .copying import alias_on, copy_model
 from .errors import ArgumentError, answering, check_type, choose, positive_int, warn
-from .links import Link
 from .methods.base import Method
-from .plan import Plan
 from .rules import Rule, Schedule
+from .runtime import validation
 from .runtime.checkpoint.config import serialize_optimizer_arguments, summarize_plan
 from .runtime.checkpoint.restart import find_checkpoint, get_scheduled_samples, prepare_restart
+from .runtime.copying import alias_on, copy_model
 from .runtime.engines.devices import select_devices
 from .runtime.engines.in_process import Threads, Virtual, run_in_threads
 from .runtime.engines.preflight import check_formats, check_model
@@ -30,13 +28,15 @@ from .runtime.engines.segments import run_segments
 from .runtime.engines.watch import Watch
 from .runtime.gpu.formats import backward_weights, model_to_channels_last
 from .runtime.gpu.streams import release_gpu_memory
+from .runtime.links import Link
 from .runtime.multinode.engine import Torchrun, report_startup_errors, run_on_hosts
+from .runtime.plan import Plan
 from .runtime.results.evaluate import EvaluationCallback
 from .runtime.results.result import Result
 from .runtime.results.serialization import machine_info
-from .stragglers import MovingStraggler, Slow
+from .runtime.stragglers import MovingStraggler, Slow
+from .runtime.threads import RNG_LOCK
 from .task import Task
-from .threads import RNG_LOCK
 
 Engine = Threads | Virtual | Processes | Torchrun
 ENGINES: dict[str, type[Engine]] = {

@@ -28,6 +28,7 @@ from minilayup.experiments.footprint import gradient_memory
 from minilayup.experiments.measure import ages
 from minilayup.methods import SGD, Hogwild, Method
 from minilayup.runtime.engines.process_state import seeded
+from minilayup.runtime.replica import trainable
 from minilayup.runtime.results.serialization import machine_info
 
 UPDATES = ("block", "layer")
@@ -83,7 +84,7 @@ def measure_memory(task: lu.Task) -> dict[str, Any]:
         peaks[update], events = gradient_memory(model, task.loss(model, batch), update)
         order = [name for name, event, _ in events if event == "ready"]
 
-    sizes = {name: sum(p.nbytes for p in parameters) for name, _, parameters in lu.replica.trainable(task.model())}
+    sizes = {name: sum(p.nbytes for p in parameters) for name, _, parameters in trainable(task.model())}
     return {
         **peaks,
         **{f"{update}_kb": round_floats(peak / 1000) for update, peak in peaks.items()},
@@ -119,7 +120,7 @@ def measure_tied_memory(task: lu.Task) -> dict[str, Any]:
         live_bytes += parameter.grad.nbytes
         peak = max(peak, partial_bytes + live_bytes)
 
-    layers = [parameters for _, _, parameters in lu.replica.trainable(model)]
+    layers = [parameters for _, _, parameters in trainable(model)]
     missing = [len(parameters) for parameters in layers]
 
     def release_if_complete(index: int, _: Tensor) -> None:

@@ -13,29 +13,29 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ..budget import Batch, Budget
-from ..copying import copy_model
 from ..errors import ArgumentError, check_type
 from ..gossip import Exchange, Ledger
-from ..memory import Memory
 from ..methods.base import Method
-from ..plan import Plan
-from ..replica import Replica
 from ..rules import Rule, Schedule
-from ..run import Run
+from ..runtime.budget import Batch, Budget
 from ..runtime.comm.collectives import Collectives
+from ..runtime.copying import copy_model
 from ..runtime.engines.preflight import find_unused, try_loss
 from ..runtime.gpu.formats import Loss, apply_formats, backward_weights
 from ..runtime.gpu.streams import SideStreams, wait_for
+from ..runtime.memory import Memory
+from ..runtime.plan import Plan
+from ..runtime.replica import Replica
 from ..runtime.results.evaluate import Evaluator
 from ..runtime.results.observers import RealObserver, TracedRun, VirtualObserver
 from ..runtime.results.result import Point, Result
 from ..runtime.results.score import device_of, score
 from ..runtime.results.trace import Trace
+from ..runtime.run import Run
+from ..runtime.threads import Clock
+from ..runtime.transport import Link, LinkTransport
+from ..runtime.view import Observer, View
 from ..task import Task
-from ..threads import Clock
-from ..transport import Link, LinkTransport
-from ..view import Observer, View
 from .device import GPU, Place, place
 
 ViewCallback = Callable[[View], None]

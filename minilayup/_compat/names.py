@@ -15,13 +15,11 @@ MOVED_NAMES = {
     },
     "_compat.figures.straggler_bench": {"counted": "pluralize", "times": "draw_durations"},
     "_compat.importer": {"OldAddress": "Finder", "forward": "register_loaded_modules"},
-    "budget": {"AnnouncedBudget": "RankBudget"},
     "cli": {
         "method_of": "commands.common:make_method",
         "output_folder": "commands.common:output_folder",
         "show": "commands.train:report_result",
     },
-    "clocks": {"Courier": "DeliveryThread"},
     "commands.common": {"devices": "parse_devices", "method_of": "make_method", "tell": "print_table"},
     "commands.doctor": {
         "control_files": "read_cgroup_files",
@@ -280,8 +278,11 @@ MOVED_NAMES = {
         "task_of": "load_task",
         "what_is_kept": "compute_entry",
     },
-    "gossip": {"Puts": "transport:Transport", "source": "make_worker_rng", "write_off": "_compat.adapters:write_off"},
-    "memory": {"alike": "is_compatible"},
+    "gossip": {
+        "Puts": "runtime.transport:Transport",
+        "source": "make_worker_rng",
+        "write_off": "_compat.adapters:write_off",
+    },
     "methods.baselines.ddp": {"Whole": "ModelWithLoss"},
     "methods.baselines.lppsgd": {"blocks": "partition_layers"},
     "methods.blockwise.auxiliary": {
@@ -311,10 +312,8 @@ MOVED_NAMES = {
         "Towards": "BackwardPass",
         "input_of": "extract_model_input",
     },
-    "plan": {"real": "runtime.engines.assembly:make_real_observer"},
-    "replica": {"untrained": "non_trainable_tensors"},
     "resume": {"engine_of": "parse_engine"},
-    "run": {"nothing": "_noop"},
+    "runtime.budget": {"AnnouncedBudget": "RankBudget"},
     "runtime.checkpoint.buffers": {"numbers_of": "save_buffers", "put_back": "load_buffers"},
     "runtime.checkpoint.config": {
         "describe": "serialize",
@@ -323,6 +322,7 @@ MOVED_NAMES = {
         "make_plan": "deserialize_plan",
         "settings_of": "summarize_plan",
     },
+    "runtime.clocks": {"Courier": "DeliveryThread"},
     "runtime.comm.collectives": {
         "GroupMeeting": "ProcessGroupCollectives",
         "Meeting": "Collectives",
@@ -341,7 +341,7 @@ MOVED_NAMES = {
         "in_words": "data.batches:describe_batch",
     },
     "runtime.engines.process_state": {
-        "as_before": "threads:preserve_torch_state",
+        "as_before": "runtime.threads:preserve_torch_state",
         "begin_as_in": "inherit_environment",
         "undisturbed": "preserve_global_state",
     },
@@ -389,6 +389,7 @@ MOVED_NAMES = {
     "runtime.loops.forward_hooks": {"Calls": "ForwardHooks"},
     "runtime.loops.grad_scaler": {"Scale": "GradScalerGuard"},
     "runtime.loops.pass_through": {"Bystander": "PassThroughGuard"},
+    "runtime.memory": {"alike": "is_compatible"},
     "runtime.multinode.engine": {"Host": "runtime.multinode.rank:RankRunner"},
     "runtime.multinode.gather": {
         "Gathered": "DistributedEvaluator",
@@ -407,6 +408,8 @@ MOVED_NAMES = {
     },
     "runtime.multinode.sockets": {"Doors": "Listener", "Pipes": "PeerConnection"},
     "runtime.multinode.transport": {"Wire": "MeshTransport"},
+    "runtime.plan": {"real": "runtime.engines.assembly:make_real_observer"},
+    "runtime.replica": {"untrained": "non_trainable_tensors"},
     "runtime.results.auxiliary_cost": {"Beside": "AuxiliaryCostMeter", "Operations": "ThreadFlopCounter"},
     "runtime.results.evaluate": {
         "KEEP_AT_MOST": "_compat.adapters:KEEP_AT_MOST",
@@ -446,41 +449,24 @@ MOVED_NAMES = {
     },
     "runtime.results.snapshot": {"in_shares": "normalize_weights", "load": "_compat.adapters:load"},
     "runtime.results.table": {"aligned": "align_columns"},
-    "threads": {"STREAMS": "RNG_LOCK", "as_before": "preserve_torch_state"},
+    "runtime.run": {"nothing": "_noop"},
+    "runtime.threads": {"STREAMS": "RNG_LOCK", "as_before": "preserve_torch_state"},
+    "runtime.transport": {"InProcess": "_compat.adapters:InProcess", "LinkedPuts": "LinkTransport"},
     "topology": {"source": "gossip:make_worker_rng"},
-    "transport": {"InProcess": "_compat.adapters:InProcess", "LinkedPuts": "LinkTransport"},
 }
 
 # module: {class: {old member: current member}}
 RENAMED_MEMBERS = {
-    "budget": {
-        "Budget": {"follow": "advance_to", "spent": "is_run_finished", "until": "segment_end"},
-        "RankBudget": {"hear": "add_remote_batches", "own": "local_batches"},
-    },
-    "clocks": {"RealClock": {"stream": "rng_state"}},
     "course.figures.lanes": {"PassTimer": {"around": "instrument", "worked": "cpu_seconds"}},
     "experiments.footprint": {"Saved": {"beside": "excluding"}},
-    "hooks": {"Gradients": {"_hook": "_make_hook"}},
-    "memory": {"Memory": {"pieces": "buffers"}},
     "methods.blockwise.chain": {"Chain": {"pass_on": "send_forward", "take_turns": "run_1f1b", "waits": "has_input"}},
     "methods.blockwise.partition": {"Block": {"of": "extract"}},
     "methods.blockwise.stage": {"Stage": {"beside": "time_auxiliary"}},
-    "replica": {
-        "Replica": {"cut": "layer_spec", "hear": "set_batch_count", "here": "is_local", "wrote": "count_batch"}
+    "runtime.budget": {
+        "Budget": {"follow": "advance_to", "spent": "is_run_finished", "until": "segment_end"},
+        "RankBudget": {"hear": "add_remote_batches", "own": "local_batches"},
     },
-    "run": {
-        "Run": {
-            "counting": "counter_lock",
-            "crossed": "on_progress",
-            "gone": "is_lost",
-            "hear": "add_remote_progress",
-            "lost": "failures",
-            "meeting": "collectives",
-            "seen": "heartbeats",
-            "watched_by": "set_observer",
-            "written": "on_batch_done",
-        }
-    },
+    "runtime.clocks": {"RealClock": {"stream": "rng_state"}},
     "runtime.comm.collectives": {
         "Collectives": {"ends_round": "finish_round", "sent": "count_all_reduce", "written": "on_batch_done"}
     },
@@ -493,6 +479,8 @@ RENAMED_MEMBERS = {
     "runtime.comm.push": {"Push": {"is_there": "is_ready"}},
     "runtime.engines.segments": {"Segment": {"streams": "rng_states"}},
     "runtime.gpu.view": {"GPUState": {"sides": "side_streams"}},
+    "runtime.hooks": {"Gradients": {"_hook": "_make_hook"}},
+    "runtime.memory": {"Memory": {"pieces": "buffers"}},
     "runtime.multinode.mesh": {
         "Mesh": {
             "beat": "poll_progress",
@@ -508,6 +496,9 @@ RENAMED_MEMBERS = {
         "Listener": {"long": "bulk", "short": "priority", "take": "receive"},
     },
     "runtime.multinode.transport": {"MeshTransport": {"forget": "drop_peer"}},
+    "runtime.replica": {
+        "Replica": {"cut": "layer_spec", "hear": "set_batch_count", "here": "is_local", "wrote": "count_batch"}
+    },
     "runtime.results.evaluate": {
         "Evaluator": {
             "changed": "copy_changed_buffers",
@@ -521,8 +512,21 @@ RENAMED_MEMBERS = {
         "Recorder": {"computed": "on_layer_computed", "let_time_pass": "advance_clock", "through": "finish_forward"}
     },
     "runtime.results.snapshot": {"Snapshot": {"whole": "materialize"}},
-    "threads": {"Clock": {"here": "thread_local"}, "Program": {"stream": "rng_state"}},
-    "view": {
+    "runtime.run": {
+        "Run": {
+            "counting": "counter_lock",
+            "crossed": "on_progress",
+            "gone": "is_lost",
+            "hear": "add_remote_progress",
+            "lost": "failures",
+            "meeting": "collectives",
+            "seen": "heartbeats",
+            "watched_by": "set_observer",
+            "written": "on_batch_done",
+        }
+    },
+    "runtime.threads": {"Clock": {"here": "thread_local"}, "Program": {"stream": "rng_state"}},
+    "runtime.view": {
         "Observer": {
             "began": "on_pass_start",
             "ended": "on_pass_end",

@@ -15,9 +15,9 @@ import typer
 
 from ..errors import ArgumentError, DataError, WorkerLost, choose, positive_int
 from ..methods import BY_NAME, PDASGD, LayUp, Method
-from ..run import Diverged
 from ..runtime.checkpoint.file import DISK_FULL_ERRNOS
 from ..runtime.results.table import Table
+from ..runtime.run import Diverged
 
 MAX_WIDTH = 120  # Characters per line of a table. Also the width when output is redirected to a file.
 

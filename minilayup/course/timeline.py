@@ -21,7 +21,6 @@ from matplotlib.patches import Patch
 
 from ..errors import ArgumentError
 from ..methods import Method
-from ..run import Run
 from ..runtime.gpu.simulated import is_simulated
 from ..runtime.gpu.streams import get_device_module, is_gpu
 from ..runtime.gpu.view import GPUView
@@ -29,8 +28,9 @@ from ..runtime.results.observers import Recorder
 from ..runtime.results.plotting import COLORS, DRAW_LOCK
 from ..runtime.results.result import Result
 from ..runtime.results.trace import NO_LAYER
-from ..threads import Program
-from ..view import View
+from ..runtime.run import Run
+from ..runtime.threads import Program
+from ..runtime.view import View
 from .chart import Chart
 from .measurements import Measurement
 

@@ -17,16 +17,16 @@ import torch
 from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from ..copying import copy_model
 from ..errors import ArgumentError, positive_int
-from ..gradients import GradientTransform
-from ..hooks import Grads
 from ..methods.base import Method
-from ..replica import Layer, trainable
+from ..runtime.copying import copy_model
+from ..runtime.gradients import GradientTransform
+from ..runtime.hooks import Grads
+from ..runtime.replica import Layer, trainable
 from ..runtime.results.result import Result
+from ..runtime.view import View
 from ..task import Task
 from ..train import train
-from ..view import View
 from .measure import instrument
 
 

@@ -10,17 +10,17 @@ from statistics import fmean
 from typing import Any
 
 from ..errors import ArgumentError, number, positive_int, warn
-from ..links import Link
 from ..methods.base import Method
 from ..rules import Rule, Schedule
-from ..run import Diverged
 from ..runtime.engines.devices import check_devices
 from ..runtime.engines.preflight import check_seeds, check_slow
 from ..runtime.engines.progress import progress_bar
-from ..stragglers import MovingStraggler, Slow
+from ..runtime.links import Link
+from ..runtime.run import Diverged
+from ..runtime.stragglers import MovingStraggler, Slow
+from ..runtime.validation import check_types
 from ..task import Task
 from ..train import Engine
-from ..validation import check_types
 from .comparison import Comparison
 from .offload import offload, release_state
 from .options import check_option_names, check_trial, select_options, show_warnings_once

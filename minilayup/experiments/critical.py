@@ -14,9 +14,9 @@ from typing import Any
 from ..errors import ArgumentError, check_type, number, positive_int
 from ..methods.base import Method
 from ..rules import SGD, Rule, Schedule
-from ..run import Diverged
 from ..runtime.engines.in_process import Virtual
 from ..runtime.engines.preflight import check_seeds
+from ..runtime.run import Diverged
 from ..task import Task
 from .comparison import format_count
 from .trials import Outcome, Trial, run_all

@@ -11,8 +11,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from ..errors import positive_int
-from ..links import Link
 from ..methods import LayUp, Method, SyncSGD
+from ..runtime.links import Link
 from ..runtime.results.result import Result
 from ..runtime.results.serialization import format_json, machine_info, round_floats
 from ..tasks import fashion_mnist

@@ -25,8 +25,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ..copying import CompiledForward
 from ..errors import ArgumentError
+from ..runtime.copying import CompiledForward
 from .source_hash import PACKAGE, hash_sources
 
 SCALARS = (type(None), bool, int, float, complex, torch.dtype, torch.device)

@@ -19,8 +19,8 @@ from ..runtime.gpu.simulated import is_simulated
 from ..runtime.gpu.streams import get_device_name, is_gpu
 from ..runtime.results.result import Result
 from ..runtime.results.serialization import machine_info
+from ..runtime.threads import preserve_torch_state
 from ..task import Task
-from ..threads import preserve_torch_state
 
 __all__ = ["Flops", "Peak", "Utilisation", "count_flops", "measured_peak", "stated_peak", "utilisation"]
 

@@ -18,18 +18,18 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 
-from ..copying import address, copy_model
 from ..data.batches import tensors
 from ..errors import ArgumentError, check_type
-from ..hooks import Gradients, Grads
 from ..methods.base import Method
-from ..replica import Layer, trainable
-from ..run import Run
+from ..runtime.copying import address, copy_model
 from ..runtime.engines.in_process import Virtual
 from ..runtime.gpu.streams import get_device_module, is_gpu
+from ..runtime.hooks import Gradients, Grads
+from ..runtime.replica import Layer, trainable
+from ..runtime.run import Run
+from ..runtime.view import View
 from ..task import Task
 from ..train import train
-from ..view import View
 from .measure import instrument
 
 

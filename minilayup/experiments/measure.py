@@ -13,13 +13,13 @@ from functools import partial
 from typing import Any
 
 from ..errors import positive_int
-from ..hooks import Grads
 from ..methods.base import Method
-from ..replica import Layer
-from ..run import Run
+from ..runtime.hooks import Grads
+from ..runtime.replica import Layer
 from ..runtime.results.trace import Event, Trace
-from ..threads import Program
-from ..view import View
+from ..runtime.run import Run
+from ..runtime.threads import Program
+from ..runtime.view import View
 
 GradientCallback = Callable[[View, Layer, Grads], None]
 

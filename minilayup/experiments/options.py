@@ -10,8 +10,8 @@ from typing import Any
 
 from ..errors import ArgumentError, UnknownArgument, choose
 from ..runtime.multinode.engine import Torchrun
+from ..runtime.validation import KEYWORD_HINTS, check_callback
 from ..train import train
-from ..validation import KEYWORD_HINTS, check_callback
 from .trials import Trial
 
 SAVE_HINT = "Save a finished run with comparison.results[name][0].save(path), or pass cache= to resume a comparison."

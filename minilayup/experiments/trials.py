@@ -23,15 +23,15 @@ import torch
 from ..errors import DataError, choose, warn
 from ..methods.base import Method
 from ..resume import parse_engine
-from ..run import Diverged
 from ..runtime.checkpoint.config import deserialize, make_task, serialize
 from ..runtime.engines.in_process import Virtual
 from ..runtime.engines.process_state import seeded
 from ..runtime.results.result import Result
 from ..runtime.results.serialization import machine_info, replace_non_finite
-from ..stragglers import MovingStraggler
+from ..runtime.run import Diverged
+from ..runtime.stragglers import MovingStraggler
+from ..runtime.threads import RNG_LOCK
 from ..task import Task
-from ..threads import RNG_LOCK
 from ..train import ENGINES, Engine, initialize_model, train
 from .fingerprint import fingerprint
 from .offload import release_state

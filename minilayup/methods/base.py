@@ -6,8 +6,8 @@ import dataclasses
 from abc import ABC, abstractmethod
 
 from ..gossip import Average, Exchange
-from ..run import Run
-from ..threads import Program
+from ..runtime.run import Run
+from ..runtime.threads import Program
 
 
 class Method(ABC):

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 
 from ..errors import choose, number, positive_int
 from ..gossip import EXCHANGES, Exchange
-from ..hooks import Grads
-from ..replica import Layer
-from ..run import Run
-from ..threads import Program
+from ..runtime.hooks import Grads
+from ..runtime.replica import Layer
+from ..runtime.run import Run
+from ..runtime.threads import Program
+from ..runtime.view import View
 from ..topology import choose_peer, find_peers
-from ..view import View
 from .base import Method
 
 if TYPE_CHECKING:

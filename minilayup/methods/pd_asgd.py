@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from ..errors import choose, positive_int
-from ..queues import Queue
-from ..run import Run
-from ..threads import Program
-from ..view import View
+from ..runtime.queues import Queue
+from ..runtime.run import Run
+from ..runtime.threads import Program
+from ..runtime.view import View
 from .base import Method
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from ..errors import choose
-from ..run import Run
-from ..threads import Program
+from ..runtime.run import Run
+from ..runtime.threads import Program
 from .base import Method
 
 

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from functools import partial
 
 from ..errors import positive_int
-from ..hooks import Grads
-from ..replica import Layer
-from ..run import Run
-from ..threads import Program
-from ..view import View
+from ..runtime.hooks import Grads
+from ..runtime.replica import Layer
+from ..runtime.run import Run
+from ..runtime.threads import Program
+from ..runtime.view import View
 from .base import Method
 
 

@@ -21,9 +21,9 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import OneCycleLR, ReduceLROnPlateau
 
 from ..errors import ArgumentError, check_type, number
-from ..memory import Memory
-from ..replica import Layer
 from ..rules import Rule
+from ..runtime.memory import Memory
+from ..runtime.replica import Layer
 from .blueprint import Blueprint, Options, get_arguments, get_options
 from .describe import fingerprint
 from .torch_rule import TorchRule

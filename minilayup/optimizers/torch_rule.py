@@ -15,9 +15,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
-from ..memory import Memory
-from ..replica import Layer
 from ..rules import Rule, match_layout
+from ..runtime.memory import Memory
+from ..runtime.replica import Layer
 from .blueprint import Blueprint, Member
 from .describe import describe
 from .state import Entry, unpack_state

@@ -16,13 +16,13 @@ from torch.utils._pytree import tree_map_only
 from typer.testing import CliRunner
 
 import minilayup as lu
-from minilayup import gradients
 from minilayup.cli import app
 from minilayup.commands.gpu_doctor import agreement, communication, isolation, system
 from minilayup.commands.gpu_doctor.checks import METHODS, Check, list_checks
 from minilayup.commands.gpu_doctor.outcome import Outcome, WrongResult, check_complete
 from minilayup.commands.gpu_doctor.report import Report
 from minilayup.methods import BY_NAME
+from minilayup.runtime import gradients
 
 CHECKS = {check.name: check.function for check in list_checks()}
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="stacks are dumped only on Linux")

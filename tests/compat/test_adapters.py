@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 import torch
+from minilayup.budget import Batch, Budget
 from minilayup.observe import RealObserver, VirtualObserver
+from minilayup.replica import trainable
 from minilayup.trace import Trace
+from minilayup.view import View
 
 import minilayup as lu
 from minilayup import evaluate, gossip
-from minilayup.budget import Batch, Budget
-from minilayup.replica import trainable
-from minilayup.view import View
 
 OPTIONS = {"samples": 128, "batch_size": 16, "engine": lu.Virtual(jitter=0), "progress": False}
 

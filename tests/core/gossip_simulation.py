@@ -6,14 +6,14 @@ from functools import partial
 import torch
 from torch import nn
 
-from minilayup.clocks import VirtualClock
 from minilayup.gossip import EXCHANGES
-from minilayup.memory import Memory
-from minilayup.replica import Replica
+from minilayup.runtime.clocks import VirtualClock
 from minilayup.runtime.comm.inbox import Inbox
-from minilayup.threads import Program
+from minilayup.runtime.memory import Memory
+from minilayup.runtime.replica import Replica
+from minilayup.runtime.threads import Program
+from minilayup.runtime.transport import LinkTransport
 from minilayup.topology import choose_peer, peers_of
-from minilayup.transport import LinkTransport
 
 RULES = {**EXCHANGES, "inbox": Inbox}
 

@@ -5,8 +5,8 @@ from functools import partial
 import pytest
 
 import minilayup as lu
-from minilayup.clocks import VirtualClock
-from minilayup.threads import Deadlock, ProgramError
+from minilayup.runtime.clocks import VirtualClock
+from minilayup.runtime.threads import Deadlock, ProgramError
 from tests.core.common import (
     CLOCKS,
     no_leaked_threads,  # noqa: F401

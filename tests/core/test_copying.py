@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import minilayup as lu
-from minilayup.copying import address, copy_model, lazy_clone
+from minilayup.runtime.copying import address, copy_model, lazy_clone
 from tests.core.recipes import ENGINES, assert_same, loss, make_task, mlp, train, train_plain
 
 

@@ -10,12 +10,12 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from minilayup.clocks import RealClock
 from minilayup.gossip import EXCHANGES, GRAIN, Average, Ledger, PushSum
-from minilayup.memory import Memory
-from minilayup.threads import Program
+from minilayup.runtime.clocks import RealClock
+from minilayup.runtime.memory import Memory
+from minilayup.runtime.threads import Program
+from minilayup.runtime.transport import Link
 from minilayup.topology import TOPOLOGIES, choose_peer
-from minilayup.transport import Link
 from tests.core.common import run_isolated, slow_case
 from tests.core.gossip_simulation import GossipSimulation
 

@@ -9,8 +9,8 @@ from torch import nn
 from torch.nn.utils import clip_grad_norm_
 
 import minilayup as lu
-from minilayup.gradients import GROWTH_INTERVAL, LossScale
-from minilayup.memory import Memory
+from minilayup.runtime.gradients import GROWTH_INTERVAL, LossScale
+from minilayup.runtime.memory import Memory
 from tests.core.recipes import BATCH, ENGINES, X, assert_same, loss, make_task, mlp, train, train_plain
 
 

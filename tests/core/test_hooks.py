@@ -8,8 +8,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import minilayup as lu
-from minilayup.hooks import Gradients
-from minilayup.threads import ProgramError
+from minilayup.runtime.hooks import Gradients
+from minilayup.runtime.threads import ProgramError
 from tests.core.reference import (
     BATCH,
     RULES,

@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 import minilayup as lu
-from minilayup.clocks import VirtualClock
-from minilayup.links import Network, Port
+from minilayup.runtime.clocks import VirtualClock
+from minilayup.runtime.links import Network, Port
 from tests.core.gossip_simulation import GossipSimulation
 
 LAYERS = 8

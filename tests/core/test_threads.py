@@ -12,8 +12,8 @@ import torch
 from forked import Forked
 
 import minilayup as lu
-from minilayup.clocks import RealClock, VirtualClock
-from minilayup.threads import Program, ProgramError
+from minilayup.runtime.clocks import RealClock, VirtualClock
+from minilayup.runtime.threads import Program, ProgramError
 from tests.core.common import (
     CLOCKS,
     METHODS,

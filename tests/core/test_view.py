@@ -8,10 +8,10 @@ import pytest
 import torch
 
 import minilayup as lu
-from minilayup.budget import Batch
 from minilayup.models import mlp
-from minilayup.replica import Replica
-from minilayup.view import View
+from minilayup.runtime.budget import Batch
+from minilayup.runtime.replica import Replica
+from minilayup.runtime.view import View
 from tests.core.common import run_isolated
 
 

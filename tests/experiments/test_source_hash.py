@@ -109,8 +109,8 @@ def test_dependencies_include_the_runtime_but_not_reports_or_other_methods() -> 
     required = [
         "train.py",
         "rules.py",
-        "view.py",
-        "clocks.py",
+        "runtime/view.py",
+        "runtime/clocks.py",
         "methods/hogwild.py",
         "methods/base.py",
         "data/samples.py",
@@ -147,5 +147,5 @@ def test_dependencies_cover_every_file_that_a_run_executes(name: str) -> None:
 
     package = source_hash.PACKAGE
     executed = {path for path in map(Path, filenames) if path.is_relative_to(package) and "_compat" not in path.parts}
-    assert package / "run.py" in executed
+    assert package / "runtime/run.py" in executed
     assert executed <= source_hash.find_dependencies(Path(getfile(method_class)))

@@ -15,8 +15,8 @@ from torch import nn
 import minilayup as lu
 from minilayup import theory
 from minilayup.gossip import Average
-from minilayup.memory import Memory
-from minilayup.replica import Replica
+from minilayup.runtime.memory import Memory
+from minilayup.runtime.replica import Replica
 
 LAYERS = 18
 BETA = 2.0

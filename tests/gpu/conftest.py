@@ -8,7 +8,7 @@ import torch
 from forked import start_forkserver
 from gpus import DEVICE_TYPE, IS_SIMULATED, gpu
 
-from minilayup.memory import Memory
+from minilayup.runtime.memory import Memory
 
 HERE = Path(__file__).parent
 MEASUREMENTS = pytest.StashKey[list]()

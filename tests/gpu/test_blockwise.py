@@ -13,8 +13,8 @@ from gpus import IS_SIMULATED, ONE_GPU, PROCESSES, TWO_GPUS, flatten_state, gpu,
 from torch import nn
 
 import minilayup as lu
-from minilayup.memory import Memory
 from minilayup.methods.blockwise.channel import LatestValue
+from minilayup.runtime.memory import Memory
 
 pytestmark = [two_gpus, pytest.mark.slow, pytest.mark.usefixtures("no_tf32")]
 

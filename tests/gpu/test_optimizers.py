@@ -10,7 +10,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 import minilayup as lu
-from minilayup.threads import Clock
+from minilayup.runtime.threads import Clock
 
 SHORT = {**OPTIONS, "samples": 160}
 

@@ -12,14 +12,14 @@ import torch
 from gpus import ONE_GPU, OPTIONS, TWO_GPUS, gpu, placements, simulated_only, small_task
 
 import minilayup as lu
-from minilayup.clocks import RealClock
 from minilayup.gossip import Average, PushSum
-from minilayup.memory import Memory
-from minilayup.replica import Replica
+from minilayup.runtime.clocks import RealClock
 from minilayup.runtime.engines import in_process
 from minilayup.runtime.gpu import streams
 from minilayup.runtime.gpu.view import GPUState, GPUView, Launches
+from minilayup.runtime.memory import Memory
 from minilayup.runtime.multinode.transport import MeshTransport
+from minilayup.runtime.replica import Replica
 from minilayup.runtime.results.observers import Recorder
 
 pytestmark = simulated_only

@@ -10,8 +10,8 @@ from gpus import ONE_GPU, TWO_GPUS, flatten_state, limit_devices, simulated_only
 from torch import nn
 
 import minilayup as lu
-from minilayup import clocks
 from minilayup.data.samples import Rows
+from minilayup.runtime import clocks
 
 OPTIONS = {"samples": 64, "batch_size": 8, "evaluate_every": 64, "progress": False}
 DAY = 86_400.0

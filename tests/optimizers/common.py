@@ -5,8 +5,8 @@ import copy
 import torch
 from torch import nn
 
-from minilayup.memory import Memory
-from minilayup.replica import Replica
+from minilayup.runtime.memory import Memory
+from minilayup.runtime.replica import Replica
 
 
 def make_model():

@@ -17,12 +17,12 @@ FILES = {
 
 # At run time, a module imports only from its own entry and from earlier ones. The longest matching entry applies.
 DEPENDENCY_ORDER = """
-    errors copying traits schedules memory queues data models task tasks
-    threads clocks budget hooks gradients replica rules optimizers topology gossip links transport
-    stragglers view run
-    runtime.gpu runtime.comm methods plan
+    errors runtime.copying runtime.traits runtime.schedules runtime.memory runtime.queues data models task tasks
+    runtime.threads runtime.clocks runtime.budget runtime.hooks runtime.gradients runtime.replica
+    rules optimizers topology gossip runtime.links runtime.transport runtime.stragglers runtime.view runtime.run
+    runtime.gpu runtime.comm methods runtime.plan
     runtime.engines.process_state runtime.checkpoint runtime.results runtime.engines runtime.multinode
-    validation train resume runtime
+    runtime.validation train resume runtime
     experiments course course.grading experiments.benchmarks commands cli
     _compat one_page one_page_pd_asgd one_page_bll __init__ __main__
 """.split()
@@ -54,8 +54,8 @@ def position(name):
 
 def test_no_import_cycles_even_for_types():
     graph = {name: imports(name, include_types=True) for name in FILES}
-    assert graph["view"] >= {"hooks", "replica", "threads"}
-    assert graph["methods.layup"] >= {"run", "view", "methods.base"}
+    assert graph["runtime.view"] >= {"runtime.hooks", "runtime.replica", "runtime.threads"}
+    assert graph["methods.layup"] >= {"runtime.run", "methods.base"}
     TopologicalSorter(graph).prepare()  # Raises CycleError, which lists the cycle.
 
 
@@ -77,5 +77,5 @@ def test_no_module_is_shadowed_by_an_old_path():
 def test_import_loads_neither_course_nor_zeromq():
     code = "import sys, minilayup; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
-    assert "minilayup.run" in loaded
+    assert "minilayup.runtime.run" in loaded
     assert [name for name in loaded if name.startswith(("zmq", "minilayup.course", "minilayup._compat.figures"))] == []

@@ -11,12 +11,12 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, NamedTuple, cast
 
-from ...clocks import VirtualClock
 from ...errors import number, positive_int
 from ...experiments.measure import shares
 from ...methods import PDASGD
-from ...run import Run
+from ...runtime.clocks import VirtualClock
 from ...runtime.results import observers
+from ...runtime.run import Run
 
 LAYERS = 4  # Layers of the CNN, which a forward pass reads in order.
 JITTER = 0.1  # Sigma of the log-normal factor on the duration of each pass.

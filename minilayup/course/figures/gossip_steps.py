@@ -16,9 +16,9 @@ from torch import nn
 
 from ...errors import choose
 from ...gossip import Average, Exchange, Message, PushSum
-from ...memory import Memory
 from ...methods import LayUp
-from ...replica import Layer
+from ...runtime.memory import Memory
+from ...runtime.replica import Layer
 from ...topology import choose_peer, peers_of
 
 if TYPE_CHECKING:

@@ -23,18 +23,18 @@ import torch
 from ... import rules, tasks
 from ...experiments.measure import shares
 from ...methods import Hogwild, Method
-from ...queues import Queue
-from ...run import Run
 from ...runtime.engines.in_process import Threads, Virtual
 from ...runtime.gpu.simulated import is_simulated
 from ...runtime.gpu.streams import get_device_module, get_device_name
 from ...runtime.gpu.view import GPUView
+from ...runtime.queues import Queue
 from ...runtime.results.observers import Recorder
 from ...runtime.results.trace import Trace
+from ...runtime.run import Run
+from ...runtime.threads import Program
+from ...runtime.view import View
 from ...task import Task
-from ...threads import Program
 from ...train import Engine, train
-from ...view import View
 
 Data = dict[str, Any]
 

@@ -20,8 +20,8 @@ from ...data.sampler import Stream
 from ...errors import positive_int
 from ...experiments.flops import count_flops
 from ...experiments.footprint import live_activations
-from ...replica import trainable
 from ...runtime.engines import costs
+from ...runtime.replica import trainable
 from ...task import Task
 
 PHASES = ("forward", "backward", "update")

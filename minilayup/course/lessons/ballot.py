@@ -17,9 +17,9 @@ from ...methods import Method
 from ...rules import SGD
 from ...runtime.engines.in_process import Virtual
 from ...runtime.results.result import Result
+from ...runtime.transport import Link
 from ...task import Task
 from ...train import train
-from ...transport import Link
 
 
 class Votes(nn.Module):

@@ -7,9 +7,9 @@ from functools import cache
 from typing import Any
 
 from ... import rules, tasks
-from ...clocks import VirtualClock
 from ...experiments import theory
 from ...methods import Hogwild
+from ...runtime.clocks import VirtualClock
 from ...runtime.engines.in_process import Virtual
 from ...runtime.results.result import Result
 from ...train import train

@@ -12,12 +12,12 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ... import rules, tasks
-from ...clocks import VirtualClock
 from ...methods import Hogwild, Method, SyncSGD
+from ...runtime.clocks import VirtualClock
 from ...runtime.engines.in_process import Virtual
 from ...runtime.engines.process_state import seeded
 from ...runtime.results.result import Result
-from ...threads import Deadlock, Program, ProgramError
+from ...runtime.threads import Deadlock, Program, ProgramError
 from ...train import train
 from ..exercise import Asked, Exercise, Mistake, Verdict, explain_error, has_same_weights, is_number
 from .student_all_reduce import check_training_loop

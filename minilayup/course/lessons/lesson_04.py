@@ -17,8 +17,8 @@ from ...errors import ArgumentError
 from ...experiments import theory
 from ...methods import Hogwild
 from ...rules import SGD
-from ...run import Diverged
 from ...runtime.engines.in_process import Virtual
+from ...runtime.run import Diverged
 from ...train import train
 from ..exercise import Asked, Exercise, Verdict, is_number
 from ..resources import small_task

@@ -9,8 +9,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...experiments.footprint import gradient_memory
-from ...replica import trainable
 from ...runtime.engines.process_state import seeded
+from ...runtime.replica import trainable
 from ..exercise import Asked, Exercise, Mistake, Verdict, is_number
 from ..figures.hardware_lab import parse_state
 from .student_hook import check_momentum_hook, check_repaired_hook

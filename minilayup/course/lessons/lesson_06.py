@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from ...clocks import VirtualClock
-from ...threads import Deadlock, Program, ProgramError
+from ...runtime.clocks import VirtualClock
+from ...runtime.threads import Deadlock, Program, ProgramError
 from ..exercise import Asked, Exercise, Verdict, is_number
 from ..figures.forward_backward import VirtualRun, ideal, virtual_run
 

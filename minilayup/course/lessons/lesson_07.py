@@ -10,8 +10,8 @@ import numpy as np
 from ... import rules
 from ...experiments import theory
 from ...methods import PDASGD, Hogwild, Method
-from ...run import Diverged
 from ...runtime.engines.in_process import Virtual
+from ...runtime.run import Diverged
 from ...train import train
 from ..exercise import Asked, Exercise, Verdict, is_method_with_rate, is_number
 from ..resources import small_task, stored

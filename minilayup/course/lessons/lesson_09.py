@@ -9,8 +9,8 @@ from typing import Any
 from ... import rules
 from ...experiments import theory
 from ...methods import Method
-from ...run import Diverged
 from ...runtime.engines.in_process import Virtual
+from ...runtime.run import Diverged
 from ...train import train
 from ..exercise import Asked, Exercise, Verdict, is_method_with_rate, is_number
 from ..resources import small_task

@@ -10,8 +10,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...methods import DiLoCo, LayUp, LocalSGD, Method, SyncSGD
+from ...runtime.transport import Link
 from ...tasks import language_model_loss
-from ...transport import Link
 from ..exercise import Asked, Exercise, Verdict, is_number
 
 # -- Benchmark settings ------------------------------------------------------------------------------------------------

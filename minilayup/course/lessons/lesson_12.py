@@ -6,8 +6,8 @@ from typing import Any
 
 from ...experiments.footprint import footprint
 from ...methods import SyncPipeline
-from ...run import Diverged
 from ...runtime.engines.in_process import Virtual
+from ...runtime.run import Diverged
 from ...tasks import fashion_mnist
 from ...train import train
 from ..exercise import Asked, Exercise, Verdict, is_method_with_rate, is_number

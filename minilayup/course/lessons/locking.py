@@ -9,8 +9,8 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-from ...clocks import VirtualClock
-from ...threads import Clock, Deadlock, Program, ProgramError
+from ...runtime.clocks import VirtualClock
+from ...runtime.threads import Clock, Deadlock, Program, ProgramError
 
 
 class Lock:

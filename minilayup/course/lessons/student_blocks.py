@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...runtime.engines.process_state import seeded
-from ...threads import preserve_torch_state
+from ...runtime.threads import preserve_torch_state
 from ..exercise import Verdict
 from ..resources import small_task
 

@@ -14,9 +14,9 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from ...methods import SyncSGD
-from ...replica import Layer
-from ...run import Diverged, Run
-from ...threads import Program
+from ...runtime.replica import Layer
+from ...runtime.run import Diverged, Run
+from ...runtime.threads import Program
 from ..exercise import Verdict, explain_error
 from .student_method import SECONDS, SLOW, WORKERS, StudentMethod, train_with_straggler
 

@@ -11,13 +11,13 @@ from typing import Any
 from matplotlib.figure import Figure as Canvas
 
 from ...methods import Method, SyncSGD
-from ...replica import Replica
 from ...rules import SGD
-from ...run import Run
 from ...runtime.engines.in_process import Virtual
+from ...runtime.replica import Replica
 from ...runtime.results import plotting
 from ...runtime.results.result import Result
-from ...threads import Program, ProgramError
+from ...runtime.run import Run
+from ...runtime.threads import Program, ProgramError
 from ...train import train
 from ..chart import Chart
 from ..resources import small_task

@@ -6,12 +6,13 @@ import traceback
 from collections.abc import Callable
 from typing import Any
 
-from ... import hooks, rules
+from ... import rules
 from ...experiments.measure import in_flight
 from ...methods import PDASGD
-from ...run import Run
+from ...runtime import hooks
 from ...runtime.engines.in_process import Virtual
-from ...threads import Deadlock, Program, ProgramError
+from ...runtime.run import Run
+from ...runtime.threads import Deadlock, Program, ProgramError
 from ...train import train
 from ..exercise import Verdict
 from ..resources import small_task

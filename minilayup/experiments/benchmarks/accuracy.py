@@ -10,7 +10,7 @@ import math
 
 from ... import rules
 from ...methods import DDP, LayUp, Method
-from ...run import Diverged
+from ...runtime.run import Diverged
 from ...tasks import Task, fashion_mnist
 from ...train import train
 from .timing import BenchmarkResult, describe_workers

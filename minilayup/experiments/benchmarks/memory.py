@@ -8,7 +8,7 @@ import torch
 
 from ...methods import PDASGD, SGD
 from ...models import gpt
-from ...replica import trainable
+from ...runtime.replica import trainable
 from ...task import Task
 from ..footprint import footprint
 from .timing import BenchmarkResult, make_task

@@ -21,8 +21,8 @@ from ... import models, rules
 from ...methods import SGD, LayUp, Method, SyncSGD
 from ...runtime.engines.devices import gpus
 from ...runtime.gpu.simulated import is_simulated
+from ...runtime.threads import Clock
 from ...tasks import Task, classification_loss
-from ...threads import Clock
 from ...train import train
 from .timing import BenchmarkResult
 

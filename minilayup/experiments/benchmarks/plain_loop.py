@@ -16,8 +16,8 @@ from ... import models, rules
 from ...methods import DDP, SGD, LayUp, Method
 from ...runtime.gpu.streams import synchronize
 from ...runtime.results.result import Result
+from ...runtime.threads import preserve_torch_state
 from ...tasks import Task, classification_loss, python_source
-from ...threads import preserve_torch_state
 from ...train import Engine, train
 from .timing import BenchmarkResult
 

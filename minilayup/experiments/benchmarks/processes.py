@@ -15,13 +15,13 @@ from torch import nn
 
 from ... import rules
 from ...gossip import PushSum
-from ...memory import Memory, SharedMemory
 from ...methods import DDP, Hogwild, LayUp, Method
-from ...replica import Replica
 from ...runtime.engines.spawning import get_context
+from ...runtime.memory import Memory, SharedMemory
+from ...runtime.replica import Replica
+from ...runtime.transport import Transport
 from ...task import Task
 from ...train import train
-from ...transport import Transport
 from .timing import BATCH_SIZES, LR, BenchmarkResult, Timed, describe_workers, make_task, ratios, run_in_thread
 
 Pair = tuple[Timed, Timed]

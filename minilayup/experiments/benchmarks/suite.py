@@ -19,14 +19,14 @@ from typing import Any
 
 import torch
 
-from ...budget import Batch
-from ...clocks import RealClock, VirtualClock
 from ...course.lesson import LESSONS
 from ...errors import choose, positive_int
 from ...methods import SGD, LayUp, Method
+from ...runtime.budget import Batch
+from ...runtime.clocks import RealClock, VirtualClock
 from ...runtime.results.serialization import machine_info, replace_non_finite
+from ...runtime.threads import Clock
 from ...task import Task
-from ...threads import Clock
 from .accuracy import measure_time_to_accuracy
 from .call_cost import METHODS as CALL_METHODS
 from .call_cost import measure_call, measure_in_processes

@@ -14,16 +14,16 @@ from typing import TypeVar
 import torch
 
 from ... import rules
-from ...clocks import RealClock
 from ...errors import choose
 from ...methods import Method
 from ...models import cnn, gpt, mlp
-from ...plan import Plan
-from ...run import Run
+from ...runtime.clocks import RealClock
 from ...runtime.engines.assembly import Assembly
+from ...runtime.plan import Plan
 from ...runtime.results.observers import RealObserver, VirtualObserver
+from ...runtime.run import Run
+from ...runtime.threads import Clock, Program
 from ...tasks import Task, classification_loss, language_model_loss
-from ...threads import Clock, Program
 
 LR = 0.01
 BATCH_SIZES = {"mlp": 64, "cnn": 64, "gpt": 8}

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from ...errors import Diverged
-from ...links import Link
 from ...methods import DDP, LayUp, LocalSGD, Method
+from ...runtime.links import Link
 from ..trials import Trial
 from .protocol import Study
 from .setting import STEP_SECONDS, get_bandwidth, get_task

@@ -6,10 +6,10 @@ import math
 from functools import cache
 from typing import Any
 
-from ...links import Link
 from ...methods import ADPSGD, CO2, DDP, BackupSGD, DiLoCo, LayUp, LocalSGD, SlowMo
 from ...runtime.engines.in_process import Virtual
-from ...stragglers import MovingStraggler
+from ...runtime.links import Link
+from ...runtime.stragglers import MovingStraggler
 from ...task import Task
 from ...tasks import fashion_mnist
 from .protocol import Condition, Contestant

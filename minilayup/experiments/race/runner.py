@@ -18,10 +18,10 @@ from ...errors import ArgumentError, choose, positive_int
 from ...methods import PDASGD, SGD, Hogwild, LayUp, Method, SyncSGD
 from ...rules import SGD as SGDRule
 from ...rules import Rule, WarmUp
-from ...run import Diverged
 from ...runtime.engines.devices import check_devices
 from ...runtime.engines.in_process import Threads, Virtual
 from ...runtime.results.serialization import machine_info
+from ...runtime.run import Diverged
 from ...tasks import fashion_mnist
 from ...train import ENGINES
 from ..comparison import Comparison, format_count, format_times

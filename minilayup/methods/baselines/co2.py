@@ -8,9 +8,9 @@ from functools import partial
 from torch import Tensor
 
 from ...errors import number, positive_int
-from ...run import Run
 from ...runtime.comm.pending import Reduction
-from ...threads import Program
+from ...runtime.run import Run
+from ...runtime.threads import Program
 from ..base import Method
 
 

@@ -10,14 +10,14 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from ...clocks import VirtualClock
 from ...errors import ArgumentError, positive_int
-from ...hooks import Grads
-from ...replica import Layer, Replica
-from ...run import Run
+from ...runtime.clocks import VirtualClock
 from ...runtime.comm.pending import Reduction
-from ...threads import Program
-from ...view import View
+from ...runtime.hooks import Grads
+from ...runtime.replica import Layer, Replica
+from ...runtime.run import Run
+from ...runtime.threads import Program
+from ...runtime.view import View
 from ..base import Method
 
 

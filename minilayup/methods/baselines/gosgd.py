@@ -7,9 +7,9 @@ from functools import partial
 
 from ...errors import number, positive_int
 from ...gossip import Exchange
-from ...run import Run
 from ...runtime.comm.inbox import Inbox
-from ...threads import Program
+from ...runtime.run import Run
+from ...runtime.threads import Program
 from ...topology import choose_peer, find_peers
 from ..base import Method
 

@@ -9,9 +9,9 @@ from typing import Any
 import torch
 
 from ...errors import positive_int
-from ...replica import Replica
-from ...run import Run
-from ...threads import Program
+from ...runtime.replica import Replica
+from ...runtime.run import Run
+from ...runtime.threads import Program
 from ..base import Method
 
 

@@ -8,9 +8,9 @@ from itertools import pairwise
 from typing import Any
 
 from ...errors import positive_int
-from ...replica import Replica
-from ...run import Run
-from ...threads import Program
+from ...runtime.replica import Replica
+from ...runtime.run import Run
+from ...runtime.threads import Program
 from .lapsgd import LAPSGD
 
 

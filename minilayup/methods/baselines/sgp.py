@@ -7,12 +7,12 @@ from functools import partial
 
 from ...errors import positive_int
 from ...gossip import Exchange, PushSum
-from ...hooks import Grads
-from ...replica import Layer
-from ...run import Run
 from ...runtime.comm.push import Push
-from ...threads import Program
-from ...view import View
+from ...runtime.hooks import Grads
+from ...runtime.replica import Layer
+from ...runtime.run import Run
+from ...runtime.threads import Program
+from ...runtime.view import View
 from ..base import Method
 
 

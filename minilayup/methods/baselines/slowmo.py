@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from ...errors import number, positive_int
-from ...run import Run
-from ...threads import Program
+from ...runtime.run import Run
+from ...runtime.threads import Program
 from ..base import Method
 
 

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from functools import partial
 
 from ...errors import ArgumentError, number, positive_int
-from ...run import Run
 from ...runtime.comm.pending import Reduction
-from ...threads import Program
+from ...runtime.run import Run
+from ...runtime.threads import Program
 from ..base import Method
 
 

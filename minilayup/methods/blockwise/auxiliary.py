@@ -8,12 +8,12 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
-from ...budget import Batch
-from ...gradients import GradientTransform
-from ...replica import Replica
 from ...rules import Rule
-from ...run import Run
-from ...threads import RNG_LOCK, preserve_torch_state
+from ...runtime.budget import Batch
+from ...runtime.gradients import GradientTransform
+from ...runtime.replica import Replica
+from ...runtime.run import Run
+from ...runtime.threads import RNG_LOCK, preserve_torch_state
 
 
 class AuxiliaryNetwork:

@@ -9,9 +9,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from ...budget import Batch
 from ...errors import ArgumentError, choose
-from ...run import Run
+from ...runtime.budget import Batch
+from ...runtime.run import Run
 from .auxiliary import AuxiliaryNetwork
 from .bll_released import QUIRKS, make_released_teacher
 from .chain import Chain

@@ -8,9 +8,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from ...budget import Batch
 from ...rules import SGD
-from ...run import Run
+from ...runtime.budget import Batch
+from ...runtime.run import Run
 from .auxiliary import AuxiliaryNetwork
 from .chain import Chain
 from .labels import one_hot

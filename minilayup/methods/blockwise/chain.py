@@ -14,14 +14,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ...budget import Batch
-from ...clocks import RealClock
 from ...data.batches import split
 from ...errors import ArgumentError
-from ...replica import Replica
-from ...run import Run
+from ...runtime.budget import Batch
+from ...runtime.clocks import RealClock
 from ...runtime.gpu.streams import is_gpu
-from ...threads import Program
+from ...runtime.replica import Replica
+from ...runtime.run import Run
+from ...runtime.threads import Program
 from .channel import Channel
 from .partition import partition_model
 from .placement import localize_shared_tensors, place_blocks

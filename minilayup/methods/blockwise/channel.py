@@ -9,10 +9,10 @@ from typing import Generic, TypeVar
 
 from torch import Tensor
 
-from ...budget import Batch
 from ...data.batches import map_tensors, tensors
-from ...run import Run
+from ...runtime.budget import Batch
 from ...runtime.gpu.streams import TensorHandoff, is_gpu
+from ...runtime.run import Run
 
 Item = TypeVar("Item")
 

@@ -9,8 +9,8 @@ from math import prod
 import torch
 from torch import Tensor
 
-from ...run import Run
-from ...threads import Program
+from ...runtime.run import Run
+from ...runtime.threads import Program
 from .auxiliary import count_batch_dims, create_fixed_weights
 from .base import BlockwiseMethod
 from .chain import Chain

@@ -11,8 +11,8 @@ from torch import Tensor, nn
 
 from ...errors import number
 from ...rules import AdamW
-from ...run import Run
-from ...threads import Program
+from ...runtime.run import Run
+from ...runtime.threads import Program
 from .auxiliary import AuxiliaryNetwork
 from .base import BlockwiseMethod
 from .chain import Chain

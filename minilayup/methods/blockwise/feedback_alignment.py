@@ -12,8 +12,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...errors import choose
-from ...run import Run
-from ...threads import Program
+from ...runtime.run import Run
+from ...runtime.threads import Program
 from ..base import Method
 from .auxiliary import create_fixed_weights
 

@@ -8,8 +8,8 @@ from math import prod
 
 from torch import Tensor, nn
 
-from ...budget import Batch
-from ...run import Run
+from ...runtime.budget import Batch
+from ...runtime.run import Run
 from .auxiliary import AuxiliaryNetwork, count_batch_dims
 from .chain import Chain
 from .local import LocalLearning, Teacher

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from ...gradients import GradientTransform, dense_values
-from ...hooks import Grads
-from ...replica import Layer
-from ...run import Run
 from ...runtime.gpu.streams import TensorHandoff
-from ...view import View
+from ...runtime.gradients import GradientTransform, dense_values
+from ...runtime.hooks import Grads
+from ...runtime.replica import Layer
+from ...runtime.run import Run
+from ...runtime.view import View
 from .chain import Chain
 
 NORM_BYTES = 4  # The blocks only have to agree on one float32, the gradient norm.

@@ -6,11 +6,11 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from ...budget import Batch
 from ...data.batches import tensors
 from ...data.samples import get_label_field, labels_in
 from ...errors import ArgumentError
-from ...run import Run
+from ...runtime.budget import Batch
+from ...runtime.run import Run
 
 
 def count_classes(run: Run, logits: Tensor) -> int:

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from ...budget import Batch
-from ...run import Run
-from ...threads import Program
+from ...runtime.budget import Batch
+from ...runtime.run import Run
+from ...runtime.threads import Program
 from .base import BlockwiseMethod
 from .chain import Chain
 

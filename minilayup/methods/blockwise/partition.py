@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from torch import Tensor, nn
 
 from ...errors import ArgumentError, positive_int
-from ...replica import trainable
+from ...runtime.replica import trainable
 
 
 def sequential_modules(model: nn.Module) -> list[nn.Module]:

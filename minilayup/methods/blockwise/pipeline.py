@@ -8,12 +8,12 @@ from functools import partial
 from torch import Tensor
 
 from ...errors import ArgumentError, choose
-from ...hooks import Grads
-from ...replica import Layer
 from ...rules import SGD
-from ...run import Run
-from ...threads import Program
-from ...view import View
+from ...runtime.hooks import Grads
+from ...runtime.replica import Layer
+from ...runtime.run import Run
+from ...runtime.threads import Program
+from ...runtime.view import View
 from .base import BlockwiseMethod
 from .chain import Chain
 from .channel import Channel

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-from ...copying import copy_model
-from ...replica import copy_non_trainable, non_trainable_tensors
-from ...run import Run
+from ...runtime.copying import copy_model
+from ...runtime.replica import copy_non_trainable, non_trainable_tensors
+from ...runtime.run import Run
 from .partition import Block
 
 

@@ -10,11 +10,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...copying import copy_model, has_same_values, is_compiled
 from ...data.batches import to_device
 from ...errors import ArgumentError, warn
-from ...replica import non_trainable_tensors
-from ...run import Run
+from ...runtime.copying import copy_model, has_same_values, is_compiled
+from ...runtime.replica import non_trainable_tensors
+from ...runtime.run import Run
 from .auxiliary import seeded_rng
 from .partition import Block, sequential_modules
 from .placement import copy_block

@@ -10,17 +10,17 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...budget import Batch
 from ...errors import ArgumentError
-from ...gradients import GradientTransform, LossScale
-from ...hooks import Grads
-from ...memory import Memory
-from ...replica import Layer, Replica
-from ...run import Run
+from ...runtime.budget import Batch
 from ...runtime.gpu.streams import get_device_module
 from ...runtime.gpu.view import GPUView
+from ...runtime.gradients import GradientTransform, LossScale
+from ...runtime.hooks import Grads
+from ...runtime.memory import Memory
+from ...runtime.replica import Layer, Replica
+from ...runtime.run import Run
+from ...runtime.view import AUXILIARY, View
 from ...task import Task
-from ...view import AUXILIARY, View
 from .partition import Block
 
 

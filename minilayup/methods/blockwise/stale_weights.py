@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from ...budget import Batch
-from ...memory import Memory
-from ...replica import Layer
+from ...runtime.budget import Batch
+from ...runtime.memory import Memory
+from ...runtime.replica import Layer
 
 
 class StaleWeights:

@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from ...budget import Batch
 from ...errors import warn
-from ...gradients import GradientTransform
-from ...run import Run
-from ...threads import Program
-from ...view import INPUT_GRADIENTS
+from ...runtime.budget import Batch
+from ...runtime.gradients import GradientTransform
+from ...runtime.run import Run
+from ...runtime.threads import Program
+from ...runtime.view import INPUT_GRADIENTS
 from .base import BlockwiseMethod
 from .chain import Chain
 from .channel import Channel

@@ -8,10 +8,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ...hooks import remove_backward_hooks
-from ...replica import Replica
-from ...run import Run
 from ...runtime.gpu.formats import autocasting, to_channels_last
+from ...runtime.hooks import remove_backward_hooks
+from ...runtime.replica import Replica
+from ...runtime.run import Run
 from .channel import hand_off
 from .partition import Block
 from .placement import copy_block

@@ -6,8 +6,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from ...copying import address, has_same_values
-from ...run import Run
+from ..copying import address, has_same_values
+from ..run import Run
 
 
 def save_buffers(run: Run) -> list[Any]:

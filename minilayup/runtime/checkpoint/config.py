@@ -13,11 +13,11 @@ import numpy as np
 
 from ... import rules, tasks
 from ...errors import ArgumentError, DataError
-from ...links import Link
 from ...methods import BY_NAME
-from ...plan import Plan
-from ...stragglers import MovingStraggler
 from ...task import Task
+from ..links import Link
+from ..plan import Plan
+from ..stragglers import MovingStraggler
 
 SERIALIZABLE_CLASSES: dict[str, type[Any]] = {
     **{f"method {cls.__name__}": cls for cls in BY_NAME.values()},

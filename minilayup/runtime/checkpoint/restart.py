@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from ...errors import ArgumentError, DataError
-from ...plan import Plan
+from ..plan import Plan
 from .config import CUSTOM_TAG, serialize_plan
 from .file import read
 

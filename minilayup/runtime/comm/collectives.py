@@ -14,14 +14,14 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ...budget import Budget
 from ...errors import SetupError
 from ...gossip import Exchange
-from ...links import Link, Network, as_network
-from ...memory import Memory
-from ...replica import Replica
-from ...threads import Clock
+from ..budget import Budget
 from ..gpu.streams import TensorHandoff
+from ..links import Link, Network, as_network
+from ..memory import Memory
+from ..replica import Replica
+from ..threads import Clock
 from .pending import (
     Delivery,
     GroupDelivery,

@@ -14,9 +14,9 @@ import torch.distributed as dist
 import torch.distributed.nn  # imported early: it would keep an existing process group and its sockets alive forever
 from torch import Tensor
 
-from ...links import Network
-from ...threads import Clock
 from ..gpu.streams import TensorHandoff, is_gpu
+from ..links import Network
+from ..threads import Clock
 
 
 class Reduction(Protocol):

@@ -10,26 +10,26 @@ from typing import Any
 
 import torch
 
-from ...budget import Budget
-from ...clocks import RealClock
 from ...errors import warn
-from ...links import as_network
-from ...memory import Memory
-from ...plan import Plan
-from ...replica import Replica, trainable
-from ...run import Run
-from ...stragglers import Slowdowns
-from ...threads import Clock, Program
-from ...transport import LinkTransport, Transport
-from ...view import Observer, View
+from ..budget import Budget
+from ..clocks import RealClock
 from ..comm.collectives import Collectives
 from ..comm.gpu_transport import GPUTransport
 from ..gpu.formats import Loss, apply_formats
 from ..gpu.streams import bind_to_stream, get_device_module, is_gpu
 from ..gpu.view import GPUState, GPUView
+from ..links import as_network
+from ..memory import Memory
+from ..plan import Plan
+from ..replica import Replica, trainable
 from ..results.evaluate import Evaluator
 from ..results.observers import RealObserver, TracedRun
 from ..results.trace import Trace
+from ..run import Run
+from ..stragglers import Slowdowns
+from ..threads import Clock, Program
+from ..transport import LinkTransport, Transport
+from ..view import Observer, View
 from .custom_state import StateMonitor, adopt_tensors, find_storages, is_builtin
 from .preflight import check_slow
 from .reassignment import ReassignmentGuard, disable_flattening

@@ -11,9 +11,9 @@ from typing import Any
 import torch
 from torch import nn
 
-from ...copying import copy_model
-from ...replica import trainable
 from ...task import Task
+from ..copying import copy_model
+from ..replica import trainable
 
 # The sizes of DDP's first bucket and of its other buckets. "torch" has DistributedDataParallel's defaults.
 BUCKET_BYTES = {"layer": (0, 0), "torch": (2**20, 25 * 2**20)}

@@ -17,14 +17,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ...copying import copy_model
 from ...errors import ArgumentError
-from ...memory import Memory
 from ...methods.base import Method
-from ...plan import Plan
-from ...queues import Barrier, Queue
-from ...replica import Replica
-from ...threads import Program
+from ..copying import copy_model
+from ..memory import Memory
+from ..plan import Plan
+from ..queues import Barrier, Queue
+from ..replica import Replica
+from ..threads import Program
 
 Storages = dict[int, list[Tensor]]  # Tensors, grouped by the identity of their storage.
 

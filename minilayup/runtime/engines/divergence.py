@@ -10,13 +10,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from ...copying import address
-from ...plan import Plan
-from ...replica import Replica, non_trainable_tensors
-from ...run import Run
+from ..copying import address
 from ..gpu.formats import apply_formats
+from ..plan import Plan
+from ..replica import Replica, non_trainable_tensors
 from ..results.evaluate import Evaluator, find_non_finite_layers
 from ..results.score import device_of, eval_mode
+from ..run import Run
 from .group import Group
 from .process_state import preserve_global_state
 

@@ -7,10 +7,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...copying import copy_model, is_compiled, lazy_clone
 from ...data.batches import tensors, to_device
 from ...task import Task
 from ...tasks import classification_accuracy, classification_loss
+from ..copying import copy_model, is_compiled, lazy_clone
 from ..results.score import BUILTIN_EVAL_BATCH_SIZE, device_of, score_batch
 from .process_state import preserve_global_state
 

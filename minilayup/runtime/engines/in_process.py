@@ -11,21 +11,21 @@ from typing import Any
 
 import torch
 
-from ...clocks import RealClock, VirtualClock
 from ...errors import Diverged, SetupError, choose, number, warn
-from ...plan import Plan
-from ...run import Run
-from ...stragglers import Slowdowns
 from ...task import Task
-from ...threads import Program, ProgramError
-from ...view import Observer
 from ..checkpoint.device_rng import get_device_rng_states, set_device_rng_states
 from ..checkpoint.file import random_state, set_random_state
+from ..clocks import RealClock, VirtualClock
 from ..gpu.streams import synchronize
+from ..plan import Plan
 from ..results import crowded
 from ..results.drift import DriftMeter
 from ..results.evaluate import Evaluator
 from ..results.observers import VirtualObserver, make_jitter_rng
+from ..run import Run
+from ..stragglers import Slowdowns
+from ..threads import Program, ProgramError
+from ..view import Observer
 from .assembly import Assembly
 from .costs import BUCKET_BYTES, HostCosts, count_flops, layer_costs
 from .custom_state import describe_uncounted_threads, is_builtin

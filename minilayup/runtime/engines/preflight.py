@@ -15,12 +15,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from ...copying import copy_model, is_compiled, lazy_clone
 from ...data.batches import describe_batch, tensors, to_device
 from ...errors import ArgumentError, check_type, choose, number, positive_int, warn
-from ...hooks import graph_nodes
 from ...task import Task
+from ..copying import copy_model, is_compiled, lazy_clone
 from ..gpu.formats import AUTOCAST_DTYPES, Loss
+from ..hooks import graph_nodes
 from ..results.score import call_metric, device_of, eval_mode, score_batch, split_indices
 from .process_state import preserve_global_state
 

@@ -15,12 +15,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ...copying import address, copy_model, is_compiled, lazy_clone
-from ...hooks import graph_nodes
-from ...plan import Plan
-from ...traits import Traits
+from ..copying import address, copy_model, is_compiled, lazy_clone
 from ..gpu.formats import apply_formats
 from ..gpu.streams import get_device_module, is_gpu, select_device
+from ..hooks import graph_nodes
+from ..plan import Plan
+from ..traits import Traits
 from .custom_state import walk
 from .divergence import get_magnitude
 from .preflight import check_score, find_unused, leaves, try_loss

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from ...threads import RNG_LOCK, preserve_torch_state
+from ..threads import RNG_LOCK, preserve_torch_state
 
 
 @contextmanager

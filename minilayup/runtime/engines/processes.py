@@ -14,17 +14,17 @@ from pathlib import Path
 
 import torch
 
-from ...clocks import RealClock
-from ...copying import alias_on, copy_model
 from ...errors import ArgumentError, WorkerLost, choose, number
 from ...gossip import Cumulative
-from ...memory import SharedMemory
 from ...methods.base import Method
-from ...plan import Plan
-from ...run import Run
+from ..clocks import RealClock
+from ..copying import alias_on, copy_model
 from ..gpu.streams import is_gpu, synchronize
+from ..memory import SharedMemory
+from ..plan import Plan
 from ..results.evaluate import Evaluator
 from ..results.snapshot import Snapshot, average_into
+from ..run import Run
 from .assembly import Assembly
 from .custom_state import check_process_programs, is_builtin
 from .progress import progress_bar

@@ -15,15 +15,15 @@ from pathlib import Path
 from typing import Any
 
 from ...errors import Diverged, WorkerLost, warn
-from ...plan import Plan
-from ...run import Run
 from ..checkpoint.buffers import load_buffers, save_buffers
 from ..checkpoint.config import serialize_plan
 from ..checkpoint.file import random_state, set_random_state
 from ..gpu.streams import is_gpu
+from ..plan import Plan
 from ..results.evaluate import Evaluator
 from ..results.result import Point, Result
 from ..results.trace import Trace
+from ..run import Run
 from .divergence import Health, check_health, count_non_finite_state, describe_diverged_weights
 from .group import ALONE, Group
 from .saving import Saver, get_checked_state

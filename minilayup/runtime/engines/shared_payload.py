@@ -24,7 +24,7 @@ from torch.storage import TypedStorage, UntypedStorage
 from torch.utils.hooks import RemovableHandle
 
 from ...errors import SetupError
-from ...memory import ALIGNMENT
+from ..memory import ALIGNMENT
 from .code_pickler import CodePickler
 
 MAX_SEPARATE_STORAGES = 100  # these are shared individually, without a copy into the packed buffer

@@ -17,7 +17,7 @@ import torch
 import torch.multiprocessing as mp
 
 from ...errors import ArgumentError
-from ...plan import Plan
+from ..plan import Plan
 from .code_pickler import is_script_importable
 from .shared_payload import PayloadPickler
 

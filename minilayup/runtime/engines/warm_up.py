@@ -13,17 +13,17 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...copying import copy_model
-from ...hooks import remove_backward_hooks
-from ...memory import Memory, SharedMemory
-from ...plan import Plan
-from ...replica import Layer, Replica
 from ...rules import SGD, AdamW
-from ...run import Run
-from ...threads import Program
+from ..copying import copy_model
 from ..gpu.formats import apply_formats
 from ..gpu.streams import bind_to_stream, get_free_memory, is_gpu, select_device, synchronize
 from ..gpu.view import GPUState, GPUView
+from ..hooks import remove_backward_hooks
+from ..memory import Memory, SharedMemory
+from ..plan import Plan
+from ..replica import Layer, Replica
+from ..run import Run
+from ..threads import Program
 from .process_state import preserve_global_state
 from .reassignment import disable_flattening
 

@@ -25,15 +25,15 @@ from torch import Tensor
 from torch.distributed import FileStore  # type: ignore[attr-defined]
 from torch.nn.parallel import DistributedDataParallel
 
-from ...clocks import RealClock
-from ...memory import SharedMemory
-from ...plan import Plan
-from ...run import Diverged
-from ...threads import ProgramError, Stop
 from ..checkpoint.device_rng import DeviceRNGStates, get_device_rng_states, set_device_rng_states
+from ..clocks import RealClock
 from ..comm.collectives import PollingCollectives, ProcessGroupCollectives
 from ..comm.pending import choose_backend
 from ..gpu.streams import is_gpu, select_device, synchronize
+from ..memory import SharedMemory
+from ..plan import Plan
+from ..run import Diverged
+from ..threads import ProgramError, Stop
 from .assembly import Assembly
 from .process_state import get_library_rng_states, inherit_environment, seeded, set_library_rng_states
 from .shared_payload import SharedPayload, verify_blocks

@@ -12,10 +12,10 @@ from typing import Any, NoReturn
 
 from torch import Tensor
 
-from ...clocks import RealClock, make_pause_state
 from ...errors import Diverged, SetupError, WorkerLost, warn
-from ...run import Run
-from ...threads import ProgramError
+from ..clocks import RealClock, make_pause_state
+from ..run import Run
+from ..threads import ProgramError
 from . import worker
 from .segments import Segment
 from .shared_payload import SharedPayload

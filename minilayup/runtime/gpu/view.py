@@ -13,9 +13,9 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
-from ...budget import Batch
 from ...data.batches import map_tensors
-from ...view import View
+from ..budget import Batch
+from ..view import View
 from .streams import SideStreams, Streams, get_device_module, record_completion, synchronize, wait_for
 
 __all__ = ["GPU", "GPUView", "Launches", "SideStreams", "synchronize"]

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from ...replica import Replica
+from ..replica import Replica
 
 
 class Binding(NamedTuple):

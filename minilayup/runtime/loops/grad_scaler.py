@@ -13,9 +13,9 @@ from torch.amp import GradScaler
 
 from ...data.batches import tensors
 from ...errors import ArgumentError
-from ...gradients import LossScale
-from ...memory import Memory
 from ..engines.preflight import leaves
+from ..gradients import LossScale
+from ..memory import Memory
 
 _PATCH_LOCK = threading.Lock()
 _ACTIVE: dict[GradScaler, GradScalerAdapter] = {}  # The scalers of all open contexts.

@@ -15,14 +15,14 @@ from torch.amp import GradScaler
 from torch.optim import Optimizer
 
 from ...errors import ArgumentError, DataError, check_type, choose, number, positive_int, warn
-from ...gradients import GradientTransform
-from ...hooks import Gradients, Grads
-from ...memory import Memory, is_compatible
 from ...optimizers import resolve_optimizer
-from ...replica import Replica, trainable
 from ...rules import Constant, Rule, Schedule
-from ...run import get_multiplier
 from ..engines.preflight import check_model, check_schedule
+from ..gradients import GradientTransform
+from ..hooks import Gradients, Grads
+from ..memory import Memory, is_compatible
+from ..replica import Replica, trainable
+from ..run import get_multiplier
 from .bindings import ParameterBindings, ParameterState, copy_optimizer_state
 from .forward_hooks import ForwardHooks
 from .grad_scaler import GradScalerAdapter, GradScalerGuard
@@ -62,7 +62,7 @@ class layerwise:
         batch_size: Samples per optimizer step. Only the schedule uses it.
         micro_batches: Calls of ``backward()`` per optimizer step. Gradients are summed, as in PyTorch, so divide each
             loss yourself.
-        layers: How parameters are grouped into layers. See `minilayup.replica.trainable`.
+        layers: How parameters are grouped into layers. See `minilayup.runtime.replica.trainable`.
         optimizer: A ``torch.optim`` optimizer, a list of them, a class, or a function that creates them from the model.
             The context steps these very objects, so you can use their ``state_dict()`` and your own scheduler.
         scheduler: Function of ``(optimizer)`` or ``(optimizer, steps)`` that returns a ``torch.optim`` scheduler, which

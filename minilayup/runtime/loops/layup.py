@@ -14,15 +14,15 @@ from torch.amp import GradScaler
 
 from ...errors import ArgumentError, number, positive_int
 from ...gossip import make_worker_rng
-from ...hooks import Grads
-from ...memory import Memory
 from ...methods.layup import LayUp
 from ...optimizers.schedulers import Scheduled
-from ...replica import Replica
 from ...rules import Rule, Schedule
 from ..engines.devices import reject_mps
 from ..engines.reassignment import disable_flattening
 from ..gpu.streams import select_device, wait_for
+from ..hooks import Grads
+from ..memory import Memory
+from ..replica import Replica
 from ..results.score import device_of
 from .layerwise import layerwise
 
@@ -57,7 +57,7 @@ class layup(layerwise):
         schedule: Function from the number of samples seen by this rank to a learning rate multiplier.
         batch_size: Samples per optimizer step on this rank. Required with ``schedule``.
         micro_batches: Calls of ``backward()`` per optimizer step. Gradients are summed.
-        layers: How parameters are grouped into layers. See `minilayup.replica.trainable`.
+        layers: How parameters are grouped into layers. See `minilayup.runtime.replica.trainable`.
         optimizer: This rank's ``torch.optim`` optimizer, in any form that `layerwise` takes.
         scheduler: Function that creates a ``torch.optim`` scheduler, which follows this rank's steps.
         total_steps: The second argument of ``scheduler``, if it has one.

@@ -6,13 +6,12 @@ from collections.abc import Mapping
 
 from torch import Tensor, nn
 
-from ...clocks import RealClock
 from ...errors import ArgumentError
 from ...gossip import Exchange
-from ...memory import Memory
-from ...replica import Replica
 from ..checkpoint.config import serialize
+from ..clocks import RealClock
 from ..gpu.streams import SideStreams
+from ..memory import Memory
 from ..multinode.engine import Torchrun
 from ..multinode.evaluation import combine_snapshots
 from ..multinode.mesh import Mesh
@@ -20,6 +19,7 @@ from ..multinode.rendezvous import Ranks, connect_ranks
 from ..multinode.serialization import find_differences, hash_tensors, list_weights, pack, unpack
 from ..multinode.startup import synchronize_ranks
 from ..multinode.transport import MeshTransport
+from ..replica import Replica
 from ..results.snapshot import Snapshot, mean_buffers, mean_layers
 
 START_TIMEOUT = Torchrun().start

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from ...errors import ArgumentError, DataError, number
-from ...plan import Plan
 from ..engines.segments import run_segments
 from ..engines.watch import Watch
+from ..plan import Plan
 from ..results.result import Result
 
 

@@ -13,11 +13,11 @@ from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from ...clocks import RealClock
-from ...run import Run
+from ..clocks import RealClock
 from ..results.evaluate import Evaluator
 from ..results.result import Point
 from ..results.snapshot import Snapshot
+from ..run import Run
 from .mesh import Mesh
 from .serialization import pack, unpack
 from .sockets import Frame, FrameType

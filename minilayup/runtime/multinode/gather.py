@@ -10,12 +10,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...copying import copy_model, has_same_values
 from ...errors import Diverged
 from ...methods.base import Method
-from ...replica import Replica, trainable
-from ...run import Run
+from ..copying import copy_model, has_same_values
+from ..replica import Replica, trainable
 from ..results.result import Point, Result
+from ..run import Run
 from .evaluation import RankEvaluator
 from .mesh import Mesh
 from .serialization import list_weights, pack, unpack

@@ -9,12 +9,12 @@ from collections.abc import Callable
 from functools import partial
 from types import FrameType
 
-from ...run import Run
-from ...threads import Program
 from ..comm.pending import has_backend_for
 from ..engines.reassignment import ReassignmentGuard
 from ..gpu.formats import apply_formats
 from ..gpu.streams import is_gpu
+from ..run import Run
+from ..threads import Program
 
 # A thread whose innermost Python frame is in one of these modules is waiting for a collective.
 COLLECTIVE_MODULES = ("torch.distributed", "torch.nn.parallel", "minilayup.runtime.comm")

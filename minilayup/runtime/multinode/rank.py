@@ -10,11 +10,8 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
-from ...budget import RankBudget
 from ...errors import DataError, SetupError, WorkerLost
-from ...plan import Plan
-from ...run import Diverged, Run
-from ...threads import Program, ProgramError
+from ..budget import RankBudget
 from ..checkpoint.device_rng import get_device_rng_states, set_device_rng_states
 from ..engines.assembly import Assembly
 from ..engines.group import Group
@@ -22,6 +19,9 @@ from ..engines.process_state import get_library_rng_states, seeded, set_library_
 from ..engines.progress import progress_bar
 from ..engines.segments import Segment
 from ..engines.watch import Watch
+from ..plan import Plan
+from ..run import Diverged, Run
+from ..threads import Program, ProgramError
 from .evaluation import RankClock
 from .gather import DistributedEvaluator
 from .hangs import HangDetector

@@ -7,15 +7,15 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ...budget import Budget, RankBudget
-from ...plan import Plan
-from ...run import Run
-from ...threads import Clock
+from ..budget import Budget, RankBudget
 from ..checkpoint.buffers import save_buffers
 from ..checkpoint.file import random_state
 from ..comm.collectives import Collectives, MultiNodeCollectives
 from ..engines.assembly import Assembly
+from ..plan import Plan
 from ..results.evaluate import Evaluator
+from ..run import Run
+from ..threads import Clock
 from .gather import DistributedEvaluator
 from .mesh import Mesh
 from .transport import MeshTransport

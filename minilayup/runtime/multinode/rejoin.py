@@ -13,17 +13,17 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ...budget import RankBudget
-from ...clocks import RealClock
-from ...copying import copy_model, has_same_values
 from ...gossip import GRAIN, MASS_FLOOR, Cumulative, PushSum
-from ...plan import Plan
-from ...replica import Replica
-from ...run import Run
+from ..budget import RankBudget
 from ..checkpoint.buffers import load_buffers, save_buffers
+from ..clocks import RealClock
 from ..comm.inbox import Inbox
+from ..copying import copy_model, has_same_values
 from ..engines.assembly import Assembly
+from ..plan import Plan
+from ..replica import Replica
 from ..results.snapshot import Snapshot, mean_buffers, mean_layers
+from ..run import Run
 from .rank_state import Counts, assemble_rank, save_rank_state, update_peer_counts
 
 

@@ -10,8 +10,8 @@ from torch import Tensor
 
 from ...errors import ArgumentError, DataError, WorkerLost
 from ...methods import METHODS, Method
-from ...plan import Plan
 from ..checkpoint.config import serialize
+from ..plan import Plan
 from .mesh import Mesh
 from .rendezvous import Ranks, connect_ranks
 from .serialization import find_differences, hash_tensors, pack, unpack

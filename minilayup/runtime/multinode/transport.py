@@ -13,11 +13,11 @@ import torch
 from torch import Tensor
 
 from ...gossip import Exchange, Message
-from ...memory import Memory
-from ...replica import Layer, Replica
-from ...threads import Clock
 from ..comm.gpu_transport import GPUTransport
 from ..gpu.streams import SideStreams, TensorHandoff, is_gpu, record_completion, select_device, synchronize
+from ..memory import Memory
+from ..replica import Layer, Replica
+from ..threads import Clock
 from .mesh import Mesh
 from .sockets import Frame, FrameType
 

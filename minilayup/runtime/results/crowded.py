@@ -16,8 +16,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...replica import trainable
-from ...view import View
+from ..replica import trainable
+from ..view import View
 from .observers import VirtualObserver
 
 MIN_THREADS = 128  # With fewer threads, the saving is not worth an extra hook.

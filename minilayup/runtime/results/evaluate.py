@@ -17,15 +17,15 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...budget import Batch
-from ...copying import copy_model, has_same_values, lazy_clone
 from ...errors import Diverged, is_bool
 from ...methods.base import Method
-from ...replica import Layer, Replica, non_trainable_tensors
-from ...run import Run
-from ...view import View
+from ..budget import Batch
+from ..copying import copy_model, has_same_values, lazy_clone
 from ..engines.process_state import preserve_global_state
 from ..gpu.streams import synchronize
+from ..replica import Layer, Replica, non_trainable_tensors
+from ..run import Run
+from ..view import View
 from .drift import DriftMeter
 from .result import Point, Result
 from .score import eval_batch_size, score

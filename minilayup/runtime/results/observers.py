@@ -17,15 +17,15 @@ from typing import Any
 
 from torch import nn
 
-from ...budget import Batch
-from ...copying import is_compiled
-from ...hooks import Grads
-from ...replica import Layer, trainable
-from ...run import Run
-from ...stragglers import Slowdowns
-from ...threads import Clock
-from ...view import AUXILIARY, INPUT_GRADIENTS, Observer, View
+from ..budget import Batch
+from ..copying import is_compiled
 from ..gpu.view import GPUView
+from ..hooks import Grads
+from ..replica import Layer, trainable
+from ..run import Run
+from ..stragglers import Slowdowns
+from ..threads import Clock
+from ..view import AUXILIARY, INPUT_GRADIENTS, Observer, View
 from .auxiliary_cost import AuxiliaryCostMeter
 from .trace import NO_LAYER, Trace
 

@@ -12,7 +12,7 @@ import minilayup as lu
 from minilayup._compat.figures import lane_view
 from minilayup.course.figures import LaneView, lanes
 from minilayup.runtime.gpu.view import GPUView
-from minilayup.view import View
+from minilayup.runtime.view import View
 
 TASK = lu.tasks.fashion_mnist("small-mlp")
 METHOD = lu.LocalSGD(2, steps=5)  # Each worker gets half of the batches regardless of machine load.

@@ -12,8 +12,8 @@ import torch
 from torch import nn
 
 import minilayup as lu
-from minilayup.links import Network
-from minilayup.threads import Program
+from minilayup.runtime.links import Network
+from minilayup.runtime.threads import Program
 
 pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
 

@@ -15,7 +15,7 @@ from minilayup._compat.figures.update_waterfall import UPDATES
 from minilayup.course.figures.figure import Data
 from minilayup.experiments.footprint import gradient_memory
 from minilayup.experiments.measure import ages
-from minilayup.threads import Program
+from minilayup.runtime.threads import Program
 
 HERE = '"at this offset"'
 MEAN = '"mean over all offsets"'

@@ -6,12 +6,12 @@ import pytest
 import torch
 
 import minilayup as lu
-from minilayup.budget import Budget
-from minilayup.clocks import VirtualClock
 from minilayup.gossip import PushSum
-from minilayup.memory import Memory
-from minilayup.replica import Replica
+from minilayup.runtime.budget import Budget
+from minilayup.runtime.clocks import VirtualClock
 from minilayup.runtime.comm.collectives import Collectives
+from minilayup.runtime.memory import Memory
+from minilayup.runtime.replica import Replica
 
 
 def run_workers(body, workers=2, link=None):

@@ -2,9 +2,9 @@
 
 import torch
 
-from minilayup.memory import Memory
-from minilayup.replica import Replica
 from minilayup.runtime.comm.inbox import Inbox
+from minilayup.runtime.memory import Memory
+from minilayup.runtime.replica import Replica
 
 
 def test_messages_change_the_receiver_only_when_it_takes_them():

@@ -11,10 +11,10 @@ from forked import Forked
 
 from minilayup.errors import WorkerLost
 from minilayup.gossip import GRAIN, PushSum
-from minilayup.memory import Memory
-from minilayup.replica import Replica
 from minilayup.runtime.engines.worker import Failed
 from minilayup.runtime.engines.worker_pool import WorkerPool
+from minilayup.runtime.memory import Memory
+from minilayup.runtime.replica import Replica
 
 DDP = pytest.param("ddp", marks=pytest.mark.slow)
 

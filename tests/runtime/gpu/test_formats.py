@@ -7,13 +7,13 @@ import torch
 from torch import nn
 
 import minilayup as lu
-from minilayup.budget import Batch
 from minilayup.errors import ArgumentError
 from minilayup.models import cnn, mlp
-from minilayup.replica import Replica
+from minilayup.runtime.budget import Batch
 from minilayup.runtime.engines.preflight import check_formats, check_loss
 from minilayup.runtime.gpu.formats import apply_formats, backward_weights, model_to_channels_last
-from minilayup.view import Observer, View
+from minilayup.runtime.replica import Replica
+from minilayup.runtime.view import Observer, View
 
 CPU = torch.device("cpu")
 

@@ -9,8 +9,8 @@ import torch
 from ranks import TIMEOUT, check_agreement, free_port, outcome
 
 import minilayup as lu
-from minilayup.budget import RankBudget
 from minilayup.gossip import EXCHANGES
+from minilayup.runtime.budget import RankBudget
 
 
 @pytest.mark.parametrize(("name", "value"), [("silence", 0), ("patience", -1), ("start", "soon")])

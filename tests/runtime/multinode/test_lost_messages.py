@@ -6,7 +6,7 @@ from unittest.mock import MagicMock
 import pytest
 
 import minilayup as lu
-from minilayup import validation
+from minilayup.runtime import validation
 from minilayup.runtime.multinode.evaluation import RankClock, Status
 from minilayup.runtime.multinode.rank_state import assemble_rank
 from minilayup.runtime.multinode.serialization import pack

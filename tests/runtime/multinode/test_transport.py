@@ -8,14 +8,14 @@ import torch
 from ranks import TIMEOUT, map_in_threads
 from torch import nn
 
-from minilayup.clocks import RealClock
 from minilayup.gossip import EXCHANGES
-from minilayup.memory import Memory
-from minilayup.replica import Replica
+from minilayup.runtime.clocks import RealClock
 from minilayup.runtime.gpu.streams import SideStreams
+from minilayup.runtime.memory import Memory
 from minilayup.runtime.multinode.sockets import FrameType
 from minilayup.runtime.multinode.transport import MeshTransport
-from minilayup.transport import Transport
+from minilayup.runtime.replica import Replica
+from minilayup.runtime.transport import Transport
 
 WRITERS = 3
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import minilayup as lu
-from minilayup import clocks
+from minilayup.runtime import clocks
 from minilayup.runtime.results.score import score
 from minilayup.runtime.results.snapshot import CPU_CHUNK, Snapshot, average_into
 from tests.core.common import no_leaked_threads  # noqa: F401

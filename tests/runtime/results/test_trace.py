@@ -10,10 +10,10 @@ import pytest
 import torch
 
 import minilayup as lu
-from minilayup.run import Run
 from minilayup.runtime.results.trace import Event, Trace
-from minilayup.threads import Program
-from minilayup.view import View
+from minilayup.runtime.run import Run
+from minilayup.runtime.threads import Program
+from minilayup.runtime.view import View
 from tests.runtime.results.helpers import BATCHES, train
 
 

@@ -11,7 +11,7 @@ Item = TypeVar("Item")
 
 
 class Scheduler(Protocol):
-    """The part of `minilayup.threads.Clock` that queues and barriers need to suspend and resume threads."""
+    """The part of `minilayup.runtime.threads.Clock` that queues and barriers need to suspend and resume threads."""
 
     lock: AbstractContextManager[object]
     stopped: bool

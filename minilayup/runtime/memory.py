@@ -19,8 +19,8 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
+from ..errors import DataError
 from .copying import address
-from .errors import DataError
 
 ALIGNMENT = 64  # Bytes, as in PyTorch's allocator. Matrix products can round differently at other alignments.
 CPU_CHUNK = 2**17  # Elements of a large layer to process at a time, so that temporaries stay in the CPU cache.

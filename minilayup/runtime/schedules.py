@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from .errors import number, positive_int
+from ..errors import number, positive_int
 
 Schedule = Callable[[int], float]
 

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 from typing import Any
 
-from .errors import ArgumentError, number, positive_int
+from ..errors import ArgumentError, number, positive_int
 from .memory import Memory
 from .threads import Clock
 

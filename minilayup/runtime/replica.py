@@ -1,6 +1,6 @@
 """Weight storage: a `Replica` is one copy of the model's weights, divided into layers that are updated in place.
 
-Threads never run a replica's module directly. Each batch in flight uses a `minilayup.view.View` of the replica.
+Threads never run a replica's module directly. Each batch in flight uses a `minilayup.runtime.view.View` of the replica.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from .errors import ArgumentError, choose
+from ..errors import ArgumentError, choose
 from .gradients import LossScale
 from .memory import ALIGNMENT, Memory, SparseCounters
 

@@ -13,29 +13,29 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 import torch
 from torch import Tensor, nn
 
+from ..errors import ArgumentError, SetupError, warn
+from ..errors import Diverged as Diverged
+from ..gossip import make_worker_rng
+from ..rules import Rule, Schedule
+from ..task import Task
 from .budget import Batch, Budget
 from .copying import copy_model, lazy_clone
-from .errors import ArgumentError, SetupError, warn
-from .errors import Diverged as Diverged
-from .gossip import make_worker_rng
 from .gradients import GradientTransform, LossScale
 from .hooks import Grads
 from .links import SERVER, Link
 from .memory import Memory
 from .replica import Layer, Replica, copy_non_trainable, non_trainable_tensors
-from .rules import Rule, Schedule
-from .task import Task
 from .threads import Clock
 from .traits import Traits
 from .transport import Transport
 from .view import NoLock, Observer, View
 
 if TYPE_CHECKING:  # The engine supplies the collectives and the trace.
-    from .runtime.comm.collectives import Collectives, MaybeTensor, Steps
-    from .runtime.comm.pending import Reduction
-    from .runtime.comm.push import Push
-    from .runtime.engines.costs import HostCosts
-    from .runtime.results.trace import Trace
+    from .comm.collectives import Collectives, MaybeTensor, Steps
+    from .comm.pending import Reduction
+    from .comm.push import Push
+    from .engines.costs import HostCosts
+    from .results.trace import Trace
 
 
 def _noop() -> None:
@@ -63,7 +63,7 @@ def reject_global_clipping(method: object) -> NoReturn:
 
 @dataclass(frozen=True, match_args=False)  # Makes the fields read-only, so that a frozen dataclass conforms.
 class RunConfig(Protocol):
-    """The fields of `minilayup.plan.Plan` that a run and its method read.
+    """The fields of `minilayup.runtime.plan.Plan` that a run and its method read.
 
     This is a protocol because `Plan` depends on `Method`, which depends on `Run`.
     """

@@ -9,11 +9,11 @@ from typing import Any
 import torch
 from torch import nn
 
+from ..methods.base import Method
+from ..rules import Rule, Schedule
+from ..task import Task
 from .links import Link
-from .methods.base import Method
-from .rules import Rule, Schedule
 from .stragglers import MovingStraggler
-from .task import Task
 from .traits import Traits
 
 

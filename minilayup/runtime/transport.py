@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from functools import partial
 
-from .gossip import Average, Exchange, Message
+from ..gossip import Average, Exchange, Message
 from .links import Link as Link
 from .links import Network, as_network
 from .memory import CPU_CHUNK, Memory

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor
 
-from .errors import Diverged
+from ..errors import Diverged
 from .hooks import Grads
 from .memory import Memory
 

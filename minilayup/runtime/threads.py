@@ -1,8 +1,8 @@
 """Training threads: how they start, wait and stop.
 
 A `Program` is the function that one thread runs. Every wait (for time to pass, a queue, a barrier or a message) goes
-through a `Clock`, so the same method runs in wall-clock time or in virtual time; `minilayup.clocks` implements both.
-Every wait is also a cancellation point: it raises `Stop` once the run is stopped.
+through a `Clock`, so the same method runs in wall-clock time or in virtual time; `minilayup.runtime.clocks` implements
+both. Every wait is also a cancellation point: it raises `Stop` once the run is stopped.
 """
 
 from __future__ import annotations

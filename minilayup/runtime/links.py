@@ -12,7 +12,7 @@ import threading
 from collections import defaultdict
 from dataclasses import dataclass
 
-from .errors import SetupError, choose, number
+from ..errors import SetupError, choose, number
 from .threads import Clock
 
 SERVER = -1  # The interface of shared state that belongs to no worker, such as a parameter server.

@@ -17,25 +17,25 @@ from typing import Any
 import torch
 from torch import nn
 
+from ..errors import ArgumentError, check_type, number, positive_int, warn
+from ..methods.base import Method
+from ..methods.baselines.ddp import DDP
+from ..methods.sync_sgd import SyncSGD
+from ..optimizers import resolve_optimizer
+from ..rules import Constant, Rule, Schedule
+from ..task import Task
 from .budget import Budget
 from .clocks import RealClock
-from .errors import ArgumentError, check_type, number, positive_int, warn
+from .engines.assembly import Assembly
+from .engines.custom_state import check_rule_state, is_builtin
+from .engines.eval_batch import enlarge_eval_batch
+from .engines.preflight import check_data, check_schedule, check_score
+from .engines.probe import probe_model
 from .links import Link
-from .methods.base import Method
-from .methods.baselines.ddp import DDP
-from .methods.sync_sgd import SyncSGD
-from .optimizers import resolve_optimizer
 from .plan import Plan
-from .rules import Constant, Rule, Schedule
+from .results.score import eval_batch_size
 from .run import get_multiplier, reject_global_clipping
-from .runtime.engines.assembly import Assembly
-from .runtime.engines.custom_state import check_rule_state, is_builtin
-from .runtime.engines.eval_batch import enlarge_eval_batch
-from .runtime.engines.preflight import check_data, check_schedule, check_score
-from .runtime.engines.probe import probe_model
-from .runtime.results.score import eval_batch_size
 from .stragglers import MovingStraggler
-from .task import Task
 
 # Keywords from other training libraries, and what to pass to `train` instead.
 KEYWORD_HINTS = {

@@ -13,10 +13,10 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from ..data.batches import split
+from ..errors import SetupError
 from .budget import Batch
 from .copying import copy_model
-from .data.batches import split
-from .errors import SetupError
 from .gradients import GradientTransform
 from .hooks import Gradients, Grads
 from .replica import Layer, Replica
@@ -79,7 +79,7 @@ class Observer:
 class View:
     """A module that shares a replica's storage and runs one batch at a time, forward and then backward.
 
-    Methods create views with `minilayup.run.Run.view`.
+    Methods create views with `minilayup.runtime.run.Run.view`.
 
     Args:
         replica: Replica whose weights the view reads.
