@@ -10,7 +10,7 @@ from ._compat import importer as _importer
 
 _importer.install()  # The hook adds the names of earlier releases to each module as it is imported.
 
-from . import methods, models, rules, tasks
+from . import core, methods, models, rules, tasks
 from ._compat import adapters as _adapters
 from .errors import ArgumentError, WorkerLost
 from .experiments import theory
@@ -63,6 +63,7 @@ __all__ = [
     "VirtualClock",
     "WorkerLost",
     "compare",
+    "core",
     "gpus",
     "launch",
     "layerwise",

@@ -21,6 +21,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from .core.gossip import average, merge_reply, merge_weights
 from .runtime.memory import CPU_CHUNK, Memory
 from .runtime.replica import Layer, Replica
 
@@ -117,12 +118,9 @@ class Exchange:
 
 
 class Average(Exchange):
-    """Pairwise averaging: both layers move to their midpoint, as in AD-PSGD (Lian et al. 2018, arXiv 1710.06952).
+    """Pairwise averaging: both layers move to their midpoint, which conserves the sum of the replicas.
 
-    The receiver adds half the difference between the layers and replies with that difference, and the sender subtracts
-    half of it. Unlike assigning the midpoint, this preserves concurrent updates and conserves the sum of the replicas,
-    except in the rare case that two threads write the same element at the same instant.
-
+    This is `minilayup.core.gossip.average` in two halves, so that a transport can delay the message and the reply.
     A worker has at most one pending exchange per layer. With latency, a second one would apply the correction twice.
     """
 
@@ -139,20 +137,16 @@ class Average(Exchange):
         return Message(mine.flat)
 
     def receive(self, i: int, j: int, theirs: Layer, message: Message) -> Message | None:
-        difference = message.flat - theirs.flat
-        theirs.flat.add_(difference, alpha=0.5)
-        return Message(difference)
+        return Message(merge_weights(theirs.flat, message.flat))
 
     def settle(self, i: int, j: int, mine: Layer, reply: Message) -> None:
-        mine.flat.sub_(reply.flat, alpha=0.5)
+        merge_reply(mine.flat, reply.flat)
         self._awaiting_reply[i][mine.index] = False
 
     def average_in_chunks(self, i: int, mine: Layer, theirs: Layer) -> None:
         """Do `receive` and `settle` for two layers in the same memory, without a temporary of their size."""
         for x, y in zip(mine.flat.split(CPU_CHUNK), theirs.flat.split(CPU_CHUNK)):
-            difference = x - y
-            y.add_(difference, alpha=0.5)
-            x.sub_(difference, alpha=0.5)
+            average(x, y)
         self._awaiting_reply[i][mine.index] = False
 
     def lost(self, i: int, j: int, mine: Layer, message: Message) -> None:

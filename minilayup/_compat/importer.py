@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from inspect import getattr_static
 from types import ModuleType
 from typing import Any
 
@@ -103,7 +104,8 @@ def add_old_names(module: ModuleType) -> None:
 def add_old_members(cls: Any, renamed: Mapping[str, str]) -> None:
     """Give a class's renamed members their old names too. A subclass may override a member under either name."""
     for old, new in renamed.items():
-        setattr(cls, old, vars(cls)[new] if callable(vars(cls).get(new)) else forwarding_property(new))
+        member = getattr_static(cls, new, None)
+        setattr(cls, old, member if callable(member) else forwarding_property(new))
 
     def link_overrides(subclass: Any) -> None:
         for old, new in renamed.items():

@@ -312,6 +312,9 @@ MOVED_NAMES = {
         "Towards": "BackwardPass",
         "input_of": "extract_model_input",
     },
+    "methods.layup": {"Grads": "runtime.hooks:Grads", "View": "runtime.view:View"},
+    "methods.pd_asgd": {"Queue": "runtime.queues:Queue", "View": "runtime.view:View"},
+    "methods.sync_sgd": {"Grads": "runtime.hooks:Grads", "Layer": "runtime.replica:Layer", "View": "runtime.view:View"},
     "resume": {"engine_of": "parse_engine"},
     "runtime.budget": {"AnnouncedBudget": "RankBudget"},
     "runtime.checkpoint.buffers": {"numbers_of": "save_buffers", "put_back": "load_buffers"},
@@ -378,13 +381,21 @@ MOVED_NAMES = {
     },
     "runtime.gpu.streams": {
         "Handed": "TensorHandoff",
+        "_borrow": "core.gpu:_borrow",
+        "_create_stream": "create_stream",
+        "_get_current_stream": "get_current_stream",
         "give_back": "release_gpu_memory",
         "name_of": "get_device_name",
         "on_stream": "bind_to_stream",
         "torch_of": "get_device_module",
         "when_computed": "record_completion",
     },
-    "runtime.gpu.view": {"OnGPUs": "GPUState"},
+    "runtime.gpu.view": {
+        "OnGPUs": "GPUState",
+        "get_device_module": "runtime.gpu.streams:get_device_module",
+        "map_tensors": "core.batches:map_tensors",
+        "wait_for": "runtime.gpu.streams:wait_for",
+    },
     "runtime.loops.bindings": {"Places": "ParameterBindings", "carry": "copy_optimizer_state"},
     "runtime.loops.forward_hooks": {"Calls": "ForwardHooks"},
     "runtime.loops.grad_scaler": {"Scale": "GradScalerGuard"},
@@ -409,7 +420,7 @@ MOVED_NAMES = {
     "runtime.multinode.sockets": {"Doors": "Listener", "Pipes": "PeerConnection"},
     "runtime.multinode.transport": {"Wire": "MeshTransport"},
     "runtime.plan": {"real": "runtime.engines.assembly:make_real_observer"},
-    "runtime.replica": {"untrained": "non_trainable_tensors"},
+    "runtime.replica": {"ALIGNMENT": "core.replica:ALIGNMENT", "untrained": "non_trainable_tensors"},
     "runtime.results.auxiliary_cost": {"Beside": "AuxiliaryCostMeter", "Operations": "ThreadFlopCounter"},
     "runtime.results.evaluate": {
         "KEEP_AT_MOST": "_compat.adapters:KEEP_AT_MOST",
@@ -479,7 +490,7 @@ RENAMED_MEMBERS = {
     "runtime.comm.push": {"Push": {"is_there": "is_ready"}},
     "runtime.engines.segments": {"Segment": {"streams": "rng_states"}},
     "runtime.gpu.view": {"GPUState": {"sides": "side_streams"}},
-    "runtime.hooks": {"Gradients": {"_hook": "_make_hook"}},
+    "runtime.hooks": {"Gradients": {"_hook": "_register"}},
     "runtime.memory": {"Memory": {"pieces": "buffers"}},
     "runtime.multinode.mesh": {
         "Mesh": {
@@ -534,6 +545,6 @@ RENAMED_MEMBERS = {
             "known": "on_loss",
             "takes": "on_batch_start",
         },
-        "View": {"_over_storage": "_copy_module", "know": "report_loss", "notes": "observer_state"},
+        "View": {"_over_storage": "_create_leaves", "know": "report_loss", "notes": "observer_state"},
     },
 }

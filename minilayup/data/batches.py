@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from operator import itemgetter
 from typing import Any
 
@@ -10,6 +10,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from ..core.batches import map_leaves as map_leaves
+from ..core.batches import map_tensors as map_tensors
 from ..errors import ArgumentError, positive_int
 
 
@@ -38,22 +40,6 @@ def upload(tensor: Tensor, device: torch.device) -> Tensor:
     (https://github.com/pytorch/pytorch/issues/189690).
     """
     return tensor.to(device, non_blocking=device.type not in ("cpu", "mps"))
-
-
-def map_tensors(change: Callable[[Tensor], Tensor], batch: Any) -> Any:
-    """Apply the function ``change`` to each tensor of a nested batch. Other values are passed through."""
-    return map_leaves(lambda leaf: change(leaf) if isinstance(leaf, Tensor) else leaf, batch)
-
-
-def map_leaves(function: Callable[[Any], Any], batch: Any) -> Any:
-    """Apply a function to each leaf of nested tuples, lists and dicts, preserving the structure."""
-    if isinstance(batch, Mapping):
-        return {key: map_leaves(function, value) for key, value in batch.items()}
-    if isinstance(batch, (tuple, list)):
-        items = [map_leaves(function, value) for value in batch]
-        is_named_tuple = hasattr(batch, "_fields")
-        return type(batch)(*items) if is_named_tuple else type(batch)(items)
-    return function(batch)
 
 
 def tensors(batch: Any) -> list[Tensor]:

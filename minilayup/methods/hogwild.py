@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 
+from .. import core
 from ..errors import choose, positive_int
 from ..runtime.run import Run
 from ..runtime.threads import Program
+from .adapter import adapt
 from .base import Method
 
 
@@ -39,12 +40,5 @@ class Hogwild(Method):
         return 1
 
     def programs(self, run: Run) -> list[Program]:
-        replica = run.replica()
-
-        def worker(i: int) -> None:
-            view = run.view(replica, on_layer=run.write, update=self.update, weights=self.weights)
-            for batch in run.batches(i):
-                loss = view.forward(batch)
-                view.backward(loss)
-
-        return [Program(i, partial(worker, i)) for i in range(self.workers)]
+        workers = core.hogwild(adapt(run, self), self.update, self.weights)
+        return [Program(i, worker) for i, worker in enumerate(workers)]

@@ -6,17 +6,17 @@ import copy
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING
 
+from .. import core
+from ..core.gossip import draw_peer
 from ..errors import choose, number, positive_int
 from ..gossip import EXCHANGES, Exchange
-from ..runtime.hooks import Grads
 from ..runtime.replica import Layer
 from ..runtime.run import Run
 from ..runtime.threads import Program
-from ..runtime.view import View
 from ..topology import choose_peer, find_peers
+from .adapter import adapt
 from .base import Method
 
 if TYPE_CHECKING:
@@ -81,33 +81,23 @@ class LayUp(Method):
         self, peers: Sequence[int], source: random.Random, rates: list[float] | None = None
     ) -> int | None:
         """Draw a peer with the configured ``probability``. Otherwise return None, which skips the gossip send."""
-        if not peers or source.random() >= self.probability:
-            return None
-        return choose_peer(peers, source, rates)
+        if rates is None:
+            return draw_peer(peers, source, self.probability)
+        return choose_peer(peers, source, rates) if peers and source.random() < self.probability else None
 
     def programs(self, run: Run) -> list[Program]:
-        replicas = [run.replica(i) for i in range(self.workers)]
         peers = find_peers(self.topology, self.workers)
 
-        def next_peer(i: int) -> int | None:
-            rates = [1.0 + replicas[j].batches for j in peers[i]] if self.peer == "by-rate" else None
+        def select_peer(i: int, probability: float) -> int | None:
+            rates = [1.0 + run.replicas[j].batches for j in peers[i]] if self.peer == "by-rate" else None
             return self.choose_or_skip(peers[i], run.random(i), rates)
 
-        def worker(i: int) -> None:
-            peer: int | None = None
+        def draw_and_put(i: int, placeholder: int, layer: Layer) -> None:
+            if (peer := select_peer(i, self.probability)) is not None:
+                run.put(i, peer, layer)
 
-            def on_layer(view: View, layer: Layer, grads: Grads) -> None:
-                # Called from an autograd hook during view.backward(), last layer first.
-                run.write(view, layer, grads)  # The optimizer step of this layer.
-                j = next_peer(i) if self.draw == "layer" else peer
-                if j is not None:
-                    run.put(i, j, layer)  # A one-sided send, which never waits for the peer.
-
-            view = run.view(replicas[i], on_layer)
-            for batch in run.batches(i):
-                if self.draw == "batch":
-                    peer = next_peer(i)
-                loss = view.forward(batch)
-                view.backward(loss)
-
-        return [Program(i, partial(worker, i)) for i in range(self.workers)]
+        if self.draw == "batch":
+            adapted = adapt(run, self, draw_peer=select_peer)
+        else:  # Every batch gets a placeholder for its peer, so that each layer reaches the draw.
+            adapted = adapt(run, self, draw_peer=lambda i, probability: i, put=draw_and_put)
+        return [Program(i, worker) for i, worker in enumerate(core.layup(adapted, self.probability))]

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from torch import Tensor
-
+from .. import core
 from ..errors import choose, positive_int
-from ..runtime.queues import Queue
 from ..runtime.run import Run
 from ..runtime.threads import Program
-from ..runtime.view import View
+from .adapter import adapt
 from .base import Method
 
 
@@ -60,24 +58,6 @@ class PDASGD(Method):
         return {*range(self.threads), "forward", "backward"}
 
     def programs(self, run: Run) -> list[Program]:
-        replica = run.replica()
-        free: Queue[View] = run.clock.queue()
-        ready: Queue[tuple[View, Tensor]] = run.clock.queue(producers=self.forward)
-        for _ in range(self.forward + self.backward + self.slack):
-            free.put(run.view(replica, on_layer=run.write, update=self.update, weights=self.weights))
-
-        def forward() -> None:
-            for batch in run.batches(0):
-                view = free.get()
-                loss = view.forward(batch)
-                ready.put((view, loss))
-            ready.close()
-
-        def backward() -> None:
-            for view, loss in ready:
-                view.backward(loss)
-                free.put(view)
-
-        forward_programs = [Program(i, forward, group="forward") for i in range(self.forward)]
-        backward_programs = [Program(self.forward + i, backward, group="backward") for i in range(self.backward)]
-        return forward_programs + backward_programs
+        adapted = adapt(run, self, workers=1)
+        bodies = core.pd_asgd(adapted, self.forward, self.backward, self.slack, self.update, self.weights)
+        return [Program(i, body, "forward" if i < self.forward else "backward") for i, body in enumerate(bodies)]

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from .. import core
 from ..errors import choose
 from ..runtime.run import Run
 from ..runtime.threads import Program
+from .adapter import adapt
 from .base import Method
 
 
@@ -25,12 +27,5 @@ class SGD(Method):
         choose("update", self.update, ("layer", "block"))
 
     def programs(self, run: Run) -> list[Program]:
-        replica = run.replica()
-
-        def worker() -> None:
-            view = run.view(replica, on_layer=run.write, update=self.update)
-            for batch in run.batches(0):
-                loss = view.forward(batch)
-                view.backward(loss)
-
+        (worker,) = core.hogwild(adapt(run, self, workers=1), self.update)  # With one worker, Hogwild! is SGD.
         return [Program(0, worker)]

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 
+from .. import core
 from ..errors import positive_int
-from ..runtime.hooks import Grads
-from ..runtime.replica import Layer
 from ..runtime.run import Run
 from ..runtime.threads import Program
-from ..runtime.view import View
+from .adapter import adapt
 from .base import Method
 
 
@@ -33,25 +31,6 @@ class SyncSGD(Method):
         positive_int("workers", self.workers)
 
     def programs(self, run: Run) -> list[Program]:
-        replicas = [run.replica(i) for i in range(self.workers)]
-
-        def worker(i: int) -> None:
-            local_grads: dict[int, Grads] = {}
-
-            def on_layer(view: View, layer: Layer, grads: Grads) -> None:
-                local_grads[layer.index] = grads
-
-            view = run.view(replicas[i], on_layer, update="manual")
-            for batch in run.rounds(i):
-                loss = view.forward(batch)
-                view.backward(loss)
-
-                grads: Grads = []
-                for layer in replicas[i].layers:
-                    grads += local_grads.pop(layer.index, [None] * len(layer.tensors))  # None for an unused layer.
-                mean = iter(run.all_reduce(i, grads))
-                grads.clear()
-                run.step(view, {layer: [next(mean) for _ in layer.tensors] for layer in replicas[i].layers})
-                del mean  # Free the gradients before the next backward pass.
-
-        return [Program(i, partial(worker, i)) for i in range(self.workers)]
+        # Gradients are unscaled and clipped after the all-reduce, as with DistributedDataParallel.
+        adapted = adapt(run, self, view=lambda replica, on_layer: run.view(replica, on_layer, update="manual"))
+        return [Program(i, worker) for i, worker in enumerate(core.sync_sgd(adapted))]

@@ -17,17 +17,14 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from ..core.threads import DEADLOCK_MESSAGE
 from .threads import Clock, Deadlock, Program, Stop
-
-DEADLOCK_MESSAGE = (
-    "Every remaining thread waits for another one. "
-    "Check that each queue is filled or closed, and that all threads reach each barrier."
-)
 
 
 def make_pause_state() -> Tensor:
@@ -47,15 +44,12 @@ class RealClock(Clock):
 
     def __init__(self) -> None:
         super().__init__()
-        self._mutex = threading.RLock()
-        self.lock = self._mutex
         self._shared_start: float | None = None
         self._offset = 0.0
         self._excluded = [0.0]  # Total length of the completed pauses.
         self._start = time.perf_counter()
         self.rng_state: Any = None
         self._stopping = threading.Event()
-        self._blocked = 0
         self._delivery = DeliveryThread(self)
 
     def start_at(self, start: float) -> None:
@@ -99,24 +93,9 @@ class RealClock(Clock):
     def call_later(self, seconds: float, action: Callable[[], None]) -> None:
         self._delivery.send(self.now() + seconds, action)
 
-    def block(self, key: object) -> None:
-        self.check()
-        if self._blocked + 1 == self._alive:
-            raise Deadlock(DEADLOCK_MESSAGE)
-        current = self.program
-        self._blocked += 1
-        self._waiting.setdefault(key, deque()).append(current)
-        self._mutex.release()
-        current.baton.acquire()
-        self._mutex.acquire()
-        self.check()
-
     def stop(self) -> None:
-        with self._mutex:
-            super().stop()
-            self._stopping.set()
-            for key in list(self._waiting):
-                self.wake(key)
+        super().stop()
+        self._stopping.set()
 
     def _start_programs(self, programs: list[Program]) -> None:
         self._start = time.perf_counter() if self._shared_start is None else self._shared_start
@@ -124,14 +103,6 @@ class RealClock(Clock):
             torch.default_generator.set_state(self.rng_state)
         for program in programs:
             program.baton.release()
-
-    def _resume(self, program: Program) -> None:
-        self._blocked -= 1
-        program.baton.release()
-
-    def _on_program_end(self) -> None:
-        if self._alive and self._blocked == self._alive and not self.stopped:
-            self._fail(f"after {self.program} had ended", Deadlock(DEADLOCK_MESSAGE))
 
     def _on_run_end(self) -> None:
         self._delivery.close()
@@ -172,7 +143,7 @@ class DeliveryThread:
             while (action := self._next()) is not None:
                 action()
         except BaseException as error:
-            self._clock._fail("while delivering a message", error)
+            self._clock._fail(error, "while delivering a message")
 
     def _next(self) -> Callable[[], None] | None:
         """Wait until the next delayed message is due, and return the function that delivers it.
@@ -209,6 +180,8 @@ class VirtualClock(Clock):
 
     def __init__(self) -> None:
         super().__init__()
+        self.lock = nullcontext()  # type: ignore[assignment]  # Only one thread runs at a time.
+        self._waiting: dict[object, deque[Program]] = {}
         self._time = 0.0
         self.on_advance: Callable[[float], float] = lambda time: math.inf
         self._notify_after = 0.0
@@ -251,6 +224,10 @@ class VirtualClock(Clock):
             waiting.remove(self.program)
             raise
 
+    def wake(self, key: object) -> None:
+        for program in self._waiting.pop(key, ()):
+            self._resume(program)
+
     def _start_programs(self, programs: list[Program]) -> None:
         for program in programs:
             self._resume(program)
@@ -284,11 +261,12 @@ class VirtualClock(Clock):
             torch.default_generator.set_state(rng_state)
         self.check()
 
-    def _on_program_end(self) -> None:
+    def _remove_thread(self) -> None:
+        super()._remove_thread()
         self.program.rng_state = torch.default_generator.get_state()
         successor = self._next()
         if successor is None and self._alive and not self.stopped:
-            self._fail(f"after {self.program} had ended", Deadlock(DEADLOCK_MESSAGE))
+            self._fail(Deadlock(f"A thread has ended. {DEADLOCK_MESSAGE}"))
             successor = self._next()
         if successor is not None:
             successor.baton.release()
@@ -308,7 +286,7 @@ class VirtualClock(Clock):
                 try:
                     entry()
                 except BaseException as error:
-                    self._fail("while delivering a message", error)
+                    self._fail(error, "while delivering a message")
         if self.stopped:  # Resume the blocked threads one by one, so that each can raise Stop and exit.
             for waiting in self._waiting.values():
                 if waiting:

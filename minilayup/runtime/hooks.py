@@ -1,23 +1,19 @@
-"""Autograd hooks that update each layer as soon as its gradients are ready, in the middle of the backward pass.
-
-``register_post_accumulate_grad_hook`` fires once per parameter: last layer first, bias before weight, and on the CPU in
-the thread that called ``backward()``. `Gradients` counts these calls. When all parameters of a layer have gradients,
-the layer is updated immediately (``update="layer"``) or after the whole backward pass (``update="block"``).
-"""
+"""The gradient hooks of `minilayup.core.hooks`, with tracing, micro-batches and updates of several layers at once."""
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable
 from typing import Any
 
 from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
-Grads = list["Tensor | None"]  # One entry per parameter of a layer; None if the batch did not use the parameter.
+from ..core.hooks import GradientHooks
+from ..core.hooks import Grads as Grads
 
 
-class Gradients:
-    """A set of hooks that groups the gradients of one module by layer and passes each layer's to a callback.
+class Gradients(GradientHooks):
+    """`GradientHooks` that can accumulate micro-batches, report progress and be removed.
 
     Args:
         leaves: Parameters to hook, grouped by layer.
@@ -41,82 +37,37 @@ class Gradients:
         update: str = "layer",
         write_all: Callable[[dict[int, Grads]], None] | None = None,
     ) -> None:
-        self._leaves = leaves
-        self._names = names
         self._on_computed = computed
-        self._write = write
         self._write_all = write_all
-        self._per_layer = update == "layer"
-        self._missing = [len(layer_leaves) for layer_leaves in leaves]  # Gradients that each layer still waits for.
+        self._handles: list[RemovableHandle] = []
         self.accumulating = False
-        self._handles = [
-            leaf.register_post_accumulate_grad_hook(self._make_hook(index))
-            for index, layer_leaves in enumerate(leaves)
-            for leaf in layer_leaves
-        ]
+        super().__init__(leaves, names, write, update)
 
     def remove(self) -> None:
         """Remove the hooks from the parameters."""
         for handle in self._handles:
             handle.remove()
 
-    def _make_hook(self, index: int) -> Callable[[Tensor], None]:
-        missing = self._missing
-        # The garbage collector cannot see a tensor's hooks, so a strong reference would leak the module.
-        weak_self = weakref.ref(self)
-
-        def on_gradient(leaf: Tensor) -> None:
-            gradients = weak_self()
-            assert gradients is not None
-            missing[index] -= 1
-            if missing[index] == 0:
-                gradients._complete(index)
-            elif missing[index] < 0:
-                raise RuntimeError(
-                    f"The gradients of layer '{gradients._names[index]}' were completed twice in one backward pass. "
-                    "Pass use_reentrant=False to activation checkpointing, and call backward() once per forward pass."
-                )
-
-        return on_gradient
+    def _register(self, leaf: nn.Parameter, index: int) -> RemovableHandle:
+        self._handles.append(super()._register(leaf, index))
+        return self._handles[-1]
 
     def _complete(self, index: int) -> None:
         if self._on_computed is not None:
             self._on_computed(index)
-        if self._per_layer and not self.accumulating:
-            self._write(index, self._take(index))
-
-    def _take(self, index: int) -> Grads:
-        """Move a layer's gradients out of ``.grad`` and return them."""
-        layer_leaves = self._leaves[index]
-        grads: Grads = [leaf.grad for leaf in layer_leaves]
-        for leaf in layer_leaves:
-            leaf.grad = None
-        return grads
+        if not self.accumulating:
+            super()._complete(index)
 
     def finish(self) -> None:
-        """Flush the gradients that remain in ``.grad`` after a backward pass.
-
-        These belong to layers of which the batch used only some parameters, or to all layers with ``update="block"``.
-        As in ``torch.optim``, a parameter without a gradient is not updated.
-        """
-        pending = [
-            index
-            for index, layer_leaves in enumerate(self._leaves)
-            if any(leaf.grad is not None for leaf in layer_leaves)
-        ]
-        for index in reversed(pending):
+        """Pass the gradients that remain after a backward pass to ``write_all``, or else to ``write``."""
+        remaining = self._find_remaining()
+        for index in remaining:
             if self._missing[index] > 0 and self._on_computed is not None:
                 self._on_computed(index)
         if self._write_all is None:
-            for index in reversed(pending):
-                self._write(index, self._take(index))
-        elif pending:
-            self._write_all({index: self._take(index) for index in reversed(pending)})
-
-    def rewind(self) -> None:
-        """Reset the gradient counts for the next micro-batch, keeping ``.grad``."""
-        for index, layer_leaves in enumerate(self._leaves):
-            self._missing[index] = len(layer_leaves)
+            super().finish()
+        elif remaining:
+            self._write_all({index: self._take(index) for index in remaining})
 
     def clear(self) -> None:
         """Discard the gradients and counts of the previous batch, even if an exception interrupted it."""

@@ -19,10 +19,10 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
+from ..core.replica import ALIGNMENT as ALIGNMENT
 from ..errors import DataError
 from .copying import address
 
-ALIGNMENT = 64  # Bytes, as in PyTorch's allocator. Matrix products can round differently at other alignments.
 CPU_CHUNK = 2**17  # Elements of a large layer to process at a time, so that temporaries stay in the CPU cache.
 SPARSE_FROM = 128  # Number of workers from which tables with an entry per pair of workers are not stored in full.
 

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable
 from contextlib import AbstractContextManager
-from typing import Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
-Item = TypeVar("Item")
+from ..core import threads as core
+from ..core.threads import Item
 
 
 class Scheduler(Protocol):
     """The part of `minilayup.runtime.threads.Clock` that queues and barriers need to suspend and resume threads."""
 
-    lock: AbstractContextManager[object]
     stopped: bool
+
+    @property
+    def lock(self) -> AbstractContextManager[object]: ...
 
     @property
     def program(self) -> Hashable: ...
@@ -24,53 +26,15 @@ class Scheduler(Protocol):
     def wake(self, key: object) -> None: ...
 
 
-class Queue(Generic[Item]):
-    """An unbounded FIFO queue. Iteration ends when every producer has closed the queue and it is empty."""
+class Queue(core.Queue[Item]):
+    """A `minilayup.core.threads.Queue` between the threads of a `Clock`, which reports its length."""
 
-    def __init__(self, clock: Scheduler, producers: int) -> None:
-        self._clock = clock
-        self._producers = producers
-        self._items: deque[Item] = deque()
-
-    def put(self, item: Item) -> None:
-        """Append an item without blocking.
-
-        The queue needs no size limit, because training methods limit the batches in flight with a fixed pool of `View`
-        objects.
-        """
-        with self._clock.lock:
-            self._items.append(item)
-            self._clock.wake(self)
+    def __init__(self, clock: Any, producers: int) -> None:
+        super().__init__(clock, producers)
 
     def __len__(self) -> int:
         """Return the number of queued items."""
         return len(self._items)
-
-    def get(self) -> Item:
-        """Remove and return the oldest item, blocking until there is one.
-
-        Raises:
-            EOFError: If the queue is closed and empty.
-        """
-        with self._clock.lock:
-            while not self._items:
-                if self._producers == 0:
-                    raise EOFError("The queue is closed and empty.")
-                self._clock.block(self)
-            return self._items.popleft()
-
-    def close(self) -> None:
-        """Signal that one producer has put its last item."""
-        with self._clock.lock:
-            self._producers -= 1
-            self._clock.wake(self)
-
-    def __iter__(self) -> Iterator[Item]:
-        while True:
-            try:
-                yield self.get()
-            except EOFError:
-                return
 
 
 class Barrier:

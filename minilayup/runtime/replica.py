@@ -1,34 +1,26 @@
-"""Weight storage: a `Replica` is one copy of the model's weights, divided into layers that are updated in place.
-
-Threads never run a replica's module directly. Each batch in flight uses a `minilayup.runtime.view.View` of the replica.
-"""
+"""The layers and replicas of `minilayup.core.replica`, stored in a run's `Memory` and with version counters."""
 
 from __future__ import annotations
 
 import copy
-import math
 from collections.abc import Container, Iterator
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from ..core import replica as core
 from ..errors import ArgumentError, choose
 from .gradients import LossScale
-from .memory import ALIGNMENT, Memory, SparseCounters
+from .memory import Memory, SparseCounters
 
 
-class Layer:
-    """A group of trainable parameters that are updated and sent together, stored in one flat tensor.
+class Layer(core.Layer):
+    """A `minilayup.core.replica.Layer` that checkpoints and other processes can access.
 
     Attributes:
-        index: Position in the replica, counted from the input side.
         name: Name of the module, block or parameter that forms the layer.
-        parameters: The layer's parameters in the replica's module.
         names: Qualified name of each parameter, as in ``named_parameters()``. The `Replica` sets them.
-        flat: 1-D storage of all parameters, each zero-padded to `ALIGNMENT`, so a merge is a single tensor operation.
-        shapes: Shape and stride of each parameter.
-        tensors: One tensor per parameter, in that parameter's shape, sharing the storage of ``flat``.
         state: Optimizer state, such as momentum buffers. None until it is set from `Rule.begin`.
         writes: Number of updates and merges by each thread. Separate counters lose no increment in a race.
         steps: Running sum of this worker's optimizer steps. None unless the exchange rule sends steps.
@@ -37,41 +29,31 @@ class Layer:
     def __init__(
         self, index: int, name: str, parameters: list[nn.Parameter], writers: int, device: torch.device, memory: Memory
     ) -> None:
-        if len({parameter.dtype for parameter in parameters}) > 1:
-            dtypes = sorted({str(parameter.dtype) for parameter in parameters})
-            raise ArgumentError(f"Layer '{name}' mixes the dtypes {dtypes}. Use one dtype per layer.")
-
-        self.index = index
-        self.name = name
-        self.parameters = parameters
-        self.names: list[str] = []
-
-        alignment = ALIGNMENT // parameters[0].element_size()  # In elements.
-        self.shapes: list[tuple[torch.Size, tuple[int, ...]]] = []
-        self._offsets: list[int] = []
-        size = 0
         for parameter in parameters:
-            stride = parameter.stride() if is_dense(parameter) else parameter.contiguous().stride()
-            self.shapes.append((parameter.shape, stride))
-            self._offsets.append(size)
-            size += math.ceil(parameter.numel() / alignment) * alignment
+            if not is_dense(parameter):
+                parameter.data = parameter.data.contiguous()
 
-        self.flat = memory.zeros((size,), parameters[0].dtype, device)
-        self.tensors = self.over(self.flat)
-        if memory.fresh:
-            for tensor, parameter in zip(self.tensors, parameters, strict=True):
-                tensor.copy_(parameter.detach())
+        self._device = device
+        self._memory = memory
+        try:
+            super().__init__(index, name, parameters)
+        except ValueError as error:
+            raise ArgumentError(*error.args) from None
+        del self._memory  # It has a lock, which would prevent copying the layer.
 
+        self.names: list[str] = []
         self.state: Any = None
         self.writes = memory.counters(writers)
         self.steps: Tensor | None = None
 
-    def over(self, flat: Tensor) -> list[Tensor]:
-        """Split a tensor with the layout of ``self.flat`` into one tensor per parameter, without copying."""
-        base = flat.storage_offset()  # as_strided() counts from the start of the underlying storage.
-        return [
-            flat.as_strided(shape, stride, base + offset) for (shape, stride), offset in zip(self.shapes, self._offsets)
-        ]
+    over = core.Layer.unflatten
+
+    def _allocate(self, size: int) -> Tensor:
+        return self._memory.zeros((size,), self.parameters[0].dtype, self._device)
+
+    def _copy_parameters(self) -> None:
+        if self._memory.fresh:
+            super()._copy_parameters()
 
     @property
     def version(self) -> int:
@@ -168,8 +150,8 @@ def copy_non_trainable(tensor: Tensor, device: torch.device) -> Tensor:
     return nn.Parameter(values, requires_grad=False) if isinstance(tensor, nn.Parameter) else values
 
 
-class Replica:
-    """One copy of the model's weights, owned by one worker or shared by all.
+class Replica(core.Replica):
+    """A `minilayup.core.replica.Replica` in a run's `Memory`, with a choice of how to divide it into layers.
 
     Args:
         model: Model to take ownership of. Its parameters and buffers are moved into ``memory``.
@@ -182,11 +164,11 @@ class Replica:
         is_placed: Whether each tensor stays on the device that it is on. ``device`` then only receives the input.
 
     Attributes:
-        module: The model, whose parameters share the storage of the layers.
-        layers: The `Layer` objects, input side first.
         layer_spec: The ``layers`` argument.
         loss_scale: The loss scale for float16 training, or None.
     """
+
+    layers: list[Layer]
 
     def __init__(
         self,
@@ -200,21 +182,20 @@ class Replica:
         is_placed: bool = False,
     ) -> None:
         memory = Memory() if memory is None else memory
-        self.module = model if is_placed else model.to(device)
+        module = model if is_placed else model.to(device)
         self._input_device = torch.device(device) if is_placed else None
-        self.worker = worker
         self.layer_spec = layers
         self.loss_scale: LossScale | None = None
-        self.layers: list[Layer] = []
         self._batches = memory.integers(1)
 
         names: dict[Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
-        for index, (name, _, parameters) in enumerate(trainable(model, layers)):
-            layer = Layer(index, name, parameters, writers, parameters[0].device, memory)
-            layer.names = [names[parameter] for parameter in parameters]
-            for parameter, tensor in zip(parameters, layer.tensors, strict=True):
-                parameter.data = tensor
-            self.layers.append(layer)
+        new_layers = (  # One at a time, so that only one layer's weights exist twice.
+            Layer(index, name, parameters, writers, parameters[0].device, memory)
+            for index, (name, _, parameters) in enumerate(trainable(model, layers))
+        )
+        super().__init__(module, worker, new_layers)
+        for layer in self.layers:
+            layer.names = [names[parameter] for parameter in layer.parameters]
 
         for buffer in self.buffers():
             buffer.data = memory.adopt(buffer.data) if names.get(buffer) in constant else memory.clone(buffer)

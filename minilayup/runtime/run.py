@@ -13,17 +13,20 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 import torch
 from torch import Tensor, nn
 
+from ..core.gossip import draw_peer
 from ..errors import ArgumentError, SetupError, warn
 from ..errors import Diverged as Diverged
 from ..gossip import make_worker_rng
 from ..rules import Rule, Schedule
 from ..task import Task
+from ..topology import OtherWorkers
 from .budget import Batch, Budget
 from .copying import copy_model, lazy_clone
 from .gradients import GradientTransform, LossScale
 from .hooks import Grads
 from .links import SERVER, Link
 from .memory import Memory
+from .queues import Queue
 from .replica import Layer, Replica, copy_non_trainable, non_trainable_tensors
 from .threads import Clock
 from .traits import Traits
@@ -96,6 +99,7 @@ class Run:
     returned `Program` objects on its clock. With ``trace=True``, the default, it uses a subclass that also records each
     `write` and `put`.
 
+    A run has the operations of `minilayup.core.Run`, so the functions of `minilayup.core.methods` accept either.
     A typical method creates weights with `replica`, wraps them in a `view` and loops over `batches`. In the view's
     callback, it updates each layer with `write` and may send it to a peer with `put`.
 
@@ -301,6 +305,10 @@ class Run:
         """Return the worker's RNG for peer selection and message loss."""
         return self._rngs[worker]
 
+    def queue(self, producers: int = 1) -> Queue[Any]:
+        """Create a queue between threads, which ends once each of its ``producers`` has closed it."""
+        return self.clock.queue(producers)
+
     def zeros_like(self, replica: Replica) -> list[Tensor]:
         """Allocate one flat tensor of zeros per layer, for method state such as an outer momentum.
 
@@ -426,6 +434,10 @@ class Run:
         layer.writes[self.clock.program.index] += 1
 
     # Gossip
+
+    def draw_peer(self, worker: int, probability: float) -> int | None:
+        """Return another worker with the given probability, and otherwise None."""
+        return draw_peer(OtherWorkers(worker, self.workers), self._rngs[worker], probability)
 
     def put(self, worker: int, peer: int, layer: Layer) -> None:
         """Send a layer from ``worker`` to ``peer`` and merge it according to the method's exchange rule.

@@ -1,4 +1,4 @@
-"""Training threads: how they start, wait and stop.
+"""The threads of `minilayup.core.threads`, with time, pauses and warm-ups.
 
 A `Program` is the function that one thread runs. Every wait (for time to pass, a queue, a barrier or a message) goes
 through a `Clock`, so the same method runs in wall-clock time or in virtual time; `minilayup.runtime.clocks` implements
@@ -11,14 +11,17 @@ import math
 import os
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import InitVar, dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
 
+from ..core.threads import Deadlock as Deadlock
+from ..core.threads import Stop as Stop
+from ..core.threads import ThreadGroup
 from .queues import Barrier, Queue
 
 # PyTorch's default generators are global to the process. Hold this lock to seed them or to rely on their state.
@@ -26,19 +29,11 @@ RNG_LOCK = threading.RLock()
 TICK_SECONDS = 0.1
 
 
-class Stop(BaseException):
-    """The exception that ends a thread of a stopped run. Blocking calls raise it, even inside ``backward()``."""
-
-
 class ProgramError(RuntimeError):
     """The first exception in any thread of a run.
 
     The message names the worker, the thread and the step. ``__cause__`` is the original exception.
     """
-
-
-class Deadlock(RuntimeError):
-    """The error raised when all threads of a run are waiting for each other."""
 
 
 @dataclass(eq=False)
@@ -57,7 +52,7 @@ class Program:
         step: Index of the batch in progress, for error messages.
         rng_state: The thread's RNG state on the virtual clock, carried from one segment (the part of a run between two
             checkpoints) to the next. None starts from ``seed``. The constructor takes it as ``stream``.
-        baton: Lock that the thread waits on while it is suspended. Releasing it resumes the thread.
+        baton: Lock that the thread waits on before it starts, and for its turn on the virtual clock.
         warm_up: Function that the thread runs before the clock starts, or None. Threads warm up one at a time.
     """
 
@@ -93,16 +88,13 @@ def preserve_torch_state(gpus: Sequence[torch.device] = ()) -> Iterator[None]:
         torch.set_num_threads(num_threads)
 
 
-class Clock:
-    """The base class of thread schedulers: it starts, suspends and stops threads, and records the first error.
+class Clock(ThreadGroup):
+    """The base class of thread schedulers: a `ThreadGroup` that runs `Program` objects and can be paused.
 
-    A subclass defines how time passes and how a blocked thread yields to other threads.
+    A subclass defines how time passes.
 
     Attributes:
         unit: Name of the time unit, for display.
-        lock: Lock to hold around `block` and `wake`. It protects queues and barriers, never weights.
-        stopped: Whether `stop` has been called.
-        error: First exception in any thread, or None.
         ended: Time at which the last thread ended, in this clock's seconds.
         thread_local: Thread-local storage whose ``program`` is the calling thread's `Program`.
         on_ready: Callback that `run` invokes after all threads have warmed up, just before the clock starts.
@@ -110,17 +102,14 @@ class Clock:
     """
 
     unit = "s"
+    error: ProgramError | None
 
     def __init__(self) -> None:
-        self.lock: AbstractContextManager[object] = nullcontext()
-        self.stopped = False
-        self.error: ProgramError | None = None
+        super().__init__()
         self.ended = 0.0
         self.thread_local = threading.local()
 
-        self._waiting: dict[object, deque[Program]] = {}
         self._barriers: list[Barrier] = []
-        self._alive = 0
         self._done = threading.Event()  # Set when all programs have ended.
         self._aborted = False
         self._warmed_up = threading.Semaphore(0)
@@ -166,21 +155,6 @@ class Clock:
         """
         raise NotImplementedError
 
-    def block(self, key: object) -> None:
-        """Suspend the calling thread until ``wake(key)`` is called.
-
-        The caller must hold ``lock``, which is released during the wait.
-
-        Raises:
-            Deadlock: If no thread is left that could call `wake`.
-        """
-        raise NotImplementedError
-
-    def wake(self, key: object) -> None:
-        """Resume all threads that are blocked on ``key``. The caller must hold ``lock``."""
-        for program in self._waiting.pop(key, ()):
-            self._resume(program)
-
     def queue(self, producers: int = 1) -> Queue[Any]:
         """Create a FIFO queue between threads, which closes once each of its ``producers`` has closed it."""
         return Queue(self, producers)
@@ -216,17 +190,8 @@ class Clock:
                 if self.is_paused:
                     self._resumed.wait(self._poll_seconds)
 
-    def stop(self) -> None:
-        """Stop the run: every thread raises `Stop` at its next wait."""
-        self.stopped = True
-
-    def check(self) -> None:
-        """Raise `Stop` if the run is stopped."""
-        if self.stopped:
-            raise Stop
-
     @preserve_torch_state()
-    def run(self, programs: list[Program], tick: Callable[[], None] = lambda: None) -> None:
+    def run(self, programs: list[Program], tick: Callable[[], None] = lambda: None) -> None:  # type: ignore[override]
         """Run each `Program` in a new thread and wait until all have ended.
 
         No thread outlives this call, even after an exception or Ctrl-C. PyTorch's intra-op thread count and RNG state
@@ -293,14 +258,6 @@ class Clock:
     def _on_program_start(self, program: Program) -> None:
         """Prepare the calling thread before it runs `Program.body`."""
 
-    def _resume(self, program: Program) -> None:
-        """Make a suspended thread runnable."""
-        raise NotImplementedError
-
-    def _on_program_end(self) -> None:
-        """Handle the end of the calling thread's `Program`. The caller holds ``lock``."""
-        raise NotImplementedError
-
     def _on_run_end(self) -> None:
         """Clean up after all threads have ended."""
 
@@ -326,19 +283,18 @@ class Clock:
             except KeyboardInterrupt:
                 self.stop()
 
-    def _fail(self, location: str, error: BaseException) -> None:
-        """Stop the run and record ``error``, unless an earlier error is already recorded."""
-        if self.error is None:
-            self.error = ProgramError(f"{location}: {type(error).__name__}: {error}")
-            self.error.__cause__ = error
-        self.stop()
+    def _fail(self, error: BaseException, location: str | None = None) -> None:
+        """Stop the run with a `ProgramError` that names ``location``, by default the calling thread."""
+        wrapped = ProgramError(f"{location or self.program}: {type(error).__name__}: {error}")
+        wrapped.__cause__ = error
+        super()._fail(wrapped)
 
     def _warm_up(self, program: Program) -> None:
         try:
             if program.warm_up is not None and not self.stopped:
                 program.warm_up()
         except BaseException as error:
-            self._fail(f"{program} (warm-up)", error)
+            self._fail(error, f"{program} (warm-up)")
         finally:
             program.warm_up = None  # The trace keeps the program, and must not keep the run's weights alive.
             self._warmed_up.release()
@@ -352,21 +308,17 @@ class Clock:
         if self._aborted:
             return
 
-        try:
-            self.check()
-            self._on_program_start(program)
-            program.body()
-        except Stop:
-            pass
-        except BaseException as error:
-            self._fail(str(program), error)
-
-        with self.lock:
-            self.ended = self.now()
-            self._alive -= 1
-            for barrier in self._barriers:
-                barrier.leave(program)
-            self._on_program_end()
+        self._run_thread(partial(self._run_body, program))
         if self._alive == 0:
             self._done.set()
             self._attention.set()
+
+    def _run_body(self, program: Program) -> None:
+        self._on_program_start(program)
+        program.body()
+
+    def _remove_thread(self) -> None:
+        self.ended = self.now()
+        for barrier in self._barriers:
+            barrier.leave(self.program)
+        super()._remove_thread()

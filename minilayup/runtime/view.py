@@ -1,18 +1,16 @@
-"""Views: modules that share a replica's weights but have separate parameter objects, gradients and hooks.
-
-Each batch in flight uses one `View`, so concurrent backward passes never accumulate into the same ``.grad``. Sharing
-one ``nn.Parameter`` between threads whose hooks update it can crash the interpreter.
-"""
+"""The view of `minilayup.core.view`, with observers, micro-batches, loss scaling and clipping."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable
 from contextlib import nullcontext
-from typing import Any
+from operator import methodcaller
+from typing import Any, cast
 
 from torch import Tensor, nn
 
+from ..core import view as core
 from ..data.batches import split
 from ..errors import SetupError
 from .budget import Batch
@@ -76,8 +74,8 @@ class Observer:
         """Handle the loss value of a batch once it is available on the CPU."""
 
 
-class View:
-    """A module that shares a replica's storage and runs one batch at a time, forward and then backward.
+class View(core.View):
+    """A `minilayup.core.view.View` that reports its passes to an `Observer` and transforms its gradients.
 
     Methods create views with `minilayup.runtime.run.Run.view`.
 
@@ -96,8 +94,6 @@ class View:
             runs the backward passes of all parts but the last.
 
     Attributes:
-        module: The view's copy of the model.
-        leaves: Trainable parameters of ``module``, grouped by layer.
         batch: Batch in flight.
         block: Indices of the layers whose gradients are computed, or None for all. See `train_only`.
         program: `Program` of the thread that currently uses the view.
@@ -109,7 +105,10 @@ class View:
         observer_state: Per-view data that belongs to the observer.
     """
 
+    replica: Replica
+    layers: list[Layer]
     observer_state: Any = None
+    _hooks: Gradients
 
     def __init__(
         self,
@@ -122,11 +121,7 @@ class View:
         weights: str = "live",
         micro_batches: int = 1,
     ) -> None:
-        self.replica = replica
-        self.layers = replica.layers
         self.micro_batches = micro_batches
-        self._loss = loss
-        self._on_layer = on_layer
         self._on_done = done
         self.update = update
         self.transform = GradientTransform()
@@ -138,14 +133,17 @@ class View:
         self.observer = Observer() if observer is None else observer
 
         self.stashed = weights == "stashed"
-        self._stash = [layer.flat.clone() for layer in self.layers] if self.stashed else []
-        self.module, self.leaves = self._copy_module()
-
         self.batch: Batch | None = None
         self.block: range | None = None
         self.program = Program(replica.worker, lambda: None)
         self._losses: list[Tensor] = []  # One per micro-batch.
-        self._gradients = Gradients(
+        super().__init__(replica, loss, cast(core.LayerCallback, on_layer), update, weights)
+
+    def _copy_module(self, replacements: dict[int, Tensor]) -> nn.Module:
+        return copy_model(self.replica.module, memo=replacements)
+
+    def _register_hooks(self, update: str) -> Gradients:
+        return Gradients(
             self.leaves,
             names=[layer.name for layer in self.layers],
             computed=self.observer.on_view_created(self),
@@ -153,25 +151,6 @@ class View:
             update="layer" if update == "manual" else update,
             write_all=self._on_remaining_gradients,
         )
-
-    def _copy_module(self) -> tuple[nn.Module, list[list[nn.Parameter]]]:
-        """Copy the replica's module without copying its tensors.
-
-        Trainable parameters become new autograd leaves that alias the replica's storage, or the stash. Buffers and
-        frozen parameters are shared with the replica.
-
-        Returns:
-            The new module and its trainable parameters, grouped by layer.
-        """
-        original = self.replica.module
-        memo: dict[int, Any] = {id(tensor): tensor for tensor in (*original.parameters(), *original.buffers())}
-        leaves = []
-        for index, layer in enumerate(self.layers):
-            tensors = layer.over(self._stash[index]) if self.stashed else layer.tensors
-            # .data has a separate version counter, so autograd tolerates updates between forward and backward.
-            leaves.append([nn.Parameter(tensor.data) for tensor in tensors])
-            memo.update((id(parameter), leaf) for parameter, leaf in zip(layer.parameters, leaves[-1], strict=True))
-        return copy_model(original, memo=memo), leaves
 
     def wrap(self, kind: Callable[..., Callable[[Any], Tensor]]) -> None:
         """Compute the loss through a wrapper, such as DistributedDataParallel.
@@ -198,10 +177,9 @@ class View:
         self.batch = batch
         self._losses = []
         self.transform.begin()
-        self._gradients.clear()
+        self._hooks.clear()
         self.observer.on_batch_start(self)
-        for stash, layer in zip(self._stash, self.layers):
-            stash.copy_(layer.flat)
+        self._copy_to_stash()
 
     def forward(self, batch: Batch) -> Tensor:
         """Run the forward pass of a batch and return the scalar loss to pass to `backward`."""
@@ -228,11 +206,10 @@ class View:
 
     def accumulate(self, loss: Any) -> None:
         """Run the backward pass of a micro-batch other than the last, accumulating gradients without an update."""
-        self._gradients.accumulating = True
-        self._backpropagate(loss)
-        self.observer.on_pass_end(self, "backward")
-        self._gradients.accumulating = False
-        self._gradients.rewind()
+        self._hooks.accumulating = True
+        self._backpropagate(loss, methodcaller("backward"))
+        self._hooks.accumulating = False
+        self._hooks.rewind()
 
     def report_loss(self, batch: Batch) -> None:
         """Pass the loss of the batch, averaged over its micro-batches, to the `Observer`."""
@@ -245,12 +222,10 @@ class View:
             loss: Result of `forward`, or any object with a ``backward()`` method, which must then apply
                 ``transform.scale`` itself.
         """
-        self._backpropagate(loss)
-        self._gradients.finish()
-        self.observer.on_pass_end(self, "backward")
+        self._backpropagate(loss, super().backward)
         self._finish_batch()
 
-    def _backpropagate(self, loss: Any) -> None:
+    def _backpropagate(self, loss: Any, backward: Callable[[Any], None]) -> None:
         self.observer.on_pass_start(self, "backward")
         if isinstance(loss, Tensor):
             loss = self.transform.scale_loss(loss)
@@ -258,9 +233,10 @@ class View:
         self._in_backward = True
         try:
             with self.pass_lock:
-                loss.backward()
+                backward(loss)
         finally:
             self._in_backward = False
+        self.observer.on_pass_end(self, "backward")
 
     def _on_gradients(self, index: int, grads: Grads) -> None:
         """Pass one layer's gradients to ``on_layer``, in the middle of the backward pass."""
@@ -268,24 +244,28 @@ class View:
             raise SetupError(BACKWARD_MESSAGE)
         self.pass_lock.release()  # The callback may wait for another thread.
         try:
-            if self.update != "manual":
+            if self.transform.is_active and self.update != "manual":
                 self.transform([grads])
-            self._on_layer(self, self.layers[index], grads)
+            super()._on_gradients(index, grads)
         finally:
             self.pass_lock.acquire()
 
     def _on_remaining_gradients(self, by_index: dict[int, Grads]) -> None:
         """Pass on the gradients that remain after the backward pass, last layer first."""
-        if self.update != "manual":
-            self.transform([by_index[index] for index in sorted(by_index)])
-        by_layer = {self.layers[index]: grads for index, grads in by_index.items()}
-        if self.on_all_layers is not None:
+        self.pass_lock.release()
+        try:
+            if self.update != "manual":
+                self.transform([by_index[index] for index in sorted(by_index)])
+            if self.on_all_layers is None:
+                for index, grads in by_index.items():
+                    super()._on_gradients(index, grads)
+                return
+            by_layer = {self.layers[index]: grads for index, grads in by_index.items()}
             if self._heap_anchor is None:
                 self._heap_anchor = _choose_heap_anchor(by_layer)
             self.on_all_layers(self, by_layer)
-            return
-        for layer, grads in by_layer.items():
-            self._on_layer(self, layer, grads)
+        finally:
+            self.pass_lock.acquire()
 
     def _finish_batch(self) -> None:
         """Report that the batch is complete."""

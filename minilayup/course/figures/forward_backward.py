@@ -15,6 +15,7 @@ from ...errors import number, positive_int
 from ...experiments.measure import shares
 from ...methods import PDASGD
 from ...runtime.clocks import VirtualClock
+from ...runtime.queues import Queue
 from ...runtime.results import observers
 from ...runtime.run import Run
 
@@ -124,6 +125,10 @@ class SimulatedRun:
     def view(self, *args: Any, **kwargs: Any) -> SimulatedView:
         """Create a `SimulatedView`, which holds one batch from its forward pass to its backward pass."""
         return SimulatedView(self)
+
+    def queue(self, producers: int = 1) -> Queue[Any]:
+        """Create a queue between the simulated threads."""
+        return self.clock.queue(producers)
 
     def batches(self, worker: int) -> Iterator[int]:
         """Yield batch indices from a counter that all workers share."""

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import Any
 
 from ... import rules
+from ...core import hooks
 from ...experiments.measure import in_flight
 from ...methods import PDASGD
-from ...runtime import hooks
 from ...runtime.engines.in_process import Virtual
 from ...runtime.run import Run
 from ...runtime.threads import Deadlock, Program, ProgramError

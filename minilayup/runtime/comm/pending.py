@@ -14,6 +14,7 @@ import torch.distributed as dist
 import torch.distributed.nn  # imported early: it would keep an existing process group and its sockets alive forever
 from torch import Tensor
 
+from ...core.all_reduce import AllReduce
 from ..gpu.streams import TensorHandoff, is_gpu
 from ..links import Network
 from ..threads import Clock
@@ -36,46 +37,31 @@ class Delivery(Protocol):
         """Wait for the peer's message and return its tensors."""
 
 
-class SharedReduction:
-    """An all-reduce between threads of one process."""
+class SharedReduction(AllReduce):
+    """An `AllReduce` between threads that takes time on a simulated network, and launches few GPU operations."""
 
     def __init__(self, clock: Clock, workers: int) -> None:
+        super().__init__(clock, workers)
         self._clock = clock
-        self._inputs: list[TensorHandoff | None] = [None] * workers
-        self._devices: list[torch.device | None] = [None] * workers
-        self._means: TensorHandoff | None = None
+        self._network: Network | None = None
         self._completion_time = 0.0  # includes the simulated network delay
 
-    def wait(self) -> list[Tensor]:
+    def wait(self) -> list[Any]:
         """Wait for all workers and the simulated network, then return each tensor's mean on the caller's device."""
-        with self._clock.lock:
-            while self._means is None:
-                self._clock.block(self)
+        means = self.get_means(self._clock.program.worker)
         self._clock.sleep_until(self._completion_time)
-        return self._means.take(self._devices[self._clock.program.worker])
+        return means
 
     def contribute(self, worker: int, tensors: Sequence[Tensor | None], network: Network | None) -> bool:
-        """Add a worker's tensors to the all-reduce. The caller must hold the clock's lock.
+        """Call `add`, and start the transfer on ``network`` if this was the last worker."""
+        self._network = network
+        return self.add(worker, tensors)
 
-        Returns:
-            Whether this was the last worker, in which case the call has computed the means.
-        """
-        device = next((tensor.device for tensor in tensors if tensor is not None), None)
-        self._inputs[worker] = TensorHandoff(tensors)
-        self._devices[worker] = device
-        if any(handoff is None for handoff in self._inputs):
-            return False
-
-        # Sum in worker order, so that rounding does not depend on the order of arrival.
-        inputs = [handoff.take(device) for handoff in self._inputs if handoff is not None]
+    def _average(self, inputs: list[list[Any]]) -> list[Tensor | None]:
         means = _average(inputs)
-        self._inputs = []  # Frees the workers' tensors, since a handle can outlive them by a round.
-
-        if network is not None:
-            self._completion_time = network.all_reduce(count_bytes(means), len(inputs))
-        self._means = TensorHandoff(means)
-        self._clock.wake(self)
-        return True
+        if self._network is not None:
+            self._completion_time = self._network.all_reduce(count_bytes(means), len(inputs))
+        return means
 
 
 def _average(inputs: list[list[Any]]) -> list[Tensor | None]:

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from ...errors import ArgumentError
+from ...methods.adapter import RunAdapter
 from ...methods.base import Method
 from ..copying import copy_model
 from ..memory import Memory
@@ -58,7 +59,7 @@ def walk(roots: Iterable[Any], skip: Iterable[Any] = ()) -> Iterator[Any]:
             for cell in value.__closure__ or ():
                 with contextlib.suppress(ValueError):  # The variable has no value yet.
                     pending.append(cell.cell_contents)
-        elif not isinstance(value, (Tensor, type, ModuleType)) and not is_builtin(value):
+        elif isinstance(value, RunAdapter) or not (isinstance(value, (Tensor, type, ModuleType)) or is_builtin(value)):
             pending += getattr(value, "__dict__", {}).values()
 
 

@@ -1,18 +1,4 @@
-"""Ordering of GPU work with CUDA streams.
-
-A thread only *launches* GPU work: it appends a kernel to a stream and continues immediately. Kernels on one stream run
-in order. Different streams are unordered unless one waits for the other, and such a wait does not block the host.
-Four rules order the work of a run, and everything else may overlap:
-
-1. Each thread has its own stream (`bind_to_stream`). The thread exits only after its GPU work has completed.
-2. Each view also has its own stream (`minilayup.runtime.gpu.view.GPUView`). A forward or backward pass runs after its
-   thread's earlier work and before its thread's later work.
-3. Tensors passed between threads (`TensorHandoff`) are used only after they are computed, on the consumer's device.
-4. Gossip sends run on the worker's `SideStreams`, after its earlier work. The worker's next batch waits for them.
-
-The rules follow https://docs.pytorch.org/docs/stable/notes/cuda.html ("CUDA streams", "Stream semantics of backward
-passes"). On the CPU, none of this synchronization takes place.
-"""
+"""Additions to `minilayup.core.gpu`: reuse of streams, ordered gossip, and queries of devices and their memory."""
 
 from __future__ import annotations
 
@@ -21,17 +7,17 @@ import itertools
 import math
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
 from typing import Any
 
 import torch
-from torch import Tensor
 
-
-def is_gpu(device: torch.device) -> bool:
-    """Return whether a device runs its work on streams, as CUDA does. Apple's "mps" does not count."""
-    return device.type not in ("cpu", "mps", "meta")
+from ...core import gpu as core
+from ...core.gpu import TensorHandoff as TensorHandoff
+from ...core.gpu import create_stream, get_current_stream
+from ...core.gpu import is_gpu as is_gpu
+from ...core.gpu import synchronize as synchronize
 
 
 def get_device_module(device: torch.device) -> Any:
@@ -61,14 +47,6 @@ def get_free_memory(device: torch.device) -> float:
     return float(module.mem_get_info(device)[0]) if hasattr(module, "mem_get_info") else math.inf
 
 
-def _get_current_stream(device: torch.device) -> Any:
-    return torch.get_device_module(device).current_stream(device)
-
-
-def _create_stream(device: torch.device) -> torch.Stream:
-    return get_device_module(device).Stream(device)  # type: ignore[no-any-return]
-
-
 @cache
 def _get_cached_stream(device: torch.device, index: int) -> torch.Stream:
     """Return a CUDA stream that successive runs reuse.
@@ -76,7 +54,7 @@ def _get_cached_stream(device: torch.device, index: int) -> torch.Stream:
     New streams would waste memory: freed GPU memory is reused only on the stream that allocated it, and GPU libraries
     keep a workspace per stream.
     """
-    return _create_stream(device)
+    return create_stream(device)
 
 
 class Streams:
@@ -101,53 +79,18 @@ class Streams:
 def bind_to_stream(
     body: Callable[[], None], stream: torch.Stream, devices: Sequence[torch.device]
 ) -> Callable[[], None]:
-    """Wrap a thread's function so that it launches GPU work on ``stream`` and synchronizes ``devices`` at the end."""
+    """Wrap a thread's function so that it launches GPU work on ``stream``, and then waits for ``devices``."""
+    bound = core.bind_to_stream(body, stream)
 
-    def run_on_stream() -> None:
-        select_device(stream.device)
-        stream.wait_stream(_get_current_stream(stream.device))  # the weights and data were created on that stream
-        with get_device_module(stream.device).stream(stream):
-            body()
-        synchronize(devices)
+    def run_and_synchronize() -> None:
+        bound()
+        synchronize(devices)  # The clock counts a thread as running until its GPU work has completed.
 
-    return run_on_stream
+    return run_and_synchronize
 
 
-class TensorHandoff:
-    """Read-only tensors passed from one thread to others, with CUDA events that mark when they are computed.
-
-    Args:
-        tensors: Tensors produced on the caller's current streams. Entries may be None.
-    """
-
-    def __init__(self, tensors: Sequence[Tensor | None]) -> None:
-        self._tensors = tensors
-        devices = dict.fromkeys(tensor.device for tensor in tensors if tensor is not None)
-        self._events = {device: _get_current_stream(device).record_event() for device in devices if is_gpu(device)}
-
-    def take(self, device: torch.device | None) -> list[Any]:
-        """Return the tensors, safe to use on the caller's current CUDA stream.
-
-        Args:
-            device: The device to move them to, or None to leave them where they are.
-        """
-        for source, event in self._events.items():
-            # A copy between devices is launched on the source device, so both sides must wait.
-            _get_current_stream(source).wait_event(event)
-            if device is not None and device != source:
-                _get_current_stream(device).wait_event(event)
-        return [None if tensor is None else _borrow(tensor, device or tensor.device) for tensor in self._tensors]
-
-
-def _borrow(tensor: Tensor, device: torch.device) -> Tensor:
-    """Move a tensor to ``device``, and prevent reuse of its memory while the caller's CUDA stream needs it."""
-    if is_gpu(tensor.device):
-        tensor.record_stream(_get_current_stream(tensor.device))
-    return tensor.to(device)
-
-
-class SideStreams:
-    """The CUDA streams that gossip sends run on, one per worker and GPU. They have no effect on the CPU.
+class SideStreams(core.SideStreams):
+    """`minilayup.core.gpu.SideStreams` that come from a run's stream allocator, and that workers can share.
 
     Example::
 
@@ -161,54 +104,44 @@ class SideStreams:
     """
 
     def __init__(self, streams: Streams | None = None, in_order: bool = False) -> None:
-        self._new_stream = _create_stream if streams is None else streams.new
-        self._by_worker: dict[int, dict[torch.device, torch.Stream]] = {}
+        super().__init__()
+        self._streams = streams
         self._in_order = in_order
-        self._lock: AbstractContextManager[Any] = threading.RLock() if in_order else nullcontext()
+        self._lock = threading.RLock()
 
     def __call__(self, worker: int, *devices: torch.device) -> AbstractContextManager[object]:
-        """Return a context that launches work for ``devices`` on a worker's side streams.
-
-        That work runs after the caller's earlier work. A copy between two devices uses the side streams of both.
-        """
+        """Return a context that launches work for ``devices`` on a worker's side streams. See `use`."""
         if not is_gpu(devices[0]):
             return nullcontext()
-        return self._activate(worker, filter(is_gpu, dict.fromkeys(devices)))  # remote replicas are on "meta"
+        return self._use_exclusively(*devices) if self._in_order else self.use(worker, *devices)
 
     @contextmanager
-    def _activate(self, worker: int, devices: Iterable[torch.device]) -> Iterator[None]:
-        with self._lock, ExitStack() as stack:
-            streams = self._by_worker.setdefault(0 if self._in_order else worker, {})
-            for device in devices:
-                stream = streams.get(device) or streams.setdefault(device, self._new_stream(device))
-                stream.wait_stream(_get_current_stream(device))
-                stack.enter_context(get_device_module(device).stream(stream))
+    def _use_exclusively(self, *devices: torch.device) -> Iterator[None]:
+        with self._lock, self.use(0, *devices):
             yield
+
+    def get(self, worker: int) -> dict[torch.device, torch.Stream]:
+        return self._by_worker[0 if self._in_order else worker]
 
     def of(self, worker: int) -> list[torch.Stream]:
         """Return the CUDA streams that a worker's gossip sends run on, to pass to `wait_for`."""
-        streams = self._by_worker.get(0 if self._in_order else worker, {})
-        return list(streams.values())
+        return list(self.get(worker).values())
+
+    def _create_stream(self, device: torch.device) -> torch.Stream:
+        return create_stream(device) if self._streams is None else self._streams.new(device)
 
 
 def wait_for(streams: Iterable[torch.Stream], device: torch.device) -> None:
     """Make the current CUDA stream of ``device`` wait for the work queued on ``streams``, without blocking the host."""
     for stream in streams:
-        _get_current_stream(device).wait_stream(stream)
+        get_current_stream(device).wait_stream(stream)
 
 
 def record_completion(device: torch.device) -> Callable[[], object]:
     """Return a function that blocks until the work now queued on the device's current CUDA stream has completed."""
     if not is_gpu(device):
         return lambda: None
-    return _get_current_stream(device).record_event().synchronize  # type: ignore[no-any-return]
-
-
-def synchronize(devices: Iterable[torch.device]) -> None:
-    """Block until all GPU work on ``devices`` has completed, including gossip sends."""
-    for device in dict.fromkeys(devices):
-        if is_gpu(device):
-            get_device_module(device).synchronize(device)
+    return get_current_stream(device).record_event().synchronize  # type: ignore[no-any-return]
 
 
 def release_gpu_memory(devices: Iterable[torch.device]) -> None:

@@ -1,11 +1,10 @@
-"""A `View` that launches its passes asynchronously on a GPU, ordered as `minilayup.runtime.gpu.streams` describes."""
+"""A `View` that launches its passes asynchronously on a GPU, ordered as `minilayup.core.gpu` describes."""
 
 from __future__ import annotations
 
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -13,10 +12,10 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
-from ...data.batches import map_tensors
+from ...core import gpu as core
 from ..budget import Batch
 from ..view import View
-from .streams import SideStreams, Streams, get_device_module, record_completion, synchronize, wait_for
+from .streams import SideStreams, Streams, record_completion, synchronize
 
 __all__ = ["GPU", "GPUView", "Launches", "SideStreams", "synchronize"]
 
@@ -75,8 +74,8 @@ class GPUState:
         self.views: WeakKeyDictionary[View, None] = WeakKeyDictionary()
 
 
-class GPUView(View):
-    """A `View` that runs its forward and backward passes on its own CUDA stream.
+class GPUView(core.GPUView, View):
+    """A `View` on a GPU: `minilayup.core.gpu.GPUView` runs its passes, and `Launches` reads its losses later.
 
     Args:
         shared: The state shared with the run's other views.
@@ -89,41 +88,14 @@ class GPUView(View):
     """
 
     def __init__(self, shared: GPUState, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self.device = self.replica.device
-        self.stream = shared.streams.new(self.device)
-        self._device_module = get_device_module(self.device)
+        device = (args[0] if args else kwargs["replica"]).device
+        super().__init__(shared.streams.new(device), shared.side_streams, *args, **kwargs)
         self._shared = shared
         self.has_loss = True
-
-    @contextmanager
-    def computing(self) -> Iterator[None]:
-        """Launch the enclosed GPU work on the `View`'s CUDA stream.
-
-        That stream first waits for the work queued on the calling thread's stream. On exit, the thread's stream waits
-        for the enclosed work.
-        """
-        thread_stream = self._device_module.current_stream(self.device)
-        self.stream.wait_stream(thread_stream)
-        # Backward operations and hooks run on their forward operation's stream, but gradients are safe to use without
-        # synchronization only in the stream context that called backward(). With multithreading enabled, a single
-        # autograd thread per GPU would launch all backward passes one after another.
-        with self._device_module.stream(self.stream), torch.autograd.set_multithreading_enabled(False):
-            yield
-        thread_stream.wait_stream(self.stream)
 
     def wrap(self, kind: Callable[..., Callable[[Any], Tensor]]) -> None:
         with self.computing():  # DDP keeps the AccumulateGrad nodes, which are tied to the stream that created them
             super().wrap(kind)
-
-    def forward(self, batch: Batch) -> Tensor:
-        with self.computing():
-            wait_for(self._shared.side_streams.of(self.replica.worker), self.device)
-            return super().forward(replace(batch, data=map_tensors(self._to_device, batch.data)))
-
-    def backward(self, loss: Any) -> None:
-        with self.computing():
-            super().backward(loss)
 
     def report_loss(self, batch: Batch) -> None:
         """Skip reporting the loss, because reading it now would block on the GPU. `Launches` reports it later."""
@@ -133,10 +105,8 @@ class GPUView(View):
         self.stream.synchronize()
         return time.perf_counter()
 
-    def _to_device(self, tensor: Tensor) -> Tensor:
-        tensor = tensor.to(self.device)
-        tensor.record_stream(self.stream)  # the allocator must not reuse the memory while this stream needs it
-        return tensor
+    def _load(self, batch: Batch) -> Batch:
+        return replace(batch, data=super()._load(batch.data))
 
     def _finish_batch(self) -> None:
         assert self.batch is not None

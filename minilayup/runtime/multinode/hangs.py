@@ -19,7 +19,8 @@ from ..threads import Program
 # A thread whose innermost Python frame is in one of these modules is waiting for a collective.
 COLLECTIVE_MODULES = ("torch.distributed", "torch.nn.parallel", "minilayup.runtime.comm")
 DDP_MODULES = ("torch.autograd",)  # DDP waits at the end of backward().
-NCCL_MODULES = ("torch.cuda", "torch.accelerator", "minilayup.runtime.gpu")  # NCCL blocks a stream, not the caller.
+# NCCL blocks a stream, not the caller.
+NCCL_MODULES = ("torch.cuda", "torch.accelerator", "minilayup.core.gpu", "minilayup.runtime.gpu")
 # The modules that call a task's code: its layers, its backward pass and its loss.
 TASK_CALLERS = ("torch.nn.modules", "torch.autograd", ReassignmentGuard.__module__, apply_formats.__module__)
 METHOD_CALLERS = ("minilayup.", "torch.nn.parallel", "torch.distributed.algorithms")

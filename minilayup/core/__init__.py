@@ -1,0 +1,31 @@
+"""Asynchronous SGD from threads, hooks, layer-wise updates and gossip, using only PyTorch.
+
+::
+
+    def loss(model, batch):
+        inputs, labels = batch
+        return F.cross_entropy(model(inputs), labels)
+
+    batches = zip(inputs.split(64), labels.split(64))
+    trained = core.train(model, loss, batches, core.layup, workers=2, devices=["cuda:0", "cuda:1"])
+
+A *worker* trains on its share of the batches, in a thread. A *replica* is one copy of the weights, divided into
+*layers*. A *view* is a module that computes the gradients of one batch with the weights of a replica. A *method*
+decides what happens to each layer's gradients, and uses the operations of a *run* to do it.
+
+Read the files in this order:
+
+1. ``methods``: synchronous SGD, Hogwild!, PD-ASGD and LayUp, one function each.
+2. ``run``: the operations that these functions call, and `train`.
+3. ``replica``, ``view`` and ``hooks``: shared weights, and updates during the backward pass.
+4. ``threads``: how threads start, wait and stop.
+5. ``all_reduce`` and ``gossip``: synchronous and asynchronous communication.
+6. ``gpu`` and ``batches``: the CUDA streams that let all of this overlap, and moving data to a GPU.
+
+This folder can be copied into another project. `minilayup.train` runs the same code with a larger ``run``.
+"""
+
+from .methods import hogwild, layup, pd_asgd, sync_sgd
+from .run import Run, train
+
+__all__ = ["Run", "hogwild", "layup", "pd_asgd", "sync_sgd", "train"]

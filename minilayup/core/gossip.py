@@ -1,0 +1,43 @@
+"""Gossip: a worker averages one layer with a peer's copy of that layer, while the peer keeps training.
+
+Gossip carries weights, not gradients. A gradient first updates the sender's layer, and the average then moves half of
+that update to the peer. The sender's thread does all the work, so the peer never waits and runs no code for it.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+
+from torch import Tensor
+
+
+def draw_peer(peers: Sequence[int], rng: random.Random, probability: float) -> int | None:
+    """Return a random peer with the given probability, and otherwise None."""
+    if not peers or rng.random() >= probability:
+        return None
+    return rng.choice(peers)
+
+
+def average(mine: Tensor, theirs: Tensor) -> None:
+    """Move the sender's and the peer's weights to their midpoint, as in AD-PSGD (Lian et al. 2018, arXiv 1710.06952).
+
+    The peer may update its weights at any moment, and assigning the midpoint would overwrite that update. Adding half
+    the difference to one side and subtracting it from the other keeps the update, and the sum of the replicas. Only two
+    writes to the same element at the same instant can lose one, which is rare.
+    """
+    # Between two GPUs, each .to() is a transfer. On one device, it does nothing.
+    difference = merge_weights(theirs, mine.to(theirs.device))
+    merge_reply(mine, difference.to(mine.device))
+
+
+def merge_weights(theirs: Tensor, weights: Tensor) -> Tensor:
+    """Move the peer's weights halfway to the sender's ``weights``, and return the difference as the reply."""
+    difference = weights - theirs
+    theirs.add_(difference, alpha=0.5)
+    return difference
+
+
+def merge_reply(mine: Tensor, difference: Tensor) -> None:
+    """Move the sender's weights by the opposite of what `merge_weights` has added to the peer's."""
+    mine.sub_(difference, alpha=0.5)

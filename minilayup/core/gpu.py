@@ -1,0 +1,163 @@
+"""Ordering of GPU work with CUDA streams. None of this takes place on the CPU.
+
+A thread only *launches* GPU work: it appends a kernel to its current stream on that GPU and continues immediately.
+Kernels on one stream run in order. Different streams are unordered unless one waits for the other, and such a wait does
+not block the thread. Four rules order the work of a run, and everything else may overlap:
+
+1. Each thread has its own stream (`bind_to_stream`), so that the workers do not queue behind each other.
+2. Each view has its own stream too (`GPUView`), because autograd runs a backward pass on the stream of its forward
+   pass, even in another thread. A pass runs after its thread's earlier work and before its thread's later work.
+3. A tensor from another thread is used only after it has been computed (`TensorHandoff`).
+4. Gossip runs on the sender's `SideStreams`, after the layer's update and during the rest of the backward pass. The
+   sender's next batch waits for it. The peer's streams never do, so the peer sees the new weights whenever they land.
+
+The rules follow "CUDA streams" in https://docs.pytorch.org/docs/stable/notes/cuda.html.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import Any
+
+import torch
+from torch import Stream, Tensor
+
+from .batches import map_tensors
+from .threads import ThreadFunction
+from .view import View
+
+
+def is_gpu(device: torch.device) -> bool:
+    """Return whether a device runs its work on streams, as CUDA does. Apple's "mps" does not count."""
+    return device.type not in ("cpu", "mps", "meta")
+
+
+def select_gpus(devices: Iterable[torch.device]) -> Iterator[torch.device]:
+    """Return the distinct GPUs among ``devices``."""
+    return filter(is_gpu, dict.fromkeys(devices))
+
+
+def create_stream(device: torch.device) -> Stream:
+    """Create a stream on a GPU. The device module of a CUDA device is ``torch.cuda``."""
+    stream: Stream = torch.get_device_module(device).Stream(device)
+    return stream
+
+
+def get_current_stream(device: torch.device) -> Any:
+    """Return the stream on which the calling thread launches work for a GPU."""
+    return torch.get_device_module(device).current_stream(device)
+
+
+def use_stream(stream: Stream) -> AbstractContextManager[None]:
+    """Return a context that launches work on ``stream``, after the work that is now on the GPU's current stream."""
+    stream.wait_stream(get_current_stream(stream.device))
+    context: AbstractContextManager[None] = torch.get_device_module(stream.device).stream(stream)
+    return context
+
+
+def synchronize(devices: Iterable[torch.device]) -> None:
+    """Block until the work of all streams on ``devices`` has completed."""
+    for device in select_gpus(devices):
+        torch.get_device_module(device).synchronize(device)
+
+
+def bind_to_stream(function: ThreadFunction, stream: Stream) -> ThreadFunction:
+    """Wrap a thread's function so that it launches its GPU work on ``stream`` (rule 1)."""
+
+    def run_on_stream() -> None:
+        torch.get_device_module(stream.device).set_device(stream.device)  # A new thread starts on GPU 0.
+        with use_stream(stream):
+            function()
+
+    return run_on_stream
+
+
+class GPUView(View):
+    """A `View` that runs its passes on ``stream`` (rule 2). The remaining arguments are those of `View`."""
+
+    def __init__(self, stream: Stream, side_streams: SideStreams, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.stream = stream
+        self.device = stream.device
+        self._side_streams = side_streams
+
+    @contextmanager
+    def computing(self) -> Iterator[None]:
+        """Launch the enclosed work on the view's stream, and then make the thread's stream wait for it."""
+        # By default, a single autograd thread per GPU would run all backward passes and their hooks, one at a time.
+        with use_stream(self.stream), torch.autograd.set_multithreading_enabled(False):
+            yield
+        get_current_stream(self.device).wait_stream(self.stream)
+
+    def forward(self, batch: Any) -> Tensor:
+        with self.computing():
+            for side_stream in list(self._side_streams.get(self.replica.worker).values()):
+                self.stream.wait_stream(side_stream)  # The previous batch's gossip (rule 4).
+            return super().forward(self._load(batch))
+
+    def backward(self, loss: Tensor) -> None:
+        with self.computing():
+            super().backward(loss)
+
+    def _load(self, batch: Any) -> Any:
+        return map_tensors(self._to_device, batch)
+
+    def _to_device(self, tensor: Tensor) -> Tensor:
+        tensor = tensor.to(self.device)
+        tensor.record_stream(self.stream)  # PyTorch must not reuse the memory until this stream is done with it.
+        return tensor
+
+
+class TensorHandoff:
+    """Read-only tensors that one thread passes to others (rule 3). An event marks when their GPU has computed them."""
+
+    def __init__(self, tensors: Sequence[Tensor | None]) -> None:
+        self._tensors = tensors
+        devices = [tensor.device for tensor in tensors if tensor is not None]
+        self._events = {device: get_current_stream(device).record_event() for device in select_gpus(devices)}
+
+    def take(self, device: torch.device | None) -> list[Any]:
+        """Return the tensors on ``device``, safe to use on the caller's stream. None leaves them where they are."""
+        for source, event in self._events.items():
+            get_current_stream(source).wait_event(event)  # A copy between GPUs is launched on its source.
+            if device is not None and device != source:
+                get_current_stream(device).wait_event(event)
+        return [None if tensor is None else _borrow(tensor, device or tensor.device) for tensor in self._tensors]
+
+
+def _borrow(tensor: Tensor, device: torch.device) -> Tensor:
+    """Move a tensor to ``device``, and prevent reuse of its memory until the caller's stream is done with it."""
+    if is_gpu(tensor.device):
+        tensor.record_stream(get_current_stream(tensor.device))
+    return tensor.to(device)
+
+
+class SideStreams:
+    """The streams that gossip runs on (rule 4): one for each sending worker on each GPU."""
+
+    def __init__(self) -> None:
+        self._by_worker: dict[int, dict[torch.device, Stream]] = defaultdict(dict)
+
+    def get(self, worker: int) -> dict[torch.device, Stream]:
+        """Return a worker's side streams by GPU."""
+        return self._by_worker[worker]
+
+    @contextmanager
+    def use(self, worker: int, *devices: torch.device) -> Iterator[None]:
+        """Launch the enclosed work for ``devices`` on a worker's side streams, after the caller's earlier work.
+
+        PyTorch orders a copy between two GPUs with the current streams of both. So a kernel that the sender launches on
+        the peer's GPU runs after the copy that it reads, and the reply is copied after that kernel.
+        """
+        streams = self.get(worker)
+        with ExitStack() as stack:
+            for device in select_gpus(devices):
+                if device not in streams:
+                    streams.setdefault(device, self._create_stream(device))
+                stack.enter_context(use_stream(streams[device]))
+            yield
+
+    def _create_stream(self, device: torch.device) -> Stream:
+        return create_stream(device)

@@ -1,0 +1,116 @@
+"""The training methods. Each takes a `Run`, creates its replicas and returns one function per thread.
+
+To add a method, write such a function and pass it to `train`.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from .all_reduce import Bucket
+from .hooks import Grads
+from .replica import Layer
+from .run import Run, check_argument
+from .threads import ThreadFunction
+from .view import View
+
+
+def sync_sgd(run: Run) -> list[ThreadFunction]:
+    """Train with synchronous SGD: each worker computes the gradients of one batch, and all apply the mean."""
+    replicas = [run.replica(i) for i in range(run.workers)]
+
+    def worker(i: int) -> None:
+        bucket = Bucket(replicas[i].layers)
+        view = run.view(replicas[i], on_layer=bucket.add)
+        for batch in run.rounds(i):
+            loss = view.forward(batch)
+            view.backward(loss)
+            means = run.all_reduce(i, bucket.take())  # Waits for the slowest worker.
+            run.step(view, bucket.split(means))
+            del means  # Free their memory before the next backward pass.
+
+    return [partial(worker, i) for i in range(run.workers)]
+
+
+def hogwild(run: Run, update: str = "block", weights: str = "live") -> list[ThreadFunction]:
+    """Train with Hogwild!: all workers read and update one replica, without locks.
+
+    Args:
+        run: The training run.
+        update: When a worker updates the layers, see `View`.
+        weights: Weights for the backward pass, see `View`.
+    """
+    replica = run.replica()
+
+    def worker(i: int) -> None:
+        view = run.view(replica, on_layer=run.write, update=update, weights=weights)
+        for batch in run.batches(i):
+            loss = view.forward(batch)
+            view.backward(loss)
+
+    return [partial(worker, i) for i in range(run.workers)]
+
+
+def pd_asgd(
+    run: Run, forward: int = 1, backward: int = 2, slack: int = 1, update: str = "layer", weights: str = "live"
+) -> list[ThreadFunction]:
+    """Train with PD-ASGD: forward threads queue their losses, and backward threads update one replica layer by layer.
+
+    Args:
+        run: The training run. It has one worker, to which all threads belong.
+        forward: Number of forward threads.
+        backward: Number of backward threads. A backward pass takes about twice as long as a forward pass.
+        slack: Number of views beyond one per thread. The views limit the batches in flight, and so their staleness.
+        update: When a backward thread updates the layers, see `View`.
+        weights: Weights for the backward pass, see `View`.
+    """
+    check_argument("workers", run.workers, run.workers == 1, "1, and use partial(pd_asgd, forward=..., backward=...)")
+    for name, count, minimum in (("forward", forward, 1), ("backward", backward, 1), ("slack", slack, 0)):
+        check_argument(name, count, count >= minimum, f"at least {minimum}")
+
+    replica = run.replica()
+    free = run.queue()
+    ready = run.queue(producers=forward)
+    for _ in range(forward + backward + slack):
+        free.put(run.view(replica, on_layer=run.write, update=update, weights=weights))
+
+    def run_forward() -> None:
+        for batch in run.batches(0):
+            view = free.get()
+            loss = view.forward(batch)
+            ready.put((view, loss))
+        ready.close()
+
+    def run_backward() -> None:
+        for view, loss in ready:
+            view.backward(loss)
+            free.put(view)
+
+    return [run_forward] * forward + [run_backward] * backward
+
+
+def layup(run: Run, probability: float = 1.0) -> list[ThreadFunction]:
+    """Train with LayUp: each worker updates its replica layer by layer, and averages each layer with a random peer.
+
+    Args:
+        run: The training run.
+        probability: Probability that a backward pass exchanges its layers.
+    """
+    replicas = [run.replica(i) for i in range(run.workers)]
+
+    def worker(i: int) -> None:
+        peer: int | None = None
+
+        def on_layer(view: View, layer: Layer, grads: Grads) -> None:
+            # An autograd hook calls this during view.backward(), last layer first.
+            run.write(view, layer, grads)  # The SGD step of this layer.
+            if peer is not None:
+                run.put(i, peer, layer)  # Gossip, which never waits for the peer.
+
+        view = run.view(replicas[i], on_layer)
+        for batch in run.batches(i):
+            peer = run.draw_peer(i, probability)
+            loss = view.forward(batch)
+            view.backward(loss)
+
+    return [partial(worker, i) for i in range(run.workers)]

@@ -1,0 +1,90 @@
+"""Weight storage. A `Replica` is one copy of a model's weights, divided into layers that are updated in place."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+
+from torch import Tensor, nn
+
+ALIGNMENT = 64  # Bytes, as in PyTorch's allocator. Matrix products can round differently at other alignments.
+
+
+class Layer:
+    """A group of parameters that are updated and sent together, such as the weight and bias of an ``nn.Linear``.
+
+    Attributes:
+        index: Position in the replica, counted from the input side.
+        name: Name of the module that has the parameters.
+        parameters: The parameters in the replica's module.
+        flat: One 1-D tensor that stores the values of all parameters, so that gossip sends one tensor per layer.
+        shapes: Shape and stride of each parameter.
+        tensors: One tensor per parameter, sharing the memory of ``flat``. Writing to either changes the weights.
+    """
+
+    def __init__(self, index: int, name: str, parameters: list[nn.Parameter]) -> None:
+        dtypes = sorted({str(parameter.dtype) for parameter in parameters})
+        if len(dtypes) > 1:
+            raise ValueError(f"Layer '{name}' mixes the dtypes {dtypes}. Use one dtype per layer.")
+
+        self.index = index
+        self.name = name
+        self.parameters = parameters
+        self.shapes = [(parameter.shape, parameter.stride()) for parameter in parameters]
+
+        alignment = ALIGNMENT // parameters[0].element_size()  # In elements.
+        self._offsets = []
+        size = 0
+        for parameter in parameters:
+            self._offsets.append(size)
+            size += math.ceil(parameter.numel() / alignment) * alignment
+
+        self.flat = self._allocate(size)
+        self.tensors = self.unflatten(self.flat)
+        self._copy_parameters()
+
+    def unflatten(self, flat: Tensor) -> list[Tensor]:
+        """Split a tensor with the layout of ``self.flat`` into one tensor per parameter, without copying."""
+        base = flat.storage_offset()  # as_strided() counts from the start of the underlying storage.
+        return [
+            flat.as_strided(shape, stride, base + offset) for (shape, stride), offset in zip(self.shapes, self._offsets)
+        ]
+
+    def _allocate(self, size: int) -> Tensor:
+        return self.parameters[0].new_zeros(size)
+
+    def _copy_parameters(self) -> None:
+        for tensor, parameter in zip(self.tensors, self.parameters):
+            tensor.copy_(parameter.detach())
+
+
+class Replica:
+    """One copy of a model's weights, owned by one worker or shared by all. Threads compute on a `View` of it.
+
+    Attributes:
+        module: The model, whose trainable parameters share the memory of the layers.
+        worker: Index of the worker whose device stores the replica.
+        layers: The layers, input side first.
+    """
+
+    def __init__(self, module: nn.Module, worker: int, layers: Iterable[Layer]) -> None:
+        self.module = module
+        self.worker = worker
+        self.layers: Sequence[Layer] = list(map(_move_parameters_into, layers))
+
+
+def _move_parameters_into(layer: Layer) -> Layer:
+    """Make a layer's parameters use the memory of ``layer.flat``, which frees their own."""
+    for parameter, tensor in zip(layer.parameters, layer.tensors):
+        parameter.data = tensor
+    return layer
+
+
+def create_layers(model: nn.Module) -> Iterator[Layer]:
+    """Yield a `Layer` for each module with trainable parameters. A tied parameter belongs to its first module."""
+    by_module: dict[str, list[nn.Parameter]] = {}
+    for name, parameter in model.named_parameters():
+        if parameter.requires_grad:
+            by_module.setdefault(name.rpartition(".")[0], []).append(parameter)
+    for index, (name, parameters) in enumerate(by_module.items()):
+        yield Layer(index, name, parameters)

@@ -1,0 +1,273 @@
+"""`train`, which runs a method on threads, and `Run`, the operations that the method calls."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import random
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from . import gossip, gpu
+from .all_reduce import AllReduce
+from .batches import map_tensors
+from .hooks import Grads
+from .replica import Layer, Replica, create_layers
+from .threads import Queue, ThreadFunction, ThreadGroup
+from .view import LayerCallback, Loss, View
+
+
+def train(
+    model: nn.Module,
+    loss: Loss,
+    batches: Iterable[Any],
+    method: Callable[[Run], Sequence[ThreadFunction]],
+    *,
+    workers: int = 1,
+    devices: Sequence[str | torch.device] = ("cpu",),
+    lr: float = 0.05,
+    momentum: float = 0.0,
+    seed: int = 0,
+    on_batch: Callable[[int, Run], object] | None = None,
+) -> nn.Module:
+    """Train copies of a model on threads with SGD, and return their average on the first device.
+
+    After an error in any thread, or Ctrl-C, all threads exit before the exception is raised here.
+
+    Args:
+        model: The initial model, which is not modified.
+        loss: Function ``(module, batch)`` that returns a scalar tensor.
+        batches: The batches for all workers together, such as a list or a ``DataLoader``. Each is used once.
+        method: A function such as `layup`. Set its options with ``functools.partial(layup, probability=0.5)``.
+        workers: Number of workers.
+        devices: Devices of the replicas. Worker ``i`` uses ``devices[i % len(devices)]``.
+        lr: Learning rate.
+        momentum: Momentum, as in ``torch.optim.SGD``. Threads that share a replica also share its momentum buffers.
+        seed: Seed for peer selection.
+        on_batch: Callback ``(index, run)`` for a learning curve, which may evaluate ``run.average()``. A training
+            thread calls it before each batch, and no other batch starts until it returns.
+    """
+    run = Run(model, loss, batches, workers, _parse_devices(devices), lr, momentum, seed, on_batch)
+    check_argument("method", method, callable(method), "a function of a Run, such as layup")
+    functions = method(run)
+    if not functions or not run.replicas:
+        raise ValueError("The method must create replicas with run.replica(), and return one function per thread.")
+    used = {run.device(replica.worker) for replica in run.replicas}
+    check_argument("devices", devices, used == set(run.devices), f"at most one per replica, so {len(run.replicas)}")
+
+    if gpu.is_gpu(run.device(0)):
+        functions = [gpu.bind_to_stream(f, gpu.create_stream(run.device(i))) for i, f in enumerate(functions)]
+    gpu.synchronize(run.devices)  # The replicas are complete before any thread reads them.
+    try:
+        run.threads.run(functions)
+    finally:
+        gpu.synchronize(run.devices)
+    if not run.started:
+        raise ValueError("No batch was trained. Pass an unused iterator or a list, with at least one batch per worker.")
+    return run.average()
+
+
+@dataclass(eq=False, repr=False)
+class Run:
+    """The state of one training run, and the operations of its threads. The fields are the arguments of `train`.
+
+    Attributes:
+        replicas: The replicas that the method has created.
+        threads: The group of training threads.
+        started: Number of batches that have been handed out.
+    """
+
+    model: nn.Module
+    loss: Loss
+    data: Iterable[Any]
+    workers: int
+    devices: list[torch.device]
+    lr: float
+    momentum: float
+    seed: int
+    on_batch: Callable[[int, Run], object] | None
+
+    def __post_init__(self) -> None:
+        _check_fields(self)
+        self.replicas: list[Replica] = []
+        self.threads = ThreadGroup()
+        self.started = 0
+        self._iterator = iter(self.data)
+        self._iterator_lock = threading.Lock()
+        self._assigned: list[deque[Any]] = [deque() for _ in range(self.workers)]
+        self._momentum_buffers: dict[Layer, list[Tensor]] = {}
+        self._rngs = [random.Random(f"worker {worker} of seed {self.seed}") for worker in range(self.workers)]
+        self._side_streams = gpu.SideStreams()
+        self._all_reduce = AllReduce(self.threads, self.workers)
+
+    # Replicas, views and queues
+
+    def device(self, worker: int) -> torch.device:
+        """Return the device of a worker."""
+        return self.devices[worker % len(self.devices)]
+
+    def replica(self, worker: int = 0) -> Replica:
+        """Copy the initial weights to a worker's device. Call this in worker order, before the threads start."""
+        module = copy.deepcopy(self.model).to(self.device(worker))
+        replica = Replica(module, worker, create_layers(module))
+        if self.momentum:
+            for layer in replica.layers:
+                self._momentum_buffers[layer] = layer.unflatten(torch.zeros_like(layer.flat))
+        self.replicas.append(replica)
+        return replica
+
+    def view(self, replica: Replica, on_layer: LayerCallback, update: str = "layer", weights: str = "live") -> View:
+        """Create a `View` of a replica, with its own stream if the replica is on a GPU."""
+        check_argument("update", update, update in ("layer", "block"), "'layer' or 'block'")
+        check_argument("weights", weights, weights in ("live", "stashed"), "'live' or 'stashed'")
+        device = self.device(replica.worker)
+        if not gpu.is_gpu(device):
+            return View(replica, self.loss, on_layer, update, weights)
+        return gpu.GPUView(gpu.create_stream(device), self._side_streams, replica, self.loss, on_layer, update, weights)
+
+    def queue(self, producers: int = 1) -> Queue[Any]:
+        """Create a queue between threads, which ends once each of its ``producers`` has closed it."""
+        return Queue(self.threads, producers)
+
+    def average(self) -> nn.Module:
+        """Return a new model with the mean of the replicas' weights and buffers, such as BatchNorm statistics."""
+        modules = [replica.module for replica in self.replicas]
+        averaged = copy.deepcopy(modules[0])
+        for mean, *tensors in zip(*map(_list_averaged_tensors, [averaged, *modules])):
+            mean.copy_(torch.stack([tensor.to(mean.device) for tensor in tensors]).mean(dim=0))
+        return averaged
+
+    # Batches
+
+    def batches(self, worker: int) -> Iterator[Any]:
+        """Yield batches for an asynchronous method: always the next unused one, so a faster worker gets more."""
+        return self._assign_batches(worker, [worker])
+
+    def rounds(self, worker: int) -> Iterator[Any]:
+        """Yield batches for a method that calls `all_reduce`: every worker gets one per round, so all get as many.
+
+        Batches that do not fill the last round are dropped.
+        """
+        return self._assign_batches(worker, range(self.workers))
+
+    def _assign_batches(self, worker: int, group: Sequence[int]) -> Iterator[Any]:
+        """Yield a worker's batches. When it has none left, load a new one for each worker in ``group``."""
+        while True:
+            self.threads.check()
+            self._wait_for_gpu()  # Otherwise a worker would take batches as fast as it can launch them.
+            with self._iterator_lock:
+                if not self._assigned[worker] and not self._load_batches(group):
+                    return
+                batch = self._assigned[worker].popleft()
+            yield batch
+
+    def _load_batches(self, group: Sequence[int]) -> bool:
+        """Move the next batches to the devices of the workers in ``group``, and return whether there were enough."""
+        batches = list(itertools.islice(self._iterator, len(group)))
+        if len(batches) < len(group):
+            return False
+        for worker, batch in zip(group, batches):
+            if self.on_batch is not None:
+                self.on_batch(self.started, self)
+            self.started += 1
+            self._assigned[worker].append(_to_device(batch, self.device(worker)))
+        self._wait_for_gpu()  # Other threads will use the batches, and whatever else the iterator has computed.
+        return True
+
+    def _wait_for_gpu(self) -> None:
+        for device in gpu.select_gpus(self.devices):
+            gpu.get_current_stream(device).synchronize()
+
+    # Updates
+
+    def write(self, view: View, layer: Layer, grads: Grads) -> None:
+        """Update one layer with an SGD step, in place and without a lock. This can serve as ``on_layer``."""
+        for index, grad in enumerate(grads):
+            if grad is None:
+                continue
+            if self.momentum:
+                grad = self._momentum_buffers[layer][index].mul_(self.momentum).add_(grad)
+            layer.tensors[index].add_(grad, alpha=-self.lr)
+
+    def step(self, view: View, grads: Mapping[Layer, Grads]) -> None:
+        """Update several layers, like ``optimizer.step()``."""
+        for layer, layer_grads in grads.items():
+            self.write(view, layer, layer_grads)
+
+    # Communication
+
+    def all_reduce(self, worker: int, tensors: Sequence[Tensor | None]) -> list[Tensor | None]:
+        """Wait until all workers have called this, and return the mean of each tensor over the workers.
+
+        The tensors can be gradients or weights (``layer.flat``). Workers may share the results, so do not modify them.
+        None counts as zeros, and a mean is None only if all workers passed None.
+        """
+        with self.threads.lock:
+            all_reduce = self._all_reduce
+            if all_reduce.add(worker, tensors):
+                self._all_reduce = AllReduce(self.threads, self.workers)
+        return all_reduce.get_means(worker)
+
+    def draw_peer(self, worker: int, probability: float) -> int | None:
+        """Return another worker with the given probability, and otherwise None."""
+        check_argument("probability", probability, _is_between(probability, 0, 1), "a number from 0 to 1")
+        peers = [peer for peer in range(self.workers) if peer != worker]
+        return gossip.draw_peer(peers, self._rngs[worker], probability)
+
+    def put(self, worker: int, peer: int, layer: Layer) -> None:
+        """Average a layer of ``worker`` with the same layer of ``peer``. The send is one-sided: no thread waits."""
+        theirs = self.replicas[peer].layers[layer.index]
+        with self._side_streams.use(worker, layer.flat.device, theirs.flat.device):
+            gossip.average(layer.flat, theirs.flat)
+
+
+def _to_device(batch: Any, device: torch.device) -> Any:
+    return map_tensors(lambda tensor: tensor.to(device), batch)
+
+
+def _list_averaged_tensors(module: nn.Module) -> list[Tensor]:
+    parameters = [parameter.detach() for parameter in module.parameters() if parameter.requires_grad]
+    return parameters + [buffer for buffer in module.buffers() if buffer.is_floating_point()]
+
+
+# Argument checks
+
+
+def check_argument(name: str, value: object, is_valid: bool, expected: str) -> None:
+    """Raise a `ValueError` unless ``is_valid``. ``expected`` completes the sentence "Pass ..."."""
+    if not is_valid:
+        raise ValueError(f"{name}={value!r} is not allowed. Pass {expected}.")
+
+
+def _check_fields(run: Run) -> None:
+    is_trainable = isinstance(run.model, nn.Module) and any(p.requires_grad for p in run.model.parameters())
+    check_argument("model", run.model, is_trainable, "an nn.Module instance with trainable parameters")
+    is_loss = callable(run.loss) and not str(getattr(run.loss, "__module__", "")).startswith("torch.nn")
+    check_argument("loss", run.loss, is_loss, "a function (module, batch) that calls the module and returns the loss")
+    check_argument("batches", run.data, isinstance(run.data, Iterable), "an iterable, such as a list or a DataLoader")
+    check_argument("workers", run.workers, isinstance(run.workers, int) and run.workers > 0, "a positive integer")
+    check_argument("lr", run.lr, _is_between(run.lr, 0, sys.float_info.max), "a finite number, at least 0")
+    check_argument("momentum", run.momentum, _is_between(run.momentum, 0, 1), "a number from 0 to 1")
+    check_argument("on_batch", run.on_batch, run.on_batch is None or callable(run.on_batch), "a function (index, run)")
+
+
+def _is_between(value: object, low: float, high: float) -> bool:
+    return isinstance(value, (int, float)) and low <= value <= high
+
+
+def _parse_devices(devices: Sequence[str | torch.device]) -> list[torch.device]:
+    is_list = isinstance(devices, (list, tuple)) and len(devices) > 0
+    check_argument("devices", devices, is_list, "a list, such as ['cuda:0', 'cuda:1']")
+    try:
+        parsed = [torch.empty(0, device=device).device for device in devices]  # Also turns "cuda" into "cuda:0".
+    except (AssertionError, ImportError, RuntimeError, TypeError) as error:
+        raise ValueError(f"devices={devices!r} is not available: {error}") from error
+    check_argument("devices", devices, len({device.type for device in parsed}) == 1, "devices of one type")
+    return parsed

@@ -1,0 +1,165 @@
+"""Training threads: how they start, wait for each other and stop.
+
+Python threads train in parallel because PyTorch releases the GIL while it computes. Python cannot kill a thread, so
+each must stop by itself. Every wait therefore goes through `ThreadGroup.block`, which raises `Stop` once any thread has
+failed. It also notices when no thread is left to end the wait.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import Generic, TypeVar
+
+import torch
+
+ThreadFunction = Callable[[], None]
+Item = TypeVar("Item")
+
+DEADLOCK_MESSAGE = (
+    "Every remaining thread waits for another one. "
+    "Check that each queue is filled or closed, and that all threads reach each all-reduce or barrier."
+)
+
+
+class Stop(BaseException):
+    """The exception that ends a thread of a stopped run. Like ``KeyboardInterrupt``, it passes ``except Exception``."""
+
+
+class Deadlock(RuntimeError):
+    """The error raised when all threads of a run are waiting for each other."""
+
+
+class ThreadGroup:
+    """A set of threads that stop together at the first error.
+
+    Attributes:
+        lock: Lock to hold around `block` and `wake`. It protects queues and all-reduces, never weights.
+        stopped: Whether `stop` has been called.
+        error: First exception in any thread, or None.
+    """
+
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        self.stopped = False
+        self.error: BaseException | None = None
+        self._conditions: dict[object, list[threading.Condition]] = {}  # For each key, one per blocked thread.
+        self._alive = 0
+        self._blocked = 0
+
+    def run(self, functions: Sequence[ThreadFunction]) -> None:
+        """Call each function in a new thread and wait until all have exited. Then raise the first error, if any."""
+        num_threads = torch.get_num_threads()
+        self._alive = len(functions)
+        threads = [threading.Thread(target=self._run_thread, args=(function,)) for function in functions]
+        try:
+            for thread in threads:
+                thread.start()
+        except BaseException as error:  # Ctrl-C, or the system's limit on threads.
+            self._fail(error)
+        self._wait_for(threads)
+        torch.set_num_threads(num_threads)  # Threads that start later would inherit the setting of ours.
+        if self.error is not None:
+            raise self.error
+
+    def block(self, key: object) -> None:
+        """Suspend the calling thread until ``wake(key)``. The caller holds ``lock``, which is released meanwhile."""
+        self.check()
+        if self._blocked + 1 == self._alive:
+            raise Deadlock(DEADLOCK_MESSAGE)
+        condition = threading.Condition(self.lock)
+        self._conditions.setdefault(key, []).append(condition)
+        self._blocked += 1
+        condition.wait()
+        self.check()
+
+    def wake(self, key: object) -> None:
+        """Resume all threads that are blocked on ``key``, which is the object that they wait for, such as a queue."""
+        with self.lock:
+            for condition in self._conditions.pop(key, ()):
+                self._blocked -= 1
+                condition.notify()
+
+    def stop(self) -> None:
+        """Make every thread raise `Stop` at its current or next wait, or at its next `check`."""
+        with self.lock:
+            self.stopped = True
+            for key in list(self._conditions):
+                self.wake(key)
+
+    def check(self) -> None:
+        """Raise `Stop` if the threads should stop."""
+        if self.stopped:
+            raise Stop
+
+    def _run_thread(self, function: ThreadFunction) -> None:
+        torch.set_num_threads(1)  # By default, each operation uses all cores. Leave them to the other workers.
+        try:
+            self.check()
+            function()
+        except Stop:
+            pass
+        except BaseException as error:
+            self._fail(error)
+        with self.lock:
+            self._remove_thread()
+
+    def _remove_thread(self) -> None:
+        """Count the calling thread as ended, which may leave nobody to wake the blocked threads."""
+        self._alive -= 1
+        if 0 < self._alive == self._blocked:
+            self._fail(Deadlock(f"A thread has ended. {DEADLOCK_MESSAGE}"))
+
+    def _fail(self, error: BaseException) -> None:
+        if self.error is None:
+            self.error = error
+        self.stop()
+
+    def _wait_for(self, threads: list[threading.Thread]) -> None:
+        # Up to Python 3.12, Ctrl-C during Thread.join() marks a running thread as finished, so poll instead.
+        while True:
+            try:
+                while any(thread.is_alive() for thread in threads):
+                    time.sleep(0.005)
+                return
+            except BaseException as error:  # Ctrl-C, which Python raises only in the main thread.
+                self._fail(error)
+
+
+class Queue(Generic[Item]):
+    """An unbounded FIFO queue. Iteration ends when it is empty and each of its ``producers`` has closed it."""
+
+    def __init__(self, threads: ThreadGroup, producers: int) -> None:
+        self._threads = threads
+        self._producers = producers
+        self._items: deque[Item] = deque()
+
+    def put(self, item: Item) -> None:
+        """Append an item without blocking."""
+        with self._threads.lock:
+            self._items.append(item)
+            self._threads.wake(self)
+
+    def get(self) -> Item:
+        """Remove and return the oldest item, blocking until there is one. Raise `EOFError` if none will come."""
+        with self._threads.lock:
+            while not self._items:
+                if self._producers == 0:
+                    raise EOFError("The queue is closed and empty.")
+                self._threads.block(self)
+            return self._items.popleft()
+
+    def close(self) -> None:
+        """Signal that one producer has put its last item."""
+        with self._threads.lock:
+            self._producers -= 1
+            self._threads.wake(self)
+
+    def __iter__(self) -> Iterator[Item]:
+        while True:
+            try:
+                yield self.get()
+            except EOFError:
+                return

@@ -1,0 +1,88 @@
+"""Views: modules that share a replica's weights but have their own gradients and hooks.
+
+Autograd accumulates into the ``.grad`` of a parameter object. If two threads ran the same module, each would see the
+other's gradients. So each batch in flight uses one `View`, whose parameters are new objects on the same memory.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from typing import Any
+
+from torch import Tensor, nn
+
+from .hooks import GradientHooks, Grads
+from .replica import Layer, Replica
+
+Loss = Callable[[nn.Module, Any], Tensor]
+LayerCallback = Callable[["View", Layer, Grads], None]
+
+
+class View:
+    """A module that computes with a replica's weights, for one batch at a time: `forward`, then `backward`.
+
+    Args:
+        replica: Replica whose weights the view reads.
+        loss: Function ``(module, batch)`` that returns a scalar tensor.
+        on_layer: Callback ``(view, layer, grads)`` that receives the gradients of each layer.
+        update: When to call ``on_layer``. "layer": during the backward pass, as soon as the layer's gradients exist.
+            "block": after the backward pass, like ``optimizer.step()``.
+        weights: Weights for the backward pass. "live": the newest ones, which other threads may have updated since the
+            forward pass. "stashed": a copy that is made before the forward pass and used for both.
+
+    Attributes:
+        module: The view's copy of the model.
+        leaves: The trainable parameters of ``module``, grouped by layer. They are the leaves of the autograd graph.
+    """
+
+    def __init__(
+        self, replica: Replica, loss: Loss, on_layer: LayerCallback, update: str = "layer", weights: str = "live"
+    ) -> None:
+        self.replica = replica
+        self.layers = replica.layers
+        self._loss = loss
+        self._on_layer = on_layer
+        self._stash = [layer.flat.clone() for layer in self.layers] if weights == "stashed" else []
+        self.leaves = self._create_leaves()
+
+        # The copy gets the new leaves, and shares the replica's buffers and frozen parameters.
+        replacements = {id(tensor): tensor for tensor in (*replica.module.parameters(), *replica.module.buffers())}
+        for layer, leaves in zip(self.layers, self.leaves):
+            replacements.update(zip(map(id, layer.parameters), leaves))
+        self.module = self._copy_module(replacements)
+        self._hooks = self._register_hooks(update)
+
+    def forward(self, batch: Any) -> Tensor:
+        """Run the forward pass of a batch, and return the loss to pass to `backward`."""
+        self._hooks.rewind()
+        self._copy_to_stash()
+        return self._loss(self.module, batch)
+
+    def backward(self, loss: Tensor) -> None:
+        """Run the backward pass, and call ``on_layer`` for each layer that has gradients."""
+        loss.backward()
+        self._hooks.finish()
+
+    def _create_leaves(self) -> list[list[nn.Parameter]]:
+        leaves = []
+        for index, layer in enumerate(self.layers):
+            tensors = layer.unflatten(self._stash[index]) if self._stash else layer.tensors
+            # Autograd rejects a tensor that was modified between forward and backward, which is what asynchronous SGD
+            # does. .data shares the memory but not the version counter that autograd checks.
+            leaves.append([nn.Parameter(tensor.data) for tensor in tensors])
+        return leaves
+
+    def _copy_module(self, replacements: dict[int, Tensor]) -> nn.Module:
+        """Copy the replica's module. A tensor whose ``id`` is in ``replacements`` is replaced instead of copied."""
+        return copy.deepcopy(self.replica.module, memo=replacements)
+
+    def _register_hooks(self, update: str) -> GradientHooks:
+        return GradientHooks(self.leaves, [layer.name for layer in self.layers], self._on_gradients, update)
+
+    def _copy_to_stash(self) -> None:
+        for stash, layer in zip(self._stash, self.layers):
+            stash.copy_(layer.flat)
+
+    def _on_gradients(self, index: int, grads: Grads) -> None:
+        self._on_layer(self, self.layers[index], grads)
