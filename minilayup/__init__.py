@@ -14,6 +14,7 @@ from . import core, methods, models, rules, tasks
 from ._compat import adapters as _adapters
 from .errors import ArgumentError, WorkerLost
 from .experiments import theory
+from .experiments.calibration import calibrate as _calibrate
 from .experiments.compare import compare
 from .experiments.comparison import Comparison
 from .experiments.sweep import Sweep, sweep
@@ -77,5 +78,6 @@ __all__ = [
     "train",
 ]
 
+Virtual.calibrated = staticmethod(_calibrate)
 _adapters.install()
 _importer.register_loaded_modules()

@@ -334,7 +334,7 @@ MOVED_NAMES = {
     "runtime.comm.gpu_transport": {"GPUPuts": "GPUTransport"},
     "runtime.comm.pending": {"backend": "choose_backend", "serves": "has_backend_for", "size_of": "count_bytes"},
     "runtime.engines.assembly": {"real": "make_real_observer"},
-    "runtime.engines.in_process": {"run_here": "run_in_threads"},
+    "runtime.engines.in_process": {"Task": "task:Task", "run_here": "run_in_threads"},
     "runtime.engines.preflight": {
         "check_devices": "runtime.engines.devices:check_devices",
         "check_loss": "_compat.adapters:check_loss",

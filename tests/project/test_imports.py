@@ -71,6 +71,11 @@ def test_imports_follow_dependency_order():
     assert {position(name) for name in FILES} == set(range(len(DEPENDENCY_ORDER)))
 
 
+def test_no_import_by_name_hides_a_cycle():
+    by_name = [name for name, path in FILES.items() if 'import_module("minilayup' in path.read_text(encoding="utf-8")]
+    assert by_name == []
+
+
 def test_no_module_is_shadowed_by_an_old_path():
     assert not set(MOVED_MODULES) & set(FILES)
 

@@ -6,13 +6,11 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 from functools import partial
-from importlib import import_module
-from typing import Any
+from typing import ClassVar
 
 import torch
 
 from ...errors import Diverged, SetupError, choose, number, warn
-from ...task import Task
 from ..checkpoint.device_rng import get_device_rng_states, set_device_rng_states
 from ..checkpoint.file import random_state, set_random_state
 from ..clocks import RealClock, VirtualClock
@@ -55,6 +53,9 @@ class Virtual:
         send_cost: Virtual seconds of compute per byte that a worker sends to one receiver, including any merge.
         all_reduce_cost: Virtual seconds of compute per byte that a worker all-reduces.
         buckets: What `DDP` all-reduces at a time: one "layer", or the buckets of "torch" (1 MiB, then 25 MiB).
+
+    ``Virtual.calibrated(task)`` returns an engine whose seconds predict this machine's, from short real runs. It is
+    `minilayup.experiments.calibration.calibrate`.
     """
 
     forward: float = 1.0
@@ -67,6 +68,9 @@ class Virtual:
     send_cost: float = 0.0
     all_reduce_cost: float = 0.0
     buckets: str = "layer"
+
+    # Calibration calls train(), which needs this class. So the package's __init__ assigns the function.
+    calibrated: ClassVar[Callable[..., Virtual]]
 
     def __post_init__(self) -> None:
         number("forward", self.forward, 0, open_low=True)
@@ -85,16 +89,6 @@ class Virtual:
         always, optional = fields(self)[:5], fields(self)[5:]
         shown = [*always, *(field for field in optional if getattr(self, field.name) != field.default)]
         return f"{type(self).__name__}({', '.join(f'{field.name}={getattr(self, field.name)!r}' for field in shown)})"
-
-    @staticmethod
-    def calibrated(task: Task, **options: Any) -> Virtual:
-        """Return a virtual engine whose seconds predict this machine's, from short real runs of a task.
-
-        See `minilayup.experiments.calibration.calibrate` for the options.
-        """
-        # That module calls train(), which imports this one. No run depends on it, so cache keys must not cover it.
-        engine: Virtual = import_module("minilayup.experiments.calibration").calibrate(task, **options)
-        return engine
 
 
 def run_in_threads(
