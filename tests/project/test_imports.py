@@ -46,7 +46,7 @@ def imports(name, include_types):
 
 
 def position(name):
-    if name.startswith("_compat.figures"):  # course.figures still exports the retired figures.
+    if name.startswith("_compat.figures"):  # The retired figures build on the course.
         name = "course"
     entries = [entry for entry in DEPENDENCY_ORDER if f"{name}.".startswith(f"{entry}.")]
     assert entries, f"Add {name} to DEPENDENCY_ORDER."
@@ -80,8 +80,10 @@ def test_no_module_is_shadowed_by_an_old_path():
     assert not set(MOVED_MODULES) & set(FILES)
 
 
-def test_import_loads_neither_course_nor_zeromq():
-    code = "import sys, minilayup; print(*sys.modules)"
-    loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
-    assert "minilayup.runtime.run" in loaded
-    assert [name for name in loaded if name.startswith(("zmq", "minilayup.course", "minilayup._compat.figures"))] == []
+def test_course_zeromq_and_retired_figures_load_only_on_request():
+    code = "import sys, minilayup; print(*sys.modules); from minilayup import course, figures; print(*sys.modules)"
+    library, lesson = map(str.split, subprocess.check_output([sys.executable, "-c", code], text=True).splitlines())
+    assert "minilayup.runtime.run" in library
+    assert [name for name in library if name.startswith(("zmq", "minilayup.course"))] == []
+    assert "minilayup.course.figures" in lesson
+    assert [name for name in lesson if name.startswith("minilayup._compat.figures")] == []

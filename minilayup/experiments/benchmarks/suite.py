@@ -164,7 +164,7 @@ def measure_import(pairs: int, tiny: bool = False) -> BenchmarkResult:
 
 def measure_redraw(lesson: str, pairs: int, tiny: bool = False) -> BenchmarkResult:
     """Measure the CPU milliseconds to redraw a lesson's chart after a control changes, with an empty cache."""
-    from ...course.figures import FIGURES  # Only this benchmark needs matplotlib.
+    from ..._compat.figures.by_lesson import FIGURES  # Only this benchmark needs matplotlib.
 
     make_chart: Callable[[], Any] = FIGURES[lesson]  # The constructors differ, but all their arguments are optional.
     chart = make_chart()
