@@ -20,7 +20,7 @@ EXPECTED_OUTPUT = {
     "docs/training.md": "Hogwild() on my task: test accuracy",
     "docs/experiments.md": "SyncSGD()",
 }
-QUICK_PAGES = {"README.md", "docs/architecture.md"}
+QUICK_PAGES = {"README.md"}
 
 
 def read(page):

@@ -72,7 +72,7 @@ def test_all_links_resolve(tmp_path, lessons, home):
 def test_link_outside_handout_becomes_plain_text(tmp_path):
     export(tmp_path, ["99"])
     text = source(read_cells(tmp_path, "99")["next"])
-    assert "The architecture page shows how." in text
+    assert "The guide to writing a method shows how." in text
     assert "](" not in text
 
 
