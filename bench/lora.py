@@ -37,10 +37,11 @@ def train_plain(model: nn.Module, samples: Any, options: dict[str, Any]) -> nn.M
 
 
 def main() -> None:
+    section = PAGE.read_text(encoding="utf-8").split("## Fine-tuning with LoRA")[1]
     example: dict[str, Any] = {}
     with tempfile.TemporaryDirectory() as folder:
         os.chdir(folder)
-        exec(re.findall(r"```py\n(.*?)```", PAGE.read_text(encoding="utf-8"), flags=re.DOTALL)[0], example)
+        exec(re.findall(r"```py\n(.*?)```", section, flags=re.DOTALL)[0], example)
         os.chdir(PAGE.parent)
 
     torch.set_num_threads(1)  # As in a worker. The thread count affects rounding.
