@@ -2,6 +2,7 @@
 
 An old path yields the same module object as the current path, so ``isinstance`` and class references in pickles
 keep working. Monkeypatching a renamed function requires its current name. Nothing is imported before it is used.
+A module without old names, such as any of the core's, is left to Python's own finder and loader.
 """
 
 from __future__ import annotations
@@ -39,17 +40,20 @@ def register_loaded_modules() -> None:
 
 
 class Finder(MetaPathFinder):
-    """A finder for the package's modules, by old or current path."""
+    """A finder for old paths, and for the current modules that have old names."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         if not name.startswith(PREFIX):
             return None
-        if name.removeprefix(PREFIX) in MOVED_MODULES:
+        relative = name.removeprefix(PREFIX)
+        if relative in MOVED_MODULES:
             return ModuleSpec(name, AliasLoader())
-        if name.removeprefix(PREFIX) in FORMER_PACKAGES:
+        if relative in FORMER_PACKAGES:
             return ModuleSpec(name, FormerPackageLoader(), is_package=True)
+        if not find_old_names(relative) and relative not in RENAMED_MEMBERS:
+            return None
         spec = PathFinder.find_spec(name, path)
         if spec is not None and isinstance(spec.loader, SourceFileLoader):
             spec.loader = CompatLoader(name, spec.loader.path)
@@ -78,15 +82,20 @@ class CompatLoader(SourceFileLoader):
         add_old_names(module)
 
 
-def add_old_names(module: ModuleType) -> None:
-    """Make a module's former attributes, submodules and class members available."""
-    path = module.__name__.partition(".")[2]
+def find_old_names(path: str) -> dict[str, str]:
+    """Return the former attributes and submodules of the module at ``path``, in the format of `MOVED_NAMES`."""
     targets = {} if path else {name: f"{name}:" for name in FORMER_PACKAGES}
     for old, new in MOVED_MODULES.items():
         parent, _, name = old.rpartition(".")
         if MOVED_MODULES.get(parent, parent) == path:
             targets[name] = f"{new}:"
-    targets |= MOVED_NAMES.get(path, {})
+    return targets | MOVED_NAMES.get(path, {})
+
+
+def add_old_names(module: ModuleType) -> None:
+    """Make a module's former attributes, submodules and class members available."""
+    path = module.__name__.partition(".")[2]
+    targets = find_old_names(path)
 
     def get_old_name(name: str) -> Any:
         if name not in targets:

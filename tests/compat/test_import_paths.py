@@ -4,6 +4,7 @@ import pickle
 import subprocess
 import sys
 from importlib import import_module
+from importlib.machinery import SourceFileLoader
 
 import pytest
 
@@ -49,6 +50,12 @@ for new in {[new for new in MOVED_MODULES.values() if "." in new]}:
 """
     process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=120)
     assert process.returncode == 0, process.stderr
+
+
+def test_modules_without_old_names_use_pythons_loader():
+    names = [name for name in sys.modules if name.startswith("minilayup.core")]
+    assert len(names) > 5
+    assert {type(sys.modules[name].__loader__) for name in [*names, "minilayup.train"]} == {SourceFileLoader}
 
 
 def test_pickle_with_old_path_loads():
