@@ -5,7 +5,6 @@ import subprocess
 import sys
 from concurrent.futures import Future
 from functools import partial
-from inspect import getsource
 from pathlib import Path
 
 import pytest
@@ -244,7 +243,3 @@ def test_exception_in_a_thread_ends_the_script(train):
     process = run_isolated(train)
     assert process.returncode == 1
     assert process.stderr.endswith("ZeroDivisionError: division by zero\n")
-
-
-def test_readme_quotes_the_layup_worker():
-    assert f"```py\n{getsource(one_page.worker)}```" in (ROOT / "README.md").read_text(encoding="utf-8")

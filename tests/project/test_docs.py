@@ -2,6 +2,7 @@
 
 import re
 import shlex
+from inspect import getsource
 from pathlib import Path
 
 import comparisons_page
@@ -102,6 +103,12 @@ def test_architecture_page_lists_every_module_and_subpackage():
     names = [path.name for path in ROOT.glob("minilayup/[a-z]*.py")]
     names += [f"{path.parent.name}/" for path in ROOT.glob("minilayup/*/__init__.py")]
     assert [name for name in names if f"`{name}`" not in read("docs/architecture.md")] == []
+
+
+def test_readme_quotes_layup_and_lists_the_files_of_the_core():
+    assert code_blocks("README.md", "py") == [getsource(lu.core.layup)]
+    listed = re.findall(r"^\| \[`(\w+\.py)`\]\(minilayup/core/", read("README.md"), flags=re.MULTILINE)
+    assert sorted(listed) == sorted(path.name for path in ROOT.glob("minilayup/core/[a-z]*.py"))
 
 
 def test_readme_results_are_rows_of_the_claims_table():
