@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import torch
 from torch import Tensor
+
+
+def to_device(batch: Any, device: torch.device | str) -> Any:
+    """Return a nested batch with all tensors on ``device``. Other values are passed through."""
+    return map_tensors(lambda tensor: tensor.to(device), batch)
 
 
 def map_tensors(change: Callable[[Tensor], Tensor], batch: Any) -> Any:

@@ -24,9 +24,10 @@ def average(mine: Tensor, theirs: Tensor) -> None:
 
     The peer may update its weights at any moment, and assigning the midpoint would overwrite that update. Adding half
     the difference to one side and subtracting it from the other keeps the update, and the sum of the replicas. Only two
-    writes to the same element at the same instant can lose one, which is rare.
+    writes to the same element at the same instant can lose one, which is rare. If two workers exchange the same layer
+    with each other at once, both corrections apply: the weights pass the midpoint, but their sum is still kept.
     """
-    # Between two GPUs, each .to() is a transfer. On one device, it does nothing.
+    # Between two GPUs, each .to() launches a transfer without blocking the thread. On one device, it does nothing.
     difference = merge_weights(theirs, mine.to(theirs.device))
     merge_reply(mine, difference.to(mine.device))
 

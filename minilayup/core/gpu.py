@@ -6,12 +6,13 @@ not block the thread. Four rules order the work of a run, and everything else ma
 
 1. Each thread has its own stream (`bind_to_stream`), so that the workers do not queue behind each other.
 2. Each view has its own stream too (`GPUView`), because autograd runs a backward pass on the stream of its forward
-   pass, even in another thread. A pass runs after its thread's earlier work and before its thread's later work.
+   pass, even if another thread starts it, as in PD-ASGD. A pass runs between its thread's earlier and later work.
 3. A tensor from another thread is used only after it has been computed (`TensorHandoff`).
 4. Gossip runs on the sender's `SideStreams`, after the layer's update and during the rest of the backward pass. The
    sender's next batch waits for it. The peer's streams never do, so the peer sees the new weights whenever they land.
 
-The rules follow "CUDA streams" in https://docs.pytorch.org/docs/stable/notes/cuda.html.
+A thread itself blocks only before it takes a batch, until its own streams are done. The rules follow "CUDA streams" in
+https://docs.pytorch.org/docs/stable/notes/cuda.html.
 """
 
 from __future__ import annotations
@@ -111,7 +112,10 @@ class GPUView(View):
 
 
 class TensorHandoff:
-    """Read-only tensors that one thread passes to others (rule 3). An event marks when their GPU has computed them."""
+    """Read-only tensors that one thread passes to others (rule 3).
+
+    An event is a marker in a stream. It completes after the work before it, and another stream can wait for it.
+    """
 
     def __init__(self, tensors: Sequence[Tensor | None]) -> None:
         self._tensors = tensors
@@ -121,7 +125,7 @@ class TensorHandoff:
     def take(self, device: torch.device | None) -> list[Any]:
         """Return the tensors on ``device``, safe to use on the caller's stream. None leaves them where they are."""
         for source, event in self._events.items():
-            get_current_stream(source).wait_event(event)  # A copy between GPUs is launched on its source.
+            get_current_stream(source).wait_event(event)  # A copy between GPUs involves the streams of both.
             if device is not None and device != source:
                 get_current_stream(device).wait_event(event)
         return [None if tensor is None else _borrow(tensor, device or tensor.device) for tensor in self._tensors]
@@ -148,6 +152,7 @@ class SideStreams:
     def use(self, worker: int, *devices: torch.device) -> Iterator[None]:
         """Launch the enclosed work for ``devices`` on a worker's side streams, after the caller's earlier work.
 
+        On the peer's GPU, the caller has launched no such work, so that side stream is not held up by the peer.
         PyTorch orders a copy between two GPUs with the current streams of both. So a kernel that the sender launches on
         the peer's GPU runs after the copy that it reads, and the reply is copied after that kernel.
         """
@@ -155,7 +160,7 @@ class SideStreams:
         with ExitStack() as stack:
             for device in select_gpus(devices):
                 if device not in streams:
-                    streams.setdefault(device, self._create_stream(device))
+                    streams[device] = self._create_stream(device)
                 stack.enter_context(use_stream(streams[device]))
             yield
 

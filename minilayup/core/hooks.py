@@ -2,7 +2,7 @@
 
 A hook from ``register_post_accumulate_grad_hook`` runs inside ``loss.backward()``, right after autograd has written one
 parameter's ``.grad``. `GradientHooks` counts these calls to find out when a layer has all its gradients. By then,
-autograd has used the layer's weights for the last time, so updating them does not change this pass's other gradients.
+the pass is done with the layer's weights (unless it also uses them detached), so they can be updated immediately.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """The training methods. Each takes a `Run`, creates its replicas and returns one function per thread.
 
-To add a method, write such a function and pass it to `train`.
+In an asynchronous method, other threads update the weights while a gradient is computed. The number of such updates is
+the gradient's *staleness*. The methods differ in who shares a replica, and in when each layer is updated.
+
+To add a method, write such a function and pass it to `train`. Compute with ``view.forward`` and ``view.backward``, let
+``run.write`` take the optimizer's place, and change weights only in place, as in ``layer.flat.copy_(mean)``.
 """
 
 from __future__ import annotations
@@ -21,24 +25,21 @@ def sync_sgd(run: Run) -> list[ThreadFunction]:
 
     def worker(i: int) -> None:
         bucket = Bucket(replicas[i].layers)
-        view = run.view(replicas[i], on_layer=bucket.add)
+        view = run.view(replicas[i], on_layer=bucket.add)  # Collects the gradients instead of applying them.
         for batch in run.rounds(i):
             loss = view.forward(batch)
             view.backward(loss)
             means = run.all_reduce(i, bucket.take())  # Waits for the slowest worker.
-            run.step(view, bucket.split(means))
+            run.step(view, bucket.split(means))  # The SGD step of all layers.
             del means  # Free their memory before the next backward pass.
 
     return [partial(worker, i) for i in range(run.workers)]
 
 
 def hogwild(run: Run, update: str = "block", weights: str = "live") -> list[ThreadFunction]:
-    """Train with Hogwild!: all workers read and update one replica, without locks.
+    """Train with Hogwild! (arXiv 1106.5730): all workers read and update one replica, without locks.
 
-    Args:
-        run: The training run.
-        update: When a worker updates the layers, see `View`.
-        weights: Weights for the backward pass, see `View`.
+    By default, a worker updates the layers after its backward pass. `View` explains ``update`` and ``weights``.
     """
     replica = run.replica()
 
@@ -54,7 +55,9 @@ def hogwild(run: Run, update: str = "block", weights: str = "live") -> list[Thre
 def pd_asgd(
     run: Run, forward: int = 1, backward: int = 2, slack: int = 1, update: str = "layer", weights: str = "live"
 ) -> list[ThreadFunction]:
-    """Train with PD-ASGD: forward threads queue their losses, and backward threads update one replica layer by layer.
+    """Train with partially decoupled asynchronous SGD (arXiv 2410.05985, versions 1 to 3).
+
+    Forward threads queue their losses. Backward threads take them and update the one replica, layer by layer.
 
     Args:
         run: The training run. It has one worker, to which all threads belong.
@@ -92,9 +95,7 @@ def pd_asgd(
 def layup(run: Run, probability: float = 1.0) -> list[ThreadFunction]:
     """Train with LayUp: each worker updates its replica layer by layer, and averages each layer with a random peer.
 
-    Args:
-        run: The training run.
-        probability: Probability that a backward pass exchanges its layers.
+    ``probability`` is the chance that a backward pass gossips. Reconstructed from the abstract of arXiv 2410.05985v4.
     """
     replicas = [run.replica(i) for i in range(run.workers)]
 
@@ -105,7 +106,7 @@ def layup(run: Run, probability: float = 1.0) -> list[ThreadFunction]:
             # An autograd hook calls this during view.backward(), last layer first.
             run.write(view, layer, grads)  # The SGD step of this layer.
             if peer is not None:
-                run.put(i, peer, layer)  # Gossip, which never waits for the peer.
+                run.put(i, peer, layer)  # Gossip: average both copies, without waiting for the peer.
 
         view = run.view(replicas[i], on_layer)
         for batch in run.batches(i):

@@ -14,7 +14,7 @@ class Layer:
     """A group of parameters that are updated and sent together, such as the weight and bias of an ``nn.Linear``.
 
     Attributes:
-        index: Position in the replica, counted from the input side.
+        index: Position in the replica.
         name: Name of the module that has the parameters.
         parameters: The parameters in the replica's module.
         flat: One 1-D tensor that stores the values of all parameters, so that gossip sends one tensor per layer.
@@ -64,7 +64,7 @@ class Replica:
     Attributes:
         module: The model, whose trainable parameters share the memory of the layers.
         worker: Index of the worker whose device stores the replica.
-        layers: The layers, input side first.
+        layers: The layers, in the order of ``module.parameters()``, which usually starts at the input.
     """
 
     def __init__(self, module: nn.Module, worker: int, layers: Iterable[Layer]) -> None:

@@ -7,6 +7,7 @@ import itertools
 import random
 import sys
 import threading
+import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -17,7 +18,7 @@ from torch import Tensor, nn
 
 from . import gossip, gpu
 from .all_reduce import AllReduce
-from .batches import map_tensors
+from .batches import to_device
 from .hooks import Grads
 from .replica import Layer, Replica, create_layers
 from .threads import Queue, ThreadFunction, ThreadGroup
@@ -42,17 +43,18 @@ def train(
     After an error in any thread, or Ctrl-C, all threads exit before the exception is raised here.
 
     Args:
-        model: The initial model, which is not modified.
+        model: The initial model, which is not modified. Its forward pass must not move its parameters in memory.
         loss: Function ``(module, batch)`` that returns a scalar tensor.
         batches: The batches for all workers together, such as a list or a ``DataLoader``. Each is used once.
         method: A function such as `layup`. Set its options with ``functools.partial(layup, probability=0.5)``.
         workers: Number of workers.
-        devices: Devices of the replicas. Worker ``i`` uses ``devices[i % len(devices)]``.
+        devices: Devices of the replicas. Worker ``i`` and thread ``i`` use ``devices[i % len(devices)]``.
         lr: Learning rate.
         momentum: Momentum, as in ``torch.optim.SGD``. Threads that share a replica also share its momentum buffers.
         seed: Seed for peer selection.
         on_batch: Callback ``(index, run)`` for a learning curve, which may evaluate ``run.average()``. A training
-            thread calls it before each batch, and no other batch starts until it returns.
+            thread calls it before each batch. No batch starts until it returns, but those in flight still update the
+            weights, so the curve varies between runs.
     """
     run = Run(model, loss, batches, workers, _parse_devices(devices), lr, momentum, seed, on_batch)
     check_argument("method", method, callable(method), "a function of a Run, such as layup")
@@ -69,8 +71,7 @@ def train(
         run.threads.run(functions)
     finally:
         gpu.synchronize(run.devices)
-    if not run.started:
-        raise ValueError("No batch was trained. Pass an unused iterator or a list, with at least one batch per worker.")
+    _check_result(run)
     return run.average()
 
 
@@ -177,7 +178,7 @@ class Run:
             if self.on_batch is not None:
                 self.on_batch(self.started, self)
             self.started += 1
-            self._assigned[worker].append(_to_device(batch, self.device(worker)))
+            self._assigned[worker].append(to_device(batch, self.device(worker)))
         self._wait_for_gpu()  # Other threads will use the batches, and whatever else the iterator has computed.
         return True
 
@@ -188,7 +189,7 @@ class Run:
     # Updates
 
     def write(self, view: View, layer: Layer, grads: Grads) -> None:
-        """Update one layer with an SGD step, in place and without a lock. This can serve as ``on_layer``."""
+        """Update one layer with an SGD step, in place and without a lock. It takes ``view`` to fit ``on_layer``."""
         for index, grad in enumerate(grads):
             if grad is None:
                 continue
@@ -203,15 +204,15 @@ class Run:
 
     # Communication
 
-    def all_reduce(self, worker: int, tensors: Sequence[Tensor | None]) -> list[Tensor | None]:
+    def all_reduce(self, worker: int, tensors: Iterable[Tensor | None]) -> list[Tensor | None]:
         """Wait until all workers have called this, and return the mean of each tensor over the workers.
 
-        The tensors can be gradients or weights (``layer.flat``). Workers may share the results, so do not modify them.
-        None counts as zeros, and a mean is None only if all workers passed None.
+        The tensors, such as gradients or each ``layer.flat``, are not modified. Do not modify the means either, because
+        workers may share them. None counts as zeros, and a mean is None only if all workers passed None.
         """
         with self.threads.lock:
             all_reduce = self._all_reduce
-            if all_reduce.add(worker, tensors):
+            if all_reduce.add(worker, list(tensors)):
                 self._all_reduce = AllReduce(self.threads, self.workers)
         return all_reduce.get_means(worker)
 
@@ -222,14 +223,10 @@ class Run:
         return gossip.draw_peer(peers, self._rngs[worker], probability)
 
     def put(self, worker: int, peer: int, layer: Layer) -> None:
-        """Average a layer of ``worker`` with the same layer of ``peer``. The send is one-sided: no thread waits."""
+        """Average a layer of ``worker`` with that of ``peer``. As in MPI, a *put* needs no action by the peer."""
         theirs = self.replicas[peer].layers[layer.index]
         with self._side_streams.use(worker, layer.flat.device, theirs.flat.device):
             gossip.average(layer.flat, theirs.flat)
-
-
-def _to_device(batch: Any, device: torch.device) -> Any:
-    return map_tensors(lambda tensor: tensor.to(device), batch)
 
 
 def _list_averaged_tensors(module: nn.Module) -> list[Tensor]:
@@ -237,7 +234,7 @@ def _list_averaged_tensors(module: nn.Module) -> list[Tensor]:
     return parameters + [buffer for buffer in module.buffers() if buffer.is_floating_point()]
 
 
-# Argument checks
+# Checks
 
 
 def check_argument(name: str, value: object, is_valid: bool, expected: str) -> None:
@@ -256,6 +253,15 @@ def _check_fields(run: Run) -> None:
     check_argument("lr", run.lr, _is_between(run.lr, 0, sys.float_info.max), "a finite number, at least 0")
     check_argument("momentum", run.momentum, _is_between(run.momentum, 0, 1), "a number from 0 to 1")
     check_argument("on_batch", run.on_batch, run.on_batch is None or callable(run.on_batch), "a function (index, run)")
+
+
+def _check_result(run: Run) -> None:
+    if not run.started:
+        raise ValueError("No batch was trained. Pass an unused iterator or a list, with at least one batch per worker.")
+    pairs = (pair for replica in run.replicas for pair in zip(replica.module.parameters(), run.model.parameters()))
+    if run.lr and all(torch.equal(trained.cpu(), initial.cpu()) for trained, initial in pairs):
+        fix = "The loss must call the module that it receives, and the method must call view.backward()."
+        warnings.warn(f"Training changed no weight. {fix}", stacklevel=3)
 
 
 def _is_between(value: object, low: float, high: float) -> bool:

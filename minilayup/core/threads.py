@@ -1,8 +1,8 @@
 """Training threads: how they start, wait for each other and stop.
 
 Python threads train in parallel because PyTorch releases the GIL while it computes. Python cannot kill a thread, so
-each must stop by itself. Every wait therefore goes through `ThreadGroup.block`, which raises `Stop` once any thread has
-failed. It also notices when no thread is left to end the wait.
+each must stop by itself. Every wait for another thread's result therefore goes through `ThreadGroup.block`, which
+raises `Stop` once any thread has failed. It also notices when no thread is left to end the wait.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ Item = TypeVar("Item")
 
 DEADLOCK_MESSAGE = (
     "Every remaining thread waits for another one. "
-    "Check that each queue is filled or closed, and that all threads reach each all-reduce or barrier."
+    "Check that each queue is filled or closed, and that all workers synchronize equally often, as with run.rounds()."
 )
 
 
@@ -60,14 +60,14 @@ class ThreadGroup:
         except BaseException as error:  # Ctrl-C, or the system's limit on threads.
             self._fail(error)
         self._wait_for(threads)
-        torch.set_num_threads(num_threads)  # Threads that start later would inherit the setting of ours.
+        torch.set_num_threads(num_threads)  # Our threads have also changed the default for future threads.
         if self.error is not None:
             raise self.error
 
     def block(self, key: object) -> None:
         """Suspend the calling thread until ``wake(key)``. The caller holds ``lock``, which is released meanwhile."""
         self.check()
-        if self._blocked + 1 == self._alive:
+        if self._blocked + 1 >= self._alive:  # No other thread could wake this one.
             raise Deadlock(DEADLOCK_MESSAGE)
         condition = threading.Condition(self.lock)
         self._conditions.setdefault(key, []).append(condition)
@@ -107,9 +107,9 @@ class ThreadGroup:
             self._remove_thread()
 
     def _remove_thread(self) -> None:
-        """Count the calling thread as ended, which may leave nobody to wake the blocked threads."""
+        """Count the calling thread as ended, which may leave no thread to wake the blocked threads."""
         self._alive -= 1
-        if 0 < self._alive == self._blocked:
+        if self._blocked > 0 and self._blocked == self._alive:
             self._fail(Deadlock(f"A thread has ended. {DEADLOCK_MESSAGE}"))
 
     def _fail(self, error: BaseException) -> None:

@@ -1,7 +1,8 @@
 """Views: modules that share a replica's weights but have their own gradients and hooks.
 
 Autograd accumulates into the ``.grad`` of a parameter object. If two threads ran the same module, each would see the
-other's gradients. So each batch in flight uses one `View`, whose parameters are new objects on the same memory.
+other's gradients. So each batch in flight uses one `View`, whose parameters are new objects on the same memory, much
+as ``Tensor.view`` returns a new tensor on the same memory.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class View:
         for index, layer in enumerate(self.layers):
             tensors = layer.unflatten(self._stash[index]) if self._stash else layer.tensors
             # Autograd rejects a tensor that was modified between forward and backward, which is what asynchronous SGD
-            # does. .data shares the memory but not the version counter that autograd checks.
+            # does: its gradient mixes old activations with new weights. .data shares the memory, but not that check.
             leaves.append([nn.Parameter(tensor.data) for tensor in tensors])
         return leaves
 

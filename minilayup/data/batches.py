@@ -12,6 +12,7 @@ from torch import Tensor
 
 from ..core.batches import map_leaves as map_leaves
 from ..core.batches import map_tensors as map_tensors
+from ..core.batches import to_device as to_device
 from ..errors import ArgumentError, positive_int
 
 
@@ -26,11 +27,6 @@ def split(batch: Any, parts: int) -> list[Any]:
 
     size = count // parts
     return [map_leaves(itemgetter(slice(start, start + size)), batch) for start in range(0, count, size)]
-
-
-def to_device(batch: Any, device: torch.device | str) -> Any:
-    """Return a nested batch with all tensors on ``device``. Other values are passed through."""
-    return map_tensors(lambda tensor: tensor.to(device), batch)
 
 
 def upload(tensor: Tensor, device: torch.device) -> Tensor:

@@ -144,11 +144,11 @@ def test_all_reduce_counts_none_as_zeros():
 
         def worker(i):
             next(run.batches(i))
-            results[i] = run.all_reduce(i, [torch.tensor(4.0) if i else None, None, torch.tensor(float(i))])
+            results[i] = run.all_reduce(i, iter([torch.tensor(4.0) if i else None, None, torch.tensor(float(i))]))
 
         return [partial(worker, i) for i in range(2)]
 
-    core.train(make_model(), loss, make_batches(), method, workers=2)
+    core.train(make_model(), loss, make_batches(), method, workers=2, lr=0)
     assert results[0] == results[1] == [2.0, None, 0.5]
 
 
@@ -327,7 +327,9 @@ def test_error_stops_all_threads_and_is_raised_unchanged(method, workers, place)
         core.train(make_model(), failing_loss, endless, method, workers=workers, on_batch=partial(fail_at, "callback"))
 
 
-@pytest.mark.parametrize("threads", [lambda wait: [wait, wait], lambda wait: [wait, lambda: None]])
+@pytest.mark.parametrize(
+    "threads", [lambda wait: [wait, wait], lambda wait: [wait, lambda: None], lambda wait: [wait()]]
+)
 def test_deadlock_is_an_error(threads):
     def method(run):
         run.replica()
@@ -335,6 +337,13 @@ def test_deadlock_is_an_error(threads):
 
     with pytest.raises(Deadlock, match="Check that each queue is filled or closed"):
         core.train(make_model(), loss, make_batches(), method)
+
+
+def test_loss_that_ignores_its_module_gets_a_warning():
+    model = make_model()
+    with pytest.warns(UserWarning, match="Training changed no weight") as warned:
+        core.train(model, lambda module, batch: loss(model, batch), make_batches(), core.layup)
+    assert warned[0].filename == __file__
 
 
 def test_layer_that_completes_twice_is_an_error():
