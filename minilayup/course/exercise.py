@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import math
 import os
+import sys
 import sysconfig
+import threading
 import traceback
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -176,7 +178,7 @@ def explain_error(error: BaseException) -> Verdict:
     description, frame = locate_error(error)
     hint = ""
     if _is_student_code(frame):  # A line inside a check would not help the student.
-        hint = f"It was raised in line {frame.lineno} of {frame.name}: {(frame.line or '').strip()}"
+        hint = f"It was raised in {_describe_line(frame)}"
     return Verdict(False, "an answer that runs without an error", description, hint)
 
 
@@ -199,6 +201,29 @@ def locate_error(error: BaseException) -> tuple[str, traceback.FrameSummary]:
     cause, frame = (student_frames or frames)[-1]
     description = str(cause) if type(cause) is ArgumentError else f"{type(cause).__name__}: {cause}"
     return description, frame
+
+
+def locate_line(thread: threading.Thread | None = None, *, ignore: tuple[str, ...] = (), quote: str = "") -> str:
+    """Find the line of a student's code that a thread is executing or waiting in.
+
+    Args:
+        thread: The thread to inspect. Defaults to the calling thread.
+        ignore: Prefixes of file names that are not the student's, in addition to `LIBRARY_PATHS`.
+        quote: The text to put on both sides of the source code.
+
+    Returns:
+        The innermost such line, as in "line 7 of backward: ready.get()", or "" if there is none.
+    """
+    thread = thread or threading.current_thread()
+    # A new thread can reuse the identifier of one that has ended.
+    frame = sys._current_frames().get(thread.ident or 0) if thread.is_alive() else None
+    while frame is not None and frame.f_code.co_filename.startswith(LIBRARY_PATHS + ignore):
+        frame = frame.f_back
+    return _describe_line(traceback.extract_stack(frame, limit=1)[0], quote) if frame else ""
+
+
+def _describe_line(frame: traceback.FrameSummary, quote: str = "") -> str:
+    return f"line {frame.lineno} of {frame.name}: {quote}{frame.line or ''}{quote}"
 
 
 def _is_student_code(frame: traceback.FrameSummary) -> bool:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import inspect
 import json
-import traceback
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -20,7 +19,7 @@ from torch import Tensor
 from torch.distributed import distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 
-from ..exercise import LIBRARY_PATHS
+from ..exercise import locate_line
 
 # Collectives on Python objects, such as all_gather_object, call these.
 COLLECTIVES = (
@@ -193,10 +192,8 @@ class Lockstep:
 
 def locate_caller() -> str:
     """Describe the innermost line of student code on the current stack."""
-    for frame in reversed(traceback.extract_stack()):
-        if not frame.filename.startswith((*LIBRARY_PATHS, "<string>")):
-            return f"line {frame.lineno} of {frame.name}: `{frame.line}`"
-    return "a library function"
+    # The outermost frame of a spawned process is in "<string>".
+    return locate_line(ignore=("<string>",), quote="`") or "a library function"
 
 
 def _describe_call(name: str, arguments: dict[str, Any]) -> str:

@@ -14,8 +14,6 @@ race is reported even if the modeled durations happen to hide it.
 
 from __future__ import annotations
 
-import inspect
-import traceback
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -27,7 +25,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves, tree_map
 
-from ..exercise import LIBRARY_PATHS
+from ..exercise import locate_line
 
 DEVICE = torch.device("cuda", 0)
 COPY_MS = 3.0  # Duration of any copy from the host.
@@ -346,14 +344,14 @@ class StreamModel(TorchFunctionMode):
     def _report_race(self, kind: str, operation: Operation, earlier: Sequence[Operation], message: str) -> None:
         for other in earlier:
             if not other.precedes(operation.done):
-                self.problems.append(Problem(kind, f"race: {operation} {message.format(other)}", _find_line()))
+                self.problems.append(Problem(kind, f"race: {operation} {message.format(other)}", locate_line()))
                 return
 
     def block_host(self, until: Progress, kind: str, description: str) -> None:
         """Make the host wait for the GPU, and report it."""
         self._count_call()
         self.host = self.host.join(until)
-        self.problems.append(Problem(kind, description, _find_line()))
+        self.problems.append(Problem(kind, description, locate_line()))
 
     def _count_call(self) -> None:
         self._calls += 1
@@ -475,12 +473,3 @@ def _is_pinned(tensor: Tensor) -> bool:
 
 def _get_blocks(tensors: Sequence[Any]) -> list[_Block]:
     return [tensor.memory.block for tensor in tensors if isinstance(tensor, _ModelTensor) and tensor.memory.block]
-
-
-def _find_line() -> str:
-    """Describe the innermost line of the reader's code on the call stack."""
-    for frame, number in traceback.walk_stack(inspect.currentframe()):
-        if not frame.f_code.co_filename.startswith(LIBRARY_PATHS):
-            [summary] = traceback.StackSummary.extract(iter([(frame, number)]))
-            return f"line {number} of {summary.name}: {(summary.line or '').strip()}"
-    return ""

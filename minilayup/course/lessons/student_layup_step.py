@@ -7,9 +7,7 @@ To test concurrency without a race, it pauses one worker's backward pass while a
 
 from __future__ import annotations
 
-import sys
 import threading
-import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass, field
@@ -21,7 +19,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...runtime.engines.process_state import seeded
-from ..exercise import LIBRARY_PATHS, Verdict, explain_error
+from ..exercise import Verdict, explain_error, locate_line
 
 WORKERS = 3
 LR = 0.3
@@ -147,11 +145,8 @@ class RunningStep:
         return self.record
 
     def _locate(self) -> str:
-        frame = sys._current_frames().get(self._thread.ident or 0)
-        for entry in reversed(traceback.extract_stack(frame) if frame else []):
-            if not entry.filename.startswith(LIBRARY_PATHS):
-                return f" in line {entry.lineno} of {entry.name}: {entry.line}"
-        return ""
+        line = locate_line(self._thread)
+        return f" in {line}" if line else ""
 
 
 def check_layup_step(answer: Any) -> Verdict:

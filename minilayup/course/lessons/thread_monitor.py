@@ -13,7 +13,6 @@ import queue
 import sys
 import threading
 import time
-import traceback
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -21,7 +20,7 @@ from types import FrameType
 from typing import Any
 from unittest.mock import patch
 
-from ..exercise import LIBRARY_PATHS
+from ..exercise import LIBRARY_PATHS, locate_line
 
 # The monitor cannot see into a busy loop or time.sleep. After this many polls without progress, it assumes a wait.
 STALL_POLLS = 60
@@ -227,14 +226,7 @@ class ThreadMonitor:
 
     def locate_threads(self) -> list[str]:
         """Return the student's line, such as "line 7 of backward: ready.get()", for each thread that has not ended."""
-        frames = sys._current_frames()
-        places = []
-        for thread in self._started:
-            if thread in self._running and thread.ident in frames:
-                stack = traceback.extract_stack(frames[thread.ident])
-                own = [frame for frame in stack if not frame.filename.startswith(LIBRARY_PATHS)]
-                places.append(f"line {own[-1].lineno} of {own[-1].name}: {own[-1].line}" if own else "a thread pool")
-        return places
+        return [locate_line(thread) or "a thread pool" for thread in self._started if thread in self._running]
 
     # -- Internals ----------------------------------------------------------------------------------------------------
 

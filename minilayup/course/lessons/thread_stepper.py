@@ -10,13 +10,12 @@ from __future__ import annotations
 import sys
 import threading
 import time
-import traceback
 from collections import deque
 from collections.abc import Callable
 from types import FrameType
 from typing import Any, NamedTuple
 
-from ..exercise import LIBRARY_PATHS
+from ..exercise import LIBRARY_PATHS, locate_line
 
 POLL_SECONDS = 0.01
 # A thread counts as blocked after this many polls in which no thread advanced. Counting polls instead of seconds makes
@@ -132,7 +131,7 @@ class ThreadStepper:
             raise Canceled
 
     def _trace(self, frame: FrameType, event: str, value: Any) -> Any:
-        if self._is_canceled and _locate(frame):
+        if self._is_canceled and locate_line():
             raise Canceled
         if frame.f_code.co_filename.startswith(LIBRARY_PATHS):
             return None
@@ -167,7 +166,7 @@ class ThreadStepper:
         elif len(others) < self._num_threads or not blocked:
             hint = "Start all num_threads threads before you join the first one, and give each of them batches."
         else:
-            description += f"; another one waits{_locate(_get_frame(blocked[0]))}"
+            description += f"; another one waits{_locate(blocked[0])}"
             hint = "Hogwild! is lock-free. A lock around the step makes the threads train one after another."
         self.fail(Problem(description, hint))
         self._skipped.update(blocked)
@@ -180,8 +179,8 @@ class ThreadStepper:
                 caller.join(JOIN_SECONDS)  # Exposes a function that joins only some of its threads.
 
         if caller.is_alive():
-            places = [_locate(_get_frame(thread)) for thread in self._get_threads() if thread is not caller]
-            place = next(filter(None, places), _locate(_get_frame(caller)))
+            places = [_locate(thread) for thread in self._get_threads() if thread is not caller]
+            place = next(filter(None, places), _locate(caller))
             hint = "Every thread must end when the batches run out. For example, get() on an empty queue never returns."
             self.fail(Problem(f"deadlock: no thread can continue, and one waits{place}", hint))
 
@@ -191,7 +190,7 @@ class ThreadStepper:
         turn.set()
         if not self._wait_until(lambda: self._is_paused(thread) or not thread.is_alive()):
             # This is no problem yet: a thread that has no batches left may wait for the others.
-            self._blocked_at[thread] = _locate(_get_frame(thread))
+            self._blocked_at[thread] = _locate(thread)
             self._skipped.add(thread)
         return thread
 
@@ -239,11 +238,6 @@ def _get_frame(thread: threading.Thread) -> FrameType | None:
     return sys._current_frames().get(thread.ident or 0)
 
 
-def _locate(frame: FrameType | None) -> str:
-    """Return a phrase that quotes the innermost line of student code in a stack, or "" if there is none."""
-    while frame is not None and frame.f_code.co_filename.startswith(LIBRARY_PATHS):
-        frame = frame.f_back
-    if frame is None:
-        return ""
-    (summary,) = traceback.extract_stack(frame, limit=1)
-    return f" in line {summary.lineno} of {summary.name}: {summary.line}"
+def _locate(thread: threading.Thread) -> str:
+    line = locate_line(thread)
+    return f" in {line}" if line else ""

@@ -1,9 +1,11 @@
-"""Tests for how `Exercise` and `Verdict` handle stubs, exceptions and long answers."""
+"""Tests for how `Exercise` and `Verdict` handle stubs, exceptions and long answers, and for `locate_line`."""
+
+import threading
 
 import pytest
 
 import minilayup as lu
-from minilayup.course.exercise import Exercise, Verdict, is_untouched
+from minilayup.course.exercise import Exercise, Verdict, is_untouched, locate_line
 
 CALLING_EXERCISE = Exercise("00.1", "Call the answer", "repair", minutes=5, check=lambda answer: answer())
 
@@ -34,6 +36,39 @@ def test_exception_in_thread_points_to_student_line():
     verdict = CALLING_EXERCISE.grade(lambda: lu.VirtualClock().run([lu.Program(0, thread_body)]))
     assert "IndexError" in verdict.yours
     assert "return [][7]" in verdict.hint
+
+
+def test_locate_line_quotes_the_innermost_line_of_the_caller():
+    def inner():
+        return locate_line()
+
+    assert inner() == f"line {inner.__code__.co_firstlineno + 1} of inner: return locate_line()"
+
+
+def test_locate_line_skips_ignored_files():
+    generated = eval("lambda **options: locate_line(**options)")
+    assert generated() == "line 1 of <lambda>: "
+    line = generated(ignore=("<string>",), quote="`")
+    assert line.endswith(': `line = generated(ignore=("<string>",), quote="`")`')
+
+
+def test_locate_line_finds_the_line_in_which_another_thread_waits():
+    lines = []
+    waiting = threading.current_thread()
+    thread = threading.Thread(target=lambda: lines.append(locate_line(waiting)))
+    _ = thread.start(), thread.join()  # The thread may look during either call.
+    assert "_ = thread.start(), thread.join()" in lines[0]
+
+
+def test_locate_line_is_empty_without_student_code():
+    release = threading.Event()
+    thread = threading.Thread(target=release.wait)
+    lines = [locate_line(thread)]
+    thread.start()
+    lines.append(locate_line(thread))
+    release.set()
+    thread.join()
+    assert [*lines, locate_line(thread)] == ["", "", ""]
 
 
 def test_unimplemented_function_is_not_an_attempt():
