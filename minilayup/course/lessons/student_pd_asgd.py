@@ -15,8 +15,8 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 from torch import Tensor, nn
 
-from ..exercise import Verdict, explain_error
-from .thread_monitor import Aborted, ThreadMonitor
+from ..exercise import Verdict, explain_error, locate_line
+from .thread_monitor import Aborted, Problem, ThreadMonitor
 
 BATCHES = 24
 LAYERS = 3
@@ -40,10 +40,6 @@ class Case(NamedTuple):
 
 
 CASES = [Case(1, 1, 1), Case(2, 3, 0), Case(3, 2, 2)]
-
-
-class Problem(Exception):
-    """A mistake in the student's function. Its arguments are a description and a hint."""
 
 
 class ProbeModel(nn.Module):
@@ -87,7 +83,7 @@ class Trial:
     def __init__(self, case: Case) -> None:
         self.case = case
         self.model = ProbeModel()
-        self.monitor = ThreadMonitor()
+        self.monitor = ThreadMonitor(freeze_timeouts=True)
         self.open_gates: set[str] = set()
         self.lock = threading.Lock()
 
@@ -114,7 +110,7 @@ class Trial:
             self.finished_at_return = len(self.finished)
 
         with self.monitor as monitor:
-            monitor.start(threading.Thread(target=call))
+            monitor.call(call)
             monitor.settle()
             self.paused_forward = len(self.started)
 
@@ -128,7 +124,7 @@ class Trial:
             for _ in range(MAX_TIMEOUTS):
                 if not monitor.has_timed_out or not monitor.settle():
                     break
-            self.stuck = monitor.locate_threads()
+            self.stuck = [locate_line(thread) or "a thread pool" for thread in monitor.running.copy()]
 
     def compute_loss(self, model: Any, batch: tuple[Tensor, Tensor]) -> Tensor:
         """Run a forward pass. The student's function receives this method as ``loss_fn``."""
@@ -149,7 +145,7 @@ class Trial:
         self.monitor.block(lambda: gate in self.open_gates)
 
     def _stop(self, description: str, hint: str) -> NoReturn:
-        self.monitor.abort(Problem(description, hint))
+        self.monitor.fail(Problem(description, hint))
         raise Aborted
 
     def _run_forward(self, weights: list[Tensor], x: Tensor, batch: int) -> Tensor:

@@ -1,8 +1,9 @@
-"""Supervision of the threads that a student's function starts, so that a check needs no sleeps or time limits.
+"""Supervision of the threads that run a student's code, for the checks of exercises 04.4, 07.5 and 09.5.
 
-A check often has to know that nothing more will happen: that a forward thread is waiting rather than slow, or that the
-threads are deadlocked. `ThreadMonitor` replaces the blocking calls of `threading` with versions that record what each
-thread waits for. Queues, semaphores, events and futures are all built on these calls.
+`ThreadMonitor` records the threads' exceptions, and ends the threads after the check. A check also often has to know
+that nothing more will happen: that a thread is waiting rather than slow, or that the threads are deadlocked. The
+monitor therefore replaces the blocking calls of `threading` with versions that record what each thread waits for.
+Queues, semaphores, events and futures are all built on these calls.
 """
 
 from __future__ import annotations
@@ -22,11 +23,13 @@ from unittest.mock import patch
 
 from ..exercise import LIBRARY_PATHS, locate_line
 
-# The monitor cannot see into a busy loop or time.sleep. After this many polls without progress, it assumes a wait.
+# The monitor cannot see into a busy loop, time.sleep or a lock from before the check. After this many polls without
+# progress, it assumes a wait. Counting polls instead of seconds makes the limit stretch on a busy machine.
 STALL_POLLS = 60
 POLL_SECONDS = 0.05
 JOIN_SECONDS = 3.0  # How long to wait for an aborted thread.
-THREADING_PACKAGES = ("threading", "queue", "concurrent")
+# Calls through these modules count as the student's. The feeder thread of multiprocessing.Queue is not the student's.
+THREADING_PACKAGES = ("threading.", "queue.", "concurrent.", "multiprocessing.pool.", "multiprocessing.dummy.")
 
 _wait = threading.Condition.wait
 _start = threading.Thread.start
@@ -36,6 +39,10 @@ _create_lock = threading.Lock
 
 class Aborted(BaseException):
     """An exception that ends a monitored thread. ``except Exception`` in a student's code does not catch it."""
+
+
+class Problem(Exception):
+    """A mistake in a student's code. Its arguments are a description and a hint."""
 
 
 class _VisibleLock(threading.BoundedSemaphore):
@@ -53,7 +60,7 @@ class _Wait:
     """The state of a blocked thread."""
 
     is_over: Callable[[], bool]
-    has_timeout: bool
+    timeout: float | None
     has_expired: bool = False
 
 
@@ -72,21 +79,26 @@ class _Waiter:
 class ThreadMonitor:
     """A context manager that runs a function in a thread and supervises it and all the threads that it starts.
 
-    Timeouts of these threads expire only in `settle`, never by the wall clock. Other threads are unaffected. On exit,
-    every thread that is still running is aborted.
+    Other threads are unaffected. On exit, every thread that is still running is aborted.
+
+    Args:
+        freeze_timeouts: Whether the threads' timeouts expire only in `settle`, instead of by the wall clock.
 
     Attributes:
-        error: The first exception that a thread did not handle. It aborts all the threads.
+        error: The first exception that a thread did not handle or that was passed to `fail`.
         has_timed_out: Whether `settle` has expired a timeout.
+        running: The threads that have not ended, in the order of their start.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, freeze_timeouts: bool = False) -> None:
         self.error: BaseException | None = None
         self.has_timed_out = False
+        self.running: list[threading.Thread] = []
+        self._freeze_timeouts = freeze_timeouts
+        self._stall_polls = STALL_POLLS
         self._changed = threading.Condition()
         self._changes = 0
         self._started: list[threading.Thread] = []
-        self._running: set[threading.Thread] = set()
         self._waits: dict[threading.Thread, _Wait] = {}
         self._skipped_seconds: dict[threading.Thread, float] = {}  # The sum of each thread's expired timeouts.
         self._is_aborted = False
@@ -103,14 +115,14 @@ class ThreadMonitor:
 
         def start(thread: threading.Thread) -> None:
             if self._is_student_call() and thread.ident is None:
-                self.start(thread)
+                self._start_supervised(thread)
             else:
                 _start(thread)
 
         def join(thread: threading.Thread, timeout: float | None = None) -> None:
             if not self._is_student_call() or thread not in self._started:
                 _join(thread, timeout)
-            elif self.block(lambda: thread not in self._running, has_timeout=timeout is not None):
+            elif self.block(lambda: thread not in self.running, timeout):
                 _join(thread)
 
         def create_lock() -> Any:
@@ -133,11 +145,11 @@ class ThreadMonitor:
 
     def __exit__(self, *exception: object) -> None:
         with self._patches:
-            self.abort()
+            self._abort()
             for thread in self._started:
                 _join(thread, 4 * POLL_SECONDS)
                 with self._changed:
-                    if thread in self._running and thread not in self._waits:  # Its loop never blocks.
+                    if thread in self.running and thread not in self._waits:  # Its loop never blocks.
                         identifier = ctypes.c_ulong(thread.ident or 0)
                         ctypes.pythonapi.PyThreadState_SetAsyncExc(identifier, ctypes.py_object(Aborted))
             for thread in self._started:
@@ -145,50 +157,32 @@ class ThreadMonitor:
 
     # -- For the check ------------------------------------------------------------------------------------------------
 
-    def start(self, thread: threading.Thread) -> None:
-        """Start a thread under supervision."""
-        run = thread.run
+    def call(self, function: Callable[[], object]) -> threading.Thread:
+        """Call a function in a new supervised thread, and return the thread."""
+        thread = threading.Thread(target=function)
+        self._start_supervised(thread)
+        return thread
 
-        def run_supervised() -> None:
-            try:
-                try:
-                    run()
-                except (Aborted, SystemExit):
-                    pass
-                except BaseException as error:
-                    self.abort(error)
-                finally:
-                    with self._changed:
-                        self._running.discard(thread)
-                        self.notify()
-            except Aborted:  # __exit__ may raise it while the thread is already ending.
-                pass
-
-        vars(thread)["run"] = run_supervised
-        thread.daemon = True  # A thread that cannot be aborted must not keep Python from exiting.
-        with self._changed:
-            if self._is_aborted:
-                raise Aborted
-            self._running.add(thread)
-            _start(thread)
-            self._started.append(thread)
-
-    def block(self, is_over: Callable[[], bool], has_timeout: bool = False) -> bool:
+    def block(self, is_over: Callable[[], bool], timeout: float | None = None) -> bool:
         """Block the calling thread until ``is_over()`` is true. Call `notify` after changing what it reads.
 
         Returns:
-            False if the wait has a timeout and `settle` expired it.
+            False if the timeout, in seconds, expired first.
+
+        Raises:
+            Aborted: If the threads have been aborted.
         """
         thread = threading.current_thread()
-        wait = _Wait(is_over, has_timeout)
+        wait = _Wait(is_over, timeout)
         with self._changed:
-            self._waits[thread] = wait
-            self.notify()
+            if timeout is None or self._freeze_timeouts:  # Otherwise the thread continues by itself, as after a sleep.
+                timeout = None
+                self._waits[thread] = wait
+                self.notify()
             try:
-                while not self._can_continue(wait):
-                    _wait(self._changed)
+                self._changed.wait_for(lambda: self._can_continue(wait), timeout)
             finally:
-                del self._waits[thread]
+                self._waits.pop(thread, None)
             if self._is_aborted:
                 raise Aborted
             return is_over()
@@ -199,64 +193,100 @@ class ThreadMonitor:
             self._changes += 1
             self._changed.notify_all()
 
-    def abort(self, error: BaseException | None = None) -> None:
-        """Raise `Aborted` in each thread at its current or next blocking call, and record the first ``error``."""
+    def fail(self, error: BaseException) -> None:
+        """Record an error unless the threads have been aborted already, and abort them."""
         with self._changed:
             if not self._is_aborted:
                 self.error = error
-            self._is_aborted = True
-            self.notify()
+            self._abort()
+
+    def wait_until(self, is_done: Callable[[], bool] = lambda: False) -> None:
+        """Wait until ``is_done()`` is true, or until every thread is blocked or has ended."""
+        polls = 0
+        with self._changed:
+            while polls < self._stall_polls and not (self._is_aborted or self._is_idle() or is_done()):
+                progress = self._get_progress()
+                _wait(self._changed, POLL_SECONDS)
+                polls = polls + 1 if progress == self._get_progress() else 0
 
     def settle(self) -> bool:
-        """Wait until every thread is blocked or has ended. Then expire the pending timeouts, and wait again.
+        """Wait until every thread is blocked or has ended. Then expire the frozen timeouts, and wait again.
 
         Returns:
             Whether a timeout was pending.
         """
         with self._changed:
-            self._wait_until_idle()
-            timed = [wait for wait in self._waits.values() if wait.has_timeout]
-            for wait in timed:
+            self.wait_until()
+            timed = {thread: wait for thread, wait in self._waits.items() if wait.timeout is not None}
+            for thread, wait in timed.items():
                 wait.has_expired = True
+                # Queue.get reads the clock to tell whether its timeout has expired.
+                self._skipped_seconds[thread] = self._skipped_seconds.get(thread, 0.0) + (wait.timeout or 0.0)
             if timed:
                 self.has_timed_out = True
                 self.notify()
-                self._wait_until_idle()
+                self.wait_until()
             return bool(timed)
 
-    def locate_threads(self) -> list[str]:
-        """Return the student's line, such as "line 7 of backward: ready.get()", for each thread that has not ended."""
-        return [locate_line(thread) or "a thread pool" for thread in self._started if thread in self._running]
-
     # -- Internals ----------------------------------------------------------------------------------------------------
+
+    def _start_supervised(self, thread: threading.Thread) -> None:
+        run = thread.run
+
+        def run_supervised() -> None:
+            try:
+                try:
+                    run()
+                except (Aborted, SystemExit):
+                    pass
+                except BaseException as error:
+                    self.fail(error)
+                finally:
+                    with self._changed:
+                        self.running.remove(thread)
+                        self.notify()
+            except Aborted:  # __exit__ may raise it while the thread is already ending.
+                pass
+
+        vars(thread)["run"] = run_supervised
+        thread.daemon = True  # A thread that cannot be aborted must not keep Python from exiting.
+        with self._changed:
+            if self._is_aborted:
+                raise Aborted
+            self.running.append(thread)
+            _start(thread)
+            self._started.append(thread)
+
+    def _abort(self) -> None:
+        """Raise `Aborted` in each thread at its current or next blocking call."""
+        self._is_aborted = True
+        self.notify()
 
     def _can_continue(self, wait: _Wait) -> bool:
         return self._is_aborted or wait.has_expired or wait.is_over()
 
     def _is_idle(self) -> bool:
-        return all(thread in self._waits and not self._can_continue(self._waits[thread]) for thread in self._running)
+        return all(thread in self._waits and not self._can_continue(self._waits[thread]) for thread in self.running)
 
-    def _wait_until_idle(self) -> None:
-        polls = 0
-        while polls < STALL_POLLS and not self._is_aborted and not self._is_idle():
-            progress = (self._changes, len(sys.modules))  # A lazy import, as in torch.optim, can take seconds.
-            _wait(self._changed, POLL_SECONDS)
-            polls = polls + 1 if progress == (self._changes, len(sys.modules)) else 0
+    def _get_progress(self) -> object:
+        """Return a value that changes when a thread makes progress."""
+        return self._changes, len(sys.modules)  # A lazy import, as in torch.optim, can take seconds.
 
     def _is_student_call(self) -> bool:
         """Return whether the caller's caller is a student's code in a supervised thread.
 
         Waits of other libraries stay as they are. For example, ``print`` can wait for one of Jupyter's threads.
         """
-        if threading.current_thread() not in self._running:
+        if threading.current_thread() not in self.running:
             return False
         frame: FrameType | None = sys._getframe(2)
-        while frame is not None and str(frame.f_globals.get("__name__")).partition(".")[0] in THREADING_PACKAGES:
+        while frame is not None and f"{frame.f_globals.get('__name__')}.".startswith(THREADING_PACKAGES):
             frame = frame.f_back
         if frame is None:
             return False
         if frame.f_code.co_filename == __file__:
-            return frame.f_code.co_name != "start"  # Thread.start waits briefly for the new thread.
+            # These are the monitor's own waits. Thread.start waits briefly for the new thread.
+            return frame.f_code.co_name not in ("block", "start", "_start_supervised")
         return not frame.f_code.co_filename.startswith(LIBRARY_PATHS)
 
     def _wait_for_notify(self, condition: Any, timeout: float | None) -> bool:
@@ -265,11 +295,14 @@ class ThreadMonitor:
         condition._waiters.append(waiter)
         saved = condition._release_save()
         try:
-            return self.block(lambda: waiter.is_notified, has_timeout=timeout is not None)
+            return self.block(lambda: waiter.is_notified, timeout)
         finally:
             condition._acquire_restore(saved)
             if not waiter.is_notified:
                 condition._waiters.remove(waiter)
-                # Queue.get reads the clock to tell whether its timeout has expired.
-                thread = threading.current_thread()
-                self._skipped_seconds[thread] = self._skipped_seconds.get(thread, 0.0) + (timeout or 0.0)
+
+
+def describe_place(thread: threading.Thread) -> str:
+    """Return a phrase such as " in line 7 of backward: ready.get()", or "" if a thread is not in a student's code."""
+    line = locate_line(thread)
+    return f" in {line}" if line else ""
