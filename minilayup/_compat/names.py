@@ -184,6 +184,10 @@ MOVED_NAMES = {
     },
     "course.lessons.student_method": {"Own": "StudentMethod", "run": "train_with_straggler"},
     "course.lessons.student_queues": {"NoPair": "InvalidReturn", "Written": "StudentPDASGD", "written": "check_queues"},
+    "course.lessons.thread_stepper": {
+        "Canceled": "course.lessons.thread_monitor:Aborted",
+        "POLL_SECONDS": "course.lessons.thread_monitor:POLL_SECONDS",
+    },
     "course.notebook": {
         "SECTIONS": "REQUIRED_CELLS",
         "begins": "first_line",

@@ -18,7 +18,8 @@ import torch
 from torch import Tensor, nn
 
 from ..exercise import Verdict, explain_error
-from .thread_stepper import Canceled, Problem, ThreadStepper
+from .thread_monitor import Aborted, Problem
+from .thread_stepper import ThreadStepper
 
 SIGNATURE = "hogwild(model, loss_fn, batches, lr, num_threads)"
 EXPECTED = "concurrent threads with private gradients that apply each batch's update to the shared weights, lock-free"
@@ -68,7 +69,7 @@ def check_hogwild(answer: Any) -> Verdict:
         if failure is None:
             continue
         verdict = _to_verdict(failure)
-        if trial.stepper.has_leaked:
+        if trial.stepper.running:
             return replace(verdict, hint=f"{verdict.hint} A thread is still blocked; restart the kernel to remove it.")
         return verdict
     return Verdict(True, EXPECTED, "with 3 and with 2 threads, all steps overlap and every update is applied once")
@@ -82,9 +83,9 @@ def _accepts_arguments(answer: Any) -> bool:
     return True
 
 
-def _to_verdict(failure: Problem | BaseException) -> Verdict:
+def _to_verdict(failure: BaseException) -> Verdict:
     if isinstance(failure, Problem):
-        return Verdict(False, EXPECTED, *failure)
+        return Verdict(False, EXPECTED, *failure.args)
     if isinstance(failure, NotImplementedError):
         raise failure  # `Exercise.grade` reports an unfinished stub as not tried.
     verdict = explain_error(failure)
@@ -153,7 +154,7 @@ class _Trial:
         self._leaves: dict[threading.Thread, list[Tensor]] = {}  # The parameters of each thread's latest forward pass.
         self._hooked: set[Tensor] = set()
 
-    def run(self, answer: Callable[..., object]) -> Problem | BaseException | None:
+    def run(self, answer: Callable[..., object]) -> BaseException | None:
         """Train with the student's function, and return its first problem or exception, if any."""
         intra_op_threads = torch.get_num_threads()
         try:
@@ -162,8 +163,8 @@ class _Trial:
             )
         finally:
             torch.set_num_threads(intra_op_threads)
-        if self.stepper.failure is not None:
-            return self.stepper.failure
+        if self.stepper.error is not None:
+            return self.stepper.error
         return self._check_batches() or self._check_weights()
 
     # -- Callbacks, in the student's threads ---------------------------------------------------------------------------
@@ -192,13 +193,13 @@ class _Trial:
         if not matches:
             hint = "Each element of batches is one pair (inputs, targets). Pass its inputs to the model unchanged."
             self.stepper.fail(Problem("the model received inputs that are not one of the batches", hint))
-            raise Canceled
+            raise Aborted
 
         if any(step.batch == matches[0] for step in self._steps):
             hint = "Divide the batches among the threads, so that each batch is used exactly once."
             self.stepper.fail(Problem(f"batch {matches[0]} is used more than once", hint))
         if len(self._steps) > self._num_threads * len(self._batches):
-            raise Canceled  # The loop may be endless.
+            raise Aborted  # The loop may be endless.
         step = _Step(matches[0])
         self._steps.append(step)
         return step

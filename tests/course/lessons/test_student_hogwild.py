@@ -8,6 +8,7 @@ import queue
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from multiprocessing.pool import ThreadPool
 
 import pytest
 import torch
@@ -89,15 +90,35 @@ def with_queue(model, loss_fn, batches, lr, num_threads, sentinels=True):
     start_and_join([threading.Thread(target=worker) for _ in range(num_threads)])
 
 
+def with_multiprocessing_thread_pool(model, loss_fn, batches, lr, num_threads):
+    done = queue.Queue()
+    pool = ThreadPool(num_threads)
+    for batch in batches:
+        pool.apply_async(step_without_grad_attribute, (model, loss_fn, lr, batch), callback=done.put)
+    for _ in batches:
+        done.get()
+    pool.close()
+    pool.join()
+
+
+def join_with_timeout(threads):
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(timeout=3600)
+
+
 @pytest.mark.parametrize(
     "answer",
     [
         make_hogwild(),
+        make_hogwild(launch=join_with_timeout),
         with_locked_iterator,
         with_functional_call,
         with_hooks,
         with_queue,
-        pytest.param(with_thread_pool, marks=pytest.mark.slow),
+        with_thread_pool,
+        pytest.param(with_multiprocessing_thread_pool, marks=pytest.mark.slow),
     ],
 )
 def test_correct_styles_pass(answer):
@@ -109,8 +130,7 @@ def test_functional_call_on_a_shared_module_fails():
     assert not grade(partial(with_functional_call, copy_module=lambda model: model)).passed
 
 
-def test_deadlock_is_reported_with_its_line(monkeypatch):
-    monkeypatch.setattr(thread_stepper, "BLOCKED_POLLS", 100)
+def test_deadlock_is_reported_with_its_line():
     verdict = grade(partial(with_queue, sentinels=False))
     assert "deadlock" in verdict.yours
     assert "pending.get()" in verdict.yours
@@ -134,6 +154,19 @@ def test_lock_within_one_line_fails():
             with lock: parameter.data -= lr * parameter.grad  # noqa: E701  # fmt: skip
 
     assert "with lock" in grade(make_hogwild(update=update)).yours
+
+
+@pytest.mark.slow
+def test_global_lock_is_reported_and_released():
+    lock = threading.Lock()  # The monitor cannot see this lock, because it exists before the check.
+
+    def update(view, lr):
+        lock.acquire()
+        update_in_place(view, lr)
+        lock.release()
+
+    assert "lock.acquire()" in grade(make_hogwild(update=update)).yours
+    assert not lock.locked()
 
 
 def test_wrong_thread_arguments_get_a_hint():
