@@ -182,6 +182,7 @@ MOVED_NAMES = {
         "judge": "check_layup",
         "mistake": "diagnose_calls",
     },
+    "course.lessons.student_layup_step": {"RunningStep": "course.lessons.thread_monitor:ThreadMonitor"},
     "course.lessons.student_method": {"Own": "StudentMethod", "run": "train_with_straggler"},
     "course.lessons.student_queues": {"NoPair": "InvalidReturn", "Written": "StudentPDASGD", "written": "check_queues"},
     "course.lessons.thread_stepper": {

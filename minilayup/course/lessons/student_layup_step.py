@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -19,7 +19,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...runtime.engines.process_state import seeded
-from ..exercise import Verdict, explain_error, locate_line
+from ..exercise import Verdict, explain_error
+from .thread_monitor import Aborted, ThreadMonitor, describe_place
 
 WORKERS = 3
 LR = 0.3
@@ -47,14 +48,12 @@ class StepRecord:
         gradients: The gradient of each parameter of the worker's replica, by index.
         snapshots: Copies of all replicas during the backward pass, by the index of the first parameter whose
             gradient had been computed.
-        is_paused: Set when the step has reached its first snapshot, or has ended.
-        may_continue: The step waits at each snapshot until this is set.
+        pauses: The step waits at each snapshot while this is true.
     """
 
     gradients: dict[int, Tensor] = field(default_factory=dict)
     snapshots: dict[int, Weights] = field(default_factory=dict)
-    is_paused: threading.Event = field(default_factory=threading.Event)
-    may_continue: threading.Event = field(default_factory=threading.Event)
+    pauses: bool = False
 
 
 class Cluster:
@@ -64,6 +63,7 @@ class Cluster:
         with seeded(0):
             self.replicas = [_create_model() for _ in range(WORKERS)]
             self.batches = [(torch.randn(8, 4), torch.randint(3, (8,))) for _ in range(WORKERS)]
+        self.monitor = ThreadMonitor()
         self.records = [StepRecord() for _ in range(WORKERS)]
         for worker in range(WORKERS):
             self._instrument(worker)
@@ -80,8 +80,7 @@ class Cluster:
         def on_layer_finished(first: int, _: Tensor) -> None:
             record = self.records[worker]
             record.snapshots[first] = self.copy_weights()
-            record.is_paused.set()
-            record.may_continue.wait()
+            self.monitor.block(lambda: not record.pauses)
 
         def watch_activation(first: int, module: nn.Module, inputs: Any, output: Tensor) -> None:
             # Autograd runs the hooks of the next layer's parameters before it continues from this activation.
@@ -103,50 +102,27 @@ class Cluster:
         parameters = (parameter for replica in self.replicas for parameter in replica.parameters())
         return max(len(parameter._post_accumulate_grad_hooks or ()) for parameter in parameters)
 
-    def start(self, worker: int, peer: int | None, pause: bool = False) -> RunningStep:
-        """Start a worker's step. With ``pause``, it stops after the last layer's gradients until it is finished."""
-        record = self.records[worker] = StepRecord()
-        if not pause:
-            record.may_continue.set()
-        return RunningStep(partial(self.steps[worker], *self.batches[worker], peer), record)
+    def start(self, worker: int, peer: int | None, pause: bool = False) -> threading.Thread:
+        """Start a worker's step in a new thread, so that a deadlock does not block the check.
 
+        With ``pause``, return when the step has stopped after the last layer's gradients. `resume` lets it continue.
+        """
+        record = self.records[worker] = StepRecord(pauses=pause)
+        thread = self.monitor.call(partial(self.steps[worker], *self.batches[worker], peer))
+        if pause:
+            self.monitor.block(lambda: bool(record.snapshots) or thread not in self.monitor.running, DEADLOCK_SECONDS)
+        return thread
 
-class RunningStep:
-    """A call of a student's step function, in a thread of its own so that a deadlock does not block the check."""
+    def resume(self, worker: int) -> None:
+        """Let a worker's paused step continue."""
+        self.records[worker].pauses = False
+        self.monitor.notify()
 
-    def __init__(self, step: Callable[[], Any], record: StepRecord) -> None:
-        self.record = record
-        self._outcome = Future[None]()
-        self._thread = threading.Thread(target=self._run, args=(step,), name="exercise 09.5", daemon=True)
-        self._thread.start()
-
-    def _run(self, step: Callable[[], Any]) -> None:
-        try:
-            step()
-        except BaseException as error:
-            self._outcome.set_exception(error)
-        else:
-            self._outcome.set_result(None)
-        finally:
-            self.record.is_paused.set()
-
-    def join(self) -> bool:
-        """Let the step continue, and return whether it ended in time."""
-        self.record.may_continue.set()
-        self._thread.join(DEADLOCK_SECONDS)
-        return not self._thread.is_alive()
-
-    def finish(self) -> StepRecord:
-        """Let the step run to its end, and raise its exception if it had one."""
-        if not self.join():
+    def finish(self, thread: threading.Thread) -> None:
+        """Wait for a step to end, and raise `WrongStep` if it is blocked."""
+        if not self.monitor.block(lambda: thread not in self.monitor.running, DEADLOCK_SECONDS):
             hint = "A LayUp worker never waits for another one, so it needs no lock, barrier or queue."
-            raise WrongStep(f"the step is blocked{self._locate()}", hint)
-        self._outcome.result()
-        return self.record
-
-    def _locate(self) -> str:
-        line = locate_line(self._thread)
-        return f" in {line}" if line else ""
+            raise WrongStep(f"the step is blocked{describe_place(thread)}", hint)
 
 
 def check_layup_step(answer: Any) -> Verdict:
@@ -168,11 +144,14 @@ def check_layup_step(answer: Any) -> Verdict:
     case = ""
     try:
         leftover: dict[int, dict[int, Tensor]] = {}
-        for number, (worker, peer) in enumerate(SCHEDULE, start=1):
-            case = f"call {number} (worker {worker}, peer={peer})"
-            leftover[worker] = _check_step(cluster, worker, peer, leftover.get(worker, {}))
-        case = "worker 2 averages with worker 0, which is in the middle of its backward pass"
-        _check_concurrent_steps(cluster)
+        with cluster.monitor, suppress(Aborted):  # An exception in a step also aborts this thread's wait for it.
+            for number, (worker, peer) in enumerate(SCHEDULE, start=1):
+                case = f"call {number} (worker {worker}, peer={peer})"
+                leftover[worker] = _check_step(cluster, worker, peer, leftover.get(worker, {}))
+            case = "worker 2 averages with worker 0, which is in the middle of its backward pass"
+            _check_concurrent_steps(cluster)
+        if cluster.monitor.error is not None:
+            raise cluster.monitor.error
     except NotImplementedError:
         raise
     except WrongStep as mistake:
@@ -192,7 +171,8 @@ def _check_step(cluster: Cluster, worker: int, peer: int | None, previous: dict[
     ``previous`` holds the gradients of the worker's previous step.
     """
     before = cluster.copy_weights()
-    record = cluster.start(worker, peer).finish()
+    cluster.finish(cluster.start(worker, peer))
+    record = cluster.records[worker]
     after = cluster.copy_weights()
 
     if len(record.gradients) < len(NAMES):
@@ -240,16 +220,17 @@ def _check_timing(record: StepRecord, before: Weights, after: Weights, worker: i
 def _check_concurrent_steps(cluster: Cluster) -> None:
     """Pause worker 0, whose peer is 1, after its last layer. Meanwhile, let worker 2 take a step with worker 0."""
     before = cluster.copy_weights()
-    steps = [cluster.start(0, peer=1, pause=True)]
+    threads = [cluster.start(0, peer=1, pause=True), cluster.start(2, peer=0)]
     try:
-        steps[0].record.is_paused.wait(DEADLOCK_SECONDS)
-        steps.append(cluster.start(2, peer=0))
-        inner = steps[1].finish()
-        outer = steps[0].finish()
+        cluster.finish(threads[1])
     finally:
-        for step in steps:
-            step.join()
+        # Let both steps end even if one was blocked, because an aborted step might keep a global lock forever.
+        cluster.resume(0)
+        for thread in threads:
+            thread.join(DEADLOCK_SECONDS)
+    cluster.finish(threads[0])
 
+    outer, _, inner = cluster.records
     after = cluster.copy_weights()
     for index, name in enumerate(NAMES):
         updates = [(inner.gradients[index], 2, 0), (outer.gradients[index], 0, 1)]

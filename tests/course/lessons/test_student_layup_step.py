@@ -114,3 +114,13 @@ def test_lock_around_the_step_is_reported_at_the_students_line(monkeypatch):
     assert not verdict.passed
     assert "blocked" in verdict.yours
     assert "with lock:" in verdict.yours
+
+
+@pytest.mark.slow
+def test_step_that_waits_forever_is_ended(monkeypatch):
+    monkeypatch.setattr(student_layup_step, "DEADLOCK_SECONDS", 2.0)
+
+    def step(x, y, peer):
+        threading.Event().wait()
+
+    assert "of step: threading.Event().wait()" in grade(lambda i, replicas, lr: step).yours
