@@ -167,8 +167,11 @@ MOVED_NAMES = {
         "two_conditions": "_check_two_conditions",
     },
     "course.lessons.locking": {"Endless": "TrialAborted", "Numbers": "SharedNumbers"},
+    "course.lessons.lockstep": {"LIBRARY_PATHS": "course.exercise:LIBRARY_PATHS"},
     "course.lessons.races": {"Beside": "GilTiming", "Spent": "ThreadTiming", "together": "run_concurrently"},
+    "course.lessons.stream_model": {"LIBRARY_PATHS": "course.exercise:LIBRARY_PATHS"},
     "course.lessons.student_blocks": {"Net": "BlockNet", "learnt": "check_block_learning"},
+    "course.lessons.student_hogwild": {"Canceled": "course.lessons.thread_monitor:Aborted"},
     "course.lessons.student_hook": {
         "Tied": "TiedNet",
         "repaired": "check_repaired_hook",
@@ -182,7 +185,10 @@ MOVED_NAMES = {
         "judge": "check_layup",
         "mistake": "diagnose_calls",
     },
-    "course.lessons.student_layup_step": {"RunningStep": "course.lessons.thread_monitor:ThreadMonitor"},
+    "course.lessons.student_layup_step": {
+        "LIBRARY_PATHS": "course.exercise:LIBRARY_PATHS",
+        "RunningStep": "course.lessons.thread_monitor:ThreadMonitor",
+    },
     "course.lessons.student_method": {"Own": "StudentMethod", "run": "train_with_straggler"},
     "course.lessons.student_queues": {"NoPair": "InvalidReturn", "Written": "StudentPDASGD", "written": "check_queues"},
     "course.lessons.thread_stepper": {
