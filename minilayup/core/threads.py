@@ -52,14 +52,17 @@ class ThreadGroup:
     def run(self, functions: Sequence[ThreadFunction]) -> None:
         """Call each function in a new thread and wait until all have exited. Then raise the first error, if any."""
         num_threads = torch.get_num_threads()
-        self._alive = len(functions)
         threads = [threading.Thread(target=self._run_thread, args=(function,)) for function in functions]
-        try:
-            for thread in threads:
-                thread.start()
-        except BaseException as error:  # Ctrl-C, or the system's limit on threads.
-            self._fail(error)
-        self._wait_for(threads)
+        while True:  # Repeats only after Ctrl-C, to wait for the stopped threads.
+            try:
+                if not self.stopped:
+                    self._start_together(threads)
+                # Poll our own count: up to Python 3.12, Ctrl-C during join() marks a running thread as finished.
+                while self._alive > 0 or any(thread.is_alive() for thread in threads):
+                    time.sleep(0.005)
+                break
+            except BaseException as error:  # Ctrl-C, or the system's limit on threads.
+                self._fail(error)
         torch.set_num_threads(num_threads)  # Our threads have also changed the default for future threads.
         if self.error is not None:
             raise self.error
@@ -94,10 +97,22 @@ class ThreadGroup:
         if self.stopped:
             raise Stop
 
+    def _start_together(self, threads: list[threading.Thread]) -> None:
+        """Start the threads. They wait for the lock, so either all of them call their functions or none does."""
+        with self.lock:
+            try:
+                for thread in threads:
+                    thread.start()
+                self._alive = len(threads)
+            except BaseException:
+                self.stop()
+                raise
+
     def _run_thread(self, function: ThreadFunction) -> None:
         torch.set_num_threads(1)  # By default, each operation uses all cores. Leave them to the other workers.
         try:
-            self.check()
+            with self.lock:
+                self.check()
             function()
         except Stop:
             pass
@@ -116,16 +131,6 @@ class ThreadGroup:
         if self.error is None:
             self.error = error
         self.stop()
-
-    def _wait_for(self, threads: list[threading.Thread]) -> None:
-        # Up to Python 3.12, Ctrl-C during Thread.join() marks a running thread as finished, so poll instead.
-        while True:
-            try:
-                while any(thread.is_alive() for thread in threads):
-                    time.sleep(0.005)
-                return
-            except BaseException as error:  # Ctrl-C, which Python raises only in the main thread.
-                self._fail(error)
 
 
 class Queue(Generic[Item]):

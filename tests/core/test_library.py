@@ -339,6 +339,22 @@ def test_deadlock_is_an_error(threads):
         core.train(make_model(), loss, make_batches(), method)
 
 
+def test_no_function_runs_if_a_thread_cannot_start(monkeypatch):
+    start = threading.Thread.start
+    calls = itertools.count()
+
+    def start_only_one(thread):
+        if next(calls):
+            raise RuntimeError("can't start new thread")
+        start(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", start_only_one)
+    batches = iter(make_batches())
+    with pytest.raises(RuntimeError, match="can't start new thread"):
+        core.train(make_model(), loss, batches, core.sync_sgd, workers=3)
+    assert len(list(batches)) == 24
+
+
 def test_loss_that_ignores_its_module_gets_a_warning():
     model = make_model()
     with pytest.warns(UserWarning, match="Training changed no weight") as warned:
