@@ -1,5 +1,6 @@
-"""Settings for all tests: one intra-op thread per process, and opt-in markers for suites with extra requirements."""
+"""Settings for all tests: cheap processes and garbage collections, and markers for suites with extra requirements."""
 
+import gc
 import os
 import signal
 
@@ -11,12 +12,36 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 OPT_IN_MARKERS = ("browser", "grading", "hosts", "minimum")
 
 
+@pytest.fixture(scope="session", autouse=True)
+def preloaded_forkserver():
+    """Start the fork server before the library starts one that preloads less."""
+    from forked import start_forkserver  # PyTorch must be imported after OMP_NUM_THREADS is set.
+
+    start_forkserver()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def frozen_heap():
+    """Exempt existing objects from garbage collection. The library collects in many runs, and would scan all modules."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture
 def default_sigint_handler():
     """Make SIGINT raise KeyboardInterrupt in a test and its subprocesses. A shell's background jobs ignore it."""
     previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, previous_handler)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    gc.disable()  # Imports create many objects and little garbage.
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 def pytest_collection_modifyitems(config, items):

@@ -6,7 +6,6 @@ names it. The suite runs a seeded sample of method x engine x option. To run all
     ALL_OPTIONS_ON=virtual,threads pytest tests/test_options.py
 """
 
-import gc
 import inspect
 import itertools
 import os
@@ -20,7 +19,6 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 import torch
-from forked import start_forkserver
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
@@ -126,11 +124,8 @@ train_plain = cache(train)
 
 
 @pytest.fixture(scope="module", autouse=True)
-def fast_process_startup():
-    start_forkserver()
-    gc.freeze()  # Otherwise each run scans all imported modules for garbage.
+def release_plain_runs():
     yield
-    gc.unfreeze()
     train_plain.cache_clear()
 
 

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import doctor_faults as faults
 import pytest
 import torch
-from forked import Forked, start_forkserver
+from forked import Forked
 from torch.utils._pytree import tree_map_only
 from typer.testing import CliRunner
 
@@ -30,7 +30,6 @@ linux_only = pytest.mark.skipif(sys.platform != "linux", reason="stacks are dump
 
 @pytest.fixture
 def forkserver(monkeypatch):
-    start_forkserver()
     monkeypatch.setattr(isolation, "START_METHOD", "forkserver")
 
 

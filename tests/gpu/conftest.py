@@ -1,11 +1,9 @@
 """Fixtures for the GPU tests, which are skipped without a GPU and end with a table of measurements."""
 
-import gc
 from pathlib import Path
 
 import pytest
 import torch
-from forked import start_forkserver
 from gpus import DEVICE_TYPE, IS_SIMULATED, gpu
 
 from minilayup.runtime.memory import Memory
@@ -26,14 +24,6 @@ def pytest_collection_modifyitems(items):
     for item in items:
         if HERE in item.path.parents:
             item.add_marker(pytest.mark.skip(reason=reason))
-
-
-@pytest.fixture(scope="module", autouse=True)
-def fast_runs():
-    start_forkserver()
-    gc.freeze()  # otherwise each GPU run scans all imported modules for garbage
-    yield
-    gc.unfreeze()
 
 
 @pytest.fixture

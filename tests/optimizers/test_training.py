@@ -5,7 +5,6 @@ import json
 import pytest
 import ranks
 import torch
-from forked import start_forkserver
 from torch.optim.lr_scheduler import LambdaLR
 
 import minilayup as lu
@@ -26,8 +25,6 @@ def train(method, engine, samples=128, **options):
 
 @pytest.mark.parametrize("engine", ["threads", slow_case("processes")])
 def test_engines_agree_across_a_checkpoint(engine, tmp_path):
-    if engine == "processes":
-        start_forkserver()
     train(lu.SyncSGD(2), engine, samples=64, save=tmp_path / "run.pt")
     resumed = lu.resume(tmp_path / "run.pt", task=tiny_task(), samples=128, **RECIPE)
     assert_same_weights(resumed.model, train(lu.SyncSGD(2), "virtual").model)

@@ -9,6 +9,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
+from unittest import mock
 
 import torch
 
@@ -16,9 +17,12 @@ from minilayup.runtime.engines.spawning import get_context
 
 
 def start_forkserver():
-    """Start the forkserver, unless it is running, and preload what each DDP worker would spend seconds importing."""
-    multiprocessing.forkserver.set_forkserver_preload(["minilayup.runtime.engines.worker", "torch._dynamo"])
-    multiprocessing.forkserver.ensure_running()
+    """Start the forkserver with the imports in ``preload.py``, unless it is running. The library then uses it too."""
+    multiprocessing.forkserver.set_forkserver_preload(["preload"])
+    # Before Python 3.12.8, the server ignores this process's sys.path and silently skips what it cannot import.
+    path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parent)]))
+    with mock.patch.dict(os.environ, PYTHONPATH=path):
+        multiprocessing.forkserver.ensure_running()
 
 
 class Forked:

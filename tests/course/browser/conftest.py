@@ -18,6 +18,11 @@ from tests.course.browser.page import Notebook
 
 
 @pytest.fixture(scope="session")
+def preloaded_forkserver() -> None:
+    """Start no fork server, because these tests do not use one."""
+
+
+@pytest.fixture(scope="session")
 def chromium() -> Iterator[Any]:
     """Launch the system's Chromium in headless mode."""
     playwright = pytest.importorskip(

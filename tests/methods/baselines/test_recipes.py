@@ -5,7 +5,6 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
-from forked import start_forkserver
 from torch import nn
 
 import minilayup as lu
@@ -39,8 +38,6 @@ def make_model(sparse=False):
 
 
 def train(model, method, loss=lu.tasks.classification_loss, **options):
-    if method.needs_processes:
-        start_forkserver()
     return lu.train(
         lu.Task(model, (TOKENS, LABELS), (TOKENS, LABELS), loss),
         method,

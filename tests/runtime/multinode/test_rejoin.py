@@ -34,7 +34,6 @@ def get_weights(runs, rank):
 def lose_and_rejoin(monkeypatch):
     """Return a function that gives the runs of the survivors before a checkpoint, and of all ranks after it."""
     monkeypatch.setattr(importlib.import_module("minilayup.train"), "run_plan", lambda plan, *args, **kwargs: plan)
-    monkeypatch.setattr("gc.collect", lambda: 0)  # It would take most of the time.
 
     def run(method, **options):
         torch.manual_seed(0)

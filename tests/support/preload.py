@@ -1,0 +1,17 @@
+"""The imports of the tests' fork server, which its children would otherwise each spend seconds on."""
+
+import gc
+from importlib import import_module
+
+MODULES = [
+    "minilayup.runtime.engines.worker",
+    "torch._dynamo",  # DDP and torch.optim import it on first use.
+    "pytest",  # A child imports the test module that defines its function or model.
+    "forked",
+]
+
+gc.disable()
+for name in MODULES:
+    import_module(name)
+gc.freeze()  # A collection in a child would scan these objects, and thereby copy all of the server's memory.
+gc.enable()
