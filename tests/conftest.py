@@ -13,18 +13,27 @@ OPT_IN_MARKERS = ("browser", "grading", "hosts", "minimum")
 
 
 @pytest.fixture(scope="session", autouse=True)
-def preloaded_forkserver():
+def preloaded_forkserver(request):
     """Start the fork server before the library starts one that preloads less."""
-    from forked import start_forkserver  # PyTorch must be imported after OMP_NUM_THREADS is set.
+    from forked import NOTEBOOK_MODULES, start_forkserver  # PyTorch must be imported after OMP_NUM_THREADS is set.
 
-    start_forkserver()
+    has_notebooks = any("forked_kernels" in item.fixturenames for item in request.session.items)
+    start_forkserver(NOTEBOOK_MODULES if has_notebooks else [])
 
 
 @pytest.fixture(scope="module", autouse=True)
 def frozen_heap():
-    """Exempt existing objects from garbage collection. The library collects in many runs, and would scan all modules."""
+    """Exempt existing objects from garbage collection, or the collections in many runs would scan all modules."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture
+def forked_kernels(monkeypatch):
+    """Fork the test's Jupyter kernels from the fork server, which saves seconds per kernel."""
+    from forked_kernel import ForkedKernel
+
+    monkeypatch.setattr("jupyter_client.provisioning.local_provisioner.launch_kernel", ForkedKernel)
 
 
 @pytest.fixture

@@ -15,13 +15,15 @@ import torch
 
 from minilayup.runtime.engines.spawning import get_context
 
+NOTEBOOK_MODULES = ["ipykernel.kernelapp", "ipywidgets", "matplotlib.backends.backend_svg", "scipy.stats"]
 
-def start_forkserver():
-    """Start the forkserver with the imports in ``preload.py``, unless it is running. The library then uses it too."""
-    multiprocessing.forkserver.set_forkserver_preload(["preload"])
+
+def start_forkserver(modules=()):
+    """Start the forkserver, which the library also uses, unless it is running. Preload ``modules`` and `preload`."""
+    multiprocessing.forkserver.set_forkserver_preload([*modules, "preload"])
     # Before Python 3.12.8, the server ignores this process's sys.path and silently skips what it cannot import.
     path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parent)]))
-    with mock.patch.dict(os.environ, PYTHONPATH=path):
+    with mock.patch.dict(os.environ, PYTHONPATH=path, MPLBACKEND="agg"):
         multiprocessing.forkserver.ensure_running()
 
 

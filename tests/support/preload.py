@@ -1,6 +1,7 @@
-"""The imports of the tests' fork server, which its children would otherwise each spend seconds on."""
+"""The fork server's last import. It loads what the children would otherwise each spend seconds on."""
 
 import gc
+import time
 from importlib import import_module
 
 MODULES = [
@@ -15,3 +16,5 @@ for name in MODULES:
     import_module(name)
 gc.freeze()  # A collection in a child would scan these objects, and thereby copy all of the server's memory.
 gc.enable()
+
+CPU_SECONDS = time.process_time()  # A child's own count starts at zero.

@@ -69,7 +69,7 @@ def test_class_is_graded_on_the_edition_that_most_students_submitted(tmp_path, e
 
 
 @pytest.mark.grading
-def test_deleted_cells_are_restored_from_the_earlier_handout():
+def test_deleted_cells_are_restored_from_the_earlier_handout(forked_kernels):
     cells = [text for id, text in EARLIER["10"].items() if id.startswith(("stub", "check"))]
     cells.append("answer_10_1 = {'mfu': where and mine and 0.3155, 'most': 3.17}")
     result = judge("10", [EARLIER["10"]["figure"], *cells])
@@ -79,7 +79,7 @@ def test_deleted_cells_are_restored_from_the_earlier_handout():
 
 
 @pytest.mark.grading
-def test_hardware_cells_are_not_run():
+def test_hardware_cells_are_not_run(forked_kernels):
     cells = dict(notebook.code_cells(notebook_path("04")))
     hardware = [text for id, text in cells.items() if id.startswith(notebook.HARDWARE_PREFIX)]
     sabotage = "lesson.hardware.run = None"

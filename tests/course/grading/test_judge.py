@@ -18,6 +18,8 @@ from minilayup.course.lesson import LESSONS
 from minilayup.course.notebook import source
 
 pytestmark = pytest.mark.grading
+# Tests of the kernel's environment, and of killing its processes, need a new interpreter.
+forked = pytest.mark.usefixtures("forked_kernels")
 
 # Grades the cells above it, which saves running each lesson a second time. A failure becomes a note.
 ASSERT_UNATTEMPTED = """
@@ -47,8 +49,8 @@ def list_passed(result):
     return [id for id, verdict in result.verdicts.items() if verdict.passed]
 
 
+@forked
 def test_unrelated_cells_and_errors_cost_no_points(tmp_path):
-    # One notebook covers all cases, because starting a kernel takes seconds.
     (tmp_path / "my_helper.py").write_text("largest = 8")
     (tmp_path / "numbers.json").write_text('{"workers": 8}')
     original = read_cells("04")
@@ -73,6 +75,7 @@ def test_unrelated_cells_and_errors_cost_no_points(tmp_path):
     assert "largest" not in notes
 
 
+@forked
 def test_answers_are_found_in_moved_cells_and_check_calls():
     original = read_cells("04")
     reversed_order = judge("04", ["answer_04_1 = 8", *original.values()][::-1])
@@ -84,6 +87,7 @@ def test_answers_are_found_in_moved_cells_and_check_calls():
     assert changed_later.verdicts["04.1"].tried
 
 
+@forked
 def test_modifying_an_answer_in_place_costs_no_point():
     correct, wrong = "{'block': 358440, 'layer': 314000}", "{'block': 358440, 'layer': 1}"
     experiment = [f"answer_05_1 = {correct}", "check('05.1', answer_05_1)", "trial = answer_05_1; trial['layer'] = 1"]
@@ -112,11 +116,13 @@ def test_failed_setup_raises_instead_of_scoring_zero(tmp_path, monkeypatch):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="Needs /dev/full.")
+@forked
 def test_full_disk_in_a_cell_raises_instead_of_scoring_zero():
     with pytest.raises(EnvironmentFailed, match="No space left"):
         judge("04", ["open('/dev/full', 'wb', buffering=0).write(b'x')\nanswer_04_1 = 8"])
 
 
+@forked
 def test_assigned_parameters_override_those_in_notebook():
     # With η = 0.04 instead of 0.05, the correct answer to 04.1 is 10 workers.
     parameters = {"04.1": {"lr": 0.04}}
@@ -128,6 +134,7 @@ def test_assigned_parameters_override_those_in_notebook():
     assert result.notes == [MISMATCH_NOTE.format(lesson="04")]
 
 
+@forked
 def test_names_from_deleted_cells_are_restored():
     # Students often delete cells after running them.
     original = read_cells("10")
@@ -200,6 +207,7 @@ def read_environment(process):
 
 
 @pytest.mark.parametrize("lesson", LESSONS)
+@forked
 def test_untouched_notebook_is_unattempted_and_reference_solutions_pass(lesson):
     result = judge(lesson, [*read_cells(lesson).values(), ASSERT_UNATTEMPTED, read_solutions(lesson)])
     assert result.notes == []

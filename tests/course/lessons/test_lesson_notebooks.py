@@ -27,14 +27,17 @@ import threading as _threading, multiprocessing as _processes
 _leaked = [t.name for t in _threading.enumerate() if t.name.startswith("minilayup")]
 assert not _leaked, f"Leaked threads: {_leaked}"
 assert not _processes.active_children()
-import resource as _resource, sys as _sys
+import os as _os, resource as _resource, sys as _sys
 if _sys.platform == "linux":  # Peak RSS of the kernel. Here, getrusage includes the parent's peak.
     _peak = int(open("/proc/self/status").read().split("VmHWM:")[1].split()[0]) / 2**20
+    # A new interpreter would also have touched the pages of shared libraries that the fork server touched.
+    _peak += int(open(f"/proc/{_os.getppid()}/status").read().split("RssFile:")[1].split()[0]) / 2**20
 else:
     _peak = _resource.getrusage(_resource.RUSAGE_SELF).ru_maxrss / 2**30  # Bytes on macOS.
 assert _peak < 2, f"{_peak:.2f} GiB"
 import time as _time  # CPU time does not depend on the machine's load. Allow two passes of 15 s on two cores.
-assert _time.process_time() < 60, f"{_time.process_time():.0f} s of CPU time"
+_seconds = _sys.modules["preload"].CPU_SECONDS + _time.process_time()
+assert _seconds < 60, f"{_seconds:.0f} s of CPU time"
 """
 
 each_notebook = pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
@@ -71,7 +74,7 @@ def test_relative_links_resolve(path):
 
 @pytest.mark.slow
 @each_notebook
-def test_notebook_runs_twice_in_one_kernel_without_leaks(path):
+def test_notebook_runs_twice_in_one_kernel_without_leaks(path, forked_kernels):
     nbclient = pytest.importorskip("nbclient")
     document = nbformat.read(path, as_version=4)
     code = [cell for cell in document.cells if cell.cell_type == "code"]

@@ -57,8 +57,7 @@ def test_notebook_is_valid_and_passes_lint():
 
 
 @pytest.mark.slow
-def test_notebook_runs_with_default_and_custom_model(tmp_path):
-    """Run both variants in one kernel, because starting the kernel takes most of the time."""
+def test_notebook_runs_with_default_and_custom_model(tmp_path, forked_kernels):
     nbclient = pytest.importorskip("nbclient")
     document = nbformat.read(PATH, as_version=4)
     code = {cell.id: cell for cell in document.cells if cell.cell_type == "code"}
