@@ -3,8 +3,10 @@
 import gc
 import os
 import signal
+from functools import cache
 
 import pytest
+import typer.main
 
 # Tests already use every core, so intra-op threads would only compete. Subprocesses inherit the variable.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -19,6 +21,14 @@ def preloaded_forkserver(request):
 
     has_notebooks = any("forked_kernels" in item.fixturenames for item in request.session.items)
     start_forkserver(NOTEBOOK_MODULES if has_notebooks else [])
+
+
+@pytest.fixture(scope="session", autouse=True)
+def cached_cli():
+    """Build the command line's parser once. Typer's `CliRunner` would rebuild it for each of a thousand calls."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("typer.testing._get_command", cache(typer.main.get_command), raising=False)
+        yield
 
 
 @pytest.fixture(scope="module", autouse=True)
