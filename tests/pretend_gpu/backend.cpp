@@ -72,8 +72,25 @@ std::map<std::string, uint64_t> g_races, g_hazards, g_waits;
 std::map<int, size_t> g_allocated, g_most;
 size_t g_never_closed = 0;  // bytes that other processes mapped and did not release before exiting
 
+// Every later operation follows those in g_host, so the other clocks omit them. Otherwise each clock would list all
+// streams that the process has ever created, and operations would get slower with every run.
+uint64_t completed(const Clock& clock, int64_t stream) {
+  auto found = clock.find(stream);
+  return found == clock.end() ? 0 : found->second;
+}
+
+bool follows(const Clock& clock, int64_t stream, uint64_t number) {
+  return number <= std::max(completed(clock, stream), completed(g_host, stream));
+}
+
 void join(Clock& into, const Clock& from) {
-  for (auto& [stream, number] : from) into[stream] = std::max(into[stream], number);
+  for (auto& [stream, number] : from) if (!follows(into, stream, number)) into[stream] = number;
+}
+
+Clock& clock_of(int64_t stream) {  // the caller holds the lock
+  auto& clock = g_streams[stream];
+  std::erase_if(clock, [=](auto& done) { return done.first != stream && done.second <= completed(g_host, done.first); });
+  return clock;
 }
 
 int64_t key_of(const c10::Stream& s) { return int64_t(s.device_index()) * STREAMS + s.id(); }
@@ -111,8 +128,7 @@ uint64_t launch(const c10::Stream& stream, const std::string& operation, const s
                 const std::vector<at::Tensor>& writes, bool waits) {
   Lock lock(g_mutex);
   auto me = key_of(stream);
-  auto& clock = g_streams[me];
-  join(clock, g_host);
+  auto& clock = clock_of(me);
   auto now = ++clock[me];
   if (g_watching) {
     auto look = [&](const at::Tensor& t, bool write) {
@@ -120,7 +136,7 @@ uint64_t launch(const c10::Stream& stream, const std::string& operation, const s
       if (!block) return;
       auto against = [&](const std::map<int64_t, Access>& others, const char* how) {
         for (auto& [other, access] : others)
-          if (other != me && access.number > clock[other])
+          if (other != me && !follows(clock, other, access.number))
             g_races[tag_of(block->tag) + " | " + how + " | " + access.operation + " on " + name_of(other) + ", " +
                     operation + " on " + name_of(me)]++;
       };
@@ -184,9 +200,7 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   void record(void** event, const c10::Stream& s, const c10::DeviceIndex, const c10::EventFlag) const override {
     if (!*event) *event = new Event;
     Lock lock(g_mutex);
-    auto& clock = g_streams[key_of(s)];
-    join(clock, g_host);
-    *static_cast<Event*>(*event) = {clock, std::chrono::steady_clock::now()};
+    *static_cast<Event*>(*event) = {clock_of(key_of(s)), std::chrono::steady_clock::now()};
   }
   void block(void* event, const c10::Stream& s) const override {
     Lock lock(g_mutex);
@@ -239,6 +253,30 @@ std::atomic<int64_t>& openers(void* base, size_t size) {
   return *reinterpret_cast<std::atomic<int64_t>*>(static_cast<char*>(base) + pages(size));
 }
 
+// Mapping pages for every tensor would take longer than most operations, so the pages of freed blocks are kept.
+constexpr size_t MAX_SPARE_BYTES = 256 << 20;
+std::map<size_t, std::vector<void*>> g_spare;  // by the number of mapped bytes
+size_t g_spare_bytes = 0;
+
+void* map_zeros(size_t size) {  // the caller holds the lock
+  auto all = pages(size) + PAGE;
+  auto& spare = g_spare[all];
+  if (spare.empty()) return mmap(nullptr, all, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+  void* base = spare.back();
+  spare.pop_back();
+  g_spare_bytes -= all;
+  return std::memset(base, 0, size);
+}
+
+void unmap(void* base, const Block& block) {  // the caller holds the lock
+  auto all = pages(block.size) + PAGE;
+  if (block.opened || block.file >= 0 || g_spare_bytes + all > MAX_SPARE_BYTES) munmap(base, all);
+  else {
+    g_spare[all].push_back(base);
+    g_spare_bytes += all;
+  }
+}
+
 void release(void* base) {
   if (!base) return;
   Lock lock(g_mutex);
@@ -259,21 +297,20 @@ void release(void* base) {
           freed.uses[stream] = access;
     if (g_watching && !freed.uses.empty()) g_freed[block.stream].push_back(freed);
   }
-  munmap(base, pages(block.size) + PAGE);
+  unmap(base, block);
 }
 
 struct Allocator final : c10::Allocator {
   c10::DataPtr allocate(size_t size) override {
-    void* base = mmap(nullptr, pages(size) + PAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-    if (base == MAP_FAILED) throw std::bad_alloc();
     c10::Device device{TYPE, c10::DeviceIndex(t_device)};
     auto me = key_of(guard.getStream(device));
     Lock lock(g_mutex);
-    auto& clock = g_streams[me];
-    join(clock, g_host);
+    void* base = map_zeros(size);
+    if (base == MAP_FAILED) throw std::bad_alloc();
+    auto& clock = clock_of(me);
     for (auto& freed : g_freed[me])  // the allocating stream may reuse freed memory immediately
       for (auto& [other, access] : freed.uses)
-        if (access.number > clock[other])
+        if (!follows(clock, other, access.number))
           g_hazards[freed.tag + " | last used by " + access.operation + " on " + name_of(other) +
                     ", its memory used anew on " + name_of(me)]++;
     g_freed[me].clear();
