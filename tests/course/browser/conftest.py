@@ -16,6 +16,9 @@ import pytest
 from tests.course.browser.lab import Lab
 from tests.course.browser.page import Notebook
 
+# The headless shell is Chromium without its user interface, which the full browser renders for every new context.
+EXECUTABLES = ["chromium-headless-shell", "chromium", "chromium-browser", "google-chrome"]
+
 
 @pytest.fixture(scope="session")
 def preloaded_forkserver() -> None:
@@ -28,7 +31,7 @@ def chromium() -> Iterator[Any]:
     playwright = pytest.importorskip(
         "playwright.sync_api", reason="Playwright is not installed: pip install playwright"
     )
-    executable = next(filter(None, map(shutil.which, ["chromium", "chromium-browser", "google-chrome"])), None)
+    executable = next(filter(None, map(shutil.which, EXECUTABLES)), None)
     if executable is None:
         pytest.skip("Chromium is not installed. On Debian: apt install chromium")
 
@@ -45,7 +48,7 @@ def chromium() -> Iterator[Any]:
 @pytest.fixture(scope="session")
 def context(chromium: Any) -> Iterator[Any]:
     """Create one browser context for all notebooks, so that JupyterLab's scripts stay cached."""
-    shared = chromium.new_context(viewport={"width": 1280, "height": 900})
+    shared = chromium.new_context()
     yield shared
     shared.close()
 

@@ -17,6 +17,7 @@ from typing import Any
 NOTEBOOKS = Path(__file__).parents[3] / "notebooks"
 TIMEOUT = 400  # Seconds. Generous, because the machine may be heavily loaded.
 NO_NOTIFICATIONS = {"fetchNews": "false", "checkForUpdates": False}
+NO_BUILD_CHECK = {"buildCheck": False}  # The check starts Node.js whenever a page opens.
 
 
 class Lab:
@@ -29,6 +30,9 @@ class Lab:
         settings = folder / "settings" / "@jupyterlab" / "apputils-extension"
         settings.mkdir(parents=True)
         (settings / "notification.jupyterlab-settings").write_text(json.dumps(NO_NOTIFICATIONS))
+        page_config = folder / "config" / "labconfig" / "page_config.json"
+        page_config.parent.mkdir(parents=True)
+        page_config.write_text(json.dumps(NO_BUILD_CHECK))
         directories = {
             "JUPYTERLAB_SETTINGS_DIR": "settings",
             "JUPYTERLAB_WORKSPACES_DIR": "workspaces",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -31,6 +32,8 @@ from tests.course.browser.scripts import (
 )
 
 SCREENSHOT_DIR = os.environ.get("MINILAYUP_SCREENSHOTS")
+WINDOW = {"width": 1280, "height": 900}
+POLL_MS = 100  # By default, Playwright makes the browser draw every frame while it waits.
 KEYS = {
     "spinbutton": ("ArrowUp", "ArrowDown"),
     "slider": ("ArrowRight", "ArrowLeft"),
@@ -44,25 +47,27 @@ KEYS = {
 
 
 class Notebook:
-    """A notebook opened in its own browser page. As a context manager, it closes the page and its kernel."""
+    """A notebook in a newly loaded JupyterLab. As a context manager, it closes JupyterLab and the kernel."""
 
     def __init__(self, context: Any, lab: Lab, name: str) -> None:
         self.name = name
         self.lab = lab
-        self.page = context.new_page()
+        # A page that has shown JupyterLab before still has its compiled scripts, which halves the time to load it.
+        self._idle_url = f"{lab.url}/api"
+        self.page = next((page for page in context.pages if page.url == self._idle_url), None) or context.new_page()
+        self.page.set_viewport_size(WINDOW)
+        self.page.emulate_media(reduced_motion="no-preference")
         self.page.set_default_timeout(TIMEOUT * 1000)
 
         self.console_errors: list[str] = []
         self.external_requests: list[str] = []
-        self.page.on("console", self._on_console)
-        self.page.on("pageerror", self._on_error)
-        self.page.on("request", self._on_request)
-        self.cdp = self.page.context.new_cdp_session(self.page)
-        self.cdp.send("Accessibility.enable")
+        self._listeners = {"console": self._on_console, "pageerror": self._on_error, "request": self._on_request}
+        for event, listener in self._listeners.items():
+            self.page.on(event, listener)
 
         # A separate workspace keeps JupyterLab from reopening other notebooks.
         self.page.goto(f"{lab.url}/lab/workspaces/{quote(Path(name).stem)}/tree/{quote(name)}?token={lab.token}")
-        status = self.page.wait_for_function(OPENED, arg=name).json_value()
+        status = self.page.wait_for_function(OPENED, arg=name, polling=POLL_MS).json_value()
         if status != "opened":
             pytest.fail(f"{name}: JupyterLab showed a dialog on opening: {status}")
 
@@ -71,6 +76,13 @@ class Notebook:
 
     def __exit__(self, *exception: object) -> None:
         self.close()
+
+    @cached_property
+    def cdp(self) -> Any:
+        """A DevTools session. It is opened on first use, because the accessibility tree slows down every update."""
+        session = self.page.context.new_cdp_session(self.page)
+        session.send("Accessibility.enable")
+        return session
 
     def _on_console(self, message: Any) -> None:
         if message.type == "error":
@@ -87,16 +99,22 @@ class Notebook:
             self.external_requests.append(request.url)
 
     def close(self) -> None:
-        """Shut down the kernel and close the page."""
+        """Shut down the kernel and leave the page to the next notebook."""
         try:
             self.page.evaluate("() => window.jupyterapp?.shell?.currentWidget?.sessionContext?.shutdown()")
-        finally:
+            for event, listener in self._listeners.items():
+                self.page.remove_listener(event, listener)
+            if "cdp" in vars(self):
+                self.cdp.detach()
+            self.page.goto(self._idle_url)
+        except BaseException:
             self.page.close()
+            raise
 
     def run(self) -> None:
         """Run all cells."""
         self.page.evaluate(RUN)
-        self.page.wait_for_function("() => minilayupTest.ran !== null", polling=100)  # Leave the CPU to the kernel.
+        self.page.wait_for_function("() => minilayupTest.ran !== null", polling=POLL_MS)
         self.wait_until_idle()
 
     def save(self) -> None:
@@ -264,15 +282,16 @@ class Notebook:
 
     def _query_accessibility(self, element: Any, whole: bool = False) -> list[dict[str, Any]]:
         """Return an element's node in the accessibility tree, or its entire subtree."""
+        cdp = self.cdp
         # Chromium omits off-screen content that JupyterLab allows it to skip.
         element.evaluate("element => element.scrollIntoView({block: 'center'})")
         self._wait_for_paint()
         element.evaluate("element => { window.minilayupElement = element; }")
-        object_id = self.cdp.send("Runtime.evaluate", {"expression": "minilayupElement"})["result"]["objectId"]
+        object_id = cdp.send("Runtime.evaluate", {"expression": "minilayupElement"})["result"]["objectId"]
         if whole:
-            return list(self.cdp.send("Accessibility.queryAXTree", {"objectId": object_id})["nodes"])
+            return list(cdp.send("Accessibility.queryAXTree", {"objectId": object_id})["nodes"])
         arguments = {"objectId": object_id, "fetchRelatives": False}
-        return list(self.cdp.send("Accessibility.getPartialAXTree", arguments)["nodes"])
+        return list(cdp.send("Accessibility.getPartialAXTree", arguments)["nodes"])
 
     def save_screenshots(self, suffix: str, whole: bool = True) -> None:
         """Save screenshots of each figure and optionally the notebook, if MINILAYUP_SCREENSHOTS names a directory."""
