@@ -1,5 +1,6 @@
 """Jupyter kernels forked from the tests' fork server. The browser tests run every notebook in a new interpreter."""
 
+import multiprocessing.process
 import os
 import sys
 import tempfile
@@ -39,6 +40,7 @@ def main(arguments, environment, folder):
     os.setsid()
     print(STARTED, flush=True)
     os.chdir(folder)
+    multiprocessing.process.ORIGINAL_DIR = os.getcwd()  # The kernel's children import from it.
     inherit_environment(environment)
     tempfile.tempdir = None
 
