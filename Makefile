@@ -52,7 +52,7 @@ test-minimum: .venv-minimum/.complete ## test the core and two notebooks with Co
 	@.venv-minimum/bin/python -m pytest $(PARALLEL) -m "minimum or not slow" \
 	  tests/course/test_hosted_runtime.py tests/core tests/data tests/optimizers $(ARGS)
 
-soak: $(VENV)/.dev ## repeat runs with random faults and check for leaks
+soak: $(VENV)/.dev ## run each method and engine with each fault, and check for leaks
 	@$(PY) tests/support/soak.py $(ARGS)
 	@$(PY) tests/support/soak_ranks.py
 

@@ -1,9 +1,11 @@
-"""Soak test: start and stop many runs with random faults, and check that they leak no resources.
+"""Soak test: start and stop many runs with faults, and check that they leak no resources.
 
-Usage: ``make soak``, or ``python tests/support/soak.py [runs per engine] [seed]``.
+Usage: ``make soak``, or ``python tests/support/soak.py [rounds] [seed]``. A round has 160 runs, one for each engine,
+fault and method. Their order and lengths are random.
 """
 
 import gc
+import itertools
 import multiprocessing.util
 import os
 import random
@@ -16,6 +18,7 @@ from functools import partial
 
 import fault_task
 from fault_run import list_resources
+from forked import start_forkserver
 
 import minilayup as lu
 
@@ -36,11 +39,11 @@ FAULTS = {
     "virtual": ["none", "stop", "exception", "sigint", "nan"],
     "processes": ["none", "stop", "exception", "sigint", "nan", "kill"],
 }
+MAX_NEW_FILES = 5
 
 
-def run_once(engine, fault, rng):
-    """Train a random method with a fault, and return "finished" or the name of the exception."""
-    method = rng.choice(METHODS)
+def run_once(engine, fault, method, rng):
+    """Train with a fault, and return "finished" or the name of the exception."""
     # Long runs are needed only so that a fault strikes in the middle of training.
     samples = rng.choice([64, 640, 6_400] if fault == "none" else [64, 6_400, 64_000])
     has_interrupted = False
@@ -74,10 +77,10 @@ def count_open_files():
     return len(os.listdir("/dev/fd"))
 
 
-def main(runs=200, seed=0):
+def main(rounds=1, seed=0):
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job would ignore the injected SIGINT
-    for engine in FAULTS:
-        run_once(engine, "none", random.Random(0))  # a first run imports modules and opens files permanently
+    for engine in FAULTS:  # a first run imports modules and opens files permanently
+        run_once(engine, "none", lu.SyncSGD(2), random.Random(0))
     resources = list_resources()
     open_files = count_open_files()
     gc.freeze()  # otherwise each run of the process engine scans all imported modules for garbage
@@ -86,15 +89,16 @@ def main(runs=200, seed=0):
     outcomes = Counter()
     for engine, faults in FAULTS.items():
         start = time.perf_counter()
-        for index in range(runs):
-            fault = rng.choice(faults)
-            outcomes[engine, fault, run_once(engine, fault, rng)] += 1
+        cases = rounds * list(itertools.product(faults, METHODS))
+        rng.shuffle(cases)
+        for fault, method in cases:
+            outcomes[engine, fault, run_once(engine, fault, method, rng)] += 1
             changed = list_resources() ^ resources
-            assert not changed, f"Run {index} on {engine} with fault {fault} leaked or removed {changed}."
-        print(f"{engine}: {runs} runs in {time.perf_counter() - start:.0f} s")
+            assert not changed, f"{method} on {engine} with fault {fault} leaked or removed {changed}."
+        print(f"{engine}: {len(cases)} runs in {time.perf_counter() - start:.0f} s")
 
     leaked_files = count_open_files() - open_files
-    assert leaked_files < 20, f"{leaked_files} files are still open."
+    assert leaked_files < MAX_NEW_FILES, f"{leaked_files} files are still open."
 
     for (engine, fault, outcome), count in sorted(outcomes.items()):
         print(f"  {engine:<10} {fault:<10} -> {outcome:<18} {count}")
@@ -105,6 +109,7 @@ def main(runs=200, seed=0):
 if __name__ == "__main__":
     # A private temporary directory hides unrelated runs. The directory of multiprocessing must outlive it.
     multiprocessing.util.get_temp_dir()
+    start_forkserver()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         tempfile.tempdir = folder
         main(*map(int, sys.argv[1:]))

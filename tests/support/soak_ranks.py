@@ -1,6 +1,6 @@
 """The second part of ``make soak``: start two ranks with torchrun repeatedly, inject faults and check for leaks.
 
-Usage: ``python tests/support/soak_ranks.py [runs] [seed]``. The first 16 runs cover every method with every fault.
+Usage: ``python tests/support/soak_ranks.py [runs] [seed]``. The default 16 runs cover every method with every fault.
 """
 
 import itertools
@@ -8,7 +8,6 @@ import json
 import os
 import random
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -16,6 +15,7 @@ from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
+from forked import Forked
 from ranks import TIMEOUT, format_options, free_port
 
 RANK_RUN = str(Path(__file__).resolve().with_name("rank_run.py"))
@@ -56,29 +56,31 @@ def is_orphaned(name):
     return os.path.exists(f"/dev/shm/{name}")
 
 
+def torchrun(folder, *arguments):
+    """Run torchrun in this process, as if a terminal had started it in ``folder``. Its ranks are new interpreters."""
+    from torch.distributed import run
+
+    os.setsid()
+    os.chdir(folder)  # Every descendant inherits it, which identifies leaked processes.
+    tempfile.tempdir = folder
+    run.main(arguments)
+
+
 def run_torchrun(method, fault, folder):
     """Run two ranks in ``folder``, and return torchrun's exit code and output lines."""
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}"]
-    lines = []
-    with subprocess.Popen(
-        [*torchrun, RANK_RUN, method, *FAULT_OPTIONS[fault]],
-        cwd=folder,  # Every descendant inherits it, which identifies leaked processes.
-        env={**os.environ, "OMP_NUM_THREADS": "1", "TMPDIR": folder},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        start_new_session=True,
-    ) as launcher:
-        try:
-            if fault == "ctrl-c":
-                while "ready for the fault" not in (line := launcher.stdout.readline()):
-                    assert line, "".join(lines)
-                    lines.append(line)
-                os.killpg(launcher.pid, signal.SIGINT)  # A terminal signals the whole process group.
-            output, _ = launcher.communicate(timeout=TIMEOUT)
-        finally:
-            launcher.terminate()  # After SIGKILL, torchrun could not stop its ranks.
-    return launcher.returncode, lines + output.splitlines()
+    arguments = ["--nproc-per-node=2", f"--master-port={free_port()}", RANK_RUN, method, *FAULT_OPTIONS[fault]]
+    launcher = Forked("soak_ranks", [folder, *arguments], {"OMP_NUM_THREADS": "1", "TMPDIR": folder}, "torchrun")
+    try:
+        if fault == "ctrl-c":
+            launcher.wait_for("ready for the fault")
+            assert launcher.returncode is None, "".join(launcher.communicate(0))
+            os.killpg(launcher.pid, signal.SIGINT)  # A terminal signals the whole process group.
+        output = "\n".join(launcher.communicate(TIMEOUT))
+    finally:
+        if launcher.returncode is None:
+            launcher.send_signal(signal.SIGTERM)  # After SIGKILL, torchrun could not stop its ranks.
+        launcher.wait()
+    return launcher.returncode, output.splitlines()
 
 
 def check_run(method, fault, folder):
@@ -98,7 +100,7 @@ def check_run(method, fault, folder):
     return f"exit code {exit_code}, ranks {sorted(report.get('error', 'finished') for report in reports)}"
 
 
-def main(runs=20, seed=0):
+def main(runs=16, seed=0):
     start = time.perf_counter()
     outcomes = Counter()
     for method, fault in itertools.islice(generate_cases(seed), runs):
