@@ -199,6 +199,7 @@ def train_with_minilayup(scenario, engine, method):
         batch_size=BATCH,
         rule=RULES[scenario.rule],
         shuffle=False,
+        evaluate_every=STEPS * BATCH // 2,
         micro_batches=scenario.micro_batches,
         engine=engine,
         progress=False,

@@ -29,13 +29,15 @@ def can_train(name, engine, devices=None):
     task = lu.Task(
         model=partial(lu.models.mlp, 8, 3, 8, 2),
         train=data,
-        test=data,
+        test=tuple(tensor[:8] for tensor in data),
         loss=lu.tasks.classification_loss,
         accuracy=lu.tasks.classification_accuracy,
     )
     method = getattr(lu, name)()
     try:
-        result = lu.train(task, method, samples=64, batch_size=8, engine=engine, devices=devices, progress=False)
+        result = lu.train(
+            task, method, samples=64, batch_size=8, evaluate_every=32, engine=engine, devices=devices, progress=False
+        )
     except lu.ArgumentError:
         return False
     assert result.samples >= 64  # Asynchronous ranks learn of each other's progress late, and may overshoot.

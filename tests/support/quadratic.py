@@ -72,6 +72,7 @@ def train(method, **options):
             return super().programs(run)
 
     defaults = dict(samples=STEPS * BATCH * method.workers, rule=lu.rules.SGD(LR), engine=lu.Virtual(jitter=0))
+    defaults["evaluate_every"] = defaults["samples"] // 2
     lu.train(make_task(), Recording(**vars(method)), batch_size=BATCH, seed=SEED, progress=False, **defaults | options)
 
     (run,) = runs

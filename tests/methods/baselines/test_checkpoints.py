@@ -1,6 +1,7 @@
 """A checkpoint is saved at the end of a round and changes nothing else."""
 
 import signal
+from functools import cache
 
 import pytest
 import torch
@@ -28,6 +29,11 @@ def train(method, **options):
     return lu.train(make_task(), method, batch_size=BATCH, **defaults | options)
 
 
+@cache
+def train_without_checkpoints(method):
+    return train(method, link=SLOW_LINK)
+
+
 def assert_same_training(actual, expected):
     torch.testing.assert_close(actual.model.state_dict(), expected.model.state_dict(), rtol=0, atol=0)
     assert (actual.samples, actual.updates, actual.bytes_put) == (
@@ -41,7 +47,7 @@ def assert_same_training(actual, expected):
 @pytest.mark.parametrize("method", METHODS, ids=str)
 def test_save_every_changes_neither_weights_nor_bytes(method, save_every, tmp_path):
     saved = train(method, link=SLOW_LINK, save=tmp_path / "run", save_every=save_every)
-    assert_same_training(saved, train(method, link=SLOW_LINK))
+    assert_same_training(saved, train_without_checkpoints(method))
 
 
 @pytest.mark.parametrize("method", METHODS, ids=str)
@@ -55,7 +61,7 @@ def test_ctrl_c_and_resume_change_neither_weights_nor_bytes(method, tmp_path):
     with pytest.raises(KeyboardInterrupt, match="saved"):
         train(method, link=SLOW_LINK, save=path, evaluate_every=5 * STEP, on_evaluation=press_ctrl_c)
     assert read(path)["samples"] <= 8 * STEP
-    assert_same_training(lu.resume(path, task=make_task(), progress=False), train(method, link=SLOW_LINK))
+    assert_same_training(lu.resume(path, task=make_task(), progress=False), train_without_checkpoints(method))
 
 
 def test_extended_co2_run_keeps_its_delay(tmp_path):

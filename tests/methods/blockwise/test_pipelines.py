@@ -22,6 +22,7 @@ def train(task, method, **options):
     defaults = dict(
         samples=BATCHES * BATCH_SIZE, batch_size=BATCH_SIZE, rule=lu.rules.SGD(LR), engine=lu.Virtual(jitter=0)
     )
+    defaults["evaluate_every"] = defaults["samples"] // 2
     return lu.train(task, method, progress=False, **defaults | options)
 
 
