@@ -114,7 +114,8 @@ def test_doctor_reports_on_torch() -> None:
     assert "torch" in result.stdout.lower()
 
 
-@pytest.mark.parametrize("arguments", [["--help"], pytest.param(["train", "--help"], marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("arguments", [["--help"], ["train", "--help"]])
 def test_cli_runs_as_a_module(arguments: list[str]) -> None:
     process = subprocess.run(
         [sys.executable, "-m", "minilayup", *arguments], capture_output=True, text=True, timeout=60
@@ -520,6 +521,7 @@ def test_compare_passes_workers_only_to_multithreaded_methods(tmp_path: Path) ->
     assert "Greedy" in result.stdout
 
 
+@pytest.mark.slow
 def test_compare_writes_results_and_reuses_its_cache(tmp_path: Path) -> None:
     arguments = [
         "compare",
@@ -562,11 +564,12 @@ def test_preset_covers_the_data_parallel_methods_and_writes_a_report(
     assert {type(method) for method in methods.values()} == expected
     subset = {name: methods[name] for name in ("SGD", "SyncSGD", "LayUp")}
     monkeypatch.setattr(baselines, "contestants", lambda: subset)
+    monkeypatch.setattr(baselines, "fashion_mnist", lambda model: make_tiny_task(samples=1024))
     monkeypatch.setattr(baselines, "RATES", (0.1,))
     monkeypatch.setattr(baselines, "SEEDS", {"virtual": 2, "threads": 1})
     monkeypatch.setattr(baselines, "SAMPLES", 320)
     monkeypatch.setattr(baselines, "SPEEDS", {"equal": 1.0})
-    monkeypatch.setattr(baselines, "TARGET", 0.2)
+    monkeypatch.setattr(baselines, "TARGET", 0.4)
     result = invoke("compare", "--preset", "baselines", "--out", tmp_path / "out", "--cache", tmp_path / "cache")
     assert result.exit_code == 0
     text = (tmp_path / "out" / "baselines.md").read_text(encoding="utf-8")

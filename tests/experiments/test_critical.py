@@ -42,6 +42,7 @@ def clusters() -> lu.Task:
     return lu.Task(model, (x, y), (x, y), lu.tasks.classification_loss, lu.tasks.classification_accuracy, "clusters")
 
 
+@pytest.mark.slow
 def test_sgd_threshold_matches_theory() -> None:
     critical = search(seeds=[0, 1])
     assert critical.resolution == pytest.approx(64 ** (1 / 128) - 1)

@@ -11,6 +11,7 @@ from tests.core.common import tiny_task
 
 
 @pytest.mark.parametrize("peer", ["uniform", "by-rate"])
+@pytest.mark.slow
 def test_straggler_receives_fewer_sends_only_with_by_rate(peer, monkeypatch):
     received: Counter[int] = Counter()
     put = lu.Run.put

@@ -200,6 +200,7 @@ class Term:
         assert not is_complete or set(imported) >= required
 
 
-@pytest.mark.parametrize("seed", range(24))
+# Twelve consecutive seeds cover every combination of platform, roster and key.
+@pytest.mark.parametrize("seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(12, 24))])
 def test_every_point_reaches_its_author_for_a_whole_term(course, seed):
     Term(course, seed).run()

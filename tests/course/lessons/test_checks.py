@@ -14,7 +14,7 @@ from tests.course.lessons.lessons import NOTEBOOKS, ROOT, load
 NUMBERS = list(LESSONS)
 IDS = [id for number in NUMBERS for id in course.open(number).exercises]
 # These checks train on several seeds or start processes.
-SLOW_IDS = {"02.4", "04.2", "04.4", "07.3", "09.2", "09.4", "12.3", "99.2"}
+SLOW_IDS = {"02.4", "04.2", "04.4", "07.3", "07.4", "07.5", "09.2", "09.4", "09.5", "12.3", "99.2", "99.3"}
 MARKED_IDS = [pytest.param(id, marks=pytest.mark.slow) if id in SLOW_IDS else id for id in IDS]
 
 pytestmark = pytest.mark.usefixtures("no_leaked_threads")

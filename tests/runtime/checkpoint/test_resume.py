@@ -15,6 +15,7 @@ import minilayup as lu
 from minilayup.errors import ArgumentError, DataError
 from minilayup.runtime.checkpoint.config import SERIALIZABLE_CLASSES, deserialize, serialize
 from minilayup.runtime.checkpoint.file import read, write
+from tests.core.common import slow_case
 
 METHODS = {
     "sgd": lu.SGD(),
@@ -59,7 +60,7 @@ def make_task():
         torch.nn.Dropout(0.3),
         torch.nn.Linear(16, 4),
     )
-    return lu.Task(model, (x, y), (x[:100], y[:100]), lu.tasks.classification_loss, lu.tasks.classification_accuracy)
+    return lu.Task(model, (x, y), (x[:24], y[:24]), lu.tasks.classification_loss, lu.tasks.classification_accuracy)
 
 
 def assert_same_result(expected, actual):
@@ -70,7 +71,11 @@ def assert_same_result(expected, actual):
     assert actual.staleness() == expected.staleness()
 
 
-@pytest.mark.parametrize("name", METHODS)
+# The main methods, and examples of the others. tests/methods has further quick tests of checkpoints.
+QUICK = ("sgd", "layer-wise", "sync", "hogwild", "pd-asgd", "average", "push-sum", "diloco", "gosgd", "pipeline", "bll")
+
+
+@pytest.mark.parametrize("name", [name if name in QUICK else slow_case(name) for name in METHODS])
 def test_resumed_virtual_run_matches_uninterrupted_run(name, tmp_path):
     rule = lu.rules.AdamW(lr=0.003) if name in ("hogwild", "average") else lu.rules.SGD(lr=0.05, momentum=0.9)
     link = None

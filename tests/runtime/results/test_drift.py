@@ -19,6 +19,7 @@ def test_meter_averages_a_sawtooth_whatever_its_period(period):
     assert meter.mean == pytest.approx(0.5, abs=0.06)
 
 
+@pytest.mark.slow
 def test_mean_drift_does_not_depend_on_the_evaluations():
     per_round = 4 * 4 * 8
     runs = [
