@@ -3,6 +3,7 @@
 import gc
 import os
 import signal
+from collections import Counter
 from functools import cache
 
 import pytest
@@ -12,6 +13,7 @@ import typer.main
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 OPT_IN_MARKERS = ("browser", "grading", "hosts", "minimum")
+SAMPLE_EVERY = 4
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -63,7 +65,15 @@ def pytest_collection():
         gc.enable()
 
 
+@pytest.hookimpl(tryfirst=True)  # The marks must be in place before -m selects by them.
 def pytest_collection_modifyitems(config, items):
+    cases = Counter()
+    for item in items:
+        if item.get_closest_marker("sampled") and not item.get_closest_marker("slow"):
+            if cases[item.function] % SAMPLE_EVERY:
+                item.add_marker(pytest.mark.slow)
+            cases[item.function] += 1
+
     # Start the tests that need an extended timeout first. At the end of a run, they would leave the other workers idle.
     # Browser tests share open notebooks, so they keep their order.
     items.sort(key=lambda item: not item.get_closest_marker("timeout") or bool(item.get_closest_marker("browser")))

@@ -269,6 +269,7 @@ def test_every_option_and_method_is_classified():
     assert set(BY_NAME.values()) == {type(method) for method in METHODS}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "method, engine, name",
     [
@@ -298,6 +299,7 @@ def test_observing_a_run_does_not_change_it(method, engine, name, tmp_path, monk
         assert observed.score == plain.score
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "method, engine, key", list(sample_cases(EFFECTS, virtual=(50, 75), threads=(6, 19), processes=(1, 23)))
 )
@@ -317,6 +319,7 @@ def test_option_has_its_effect_or_is_named(method, engine, key):
     assert is_visible(result, plain) or any(name.search(str(warning.message)) for warning in caught)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("key", [key for key in EFFECTS if key != "devices"])
 def test_option_has_its_effect_with_sync_sgd(key):
     """An option that every method rejects would pass the test above, and so would a predicate that always holds."""

@@ -52,6 +52,7 @@ def invoke_failing(*arguments: object) -> str:
     return result.stderr
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("command", COMMANDS)
 def test_help_shows_one_example(command: str) -> None:
     result = invoke(command, "--help")
@@ -197,6 +198,7 @@ def test_sgd_rejects_the_workers_option() -> None:
     assert "sgd has one worker" in result.stderr
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("arguments", "pattern"),
     [
@@ -461,6 +463,7 @@ def interrupt_race(*arguments: object) -> tuple[int, str, str]:
         process.wait()
 
 
+@pytest.mark.slow
 def test_interrupted_race_reports_finished_runs(tmp_path: Path) -> None:
     code, output, errors = interrupt_race(
         "race",
@@ -552,6 +555,7 @@ def test_compare_writes_results_and_reuses_its_cache(tmp_path: Path) -> None:
     assert len(list((tmp_path / "cache").iterdir())) == cached_runs
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_process_pool")
 def test_preset_covers_the_data_parallel_methods_and_writes_a_report(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -587,6 +591,7 @@ def test_preset_covers_the_data_parallel_methods_and_writes_a_report(
     assert all('role="img"' in (tmp_path / "out" / name).read_text("utf-8") for name in plots)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_process_pool")
 def test_exchanges_compares_every_rule(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(exchange_rules, "CONFIGURATIONS", 1)

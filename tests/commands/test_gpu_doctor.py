@@ -219,6 +219,7 @@ def test_timing_alone_fails_no_method(inject, name, straggler):
     assert CHECKS[f"method-{name}-1gpu"](["cpu"]).status == "passed"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "period"),
     [

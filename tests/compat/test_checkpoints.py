@@ -14,6 +14,7 @@ def test_every_release_has_checkpoints():
     assert [path.parent.name for path in CHECKPOINTS] == ["1d36fb8"] * 16 + ["9e1a84e"] * 9 + ["ce1e980"] * 11
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("path", CHECKPOINTS, ids=lambda path: f"{path.parent.name}-{path.stem}")
 def test_old_checkpoint_resumes_to_same_result(path):
     expected = torch.load(path.with_name("expected.pt"))[path.stem]

@@ -33,6 +33,7 @@ def test_every_old_name_has_a_target():
             assert set(renamed.values()) <= {*members(cls), *dir(cls)}, name
 
 
+@pytest.mark.slow
 def test_old_paths_resolve_as_attributes_and_do_not_shadow_functions():
     code = f"""
 from importlib import import_module

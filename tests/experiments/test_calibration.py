@@ -68,6 +68,7 @@ def test_background_merges_count_as_send_cost():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["threads", slow_case("torchrun")])
 def test_real_runs_give_an_engine_that_a_checkpoint_can_store(name):
     engine = lu.Virtual.calibrated(make_task(), batch_size=4, engine=name, seconds=0.5)

@@ -187,6 +187,7 @@ def read_factor(samples):
     return FACTOR
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", ["", "import threading; Base.lock = threading.Lock()"], ids=["differs", "unpicklable"])
 def test_trial_that_cannot_be_copied_runs_in_this_process(line, tmp_path, monkeypatch):
     monkeypatch.setitem(globals(), "FACTOR", 0.5)  # A new process imports the original value.

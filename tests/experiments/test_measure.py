@@ -66,6 +66,7 @@ def test_staleness_histograms_add_up_to_the_total() -> None:
     assert staleness_over_time(train(lu.SGD(), trace=False).trace) == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "method", [lu.SGD(), lu.ADPSGD(2), lu.SGP(2), lu.SGP(2, late=2), lu.LAPSGD(2), lu.LPPSGD(2)], ids=str
 )

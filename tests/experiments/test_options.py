@@ -74,6 +74,7 @@ def test_every_option_of_train_is_tested():
     }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", VALUES)
 def test_option_has_the_same_effect_as_in_train(name):
     option = {name: VALUES[name]}

@@ -125,6 +125,7 @@ def test_dependencies_include_the_runtime_but_not_reports_or_other_methods() -> 
         assert package / name not in dependencies
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", [name for name in BY_NAME if not BY_NAME[name].needs_processes])
 def test_dependencies_cover_every_file_that_a_run_executes(name: str) -> None:
     method_class = BY_NAME[name]

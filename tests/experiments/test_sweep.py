@@ -11,6 +11,7 @@ from minilayup.errors import ArgumentError
 from tests.experiments.helpers import QUADRATIC, runs_with_times, toy_task
 
 
+@pytest.mark.slow
 def test_sweep_compares_under_each_condition(tmp_path: Path) -> None:
     conditions = {"equal": {}, "one 9x slower": {"slow": {1: 9.0}}, "far": {"link": lu.Link(latency=30.0)}}
     reported = []

@@ -60,6 +60,7 @@ def run(method, batches=None, *, model=eighteen_layers, beta=BETA, jitter=0.0, s
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("slack", [0, 1, 3])
 @pytest.mark.parametrize(
     "forward, backward, beta",
@@ -275,6 +276,7 @@ STRAGGLER_METHODS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("factor", [2.0, 4.0])
 @pytest.mark.parametrize("name", STRAGGLER_METHODS)
 def test_throughput_with_a_straggler_matches_theory(name, factor):

@@ -14,6 +14,7 @@ from tests.core.reference import (
 )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "workers, engine, shuffle", [(2, "threads", False), (4, "virtual", True), (4, "threads", True)]
 )

@@ -12,6 +12,7 @@ def test_matrix_lists_every_method():
     assert set(MATRIX) == {method.__name__ for method in lu.methods.BY_NAME.values()}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ["virtual", "threads", pytest.param("processes", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("name", MATRIX)
 def test_single_node_engines_match_matrix(name, engine):

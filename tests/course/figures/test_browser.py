@@ -32,6 +32,7 @@ def trace_virtual_run(method, seconds, **options):
     return run.trace.events()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("module", MODULES)
 def test_state_line_round_trips_and_invalid_lines_are_rejected(module):
     last = "Object.fromEntries(figure.controls.map(c => [c.name, c.options ? Object.keys(c.options).at(-1) : c.high]))"
@@ -48,6 +49,7 @@ def test_state_line_round_trips_and_invalid_lines_are_rejected(module):
         assert error, f"{line!r} was accepted."
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("module", MODULES)
 def test_output_is_valid_and_independent_of_step_size(module):
     run = """(steps => {
@@ -81,6 +83,7 @@ DRAW_ALL_LAYOUTS = """(() => {
 })()"""
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("module", MODULES)
 def test_wide_and_narrow_layouts_are_valid_and_legible(module):
     size, narrow_size, drawings = node.node(module, DRAW_ALL_LAYOUTS)

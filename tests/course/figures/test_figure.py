@@ -192,6 +192,7 @@ def test_widget_reveals_plot_after_prediction(figure):
     assert description.value != before
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("key", [CASES[key] if cls.trains else key for key, cls in FIGURES.items()])
 def test_labels_are_real_text_of_at_least_12_pixels(figure):
     root = check_svg(figure)

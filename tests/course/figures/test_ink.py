@@ -20,6 +20,7 @@ def test_peers_match_library_topology(graph):
     assert [sorted(peers) for peers in node.node("ink", f"inkModule.peersOf({graph!r}, 8)")] == peers_of(graph, 8)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize("seed", range(3))
 def test_each_send_matches_library_exchange_rule(rule, seed):

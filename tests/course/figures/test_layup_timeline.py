@@ -90,6 +90,7 @@ def record_calls(monkeypatch, name):
     return calls
 
 
+@pytest.mark.sampled
 @each_case
 @each_exchange
 def test_synchronous_timeline_matches_virtual_clock(case, exchange, monkeypatch):
@@ -100,6 +101,7 @@ def test_synchronous_timeline_matches_virtual_clock(case, exchange, monkeypatch)
     assert drawn == pytest.approx([done for _, done in calls[: len(drawn)]])
 
 
+@pytest.mark.sampled
 @each_case
 @each_exchange
 def test_gossip_timeline_matches_virtual_clock(case, exchange, monkeypatch):

@@ -104,6 +104,7 @@ def sample_simulation(settings, times, expression):
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "settings",
     [case if case["forward"] == 1 else pytest.param(case, marks=pytest.mark.slow) for case in SETTINGS],

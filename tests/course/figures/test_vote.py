@@ -47,6 +47,7 @@ def run_ballot(rule: str, slow: float, samples: int):
     return run, [(event.end, event.worker, next(peers[event.worker])) for event in run.trace.events("write")]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize("slow", [1, 3.7])  # With 4, steps finish simultaneously and the trace loses their order.
 def test_contributions_match_library_for_same_steps(rule, slow):

@@ -17,6 +17,7 @@ LAYOUTS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("roster", [ROSTER, None], ids=["roster", "no roster"])
 @pytest.mark.parametrize("prefix", ["", "submissions/", "cs101/", "export/cs101/"])
 @pytest.mark.parametrize("is_zipped", [False, True], ids=["folder", "zip"])

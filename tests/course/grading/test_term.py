@@ -201,6 +201,7 @@ class Term:
 
 
 # Twelve consecutive seeds cover every combination of platform, roster and key.
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(12, 24))])
 def test_every_point_reaches_its_author_for_a_whole_term(course, seed):
     Term(course, seed).run()

@@ -51,6 +51,7 @@ def test_reference_solution_passes(id):
     assert verdict.yours
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("id", MARKED_IDS)
 def test_each_known_mistake_gets_its_own_feedback(id):
     lesson = course.open(id[:2])
@@ -64,6 +65,7 @@ def test_each_known_mistake_gets_its_own_feedback(id):
         assert lesson.solution(id) not in str(verdict), mistake
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("id", IDS)
 @pytest.mark.parametrize("nonsense", ["words", -1e9, [], {}, object(), float("nan"), lambda *a, **k: None, {"a": 1}])
 def test_nonsense_fails_with_a_description(id, nonsense):

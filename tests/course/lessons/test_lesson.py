@@ -35,6 +35,7 @@ def test_untouched_stub_is_not_an_attempt(id, stub, capsys):
     assert f"check({id!r}" in capsys.readouterr().out
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("id", IDS)
 def test_solution_is_revealed_after_one_attempt(id, capsys):
     lesson = course.open(id[:2])

@@ -121,6 +121,7 @@ def test_pd_asgd_check_accepts_other_styles(answer):
     assert verdict.passed, str(verdict)
 
 
+@pytest.mark.slow
 def test_pd_asgd_verdicts_do_not_depend_on_thread_switches():
     lesson = course.open("07")
     interval = sys.getswitchinterval()

@@ -138,6 +138,7 @@ def test_default_value_appears_only_in_its_phrase(id: str):
         )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("id, numbers", CASES)
 def test_answer_and_hints_follow_parameters(id: str, numbers: Numbers):
     default = course.open(id[:2]).exercises[id]

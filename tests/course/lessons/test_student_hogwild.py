@@ -108,6 +108,7 @@ def join_with_timeout(threads):
         thread.join(timeout=3600)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "answer",
     [
@@ -146,6 +147,7 @@ def test_barrier_after_each_step_fails():
     assert "barrier.wait()" in grade(make_hogwild(update=update)).yours
 
 
+@pytest.mark.slow
 def test_lock_within_one_line_fails():
     lock = threading.Lock()
 

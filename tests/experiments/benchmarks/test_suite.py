@@ -36,6 +36,7 @@ def test_every_benchmark_group_is_represented():
     assert QUICK <= set(REPRESENTATIVES)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "name", [name if name in QUICK else pytest.param(name, marks=pytest.mark.slow) for name in REPRESENTATIVES]
 )

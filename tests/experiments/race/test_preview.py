@@ -26,6 +26,7 @@ def preview_race() -> Iterator[tuple[lu.Sweep, str]]:
         yield race, "".join(output)
 
 
+@pytest.mark.slow
 def test_bar_length_tracks_time_to_target(preview_race: tuple[lu.Sweep, str]) -> None:
     race, output = preview_race
     bars = re.findall(r"^  (.+?) +(#+) ([\d.]+) s$", output, re.MULTILINE)

@@ -32,6 +32,7 @@ def test_single_worker_matches_sgd(method):
     assert torch.equal(train(single_worker, rule=rule).weights, train(lu.SGD(), rule=rule).weights)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("method", BASELINES, ids=str)
 def test_baseline_trains_on_real_engines(method, engine):

@@ -43,6 +43,7 @@ def assert_same_training(actual, expected):
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("save_every", [1, 5 * STEP + 1])
 @pytest.mark.parametrize("method", METHODS, ids=str)
 def test_save_every_changes_neither_weights_nor_bytes(method, save_every, tmp_path):
@@ -50,6 +51,7 @@ def test_save_every_changes_neither_weights_nor_bytes(method, save_every, tmp_pa
     assert_same_training(saved, train_without_checkpoints(method))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", METHODS, ids=str)
 def test_ctrl_c_and_resume_change_neither_weights_nor_bytes(method, tmp_path):
     def press_ctrl_c(point, model):

@@ -13,6 +13,7 @@ LINK = lu.Link(latency=100.0, bandwidth=MESSAGE / 0.25)
 DELAY = 100.25
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "method, delays, messages",
     [

@@ -205,6 +205,7 @@ VARIANTS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("variant", VARIANTS.values(), ids=VARIANTS)
 @pytest.mark.parametrize("method", [lu.Greedy(2), lu.BLL(2), lu.BLL(2, feedback="released"), lu.DNI(2), DFA], ids=str)
 def test_training_loss_decreases_for_varied_dtypes_and_targets(task, variant, method):

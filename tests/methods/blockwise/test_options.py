@@ -119,6 +119,7 @@ def test_overflow_skips_only_the_rest_of_the_backward_pass():
     assert result.overflows == BATCHES
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "method, engine",
     [(method, "threads") for method in ALL]
@@ -135,6 +136,7 @@ def test_recipe_is_the_same_on_every_engine_and_across_a_checkpoint(method, engi
     assert actual.overflows == expected.overflows > 0
 
 
+@pytest.mark.sampled
 @each([*STALE, lu.DNI(BLOCKS, rate=0.5)])
 @pytest.mark.parametrize("batches", [1, 3])
 def test_saving_changes_neither_weights_nor_staleness(method, batches, tmp_path):
@@ -221,6 +223,7 @@ class CheckpointedDropout(nn.Module):
         return checkpoint(compute, x, use_reentrant=self.reentrant and x.requires_grad)
 
 
+@pytest.mark.sampled
 @each(ALL)
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_activation_checkpointing_redraws_the_same_dropout_mask_on_threads(method):

@@ -120,6 +120,7 @@ def test_nested_sequentials_are_flattened():
     assert [type(module) for module in sequential_modules(nn.Sequential(inner, nn.ReLU()))] == [nn.Linear, nn.ReLU] * 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "method", [lu.Pipeline(3), lu.Greedy(3), lu.DNI(3, False), lu.DirectFeedbackAlignment(3)], ids=str
 )

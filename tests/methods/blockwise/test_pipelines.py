@@ -30,6 +30,7 @@ def has_equal_weights(model, other):
     return all(torch.equal(a, b) for a, b in zip(model.parameters(), other.parameters(), strict=True))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("micro_batches", [1, 4])
 @pytest.mark.parametrize("split", [False, True])
 def test_sync_pipeline_matches_backpropagation(task, micro_batches, split):
@@ -84,6 +85,7 @@ def test_sync_pipeline_is_exact_for_tied_frozen_and_sequence_models(task, model,
     assert [point.loss for point in actual.points] == [point.loss for point in expected.points]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("model, blocks", [(lu.models.cnn, 4), (lu.models.cnn, 2), (lu.models.mlp, 4)])
 @pytest.mark.parametrize("micro_batches", [4, 8])
 @pytest.mark.parametrize("split, bubble_factor", [(False, 1), (True, 1 / 3)])
@@ -151,6 +153,7 @@ def run_reference_pipedream(task, blocks, momentum, compensated, decay):
     return model
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("blocks", [2, 4])
 @pytest.mark.parametrize("momentum, compensated", [(0.0, False), (0.9, False), (0.9, True)])
 @pytest.mark.parametrize("decay", [pytest.param(0.0, marks=pytest.mark.slow), 0.1])

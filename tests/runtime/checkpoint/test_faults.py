@@ -398,6 +398,7 @@ MOMENTS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ["virtual", "threads"])
 @pytest.mark.parametrize("moment", MOMENTS)
 def test_sigterm_saves_and_exits(moment, engine, path, set_handler, capsys):

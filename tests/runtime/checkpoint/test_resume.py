@@ -75,6 +75,7 @@ def assert_same_result(expected, actual):
 QUICK = ("sgd", "layer-wise", "sync", "hogwild", "pd-asgd", "average", "push-sum", "diloco", "gosgd", "pipeline", "bll")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", [name if name in QUICK else slow_case(name) for name in METHODS])
 def test_resumed_virtual_run_matches_uninterrupted_run(name, tmp_path):
     rule = lu.rules.AdamW(lr=0.003) if name in ("hogwild", "average") else lu.rules.SGD(lr=0.05, momentum=0.9)
@@ -104,6 +105,7 @@ def test_resumed_virtual_run_matches_uninterrupted_run(name, tmp_path):
     assert_same_result(uninterrupted, lu.resume(tmp_path / "later", task=task, samples=3 * part, progress=False))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ["threads", "processes"])
 @pytest.mark.parametrize("method", [lu.SGD(), lu.Hogwild(2), lu.LayUp(2, exchange="push-sum"), lu.SyncSGD(2)], ids=str)
 def test_resume_keeps_exact_counts_on_real_time_engines(engine, method, tmp_path):

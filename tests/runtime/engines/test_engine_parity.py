@@ -59,6 +59,7 @@ def teacher_distance(model):
     return (model.teacher.weight - model.layer.weight).norm().item()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["threads", "virtual", "processes"])
 def test_result_includes_updates_to_frozen_weights(engine):
     for by_assignment in (False, True):

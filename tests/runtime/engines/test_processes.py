@@ -32,6 +32,7 @@ def flatten_weights(result):
     return torch.cat([p.detach().flatten() for p in result.model.parameters()])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("rule", OPTIMIZERS, ids=str)
 @pytest.mark.parametrize("method", [lu.SGD(), lu.Hogwild(1), lu.LayUp(1), lu.SyncSGD(1), lu.DDP(1)], ids=str)
 def test_one_worker_matches_sgd_bit_for_bit(method, rule):
@@ -56,6 +57,7 @@ def test_synchronous_workers_match_one_large_batch(method):
     assert parallel.bytes_put > 0 or method is lu.DDP  # DDP does not report its traffic
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", [lu.Hogwild(4), lu.LayUp(4, exchange="push-sum"), lu.PDASGD(1, 2)], ids=str)
 @pytest.mark.parametrize("samples", [8 * 251, 8 * 257])
 def test_every_gradient_is_applied_exactly_once(method, samples):

@@ -47,6 +47,7 @@ def train(move, method, kind=nn.GRU):
     return lu.train(task, method, samples=2 * STEPS, batch_size=2, evaluate_every=24, engine="virtual", progress=False)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", METHODS, ids=repr)
 def test_moving_parameters_does_not_change_the_run(method):
     expected = train(None, method)
@@ -83,6 +84,7 @@ def count_lost_steps(kind, method, steps):
     return steps - (0.25 - result.model[0].bias[0].item())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", [lu.SGD(), lu.Hogwild(4), lu.PDASGD()], ids=str)
 @pytest.mark.parametrize("kind", ["clamp", "swap", "swap a copy"])
 def test_unchanged_elements_keep_all_updates(kind, method):

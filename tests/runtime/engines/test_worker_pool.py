@@ -26,6 +26,7 @@ def train_with_fault(method, fault, worker=None):
     return outcome
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", ["hogwild", *fault_run.EXCHANGE_RULES])
 def test_asynchronous_methods_survive_a_killed_worker(method):
     outcome = train_with_fault(method, "kill")
@@ -52,6 +53,7 @@ def test_losing_all_workers_raises():
     assert outcome["text"].startswith("All workers")
 
 
+@pytest.mark.slow
 def test_asynchronous_method_survives_a_hung_worker():
     outcome = train_with_fault("average", "hang", worker=1)
     assert list(outcome["lost"]) == [1]
@@ -81,6 +83,7 @@ def test_killed_worker_is_blamed_even_if_a_peer_error_arrives_first(tmp_path):
         pool._on_failed(0, Failed("The all-reduce failed.", cause=None, traceback=""))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "reason"), [("exit", "exit code 3"), ("segfault", "signal 11")])
 def test_crashed_worker_is_reported_with_its_exit_status(fault, reason):
     outcome = train_with_fault("average", fault, worker=2)

@@ -59,6 +59,7 @@ MODIFICATIONS = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("modify", MODIFICATIONS)
 @pytest.mark.parametrize("optimizer_name", ["sgd", "momentum", "adamw"])
 @pytest.mark.parametrize("micro_batches", [1, 2])

@@ -50,6 +50,7 @@ def run_job(function, argument, number, recipient, *, ranks=2, start="forkserver
         job.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "recipient"),
     [

@@ -125,6 +125,7 @@ def test_ranks_learn_and_end_with_the_averaged_model():
         torch.testing.assert_close(report["weights"], reports[0]["weights"], rtol=0, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "exit_code"), [("kill", -9), ("exception", 1)])
 def test_other_ranks_continue_after_one_fails(fault, exit_code):
     reports = outcome(3, fault, script="loops")

@@ -29,6 +29,7 @@ def test_ranks_take_disjoint_batches_from_a_common_budget():
     assert first.taken == 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "exchange", [name if name == "average" else pytest.param(name, marks=pytest.mark.slow) for name in EXCHANGES]
 )
@@ -71,6 +72,7 @@ def test_reaching_the_target_stops_all_ranks():
     assert result["seconds"] < 60
 
 
+@pytest.mark.slow
 def test_run_resumes_from_a_checkpoint(tmp_path):
     path = tmp_path / "first.pt"
     first = check_agreement(outcome(2, "push-sum", samples=4000, save=path, save_every=1600))

@@ -20,6 +20,7 @@ def get_error_text(report):
     return report.get("message", "") + report["stderr"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["average", "push-sum", pytest.param("cumulative", marks=slow)])
 @pytest.mark.parametrize("rank", [0, pytest.param(2, marks=slow)])
 def test_asynchronous_method_survives_a_killed_rank(exchange, rank):

@@ -63,6 +63,7 @@ def lose_and_rejoin(monkeypatch):
     return run
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", METHODS, ids=str)
 @pytest.mark.parametrize("options", OPTIMIZERS, ids=["rule", "optimizer"])
 def test_lost_ranks_restart_from_the_averaged_model(lose_and_rejoin, method, options):

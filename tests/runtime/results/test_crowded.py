@@ -18,6 +18,7 @@ MODELS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize("options", [{}, {"micro_batches": 2}, {"layers": "parameter"}], ids=str)
 def test_results_and_events_are_those_of_the_plain_observer(monkeypatch, model, options):
