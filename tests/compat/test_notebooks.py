@@ -23,6 +23,7 @@ def run_cells(name, folder):
     from IPython.core.interactiveshell import InteractiveShell
 
     os.chdir(folder)
+    sys.path.insert(0, os.getcwd())  # As in a kernel, so that a notebook can import a file that it has written.
     shell = InteractiveShell.instance()
     shell.display_formatter.active_types = shell.display_formatter.format_types
     for cell in NOTEBOOKS[name]:
