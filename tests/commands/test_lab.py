@@ -46,7 +46,7 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_package_includes_notebooks_but_not_solutions() -> None:
-    excluded = {"__pycache__", ".ipynb_checkpoints", "solutions"}
+    excluded = {"__pycache__", ".ipynb_checkpoints", "solutions", "gossip_ranks.py"}  # Lesson 08 writes the script.
     assert set(list_packaged_files(LESSONS)) == {file for file in LESSONS.rglob("*.*") if not excluded & {*file.parts}}
 
 
