@@ -188,6 +188,7 @@ MOVED_NAMES = {
     "course.lessons.student_layup_step": {
         "LIBRARY_PATHS": "course.exercise:LIBRARY_PATHS",
         "RunningStep": "course.lessons.thread_monitor:ThreadMonitor",
+        "WrongStep": "Problem",
     },
     "course.lessons.student_method": {"Own": "StudentMethod", "run": "train_with_straggler"},
     "course.lessons.student_queues": {"NoPair": "InvalidReturn", "Written": "StudentPDASGD", "written": "check_queues"},

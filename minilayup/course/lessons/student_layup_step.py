@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from ...runtime.engines.process_state import seeded
 from ..exercise import Verdict, explain_error
-from .thread_monitor import Aborted, ThreadMonitor, describe_place
+from .thread_monitor import Aborted, Problem, ThreadMonitor, describe_place
 
 WORKERS = 3
 LR = 0.3
@@ -34,10 +34,6 @@ EXPECTED = (
 )
 
 Weights = list[list[Tensor]]  # Indexed [worker][parameter].
-
-
-class WrongStep(Exception):
-    """A deviation from LayUp. Its ``args`` are (description, hint)."""
 
 
 @dataclass
@@ -71,7 +67,7 @@ class Cluster:
         self.steps = [make_step(worker, list(self.replicas), LR) for worker in range(WORKERS)]
         if not all(map(callable, self.steps)):
             hint = "Return the inner function itself, without calling it: return step."
-            raise WrongStep(f"your function returns {self.steps[0]!r} instead of a step function", hint)
+            raise Problem(f"your function returns {self.steps[0]!r} instead of a step function", hint)
 
     def _instrument(self, worker: int) -> None:
         def on_gradient(index: int, gradient: Tensor) -> None:
@@ -119,10 +115,10 @@ class Cluster:
         self.monitor.notify()
 
     def finish(self, thread: threading.Thread) -> None:
-        """Wait for a step to end, and raise `WrongStep` if it is blocked."""
+        """Wait for a step to end, and raise `Problem` if it is blocked."""
         if not self.monitor.block(lambda: thread not in self.monitor.running, DEADLOCK_SECONDS):
             hint = "A LayUp worker never waits for another one, so it needs no lock, barrier or queue."
-            raise WrongStep(f"the step is blocked{describe_place(thread)}", hint)
+            raise Problem(f"the step is blocked{describe_place(thread)}", hint)
 
 
 def check_layup_step(answer: Any) -> Verdict:
@@ -137,7 +133,7 @@ def check_layup_step(answer: Any) -> Verdict:
 
     try:
         cluster = Cluster(answer)
-    except WrongStep as mistake:
+    except Problem as mistake:
         return Verdict(False, EXPECTED, *mistake.args)
 
     initial_hooks = cluster.count_hooks()
@@ -154,7 +150,7 @@ def check_layup_step(answer: Any) -> Verdict:
             raise cluster.monitor.error
     except NotImplementedError:
         raise
-    except WrongStep as mistake:
+    except Problem as mistake:
         description, hint = mistake.args
         hint = _diagnose_hook_count(cluster, initial_hooks) or hint
         return Verdict(False, EXPECTED, f"{case}: {description}", hint)
@@ -166,7 +162,7 @@ def check_layup_step(answer: Any) -> Verdict:
 
 
 def _check_step(cluster: Cluster, worker: int, peer: int | None, previous: dict[int, Tensor]) -> dict[int, Tensor]:
-    """Run one step, raise `WrongStep` if it deviates from LayUp, and return its gradients.
+    """Run one step, raise `Problem` if it deviates from LayUp, and return its gradients.
 
     ``previous`` holds the gradients of the worker's previous step.
     """
@@ -177,11 +173,11 @@ def _check_step(cluster: Cluster, worker: int, peer: int | None, previous: dict[
 
     if len(record.gradients) < len(NAMES):
         hint = "The step must compute the loss with replicas[i], and then call loss.backward()."
-        raise WrongStep(f"replica {worker} received no gradients", hint)
+        raise Problem(f"replica {worker} received no gradients", hint)
     gradients = _compute_gradients(before[worker], cluster.batches[worker])
     if not all(_is_close(record.gradients[index], gradient) for index, gradient in enumerate(gradients)):
         hint = "Use the loss F.cross_entropy(model(x), y), and leave the weights alone until the backward pass."
-        raise WrongStep("the gradients are not those of the replica's cross-entropy loss", hint)
+        raise Problem("the gradients are not those of the replica's cross-entropy loss", hint)
 
     for index in reversed(range(len(NAMES))):
         old = [weights[index] for weights in before]
@@ -191,7 +187,7 @@ def _check_step(cluster: Cluster, worker: int, peer: int | None, previous: dict[
                 description, hint = _diagnose_update(old, new, gradients[index], previous.get(index), worker)
             else:
                 description, hint = _diagnose_exchange(old, new, gradients[index], worker, peer)
-            raise WrongStep(f"{NAMES[index]} {description}", hint)
+            raise Problem(f"{NAMES[index]} {description}", hint)
 
     _check_storage(cluster)
     _check_timing(record, before, after, worker)
@@ -202,7 +198,7 @@ def _check_storage(cluster: Cluster) -> None:
     for name, copies in zip(NAMES, zip(*(replica.parameters() for replica in cluster.replicas))):
         if len({parameter.data_ptr() for parameter in copies}) < WORKERS:
             hint = "Assigning one tensor to both .data attributes ties the replicas together. Modify each in place."
-            raise WrongStep(f"two replicas now share the memory of {name}", hint)
+            raise Problem(f"two replicas now share the memory of {name}", hint)
 
 
 def _check_timing(record: StepRecord, before: Weights, after: Weights, worker: int) -> None:
@@ -211,10 +207,10 @@ def _check_timing(record: StepRecord, before: Weights, after: Weights, worker: i
         for index in range(first, len(NAMES)):
             if _is_close(snapshot[worker][index], before[worker][index]):
                 hint = "That is a whole-model update. Update each parameter in its own hook, which backward() calls."
-                raise WrongStep(f"{NAMES[index]} is not yet updated when the backward pass leaves its layer", hint)
+                raise Problem(f"{NAMES[index]} is not yet updated when the backward pass leaves its layer", hint)
             if not all(_is_close(then[index], now[index]) for then, now in zip(snapshot, after)):
                 hint = "That is a whole-model exchange. Average each parameter in its hook, right after its update."
-                raise WrongStep(f"{NAMES[index]} is not yet averaged when the backward pass leaves its layer", hint)
+                raise Problem(f"{NAMES[index]} is not yet averaged when the backward pass leaves its layer", hint)
 
 
 def _check_concurrent_steps(cluster: Cluster) -> None:
@@ -245,9 +241,9 @@ def _check_concurrent_steps(cluster: Cluster) -> None:
             continue
         if _is_close(torch.stack(actual).sum(0), torch.stack(expected).sum(0)):
             hint = "Do the workers share a variable, such as a global peer? Each needs its own; see nonlocal."
-            raise WrongStep(f"{name} is averaged with the wrong replica", hint)
+            raise Problem(f"{name} is averaged with the wrong replica", hint)
         hint = "A copy from before the backward pass is out of date by now. Read both tensors inside the hook."
-        raise WrongStep(f"the sum of the replicas is not conserved in {name}", hint)
+        raise Problem(f"the sum of the replicas is not conserved in {name}", hint)
 
 
 def _diagnose_update(
