@@ -14,6 +14,7 @@ import pytest
 
 from minilayup.course.grading.parameters import derive_parameters
 from minilayup.course.lesson import LESSONS
+from tests.core.common import slow_case
 from tests.course.grading.harness import KEY, make_worksheet, solve
 
 FIRST_NAMES = ["Anna", "Jan", "José", "Łukasz", "Wei", "Zoë", "Mary-Jane", "Seán", "Ana María", "Иван"]
@@ -200,8 +201,9 @@ class Term:
         assert not is_complete or set(imported) >= required
 
 
-# Twelve consecutive seeds cover every combination of platform, roster and key.
-@pytest.mark.sampled
-@pytest.mark.parametrize("seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(12, 24))])
+QUICK_SEEDS = (0, 4, 8)  # One per platform. Twelve consecutive seeds cover every platform, roster and key.
+
+
+@pytest.mark.parametrize("seed", [seed if seed in QUICK_SEEDS else slow_case(seed) for seed in range(24)])
 def test_every_point_reaches_its_author_for_a_whole_term(course, seed):
     Term(course, seed).run()

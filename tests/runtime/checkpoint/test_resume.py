@@ -71,11 +71,9 @@ def assert_same_result(expected, actual):
     assert actual.staleness() == expected.staleness()
 
 
-# The main methods, and examples of the others. tests/methods has further quick tests of checkpoints.
-QUICK = ("sgd", "layer-wise", "sync", "hogwild", "pd-asgd", "average", "push-sum", "diloco", "gosgd", "pipeline", "bll")
+QUICK = ("sgd", "pd-asgd", "gosgd")  # tests/methods has further quick tests of checkpoints.
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", [name if name in QUICK else slow_case(name) for name in METHODS])
 def test_resumed_virtual_run_matches_uninterrupted_run(name, tmp_path):
     rule = lu.rules.AdamW(lr=0.003) if name in ("hogwild", "average") else lu.rules.SGD(lr=0.05, momentum=0.9)
