@@ -21,7 +21,7 @@ from .runtime.checkpoint.restart import find_checkpoint, get_scheduled_samples, 
 from .runtime.copying import alias_on, copy_model
 from .runtime.engines.devices import select_devices
 from .runtime.engines.in_process import Threads, Virtual, run_in_threads
-from .runtime.engines.preflight import check_formats, check_model
+from .runtime.engines.preflight import check_formats, check_model, warn_about_evaluation_mode
 from .runtime.engines.process_state import seeded
 from .runtime.engines.processes import Processes, run_in_processes
 from .runtime.engines.segments import run_segments
@@ -243,6 +243,7 @@ def initialize_model(task: Task, seed: int, devices: list[torch.device]) -> nn.M
     with RNG_LOCK, seeded(seed, devices):
         model = task.model()
     check_model(model)
+    warn_about_evaluation_mode(model)
     # The run replaces this model's storage, and the factory may have returned modules that the caller still uses.
     return copy_model(model, alias_on(devices[0])).to(devices[0])
 

@@ -64,7 +64,7 @@ def check_formats(autocast: str | None, channels_last: bool) -> None:
 
 
 def check_model(model: nn.Module) -> None:
-    """Check that a model supports layer-wise updates, and warn about settings that change its training."""
+    """Check that a model supports layer-wise updates."""
     if any(is_lazy(tensor) for tensor in (*model.parameters(), *model.buffers())):
         raise ArgumentError("The model has uninitialized lazy modules. Run one batch through it first.")
     if not any(parameter.requires_grad for parameter in model.parameters()):
@@ -77,7 +77,6 @@ def check_model(model: nn.Module) -> None:
                 "Use torch.nn.utils.parametrizations.weight_norm."
             )
 
-    _warn_about_evaluation_mode(model)
     if is_compiled(model) or model._compiled_call_impl is not None:
         warn(
             "Applying torch.compile to the whole model delays all gradient hooks until the end of the backward pass, "
@@ -85,7 +84,7 @@ def check_model(model: nn.Module) -> None:
         )
 
 
-def _warn_about_evaluation_mode(model: nn.Module) -> None:
+def warn_about_evaluation_mode(model: nn.Module) -> None:
     """Name the parts of a model that will train in evaluation mode, except for individually frozen norm layers."""
     names: list[str] = []
     for name, module in model.named_modules():

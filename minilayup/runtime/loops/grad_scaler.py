@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -17,7 +16,6 @@ from ..engines.preflight import leaves
 from ..gradients import LossScale
 from ..memory import Memory
 
-_PATCH_LOCK = threading.Lock()
 _ACTIVE: dict[GradScaler, GradScalerAdapter] = {}  # The scalers of all open contexts.
 
 
@@ -77,7 +75,6 @@ class GradScalerGuard:
     def __init__(self, is_trained: Callable[[Tensor], bool]) -> None:
         self._is_trained = is_trained
         self._original = GradScaler.__dict__["scale"]
-        self._reference_count = 0
 
     def __get__(self, scaler: GradScaler | None, owner: type | None = None) -> Any:
         """Bind the guard to a ``GradScaler`` instance, like an ordinary method."""
@@ -89,25 +86,8 @@ class GradScalerGuard:
             raise ArgumentError(
                 f"GradScaler would multiply this loss by {scaler.get_scale():g}, but each layer is updated during the "
                 "backward pass, before the scaler can unscale its gradient. Pass it to the context as scaler=, and "
-                "remove scaler.step() and scaler.update()."
+                "replace scaler.unscale_(), scaler.step() and scaler.update() by optimizer.step()."
             )
         if scaler in _ACTIVE:
             _ACTIVE[scaler].has_scaled = True
         return self._original(scaler, outputs)
-
-    @staticmethod
-    def install(is_trained: Callable[[Tensor], bool]) -> None:
-        """Patch ``GradScaler.scale`` unless it is already patched. Pair every call with `uninstall`."""
-        with _PATCH_LOCK:
-            if not isinstance(GradScaler.__dict__["scale"], GradScalerGuard):
-                GradScaler.scale = GradScalerGuard(is_trained)  # type: ignore[method-assign, assignment]
-            GradScaler.__dict__["scale"]._reference_count += 1
-
-    @staticmethod
-    def uninstall() -> None:
-        """Undo one call of `install`. The last call restores the original ``GradScaler.scale``."""
-        with _PATCH_LOCK:
-            guard = GradScaler.__dict__["scale"]
-            guard._reference_count -= 1
-            if guard._reference_count == 0:
-                GradScaler.scale = guard._original  # type: ignore[method-assign]

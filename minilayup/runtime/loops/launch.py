@@ -14,6 +14,7 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
+import cloudpickle
 import numpy
 import torch
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
@@ -57,8 +58,8 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
             with both.
 
     Returns:
-        The return value of each rank. It must consist of plain values and tensors, like a ``state_dict()``, and
-        fit into the temporary folder.
+        The return value of each rank. Tensors are returned on the CPU. The value must be picklable and fit into the
+        temporary folder.
 
     Raises:
         ArgumentError: If the function cannot be imported or its arguments do not fit into shared memory.
@@ -105,7 +106,8 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
             signals.message = _stop_ranks(processes, signals.received or signal.SIGTERM)
 
         if not signals.received and all(path.exists() for path in result_paths):
-            return [torch.load(path, weights_only=True, map_location="cpu") for path in result_paths]
+            # Only this user can write to the folder, so its files are as trusted as the function itself.
+            return [torch.load(path, weights_only=False, map_location="cpu") for path in result_paths]
     raise WorkerLost("A rank ended without returning a result, because of a signal or a call of sys.exit().")
 
 
@@ -159,7 +161,7 @@ def _run_rank(
     ranks = Ranks(rank=rank, ranks=world_size, local=rank, here=world_size, address=LOOPBACK, port=port)
     os.environ.update(ranks.environment(), TORCHELASTIC_USE_AGENT_STORE="True")
     try:
-        torch.save(function(*arguments), result_paths[rank])
+        torch.save(function(*arguments), result_paths[rank], pickle_module=cloudpickle)
     except KeyboardInterrupt as interrupt:
         if interrupt.args:  # It says where the checkpoint is, and PyTorch would discard it.
             sys.stderr.write(f"minilayup: Stopped by Ctrl-C. {interrupt}\n")

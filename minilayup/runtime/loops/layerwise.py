@@ -1,11 +1,13 @@
 """Layer-wise updates for a custom training loop.
 
-Inside `layerwise`, ``loss.backward()`` updates each layer as soon as its gradient is ready. The only change to the
-loop is to remove ``optimizer.step()``.
+Inside `layerwise`, ``loss.backward()`` updates each layer as soon as its gradient is ready. The loop may keep
+``optimizer.step()``, which then only marks the end of a step.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import ExitStack
 from types import TracebackType
 from typing import Any
 
@@ -25,7 +27,9 @@ from ..replica import Replica, trainable
 from ..run import get_multiplier
 from .bindings import ParameterBindings, ParameterState, copy_optimizer_state
 from .forward_hooks import ForwardHooks
-from .grad_scaler import GradScalerAdapter, GradScalerGuard
+from .grad_scaler import GradScalerAdapter
+from .guards import Guards
+from .loop_checks import LoopChecks
 from .pass_through import PassThroughGuard
 from .torch_optimizers import TorchOptimizers
 
@@ -35,19 +39,23 @@ class layerwise:
 
     Example::
 
-        with lu.layerwise(model, lu.rules.SGD(lr=0.1)):
+        with lu.layerwise(model, optimizer):
             for x, y in loader:
                 loss = F.cross_entropy(model(x), y)
                 loss.backward()
+                optimizer.step()
 
     It uses the same hooks, layers and optimizers as `minilayup.methods.SGD` with ``update="layer"``, so only one
     layer's gradient exists at a time. On exit, hooks and gradients are removed, and the model has ordinary parameters
     with the trained values.
 
-    When ``backward()`` returns, the gradients have been applied and freed. If your loop needs them between
-    ``backward()`` and ``step()``, keep ``torch.optim`` or use these alternatives:
+    ``optimizer.step()`` is optional. It applies the gradients of a step that has fewer than ``micro_batches`` backward
+    passes, and lets the context warn if the loop disagrees with its options.
 
-    - Instead of ``clip_grad_norm_``, pass ``max_layer_grad_norm`` or ``max_grad_norm``, or register tensor hooks.
+    When ``backward()`` returns, the gradients have been applied and freed. If your loop needs them between
+    ``backward()`` and ``step()``, use these alternatives:
+
+    - For ``clip_grad_norm_``, pass ``max_grad_norm`` or ``max_layer_grad_norm``, or register tensor hooks.
     - Instead of calling ``scaler.step()`` and ``scaler.update()``, pass ``scaler``.
     - For the gradient of an input, as in adversarial training, call ``torch.autograd.grad(loss, x)``.
     - Instead of discarding a model's gradients, call ``requires_grad_(False)`` on the model for that pass.
@@ -57,7 +65,7 @@ class layerwise:
 
     Args:
         model: The model to train in place. Inside the context, its parameters alias the flat storage of their layers.
-        rule: An optimizer from `minilayup.rules`. Without ``rule`` and ``optimizer``, it is ``rules.SGD()``.
+        rule: The optimizer, from `minilayup.rules` or in any form that ``optimizer`` takes. Default: ``rules.SGD()``.
         schedule: Function from the number of samples seen to a learning rate multiplier. Requires ``batch_size``.
         batch_size: Samples per optimizer step. Only the schedule uses it.
         micro_batches: Calls of ``backward()`` per optimizer step. Gradients are summed, as in PyTorch, so divide each
@@ -84,7 +92,7 @@ class layerwise:
     def __init__(
         self,
         model: nn.Module,
-        rule: Rule | None = None,
+        rule: Any = None,
         *,
         schedule: Schedule | None = None,
         batch_size: int | None = None,
@@ -114,6 +122,7 @@ class layerwise:
         self._loss_scale = _adapt_scaler(scaler, model)
         _check_clipping(max_grad_norm, max_layer_grad_norm, update)
         self._transform = GradientTransform(self._loss_scale, max_grad_norm, max_layer_grad_norm)
+        self._checks = LoopChecks(model, self.optimizers, micro_batches, max_grad_norm, self._loss_scale is not None)
 
         self.steps = 0
         self._lr: float | None = None  # Of the current step, from its first update on.
@@ -125,11 +134,13 @@ class layerwise:
         self._pass_through = PassThroughGuard(_find_owner, self._on_pass_through)
         self._previous_states: dict[str, ParameterState] = {}  # Optimizer state from before `_rebuild`, by name.
 
-    def _create_rule(self, rule: Rule | None, optimizer: Any, scheduler: Any, total_steps: int | None) -> Rule:
+    def _create_rule(self, rule: Any, optimizer: Any, scheduler: Any, total_steps: int | None) -> Rule:
         if total_steps is not None:
             positive_int("total_steps", total_steps)
             if scheduler is None:
                 raise ArgumentError(f"total_steps={total_steps} is only passed on to scheduler=. Pass both or neither.")
+        if optimizer is None:
+            rule, optimizer = None, rule
         if rule is not None or optimizer is None or isinstance(optimizer, Rule):
             return resolve_optimizer(
                 self._model,
@@ -174,13 +185,16 @@ class layerwise:
             after=self._on_forward_end,
             on_recompute=self._on_backward_start,  # Reentrant checkpointing is about to nest another backward pass.
         )
-        GradScalerGuard.install(_is_trained_without_scaler)
+        self._patches = ExitStack()
+        self._patches.enter_context(_GUARDS)
+        if isinstance(self.rule, TorchOptimizers):
+            self.rule.replace_steps(self._on_optimizer_step, until=self._patches)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
     ) -> None:
-        GradScalerGuard.uninstall()
+        self._patches.close()
         if self._loss_scale is not None:
             self._loss_scale.close()
         self._forward_hooks.remove()
@@ -189,6 +203,8 @@ class layerwise:
         self._remove_grad_hooks()
         for parameter in self._bindings.parameters:
             parameter.data = parameter.data.clone()  # Give each parameter its own storage again.
+        if self._micro_batch and error is None:
+            self._checks.on_unfinished_step(self._micro_batch)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the step count and a copy of the state of the optimizer, ``scheduler`` and ``scaler``.
@@ -303,6 +319,7 @@ class layerwise:
             self._micro_batch = 0
             self._prepare_micro_batch()
 
+        self._checks.on_forward()
         self._has_seen_forward = True
         self._pick_up_model_changes()
 
@@ -330,6 +347,8 @@ class layerwise:
         # PyTorch's data-parallel wrappers detect the end of the backward pass with the same private API.
         torch.autograd.Variable._execution_engine.queue_callback(self._on_backward_end)
         self._bindings.rebind()  # Weights may have been assigned since the forward pass.
+        if self._micro_batch:
+            self._checks.on_accumulation()
 
     def _on_pass_through(self) -> None:
         """Suspend updates while a backward pass for another `layerwise` context runs through this model."""
@@ -377,13 +396,28 @@ class layerwise:
             self._pick_up_model_changes()
         self._has_seen_forward = False
 
-        self._micro_batch = (self._micro_batch + 1) % self._micro_batches
-        if self._micro_batch == 0:
-            self._gradients.finish()
-            self._gradients.clear()
-            self._on_step_end()
+        self._micro_batch += 1
+        if self._micro_batch == self._micro_batches:
+            self._finish_step()
         else:
             self._gradients.rewind()
+            self._prepare_micro_batch()
+        self._checks.on_backward()
+
+    def _on_optimizer_step(self, closure: Callable[[], Any] | None = None) -> Any:
+        """Stand in for the loop's ``optimizer.step()``: apply any gradients that are still accumulating."""
+        with torch.enable_grad():
+            loss = closure and closure()
+        self._checks.on_step()
+        if self._micro_batch:
+            self._finish_step()
+        return loss
+
+    def _finish_step(self) -> None:
+        self._micro_batch = 0
+        self._gradients.finish()
+        self._gradients.clear()
+        self._on_step_end()
         self._prepare_micro_batch()
 
     def _on_step_end(self) -> None:
@@ -431,11 +465,6 @@ def _find_sparse(model: nn.Module) -> list[str]:
     return [name for name, parameter in model.named_parameters() if parameter.requires_grad and parameter not in dense]
 
 
-def _is_trained_without_scaler(parameter: Tensor) -> bool:
-    owner = _find_owner(parameter)
-    return owner is not None and owner._loss_scale is None
-
-
 def _find_owner(parameter: Tensor) -> layerwise | None:
     """Return the `layerwise` context that has a gradient hook on a parameter, or None."""
     for hook in (parameter._post_accumulate_grad_hooks or {}).values():
@@ -443,3 +472,6 @@ def _find_owner(parameter: Tensor) -> layerwise | None:
         if isinstance(owner, layerwise):
             return owner
     return None
+
+
+_GUARDS = Guards(lambda parameter: getattr(_find_owner(parameter), "_checks", None))

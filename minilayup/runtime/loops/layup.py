@@ -16,7 +16,7 @@ from ...errors import ArgumentError, number, positive_int
 from ...gossip import make_worker_rng
 from ...methods.layup import LayUp
 from ...optimizers.schedulers import Scheduled
-from ...rules import Rule, Schedule
+from ...rules import Schedule
 from ..engines.devices import reject_mps
 from ..engines.reassignment import disable_flattening
 from ..gpu.streams import select_device, wait_for
@@ -34,19 +34,25 @@ class layup(layerwise):
 
     Example::
 
-        with lu.layup(model, lu.rules.SGD(lr=0.1)) as context:
-            sampler = DistributedSampler(dataset, context.ranks, context.rank)
-            for x, y in DataLoader(dataset, batch_size=64, sampler=sampler):
-                loss = F.cross_entropy(model(x), y)
-                loss.backward()
+        torch.manual_seed(int(os.environ["RANK"]))  # Each rank shuffles the whole dataset differently.
+        loader = DataLoader(dataset, batch_size=64, shuffle=True)
+        with lu.layup(model, optimizer) as context:
+            for x, y in loader:
+                F.cross_entropy(model(x), y).backward()
+                optimizer.step()
+                if context.global_steps >= len(loader):  # Faster ranks take more of the epoch's batches.
+                    break
 
     All ranks start from the same weights. Sends never block, and no rank waits for another until the context exits,
-    when every rank receives the averaged model. If a node fails, the other nodes continue without it. Within a node,
-    `minilayup.launch` and torchrun terminate all processes when one fails.
+    when every rank receives the averaged model. A loop that gives every rank the same number of batches therefore
+    still waits for a straggler. To validate or save the averaged model during training, use one context per epoch.
+
+    If a node fails, the other nodes continue without it. Within a node, `minilayup.launch` and torchrun terminate all
+    processes when one fails.
 
     Args:
         model: The model to train in place.
-        rule: An optimizer from `minilayup.rules`. Without ``rule`` and ``optimizer``, it is ``rules.SGD()``.
+        rule: The optimizer, from `minilayup.rules` or in any form that ``optimizer`` takes. Default: ``rules.SGD()``.
         exchange: Name of the exchange rule that merges replicas. See `minilayup.methods.LayUp`.
         probability: Probability that a step sends its layers to a peer.
         seed: Seed for peer selection.
@@ -78,7 +84,7 @@ class layup(layerwise):
     def __init__(
         self,
         model: nn.Module,
-        rule: Rule | None = None,
+        rule: Any = None,
         *,
         exchange: str = "average",
         probability: float = 0.5,
@@ -132,6 +138,11 @@ class layup(layerwise):
             "max_grad_norm=": max_grad_norm,
             "max_layer_grad_norm=": max_layer_grad_norm,
         }
+
+    @property
+    def global_steps(self) -> int:
+        """The sum of ``steps`` over all ranks. Reading it never waits, so other ranks' latest steps may be missing."""
+        return self.steps + sum(self._group.peer_steps)
 
     def __enter__(self) -> layup:
         select_device(device_of(self._model))
@@ -214,6 +225,7 @@ class layup(layerwise):
     def _on_step_end(self) -> None:
         super()._on_step_end()
         self._group.mesh.check()
+        self._group.announce_steps(self.steps)
         self._peer = self._choose_peer()
 
     def _choose_peer(self) -> int | None:

@@ -17,6 +17,7 @@ from ..multinode.evaluation import combine_snapshots
 from ..multinode.mesh import Mesh
 from ..multinode.rendezvous import Ranks, connect_ranks
 from ..multinode.serialization import find_differences, hash_tensors, list_weights, pack, unpack
+from ..multinode.sockets import Frame, FrameType
 from ..multinode.startup import synchronize_ranks
 from ..multinode.transport import MeshTransport
 from ..replica import Replica
@@ -31,6 +32,7 @@ class PeerGroup:
     Attributes:
         rank: This process's rank.
         world_size: Number of ranks.
+        peer_steps: The number of steps that each other rank has last announced. This rank's entry is 0.
         mesh: The connections, available after `connect`.
         transport: The transport for layers, available after `attach`.
 
@@ -51,10 +53,19 @@ class PeerGroup:
             ) from None
         self.rank = self._environment.rank
         self.world_size = self._environment.ranks
+        self.peer_steps = [0] * self.world_size
 
     def connect(self, silence: float) -> None:
         """Connect to all other ranks, with a heartbeat timeout of ``silence`` seconds."""
         _, self.mesh = connect_ranks(self._environment, START_TIMEOUT, silence)
+        self.mesh.on[FrameType.PROGRESS] = self._on_progress
+
+    def announce_steps(self, steps: int) -> None:
+        """Send this rank's step count to all other ranks, without blocking."""
+        self.mesh.send_all(Frame(FrameType.PROGRESS, steps))
+
+    def _on_progress(self, peer: int, frame: Frame) -> None:
+        self.peer_steps[peer] = frame.number
 
     def synchronize(self, model: nn.Module, settings: Mapping[str, object]) -> None:
         """Check that all ranks have the same model and settings, and give them the same initial weights."""

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from contextlib import ExitStack
+from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
@@ -56,6 +59,14 @@ class TorchOptimizers(Rule):
         """Whether the user has registered a hook around an optimizer's ``step()``."""
         return any(item._optimizer_step_pre_hooks or item._optimizer_step_post_hooks for item in self.optimizers)
 
+    def replace_steps(self, replacement: Callable[..., Any], until: ExitStack) -> None:
+        """Make the loop's own calls of ``optimizer.step()`` go to ``replacement``, until a stack is closed."""
+        self._steps = {optimizer: optimizer.step for optimizer in self.optimizers}
+        step = partial(replacement)
+        vars(step)["_wrapped_by_lr_sched"] = True  # Otherwise schedulers warn that step() was overridden.
+        for optimizer in self.optimizers:
+            until.enter_context(patch.object(optimizer, "step", step))
+
     def for_sparse(self, names: Collection[str]) -> Rule:
         if names:  # Otherwise the model may still produce sparse gradients with a functional call.
             self._validated.for_sparse(names)
@@ -87,7 +98,7 @@ class TorchOptimizers(Rule):
         # As with the built-in rules, the rest of the backward pass may read the updated weights.
         with torch.autograd._unsafe_preserve_version_counter(tuple(slots)):  # type: ignore[attr-defined]
             for optimizer, groups in due.items():
-                _step_subset(optimizer, groups, lr)
+                _step_subset(optimizer, self._steps[optimizer], groups, lr)
         for parameter, slot in slots.items():
             parameter.grad = None
             if parameter.data_ptr() != slot.data_ptr():  # The optimizer has assigned `parameter.data`.
@@ -149,8 +160,8 @@ class TorchOptimizers(Rule):
         return True
 
 
-def _step_subset(optimizer: Optimizer, due: Groups, multiplier: float) -> None:
-    """Call ``optimizer.step()`` for some parameters only. The others may hold incomplete gradients."""
+def _step_subset(optimizer: Optimizer, step: Callable[[], Any], due: Groups, multiplier: float) -> None:
+    """Call an optimizer's ``step`` for some parameters only. The others may hold incomplete gradients."""
     all_groups = optimizer.param_groups
     groups = []
     for index, parameters in sorted(due.items()):
@@ -162,6 +173,6 @@ def _step_subset(optimizer: Optimizer, due: Groups, multiplier: float) -> None:
 
     optimizer.param_groups = groups
     try:
-        optimizer.step()
+        step()
     finally:
         optimizer.param_groups = all_groups

@@ -58,7 +58,7 @@ class Frame(NamedTuple):
 
     Attributes:
         kind: The `FrameType`.
-        number: Index of the layer, or sequence number of the `Mesh.decide` call.
+        number: Index of the layer, sequence number of the `Mesh.decide` call, or step count of a custom loop.
         mass: Push-sum weight sent with a layer.
         data: The payload.
         wait_for_data: Function that blocks until a pending copy from the GPU into ``data`` is complete.

@@ -1,0 +1,70 @@
+"""Observation of the PyTorch calls that lose their effect when the backward pass has already applied the gradients."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
+from torch import Tensor
+from torch.amp import GradScaler
+from torch.nn.utils import clip_grad
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from .grad_scaler import GradScalerGuard
+from .loop_checks import LoopChecks
+
+
+class Guards:
+    """A context manager that observes loss scaling, clipping and optimizer steps, until its last user exits.
+
+    A loop may make these calls deep inside a framework, so they are observed in the whole process. Calls for other
+    models work as usual.
+
+    Args:
+        find_checks: Returns the checks of the `layerwise` context that trains a parameter, or None.
+    """
+
+    def __init__(self, find_checks: Callable[[Tensor], LoopChecks | None]) -> None:
+        self._find_checks = find_checks
+        self._lock = threading.Lock()
+        self._users = 0
+        self._installed = ExitStack()
+
+    def __enter__(self) -> None:
+        with self._lock:
+            self._users += 1
+            if self._users == 1:
+                # clip_grad_norm_ looks this function up on each call, however the loop has imported it.
+                clip = partial(self._clip, clip_grad._clip_grads_with_norm_)
+                self._installed.enter_context(patch.object(clip_grad, "_clip_grads_with_norm_", clip))
+                self._installed.enter_context(patch.object(GradScaler, "scale", GradScalerGuard(self._lacks_scaler)))
+                self._installed.enter_context(register_optimizer_step_pre_hook(self._on_step))
+
+    def __exit__(self, *exception: object) -> None:
+        with self._lock:
+            self._users -= 1
+            if self._users == 0:
+                self._installed.close()
+
+    def _find_any(self, parameters: Iterable[Tensor]) -> LoopChecks | None:
+        return next(filter(None, map(self._find_checks, parameters)), None)
+
+    def _lacks_scaler(self, parameter: Tensor) -> bool:
+        checks = self._find_checks(parameter)
+        return checks is not None and not checks.has_scaler
+
+    def _clip(self, original: Callable[..., None], parameters: list[Tensor], max_norm: float, *rest: Any) -> None:
+        if checks := self._find_any(parameters):
+            if max_norm == checks.max_grad_norm:  # The context clips, and clipping twice would round differently.
+                return
+            checks.on_other_clipping(max_norm)
+        original(parameters, max_norm, *rest)
+
+    def _on_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        if checks := self._find_any(parameter for group in optimizer.param_groups for parameter in group["params"]):
+            checks.on_any_step(optimizer)

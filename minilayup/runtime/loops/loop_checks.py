@@ -1,0 +1,111 @@
+"""Warnings for a loop that trains differently inside `minilayup.layerwise` than it does with plain ``torch.optim``."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from ...errors import warn
+from ..engines.preflight import warn_about_evaluation_mode
+
+
+@dataclass
+class LoopChecks:
+    """A comparison of what a loop does with the options of its context. Each kind of difference is reported once.
+
+    Attributes:
+        model: The context's model.
+        optimizers: The ``torch.optim`` optimizers that the context steps.
+        micro_batches: The context's option.
+        max_grad_norm: The context's option.
+        has_scaler: Whether the context has an enabled ``scaler=``.
+    """
+
+    model: nn.Module
+    optimizers: list[Optimizer]
+    micro_batches: int
+    max_grad_norm: float | None
+    has_scaler: bool
+    _passes: int = 0  # Backward passes since the loop last called step().
+    _rates: list[float] | None = None  # Learning rates after the latest backward pass.
+    _reported: set[str] = field(default_factory=set)
+
+    def on_forward(self) -> None:
+        """Report a DistributedDataParallel wrapper around the model, or at first also within it."""
+        is_within = self._rates is None and any(isinstance(m, DistributedDataParallel) for m in self.model.modules())
+        if is_within or DistributedDataParallel._active_ddp_module:
+            self._report(
+                "wrapper",
+                "The model is still wrapped in DistributedDataParallel. Every step waits for the slowest rank, and "
+                "the averaged gradients arrive after the update. Remove the wrapper, and use lu.layup.",
+            )
+
+    def on_backward(self) -> None:
+        """Count a backward pass that has trained the model, after any update that it has made."""
+        if self._rates is None:  # The loop may call model.train() only inside the context.
+            warn_about_evaluation_mode(self.model)
+        self._passes += 1
+        self._rates = self._get_rates()
+
+    def on_accumulation(self) -> None:
+        """Check that the gradients of earlier micro-batches still exist when another one begins."""
+        if all(parameter.grad is None for parameter in self.model.parameters()):
+            self._report(
+                "steps",
+                f"zero_grad() has discarded gradients before micro_batches={self.micro_batches} backward passes had "
+                "accumulated. Keep optimizer.step() before it, which applies them.",
+            )
+
+    def on_step(self) -> None:
+        """Check that the loop's call of ``optimizer.step()`` ends the same step as the context has made."""
+        if self._passes > self.micro_batches:
+            self._report(
+                "steps",
+                f"The loop calls optimizer.step() after {self._passes} backward passes, but the context updates the "
+                f"model after every {self.micro_batches}. Pass micro_batches={self._passes} to accumulate them.",
+            )
+        elif self._passes == self.micro_batches and self._rates != self._get_rates():
+            self._report(
+                "rate",
+                "The learning rate changed between backward() and optimizer.step(), but backward() has already "
+                "updated the model. Set the rate before backward().",
+            )
+        self._passes = 0
+
+    def on_any_step(self, optimizer: Optimizer) -> None:
+        """Check that an optimizer that steps parameters of the model belongs to the context."""
+        if optimizer not in self.optimizers:
+            self._report(
+                "optimizer",
+                f"The loop steps its own {type(optimizer).__name__}, but the context trains the model with another "
+                "optimizer. Pass all of the model's optimizers to the context as optimizer=.",
+            )
+
+    def on_other_clipping(self, max_norm: float) -> None:
+        """Report a call of ``clip_grad_norm_`` that the context does not replace. An infinite limit only measures."""
+        if max_norm < math.inf:
+            self._report(
+                "clipping",
+                "clip_grad_norm_ has no effect, because backward() has already applied the gradients. Pass "
+                f"max_grad_norm={max_norm} and update='block' to the context, or replace it by max_layer_grad_norm=.",
+            )
+
+    def on_unfinished_step(self, passes: int) -> None:
+        """Report the backward passes whose gradients are discarded when the context exits."""
+        self._report(
+            "steps",
+            f"The gradients of the last {passes} of micro_batches={self.micro_batches} backward passes were never "
+            "applied. Call optimizer.step() after the last one, or end the loop on a whole step.",
+        )
+
+    def _get_rates(self) -> list[float]:
+        return [float(group["lr"]) for optimizer in self.optimizers for group in optimizer.param_groups]
+
+    def _report(self, kind: str, message: str) -> None:
+        if kind not in self._reported:
+            self._reported.add(kind)
+            warn(message)
