@@ -11,10 +11,11 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.utils.data import DataLoader
 
 from .data.batches import tensors
 from .data.sampler import Stream, shards
-from .data.samples import Rows
+from .data.samples import Rows, is_tensor_data
 from .errors import ArgumentError, number
 from .runtime.copying import copy_model
 
@@ -27,7 +28,8 @@ class Task:
         model: Function without arguments that returns a new `nn.Module`. A module is also accepted and is copied for
             each run. A model in evaluation mode, as ``from_pretrained`` returns it, is switched to training mode
             entirely. In a model in training mode, submodules in evaluation mode stay in it.
-        train: Training data: tensors, a list of samples or a map-style Dataset. It is wrapped in `Rows`.
+        train: Training data: tensors, a list of samples, a map-style Dataset or a `DataLoader`. It is wrapped in
+            `Rows`. A loader provides its samples, its ``collate_fn``, and defaults for ``batch_size`` and ``shuffle``.
         test: Test data, in any of the same forms.
         loss: Function ``(module, batch)`` that returns the mean loss of the batch as a scalar tensor.
         accuracy: Function ``(module, batch)`` that returns the fraction of correct predictions as a scalar tensor.
@@ -38,7 +40,7 @@ class Task:
         augment: Function ``(batch, seed, index)`` that returns an augmented training batch, or None. It receives the
             run's seed and the batch index and must depend on its arguments only. See `minilayup.data.augment`.
         collate_fn: Function that merges Dataset items into a batch, as in a `DataLoader`. Default:
-            `torch.utils.data.default_collate`.
+            `torch.utils.data.default_collate`. It does not apply to test data that are tensors or a `DataLoader`.
         recipe: Name and arguments of a built-in task, from which `resume` rebuilds it. None for a custom task and
             for a copy made with `dataclasses.replace`.
 
@@ -68,9 +70,12 @@ class Task:
             _check_augment(self.augment)
         self.skew = number("skew", self.skew, low=0, high=1)
 
-        for split in ("train", "test"):
+        if self.collate_fn is not None and isinstance(self.train, DataLoader):
+            raise ArgumentError("collate_fn= does not apply to a DataLoader. Pass it to the DataLoader instead.")
+        test_collate_fn = None if _is_collated(self.test, self.collate_fn) else self.collate_fn
+        for split, collate_fn in (("train", self.collate_fn), ("test", test_collate_fn)):
             try:
-                setattr(self, split, Rows(getattr(self, split), self.collate_fn))
+                setattr(self, split, Rows(getattr(self, split), collate_fn))
             except ArgumentError as error:
                 raise ArgumentError(f"{split}: {error}") from None
 
@@ -156,6 +161,13 @@ class ModelMaker:
         if is_template or detached:
             module = _copy_module(module, memo=detached)
         return module if module.training else module.train()
+
+
+def _is_collated(test: Any, collate_fn: Callable[[list[Any]], Any] | None) -> bool:
+    """Return whether test data already have the form of a batch, so that a ``collate_fn`` could only augment them."""
+    if collate_fn is not None and isinstance(test, Tensor):  # It may have to split each row into inputs and targets.
+        return isinstance(collate_fn(list(test[:2])), Tensor)
+    return is_tensor_data(test)
 
 
 def _copy_module(module: nn.Module, memo: dict[int, Any]) -> nn.Module:

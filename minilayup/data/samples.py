@@ -14,10 +14,11 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default_collate
+from torch.utils.data import DataLoader, Dataset, IterableDataset, StackDataset, TensorDataset, default_collate
 
 from ..errors import ArgumentError
 from .batches import count_samples, map_leaves, map_tensors, tensors, to_device, upload
+from .loaders import unpack_loader
 
 LABEL_KEYS = ("label", "labels", "y")
 
@@ -31,12 +32,14 @@ class Rows:
 
     Args:
         source: A tensor; a tuple, list or dict of tensors whose first dimension indexes the samples; a list of
-            samples, such as ``[(x, y), (x, y), ...]``; or a map-style Dataset, including a `TensorDataset`.
-        collate_fn: Function that merges Dataset items into a batch, as in a `DataLoader`.
+            samples, such as ``[(x, y), (x, y), ...]``; a map-style Dataset, including a `TensorDataset`; or a
+            `DataLoader` of one.
+        collate_fn: Function that merges Dataset items into a batch. A `DataLoader` uses its own instead.
 
     Attributes:
         device: The device that batches are returned on, or None to leave them on the device of the source.
         is_dataset: Whether samples are read one by one and collated, rather than selected from tensors.
+        loader_options: The ``batch_size`` and ``shuffle`` of a `DataLoader`. Empty for other sources.
 
     Raises:
         ArgumentError: If the source is empty or has an unsupported type.
@@ -52,9 +55,15 @@ class Rows:
             self.__dict__ |= {**source.__dict__, "_device_copies": {}, "_preloaded": {}}
             return
 
-        if isinstance(source, TensorDataset) and collate_fn is None:
+        self.loader_options: dict[str, Any] = {}
+        if isinstance(source, DataLoader):
+            self.collate_fn = collate_fn = None if source.collate_fn is default_collate else source.collate_fn
+            source, self.loader_options = unpack_loader(source)
+        if type(source) is TensorDataset and collate_fn is None:  # A subclass may transform its items.
             source = source.tensors
-        is_container = isinstance(source, (Tensor, tuple, list, Mapping))
+        elif collate_fn is not None and not isinstance(source, Tensor) and is_tensor_data(source):
+            source = StackDataset(**source) if isinstance(source, Mapping) else StackDataset(*source)
+        is_container = isinstance(source, (Tensor, tuple, list, Mapping)) and not isinstance(source, Dataset)
         self.is_dataset = collate_fn is not None or not is_container or _is_list_of_samples(source)
 
         if self.is_dataset:
@@ -189,6 +198,19 @@ def _select(tensor: Tensor, indices: Tensor) -> Tensor:
     return tensor.detach().index_select(0, indices).requires_grad_(tensor.requires_grad)
 
 
+def is_tensor_data(source: Any) -> bool:
+    """Return whether ``source`` consists of tensors with all samples, rather than of samples that await collation."""
+    try:
+        if count_samples(source) < len(source):  # Assume that there are more samples than fields.
+            return False
+    except ArgumentError:
+        return False
+    # A list is [xs, ys] only if its entries cannot be samples of one kind.
+    return (
+        not isinstance(source, list) or len({(item.dtype, item.dim()) for item in source if torch.is_tensor(item)}) > 1
+    )
+
+
 def _is_list_of_samples(source: Any) -> bool:
     """Return whether ``source`` is a list of samples, ``[(x, y), ...]``, rather than of fields, ``[xs, ys]``."""
     if not isinstance(source, list):
@@ -213,11 +235,6 @@ def _check_dataset(source: Any, collate_fn: Callable[[list[Any]], Any]) -> None:
             f"{type_name} is an IterableDataset, but workers need access by index to share data and replay batches. "
             "Load it into tensors or a map-style Dataset."
         )
-    if isinstance(source, DataLoader):
-        fix = "Pass its `.dataset` instead"
-        if source.collate_fn is not default_collate:
-            fix += ", and its `.collate_fn` as Task(collate_fn=...)"
-        raise ArgumentError(f"A DataLoader is not supported, because minilayup samples the batches itself. {fix}.")
 
     is_indexable = hasattr(source, "__len__") and hasattr(source, "__getitem__")
     if isinstance(source, (np.ndarray, str, bytes)) or not is_indexable:

@@ -239,8 +239,7 @@ def test_variable_length_samples_train_with_a_collate_fn():
     result = train(make_task(model, sentences, token_loss, collate_fn=pad))
     assert result.score < result.points[0].score
     loader = torch.utils.data.DataLoader(sentences, 10, collate_fn=pad)
-    with pytest.raises(ArgumentError, match=r"its `.dataset` instead, and its `.collate_fn`"):
-        make_task(model, loader, token_loss)
+    assert make_task(model, loader, token_loss).train.batch(torch.arange(5)).shape == (5, 5)
 
 
 # Evaluation

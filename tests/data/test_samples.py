@@ -116,7 +116,7 @@ class StreamingDataset(IterableDataset[int]):
     ("source", "message"),
     [
         (StreamingDataset(), "is an IterableDataset"),
-        (DataLoader(PAIRS), "DataLoader.*`.dataset`"),
+        (DataLoader(StreamingDataset()), "is an IterableDataset"),
         ((X, Y[:5]), r"same number of samples .*\[5, 6\]"),
         ((X, torch.tensor(1)), "first dimension"),
         ((X, "labels"), "first dimension.*got str"),

@@ -1,0 +1,47 @@
+"""Conversion of a `DataLoader` into a dataset and options. Workers draw batches by index, so they cannot iterate it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    Subset,
+    SubsetRandomSampler,
+)
+
+from ..errors import ArgumentError
+
+
+def unpack_loader(loader: DataLoader[Any]) -> tuple[Any, dict[str, Any]]:
+    """Return the samples that a loader visits in an epoch, over all ranks, and its ``batch_size`` and ``shuffle``.
+
+    Raises:
+        ArgumentError: If its sampler does more than select samples and shuffle them.
+    """
+    dataset = loader.dataset
+    batches = loader.batch_sampler
+    if isinstance(dataset, IterableDataset):
+        return dataset, {}  # `Rows` rejects it.
+    if type(batches) is not BatchSampler:
+        name = "batch_size=None" if batches is None else f"batch sampler {type(batches).__name__}"
+        raise ArgumentError(f"The DataLoader's {name} is not supported. Pass it a batch_size, or use lu.layup.")
+
+    sampler: Any = batches.sampler
+    kind = type(sampler)  # A subclass may draw other samples.
+    if kind is SubsetRandomSampler:
+        dataset = Subset(dataset, [int(index) for index in sampler.indices])
+    elif kind is not DistributedSampler:
+        is_plain = kind in (RandomSampler, SequentialSampler) and not getattr(sampler, "replacement", False)
+        if not is_plain or len(sampler) != len(dataset):  # type: ignore[arg-type]
+            raise ArgumentError(
+                f"The DataLoader's sampler, {kind.__name__}, is not supported, because an epoch visits each sample "
+                "once. Pass the samples as a Subset, whose indices may repeat, or keep your loop and use lu.layup."
+            )
+    shuffle = getattr(sampler, "shuffle", kind is not SequentialSampler)
+    return dataset, {"batch_size": batches.batch_size, "shuffle": shuffle}
