@@ -135,6 +135,23 @@ def answering(instead: Mapping[str, str]) -> Callable[[Callable[P, R]], Callable
     return decorate
 
 
+def with_defaults(choose_defaults: Callable[..., Mapping[str, Any]]) -> Callable[[Callable[P, R]], Callable[P, R]]:
+    """Return a decorator for keyword arguments whose defaults depend on other arguments.
+
+    Args:
+        choose_defaults: Receives the arguments of each call, and returns the defaults that replace the signature's.
+    """
+
+    def decorate(function: Callable[P, R]) -> Callable[P, R]:
+        @wraps(function)
+        def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
+            return function(*args, **{**choose_defaults(*args, **kwargs), **kwargs})
+
+        return wrapper
+
+    return decorate
+
+
 def positive_int(what: str, given: object, at_least: int = 1) -> int:
     """Check that an argument is an integer of at least ``at_least``, and return it as an `int`.
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import math
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -11,13 +10,13 @@ from typing import Any
 import torch
 from torch import nn
 
-from .errors import ArgumentError, DataError, check_type, choose
+from .errors import ArgumentError, DataError, answering, check_type, choose
 from .methods.base import Method
 from .rules import Rule, Schedule
 from .runtime import validation
 from .runtime.budget import Budget
 from .runtime.checkpoint.config import deserialize, deserialize_plan, make_task, summarize_plan
-from .runtime.checkpoint.restart import read_run
+from .runtime.checkpoint.restart import is_budget_spent, read_run
 from .runtime.engines.devices import select_devices
 from .runtime.engines.watch import Watch
 from .runtime.gpu.formats import backward_weights, model_to_channels_last
@@ -29,6 +28,7 @@ from .task import Task
 from .train import ENGINES, Engine, get_engine_name, initialize_model, run_plan
 
 
+@answering({"epochs": "samples=, the number of epochs times len(task.train)"})
 def resume(
     path: str | Path,
     *,
@@ -69,7 +69,7 @@ def resume(
         schedule: The original learning rate schedule. Required only for a custom schedule.
         optimizer: The original ``optimizer`` argument, if there was one.
         scheduler: The original ``scheduler`` argument, if there was one. It continues at the checkpoint's step, and
-            receives the original run's total number of steps.
+            keeps the original run's ``scheduler_every`` and total number of steps.
         devices: Devices for replicas and data. Default: those of the original run, which this machine may lack.
         save: Path of a new checkpoint. It is written at the end of the run, and on Ctrl-C or SIGTERM.
         save_every: Training samples between intermediate checkpoints.
@@ -157,6 +157,7 @@ def _resolve_rule(
         rule=rule,
         optimizer=optimizer,
         scheduler=scheduler,
+        scheduler_every=original.get("scheduler_every"),
         lr=original.get("lr"),
     )
 
@@ -176,7 +177,7 @@ def _check_remaining_budget(budget: Budget, state: dict[str, Any]) -> None:
     """Raise `ArgumentError` if the checkpoint ``state`` has already reached the sample or time limit."""
     samples = state["samples"]
     seconds = state["seconds"]
-    if samples >= (budget.samples or math.inf) or seconds >= (budget.seconds or math.inf):
+    if is_budget_spent(state, budget.samples, budget.seconds):
         raise ArgumentError(
             f"The checkpoint already meets the stopping condition, after {samples:,} samples and {seconds:.2f} s. "
             f"Pass a higher limit, counted from the start of the original run, such as samples={2 * samples}."

@@ -12,18 +12,25 @@ from typing import Any
 import torch
 from torch import nn
 
-from .errors import ArgumentError, answering, check_type, choose, positive_int, warn
+from .errors import ArgumentError, answering, check_type, choose, positive_int, warn, with_defaults
 from .methods.base import Method
 from .rules import Rule, Schedule
 from .runtime import validation
 from .runtime.checkpoint.config import serialize_optimizer_arguments, summarize_plan
-from .runtime.checkpoint.restart import find_checkpoint, get_scheduled_samples, prepare_restart
+from .runtime.checkpoint.restart import (
+    find_checkpoint,
+    get_saved_settings,
+    get_scheduled_samples,
+    is_budget_spent,
+    prepare_restart,
+)
 from .runtime.copying import alias_on, copy_model
 from .runtime.engines.devices import select_devices
 from .runtime.engines.in_process import Threads, Virtual, run_in_threads
 from .runtime.engines.preflight import check_formats, check_model, warn_about_evaluation_mode
 from .runtime.engines.process_state import seeded
 from .runtime.engines.processes import Processes, run_in_processes
+from .runtime.engines.schedule_check import check_learning_rates
 from .runtime.engines.segments import run_segments
 from .runtime.engines.watch import Watch
 from .runtime.gpu.formats import backward_weights, model_to_channels_last
@@ -33,6 +40,7 @@ from .runtime.multinode.engine import Torchrun, report_startup_errors, run_on_ho
 from .runtime.plan import Plan
 from .runtime.results.evaluate import EvaluationCallback
 from .runtime.results.result import Result
+from .runtime.results.score import device_of
 from .runtime.results.serialization import machine_info
 from .runtime.stragglers import MovingStraggler, Slow
 from .runtime.threads import RNG_LOCK
@@ -48,6 +56,7 @@ ENGINES: dict[str, type[Engine]] = {
 
 
 @answering(validation.KEYWORD_HINTS)
+@with_defaults(validation.get_loader_options)
 def train(
     task: Task,
     method: Method,
@@ -62,6 +71,7 @@ def train(
     schedule: Schedule | None = None,
     optimizer: Any = None,
     scheduler: Any = None,
+    scheduler_every: int | str | None = None,
     max_grad_norm: float | None = None,
     max_layer_grad_norm: float | None = None,
     engine: str | Engine = "threads",
@@ -98,21 +108,24 @@ def train(
         seconds: Stop after this many seconds: virtual seconds on the virtual engine, wall-clock time on the others.
         target: Stop when the averaged model reaches this test accuracy (0 to 1), or this test loss if the task has
             no accuracy function.
-        batch_size: Samples per batch, for each worker.
+        batch_size: Samples per batch, for each worker. A training `DataLoader` replaces the default with its own.
         lr: Learning rate. Overrides the learning rate of ``rule`` or ``optimizer``.
         rule: A built-in optimizer, from `minilayup.rules`. Default: ``rules.SGD(lr=0.05)``.
         schedule: Function from the number of samples seen to a learning rate multiplier. Default: constant.
         optimizer: A `torch.optim` optimizer instead of ``rule``: a class, a function that takes the model and returns
             an optimizer or a list of them, or an instance built on the module that was passed to the `Task`.
         scheduler: Function that takes the optimizer, and optionally the total number of steps, and returns a
-            `torch.optim.lr_scheduler` scheduler. In one step, each replica trains on one batch.
+            `torch.optim.lr_scheduler` scheduler.
+        scheduler_every: Training samples between two steps of the scheduler, summed over all workers, or "epoch".
+            Default: one batch per replica.
         max_grad_norm: Limit on the L2 norm of the whole gradient. Only for methods that update after the backward pass.
         max_layer_grad_norm: Limit on the L2 norm of each layer's gradient.
         engine: How the workers are executed: "threads", "virtual" (on a simulated clock), "processes" or "torchrun"
             (in a script launched by torchrun). To set options, pass an instance such as ``Virtual(jitter=0)``.
         devices: Devices for replicas and data. Worker ``w`` uses ``devices[w % len(devices)]``. Default: the CPU.
         seed: Seed for initialization, data order, peer selection, timing jitter and dropout.
-        shuffle: Whether to reshuffle the training samples every epoch. If False, they are visited in order.
+        shuffle: Whether to reshuffle the training samples every epoch. If False, they are visited in order. A
+            training `DataLoader` replaces the default with its own setting.
         slow: Simulated stragglers, as slowdown factors by worker index or thread group. ``{0: 4.0}`` makes worker 0
             compute four times slower. With a `MovingStraggler`, the workers take turns.
         link: Simulated latency, bandwidth and message loss between workers. By default, messages arrive instantly.
@@ -134,7 +147,7 @@ def train(
         on_evaluation: Callback ``(point, model)`` that receives each evaluation and a copy of the averaged model, on
             the calling thread while training is paused. If it returns True, the run stops.
         resume: Whether to continue from ``save`` if that file exists, so that a restarted job can repeat the same
-            call. If the checkpoint is of a finished run, its result is returned without training.
+            call. If the checkpoint is of a finished run, its result is returned without training, with a warning.
         hold: Number of consecutive evaluations that must meet ``target`` to stop the run.
         score_worker0: Whether each evaluation also scores worker 0's replica, which doubles its cost.
 
@@ -179,11 +192,12 @@ def train(
         state = find_checkpoint(save) if resume else None
 
     # Build the plan.
-    model = initialize_model(task, seed, torch_devices)
+    model = initialize_model(task, seed, torch_devices, is_default_device=devices is None)
     optimizer_arguments: dict[str, Any] = {
         "rule": rule,
         "optimizer": optimizer,
         "scheduler": scheduler,
+        "scheduler_every": validation.resolve_scheduler_interval(task, scheduler, scheduler_every),
         "lr": lr,
         "samples": get_scheduled_samples(state, samples),
     }
@@ -231,12 +245,19 @@ def train(
         with reporting_errors():
             prepare_restart(state, str(save), plan, repr(engine))
         settings["resumed"] = str(save)
+        if state.get("stopped_early") or is_budget_spent(state, samples, seconds):
+            warn(
+                f"The checkpoint {save} is of a finished run, so its result and settings are returned without "
+                "training. To train again, delete it or pass another save= path."
+            )
+            settings |= get_saved_settings(state)
+            save = save_every = None  # Writing it again would record this call's settings.
     return run_plan(
         plan, engine, settings, save=save, save_every=save_every, state=state, progress=progress, watch=watch
     )
 
 
-def initialize_model(task: Task, seed: int, devices: list[torch.device]) -> nn.Module:
+def initialize_model(task: Task, seed: int, devices: list[torch.device], is_default_device: bool = False) -> nn.Module:
     """Create and check the task's model, on the first device, without changing the caller's RNG state."""
     seed = positive_int("seed", seed, at_least=0)
     # The global RNG is locked because other threads may be starting runs too.
@@ -244,6 +265,11 @@ def initialize_model(task: Task, seed: int, devices: list[torch.device]) -> nn.M
         model = task.model()
     check_model(model)
     warn_about_evaluation_mode(model)
+    if is_default_device and (device := device_of(model)).type != "cpu":
+        warn(
+            f"The model is on {device}, but the run trains on the CPU. Pass devices=['{device}'] or devices=lu.gpus(), "
+            "or devices=['cpu'] if that is intended."
+        )
     # The run replaces this model's storage, and the factory may have returned modules that the caller still uses.
     return copy_model(model, alias_on(devices[0])).to(devices[0])
 
@@ -275,6 +301,11 @@ def run_plan(
     if isinstance(engine, (Threads, Virtual)) or plan.method.threads > plan.method.workers:
         validation.warn_about_serial_passes(plan, is_virtual=isinstance(engine, Virtual))
 
+    start = 0 if state is None else state["samples"]
+    end = plan.samples if plan.seconds is None and plan.target is None else None
+    if end is not None:
+        check_learning_rates(plan, start, end)
+
     path = None if save is None else Path(save)
     # A virtual run is reproducible only if no other run draws from the global RNG, so it holds the lock throughout.
     rng_lock = RNG_LOCK if isinstance(engine, Virtual) else nullcontext()
@@ -296,6 +327,8 @@ def run_plan(
                 plan, repr(engine), settings, run_segment, save=path, save_every=save_every, state=state
             )
 
+    if end is None:  # Only now is the length of the run known.
+        check_learning_rates(plan, start, result.samples)
     if plan.link is not None and result.samples:
         _warn_about_link(plan.link, plan.method, result)
     return result

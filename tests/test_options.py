@@ -220,6 +220,10 @@ EFFECTS = {
     "optimizer": Effect(dict(optimizer=partial(torch.optim.RMSprop, lr=1e-12), rule=None), has_initial_weights),
     "scheduler": Effect(dict(scheduler=ZERO_SCHEDULER, optimizer=torch.optim.Adam, rule=None), has_initial_weights),
     "scheduler with rule": Effect(dict(scheduler=ZERO_SCHEDULER), has_initial_weights),
+    "scheduler_every": Effect(
+        dict(scheduler=partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=lambda step: step), scheduler_every=10**4),
+        has_initial_weights,
+    ),
     "max_grad_norm": Effect(dict(max_grad_norm=1e-9), has_initial_weights),
     "max_layer_grad_norm": Effect(dict(max_layer_grad_norm=1e-9), has_initial_weights),
     "seed": Effect(dict(seed=1, lr=0), partial(has_initial_weights, seed=1)),

@@ -17,9 +17,10 @@ from typing import Any
 import torch
 from torch import nn
 
-from ..errors import ArgumentError, check_type, number, positive_int, warn
+from ..errors import ArgumentError, check_type, choose, number, positive_int, warn
 from ..methods.base import Method
 from ..methods.baselines.ddp import DDP
+from ..methods.pd_asgd import PDASGD
 from ..methods.sync_sgd import SyncSGD
 from ..optimizers import resolve_optimizer
 from ..rules import Constant, Rule, Schedule
@@ -34,7 +35,7 @@ from .engines.probe import probe_model
 from .links import Link
 from .plan import Plan
 from .results.score import eval_batch_size
-from .run import get_multiplier, reject_global_clipping
+from .run import reject_global_clipping
 from .stragglers import MovingStraggler
 
 # Keywords from other training libraries, and what to pass to `train` instead.
@@ -86,11 +87,12 @@ def resolve_rule(
     rule: Rule | None,
     optimizer: Any,
     scheduler: Any,
+    scheduler_every: int | None,
     lr: float | None,
 ) -> Rule:
     """Combine the optimizer arguments of `minilayup.train` into one `Rule`, which is SGD by default."""
     source = getattr(task.model, "source", None)
-    samples_per_step = int(batch_size) * method.replicas
+    samples_per_step = scheduler_every or int(batch_size) * method.replicas
     return resolve_optimizer(
         model,
         template=source if isinstance(source, nn.Module) else None,
@@ -101,6 +103,23 @@ def resolve_rule(
         samples_per_step=samples_per_step,
         total_steps=None if samples is None else math.ceil(samples / samples_per_step),
     )
+
+
+def resolve_scheduler_interval(task: Task, scheduler: Any, scheduler_every: int | str | None) -> int | None:
+    """Return the samples between two steps of the scheduler, or None for one batch per replica."""
+    if scheduler_every is None:
+        return None
+    if scheduler is None:
+        raise ArgumentError(f"scheduler_every={scheduler_every!r} needs a scheduler to step. Pass scheduler=.")
+    if isinstance(scheduler_every, str):
+        choose("scheduler_every", scheduler_every, ["epoch"], "a number of samples")
+        return len(task.train)
+    return positive_int("scheduler_every", scheduler_every)
+
+
+def get_loader_options(task: object = None, *_: Any, **__: Any) -> dict[str, Any]:
+    """Return the defaults that a task's training `DataLoader` sets for a call that starts with the task."""
+    return dict(task.train.loader_options) if isinstance(task, Task) else {}
 
 
 def resolve_max_norm(name: str, value: float | None) -> float | None:
@@ -208,9 +227,11 @@ def dry_run(plan: Plan) -> Plan:
         reject_global_clipping(method)
     if plan.autocast == "float16":
         _check_master_weights(plan.model)
-    if plan.samples is not None and plan.seconds is None and plan.target is None:
-        step = plan.batch_size * (method.workers if method.synchronous else 1)
-        get_multiplier(plan.schedule, (plan.samples - 1) // step * step)  # A decay is lowest at the last step.
+    if isinstance(method, PDASGD) and plan.micro_batches > 1:
+        warn(
+            f"With micro_batches={plan.micro_batches}, the forward threads of {method} also run all backward passes "
+            "but the last, so the backward threads mostly wait. Pass a smaller batch_size instead of accumulating."
+        )
 
     check_data(plan.task, plan.model, plan.batch_size)
     traits = probe_model(plan)

@@ -218,3 +218,14 @@ def test_layerwise_updates_need_less_memory_than_a_plain_loop(device, note):
     )
     assert plain_peak >= gradients
     assert layerwise_peak < 0.5 * plain_peak
+
+
+@pytest.mark.filterwarnings("error:The model is on")
+def test_model_on_a_gpu_does_not_train_on_the_cpu_unannounced():
+    device = TWO_GPUS[0]
+    data = (torch.randn(64, 2), torch.randint(2, (64,)))
+    task = lu.Task(nn.Linear(2, 2).to(device), data, data, lu.tasks.classification_loss)
+    with pytest.warns(UserWarning, match=f"The model is on {device}.*devices="):
+        train(task, lu.SGD(), samples=64)
+    for devices in (["cpu"], [device]):
+        assert train(task, lu.SGD(), samples=64, devices=devices).settings["devices"] == devices

@@ -1,5 +1,6 @@
 """Staleness from decoupled forward and backward passes."""
 
+import pytest
 import torch
 
 import minilayup as lu
@@ -28,3 +29,9 @@ def test_two_views_cause_staleness_of_one():
     )
     assert result.trace.max_staleness() == 1
     assert not torch.equal(result.model.state_dict()["1.weight"], reference_weights("mlp", "plain")["1.weight"])
+
+
+def test_accumulation_is_reported_because_it_idles_the_backward_threads():
+    task = lu.tasks.quadratic()
+    with pytest.warns(UserWarning, match=r"micro_batches=4.*backward threads mostly wait"):
+        lu.train(task, lu.PDASGD(), samples=8, batch_size=8, micro_batches=4, engine="virtual", progress=False)

@@ -50,6 +50,10 @@ def get_rank_and_thread_count():
     return [int(os.environ["RANK"]), torch.get_num_threads()]
 
 
+def return_objects():
+    return nn.Linear(2, 3), numpy.mean([0.25, 0.75]), lambda number: 2 * number
+
+
 class UnpicklableDataset(list):
     """A dataset that doubles its items with a lambda, so only a forked ``DataLoader`` worker can use it."""
 

@@ -111,7 +111,12 @@ def serialize_plan(plan: Plan) -> dict[str, Any]:
 
 
 def serialize_optimizer_arguments(
-    rule: rules.Rule | None, optimizer: Any, scheduler: Any, lr: float | None, samples: int | None
+    rule: rules.Rule | None,
+    optimizer: Any,
+    scheduler: Any,
+    scheduler_every: int | None,
+    lr: float | None,
+    samples: int | None,
 ) -> dict[str, Any] | None:
     """Record whether a run uses ``optimizer=`` and ``scheduler=``, and the arguments they depend on."""
     if isinstance(optimizer, rules.Rule):
@@ -121,6 +126,7 @@ def serialize_optimizer_arguments(
     return {
         "optimizer": optimizer is not None,
         "scheduler": scheduler is not None,
+        "scheduler_every": scheduler_every,
         "rule": serialize(rule),
         "lr": None if lr is None else float(lr),
         "samples": None if samples is None else int(samples),

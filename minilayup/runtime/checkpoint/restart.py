@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import os
+import re
 from pathlib import Path
 from typing import Any
 
@@ -59,6 +61,22 @@ def prepare_restart(state: dict[str, Any], path: str, plan: Plan, engine: str) -
             )
     if any(saved[name] != current[name] for name in STOPPING_CONDITIONS):
         state["stopped_early"] = False
+
+
+def is_budget_spent(state: dict[str, Any], samples: int | None, seconds: float | None) -> bool:
+    """Return whether a checkpoint has already reached a limit on samples or seconds."""
+    return bool(state["samples"] >= (samples or math.inf) or state["seconds"] >= (seconds or math.inf))
+
+
+def get_saved_settings(state: dict[str, Any]) -> dict[str, Any]:
+    """Return the entries of `Result.settings` in which a checkpoint may differ from the job that restarts it."""
+    config = state["what"]
+    settings = {name: config[name] for name in (*MAY_CHANGE, "engine")}
+    settings |= {name: config[name]["name"] for name in ("rule", "schedule") if config[name]["kind"] == CUSTOM_TAG}
+    # The repr is all that a checkpoint knows of a torch optimizer's hyperparameters. Its first nonzero rate counts.
+    if rate := re.search(r"\blr=(?!0\.0\b)([\d.e+-]+)", settings.get("rule", "")):
+        settings["lr"] = float(rate[1])
+    return settings
 
 
 def _is_same(saved: Any, current: Any) -> bool:

@@ -180,6 +180,21 @@ class PollingCollectives(Collectives):
         while not true():
             self._clock.sleep(POLL_INTERVAL)
 
+    def begin_bucket(self, worker: int, bucket: int | None, tensors: Sequence[Tensor | None]) -> Reduction:
+        self._check_is_alone()
+        return super().begin_bucket(worker, bucket, tensors)
+
+    def send_receive(self, worker: int, to: int, source: int, tensors: Sequence[Tensor]) -> Delivery:
+        self._check_is_alone()
+        return super().send_receive(worker, to, source, tensors)
+
+    def _check_is_alone(self) -> None:
+        if self._workers > 1:
+            raise SetupError(
+                "The method uses a collective, such as run.all_reduce, but its processes have no process group. "
+                "Set synchronous = True in the method's class."
+            )
+
 
 class ProcessGroupCollectives(PollingCollectives):
     """Collective operations through ``torch.distributed``, for worker processes that share the run's memory."""

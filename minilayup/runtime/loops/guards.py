@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 from torch import Tensor
 from torch.amp import GradScaler
-from torch.nn.utils import clip_grad
+from torch.nn import utils
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
@@ -40,8 +40,9 @@ class Guards:
             self._users += 1
             if self._users == 1:
                 # clip_grad_norm_ looks this function up on each call, however the loop has imported it.
-                clip = partial(self._clip, clip_grad._clip_grads_with_norm_)
-                self._installed.enter_context(patch.object(clip_grad, "_clip_grads_with_norm_", clip))
+                clip = partial(self._clip, utils.clip_grads_with_norm_)
+                self._installed.enter_context(patch.object(utils.clip_grad, "_clip_grads_with_norm_", clip))
+                self._installed.enter_context(patch.object(utils, "clip_grads_with_norm_", clip))
                 self._installed.enter_context(patch.object(GradScaler, "scale", GradScalerGuard(self._lacks_scaler)))
                 self._installed.enter_context(register_optimizer_step_pre_hook(self._on_step))
 
@@ -58,12 +59,13 @@ class Guards:
         checks = self._find_checks(parameter)
         return checks is not None and not checks.has_scaler
 
-    def _clip(self, original: Callable[..., None], parameters: list[Tensor], max_norm: float, *rest: Any) -> None:
+    def _clip(self, original: Callable[..., None], parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> None:
+        parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         if checks := self._find_any(parameters):
             if max_norm == checks.max_grad_norm:  # The context clips, and clipping twice would round differently.
                 return
             checks.on_other_clipping(max_norm)
-        original(parameters, max_norm, *rest)
+        original(parameters, max_norm, *args, **kwargs)
 
     def _on_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if checks := self._find_any(parameter for group in optimizer.param_groups for parameter in group["params"]):

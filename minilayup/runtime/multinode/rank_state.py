@@ -10,7 +10,7 @@ import torch
 from ..budget import Budget, RankBudget
 from ..checkpoint.buffers import save_buffers
 from ..checkpoint.file import random_state
-from ..comm.collectives import Collectives, MultiNodeCollectives
+from ..comm.collectives import MultiNodeCollectives, PollingCollectives
 from ..engines.assembly import Assembly
 from ..plan import Plan
 from ..results.evaluate import Evaluator
@@ -53,7 +53,9 @@ def assemble_rank(plan: Plan, rank: int, clock: Clock, mesh: Mesh | None = None,
         until=until,
         devices=devices,
         budget=Budget if method.synchronous else partial(RankBudget, rank=rank, ranks=method.workers),
-        meeting=partial(MultiNodeCollectives, rank, evaluate_every=plan.every) if method.synchronous else Collectives,
+        meeting=partial(MultiNodeCollectives, rank, evaluate_every=plan.every)
+        if method.synchronous
+        else PollingCollectives,
         transport=None if mesh is None else partial(MeshTransport, mesh),
         evaluator=Evaluator if mesh is None else partial(DistributedEvaluator, mesh=mesh),
     )

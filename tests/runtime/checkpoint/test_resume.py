@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import networkx
@@ -267,3 +268,20 @@ def test_configuration_objects_survive_serialization():
         deserialize(serialize(lambda samples: 1.0), "schedule")
     with pytest.raises(DataError, match=r"unknown rule, 'os\.system'"):
         deserialize({"kind": "os.system", "command": "true"}, "rule")
+
+
+def test_finished_checkpoint_says_so_and_keeps_its_own_settings(tmp_path):
+    def run(lr, samples):
+        optimizer = partial(torch.optim.AdamW, lr=lr)
+        options = {"engine": "virtual", "save": tmp_path / "run.pt", "resume": True, "progress": False}
+        return lu.train(lu.tasks.quadratic(), lu.LayUp(2), samples=samples, optimizer=optimizer, **options)
+
+    first = run(1e-5, 256)
+    for samples in (256, 128):
+        with pytest.warns(UserWarning, match=r"run\.pt is of a finished run"):
+            again = run(1e-2, samples)
+        assert again.score == first.score
+        assert again.settings == {**first.settings, "resumed": str(tmp_path / "run.pt")}
+    assert run(1e-2, 512).settings["lr"] == 1e-2
+    with pytest.raises(ArgumentError, match=r"no argument 'epochs'\. Pass samples="):
+        lu.resume(tmp_path / "run.pt", epochs=2)

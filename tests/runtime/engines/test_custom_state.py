@@ -189,3 +189,10 @@ def test_tensors_of_an_optimizer_survive_a_checkpoint(engine, tmp_path):
 def test_python_counter_of_an_optimizer_is_rejected_with_checkpoints(tmp_path):
     with pytest.raises(lu.ArgumentError, match=r"memory\.integers"):
         train(rule=Momentum(0.05, counts_in_python=True), save=tmp_path / "run.pt", save_every=48)
+
+
+def test_collective_in_processes_names_the_missing_flag():
+    method = Elastic()
+    method.synchronous = False
+    with pytest.raises(lu.ArgumentError, match="synchronous = True"):
+        train(make_task(), method, engine="processes")

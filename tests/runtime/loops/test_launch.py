@@ -92,3 +92,10 @@ def test_rank_that_ignores_the_signal_is_killed(number, repeat, grace, ending):
         stdout, stderr = job.communicate(0)
     assert stderr.endswith(f"{ending}\n")
     assert not is_running(int(stdout))
+
+
+def test_launch_returns_objects_of_any_type():
+    [(model, mean, function)] = lu.launch(loops.return_objects, 1)
+    assert model.weight.shape == (3, 2)
+    assert mean == 0.5
+    assert function(2) == 4

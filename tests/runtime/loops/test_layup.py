@@ -13,7 +13,15 @@ from torch.multiprocessing import ProcessRaisedException
 import minilayup as lu
 from minilayup.gossip import EXCHANGES
 from minilayup.runtime.multinode.mesh import Mesh
-from tests.runtime.loops.common import OPTIMIZERS, assert_same_weights, compute_loss, make_batches, make_mlp, make_twins
+from tests.runtime.loops.common import (
+    OPTIMIZERS,
+    assert_same_weights,
+    compute_loss,
+    make_batches,
+    make_mlp,
+    make_twins,
+    train,
+)
 
 
 def set_rank(monkeypatch, rank, world_size, port):
@@ -114,6 +122,26 @@ def test_ranks_with_different_recipes_are_rejected(name, values, monkeypatch):
             pass
 
     map_in_threads(enter, make_contexts(monkeypatch, make_twins(), lambda rank: {name: values[rank]}))
+
+
+def test_fast_rank_takes_the_rest_of_a_shared_budget_in_each_epoch(monkeypatch):
+    models = make_twins()
+    optimizers = [torch.optim.Adam(model.parameters()) for model in models]
+    for _ in range(2):
+        fast, slow = contexts = make_contexts(
+            monkeypatch, models, lambda rank: {"rule": optimizers[rank], "micro_batches": 2, "probability": 1.0}
+        )
+        map_in_threads(lambda context: context.__enter__(), contexts)
+        train(models[1], make_batches(3), optimizer=optimizers[1])  # Each step() ends a short accumulation.
+        assert fast._group.mesh.wait(lambda fast=fast: fast.global_steps == 3, TIMEOUT)
+        while fast.global_steps < 10:
+            train(models[0], make_batches(2), optimizer=optimizers[0], micro_batches=2)
+        assert slow._group.mesh.wait(lambda slow=slow: slow.global_steps == 10, TIMEOUT)
+        map_in_threads(lambda context: context.__exit__(None, None, None), contexts)
+
+        assert (fast.steps, slow.steps) == (7, 3)
+        assert sum(fast._group.transport.merges) > 0
+        assert_same_weights(*models)
 
 
 def test_ranks_learn_and_end_with_the_averaged_model():

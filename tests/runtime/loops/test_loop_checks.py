@@ -1,0 +1,165 @@
+"""A loop that keeps ``optimizer.step()`` matches torch, or gets one warning that names the fix."""
+
+import warnings
+from contextlib import nullcontext
+from functools import partial
+
+import pytest
+import torch
+from torch import nn, optim
+from torch.nn.utils import clip_grad_norm_
+
+import minilayup as lu
+from tests.runtime.loops.common import assert_same_weights, compute_loss, make_batches, make_mlp, make_twins, train
+
+pytestmark = pytest.mark.filterwarnings("error::UserWarning")
+
+
+def train_epochs(model, optimizer, every=4, batches=10, before_step=lambda: None, has_step=True):
+    """Accumulate over ``every`` batches, and also step after the last batch of each epoch."""
+    for _ in range(2):
+        for index, batch in enumerate(make_batches(batches), start=1):
+            compute_loss(model, *batch).backward()
+            if index % every == 0 or index == batches:
+                before_step()
+                if has_step:
+                    optimizer.step()
+                optimizer.zero_grad()
+
+
+def clip_in_two_calls(model):
+    """Clip as Accelerate does: only the parameters that have a gradient, through the public halves of clipping."""
+    parameters = [parameter for parameter in model.parameters() if parameter.grad is not None]
+    norm = nn.utils.get_total_norm([parameter.grad for parameter in parameters])
+    nn.utils.clip_grads_with_norm_(iter(parameters), max_norm=0.2, total_norm=norm)
+
+
+@pytest.mark.parametrize(
+    ("options", "before_step"),
+    [
+        ({}, lambda model: None),
+        ({}, lambda model: clip_grad_norm_(model.parameters(), torch.inf)),
+        ({"update": "block", "max_grad_norm": 0.2}, lambda model: clip_grad_norm_(model.parameters(), 0.2)),
+        ({"update": "block", "max_grad_norm": 0.2}, clip_in_two_calls),
+    ],
+)
+@pytest.mark.parametrize(("every", "steps"), [(4, 6), (3, 8)])
+def test_step_applies_a_short_accumulation(options, before_step, every, steps):
+    model, reference = make_twins()
+    optimizer = optim.Adam(model.parameters(), lr=0.01)
+    with lu.layerwise(model, optimizer, micro_batches=4, **options) as context:
+        train_epochs(model, optimizer, every, before_step=partial(before_step, model))
+    expected = optim.Adam(reference.parameters(), lr=0.01)
+    train_epochs(reference, expected, every, before_step=partial(before_step, reference))
+    assert_same_weights(model, reference)
+    assert context.steps == steps
+
+
+def test_closures_hooks_and_several_optimizers_run_as_in_torch():
+    def run(model, wrap):
+        optimizers = [optim.Adam(model[0].parameters()), optim.SGD(model[1:].parameters(), lr=0.1)]
+        events = []
+        optimizers[0].register_step_post_hook(lambda *_: events.append("hook"))
+
+        def closure(batch):
+            model.zero_grad()
+            loss = compute_loss(model, *batch)
+            loss.backward()
+            return loss.item()
+
+        with wrap(model, optimizers):
+            for batch in make_batches(3):
+                events.append(optimizers[0].step(closure=partial(closure, batch)))
+                optimizers[1].step()
+        return events
+
+    model, reference = make_twins()
+    assert run(model, partial(lu.layerwise, update="block")) == run(reference, lambda *_: nullcontext())
+    assert_same_weights(model, reference)
+
+
+def test_step_applies_scaled_gradients():
+    model, reference = make_twins()
+    scaler = torch.amp.GradScaler("cpu", 4.0)
+    optimizer = optim.SGD(model.parameters(), lr=0.1)
+    with lu.layerwise(model, optimizer, micro_batches=4, scaler=scaler):
+        train(model, make_batches(4), lambda *batch: scaler.scale(compute_loss(*batch)), optimizer, micro_batches=2)
+    train(reference, make_batches(4), optimizer=optim.SGD(reference.parameters(), lr=0.1), micro_batches=2)
+    assert_same_weights(model, reference)
+
+
+def halve_rate(model, optimizer):
+    optimizer.param_groups[0]["lr"] /= 2
+
+
+@pytest.mark.parametrize(
+    ("options", "loop", "message"),
+    [
+        ({}, {}, "Pass micro_batches=4"),
+        ({"micro_batches": 3}, {"batches": 12}, "Pass micro_batches=4"),
+        ({"micro_batches": 4}, {"has_step": False}, r"zero_grad\(\).*micro_batches=4.*optimizer.step\(\)"),
+        ({"micro_batches": 3}, {"has_step": False, "every": 1, "batches": 1}, "zero_grad.*micro_batches=3"),
+        ({"optimizer": None}, {"every": 1}, "its own Adam.*optimizer="),
+        ({"optimizer": optim.Adam}, {"every": 1}, "its own Adam.*optimizer="),
+        ({}, {"every": 1, "before_step": halve_rate}, r"Set the rate before backward\(\)"),
+        *(
+            (options, {"every": 1, "before_step": lambda model, _: clip_grad_norm_(model.parameters(), 0.5)}, message)
+            for options in ({}, {"update": "block"}, {"update": "block", "max_grad_norm": 2})
+            for message in ["max_grad_norm=0.5 and update='block'"]
+        ),
+    ],
+)
+def test_difference_from_torch_is_reported_once(options, loop, message):
+    model = make_mlp()
+    optimizer = optim.Adam(model.parameters())
+    before_step = partial(loop.get("before_step", lambda *_: None), model, optimizer)
+    with pytest.warns(UserWarning, match=message) as caught:
+        warnings.simplefilter("always")
+        with lu.layerwise(model, **{"optimizer": optimizer, **options}):
+            train_epochs(model, optimizer, **{**loop, "before_step": before_step})
+    assert len(caught) == 1
+
+
+def test_gradients_that_remain_on_exit_are_reported_unless_the_loop_has_failed():
+    model = make_mlp()
+    with pytest.warns(UserWarning, match="last 2 of micro_batches=4"), lu.layerwise(model, micro_batches=4):
+        train(model, make_batches(6))
+    with pytest.raises(KeyError), lu.layerwise(model, micro_batches=4):
+        train(model, make_batches(6))
+        raise KeyError
+
+
+def test_other_models_and_later_code_use_plain_torch():
+    model, other = make_twins()
+    optimizer = optim.Adam(model.parameters())
+    scheduler = optim.lr_scheduler.StepLR(optimizer, 1)
+    originals = (optimizer.step, nn.utils.clip_grads_with_norm_, nn.utils.clip_grad._clip_grads_with_norm_)
+    with lu.layerwise(model, optimizer, update="block", max_grad_norm=0.01):
+        train(model, make_batches(1), optimizer=optimizer)
+        scheduler.step()
+        train(other, make_batches(1))
+        clip_grad_norm_(other.parameters(), 0.01)
+        assert nn.utils.get_total_norm([p.grad for p in other.parameters()]) == pytest.approx(0.01, rel=1e-3)
+        optim.Adam(other.parameters()).step()
+    assert (optimizer.step, nn.utils.clip_grads_with_norm_, nn.utils.clip_grad._clip_grads_with_norm_) == originals
+
+
+def test_evaluation_mode_is_checked_at_the_first_backward_pass():
+    model = nn.Sequential(make_mlp(), nn.Dropout()).eval()
+    with lu.layerwise(model):
+        compute_loss(model, *make_batches(1)[0])
+        train(model.train(), make_batches(1))
+    with lu.layerwise(model), pytest.warns(UserWarning, match="evaluation mode"):
+        train(model.eval(), make_batches(1))
+
+
+@pytest.mark.parametrize("is_unwrapped", [False, True])
+def test_ddp_wrapper_is_reported_even_if_the_context_gets_the_inner_model(is_unwrapped):
+    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    try:
+        wrapper = nn.parallel.DistributedDataParallel(make_mlp())
+        with lu.layerwise(wrapper.module if is_unwrapped else wrapper), torch.no_grad():
+            with pytest.warns(UserWarning, match="DistributedDataParallel"):
+                compute_loss(wrapper, *make_batches(1)[0])
+    finally:
+        torch.distributed.destroy_process_group()
