@@ -107,6 +107,7 @@ def compare(
             configurations=configurations,
         )
 
+        typer.echo("\n".join(comparison._describe_methods()))
         _print_comparison(comparison)
         csv_path = comparison.to_csv(out / "runs.csv")
         json_path = comparison.to_json(out / "results.json")

@@ -9,7 +9,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from ..errors import ArgumentError, number, positive_int, warn
+from ..errors import ArgumentError, number, positive_int, warn, with_defaults
 from ..methods.base import Method
 from ..rules import Rule, Schedule
 from ..runtime.engines.devices import check_devices
@@ -18,12 +18,12 @@ from ..runtime.engines.progress import progress_bar
 from ..runtime.links import Link
 from ..runtime.run import Diverged
 from ..runtime.stragglers import MovingStraggler, Slow
-from ..runtime.validation import check_types
+from ..runtime.validation import check_types, get_loader_options
 from ..task import Task
 from ..train import Engine
 from .comparison import Comparison
 from .offload import offload, release_state
-from .options import check_option_names, check_trial, select_options, show_warnings_once
+from .options import check_option_names, check_trial, keep_finished_runs, select_options, show_warnings_once
 from .trials import Outcome, Trial, TrialHasher, cache_path, run_all
 from .tuning import Search, run_searches, score_curve
 
@@ -31,6 +31,16 @@ RATES = (0.025, 0.05, 0.1, 0.2, 0.4, 0.8)
 TUNING_SEEDS = (100, 101)  # Disjoint from the seeds that a comparison uses by default.
 
 
+def choose_defaults(task: object = None, methods: Any = (), *_: Any, link: object = None, **__: Any) -> dict[str, Any]:
+    """Return the defaults of `compare` that depend on its task and methods."""
+    defaults = get_loader_options(task)
+    listed = list(methods.values()) if isinstance(methods, Mapping) else methods
+    if isinstance(listed, Sequence) and any(getattr(method, "needs_processes", False) for method in listed):
+        defaults["engine"] = "processes" if link is None else "virtual"
+    return defaults
+
+
+@with_defaults(choose_defaults)
 def compare(
     task: Task,
     methods: Sequence[Method] | Mapping[str, Method],
@@ -61,11 +71,11 @@ def compare(
 
     Args:
         task: The model, data and loss.
-        methods: A list of methods, or ``{name: method}`` to choose their display names.
+        methods: A list of methods, or ``{name: method}`` to choose their display names. The first is the baseline.
         samples: Training samples per run. Alternatively, pass ``epochs`` or ``seconds``.
         seeds: Number of seeds, counted from 0, or a list of seeds.
         target: Test score for the time-to-target columns. Reaching it does not stop a run.
-        batch_size: Samples per batch on each worker.
+        batch_size: Samples per batch on each worker. A training `DataLoader` replaces the default with its own.
         rule: One optimizer for all methods, or ``{name: optimizer}``.
         rates: Learning rates to try for each method (see `tune`). Defaults to `RATES`, or to no tuning if ``rule``,
             ``optimizer`` or ``lr`` is passed.
@@ -73,7 +83,8 @@ def compare(
             the method's own main parameters too, for the time to ``target``. See `minilayup.experiments.tuning`.
         tuning_seeds: Seeds of the tuning runs.
         schedule: Learning rate schedule, as in `minilayup.train`.
-        engine: Engine name or object, as in `minilayup.train`.
+        engine: Engine name or object, as in `minilayup.train`. With `DDP` among the methods, the default is
+            "processes", or "virtual" if there is a ``link``.
         devices: Devices to train on. A method with fewer replicas than devices uses the first ones.
         slow: Stragglers, as ``{worker or thread group: slowdown factor}``. A method ignores keys that it does not have.
             Or a `MovingStraggler`.
@@ -84,17 +95,20 @@ def compare(
             on the virtual clock execute in parallel. See `minilayup.experiments.trials`.
         progress: Whether to show a progress bar.
         title: Title of the comparison. Defaults to the task, the budget and the stragglers.
-        into: A comparison to fill in place, so that finished runs survive an interrupt.
+        into: A comparison to fill in place, so that finished runs survive an exception.
         done: Callback that receives the method's name and the outcome after each run. It may print.
         **options: Any other arguments of `minilayup.train`, such as ``optimizer`` or ``autocast``, except ``seed``,
             ``save`` and ``save_every``. Pass ``{name: value}`` to set one for some methods only. Callbacks are called
-            in every run, including tuning runs.
+            in every run, including tuning runs. For a method that updates during the backward pass,
+            ``max_grad_norm`` applies to each layer, with a warning.
 
     Returns:
-        The runs of all methods. Their models are on the CPU, regardless of ``devices``.
+        The runs of all methods. Their models are on the CPU, regardless of ``devices``. After Ctrl-C, these are the
+        runs that have finished.
 
     Raises:
         ArgumentError: If an argument is invalid for any of the methods. No run has trained at that point.
+        KeyboardInterrupt: After Ctrl-C, if no run has finished, or if ``into`` or ``cache`` has kept the runs.
     """
     arguments = dict(locals())
     del arguments["options"]
@@ -102,10 +116,13 @@ def compare(
         experiment = Experiment(**arguments, **options)
         if len(experiment.methods) > 1:  # A single method is checked by its first run.
             experiment.check()
-        return experiment.run()
+        comparison = experiment.comparison
+        with keep_finished_runs(comparison, [comparison], is_stored=bool(into or cache)):
+            experiment.run()
+    return comparison
 
 
-COMPARE_DEFAULTS = inspect.getfullargspec(compare).kwonlydefaults or {}
+COMPARE_DEFAULTS = inspect.getfullargspec(inspect.unwrap(compare)).kwonlydefaults or {}
 
 
 class Experiment:
@@ -251,10 +268,13 @@ def trial(task: Task, method: Method, **options: Any) -> Trial:
     """Create the `Trial` (the specification of one training run) for a method in a comparison.
 
     Methods can differ in worker count, so entries of the ``slow`` and ``devices`` options that do not apply to this
-    method are dropped.
+    method are dropped. A method that cannot clip the whole gradient clips each layer instead.
     """
     if not isinstance(options["slow"], MovingStraggler):
         options["slow"] = {key: factor for key, factor in options["slow"].items() if key in method.slowable()}
+    if not method.whole_model_update and (limit := options.pop("max_grad_norm", None)) is not None:
+        options["max_layer_grad_norm"] = options.get("max_layer_grad_norm") or limit
+        warn(f"{method} never has all gradients at once, so it uses max_layer_grad_norm= instead of max_grad_norm=.")
     if "devices" in options:
         options["devices"] = options["devices"][: method.max_devices]
     return Trial(task, method, options)

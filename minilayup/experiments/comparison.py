@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import html
 import json
 import math
 from collections.abc import Sequence
@@ -11,10 +12,12 @@ from pathlib import Path
 from statistics import fmean, mode, stdev
 from typing import TYPE_CHECKING, Any
 
+from ..resume import parse_engine
+from ..runtime.engines.in_process import Virtual
 from ..runtime.results.result import Result
 from ..runtime.results.serialization import replace_non_finite
 from ..runtime.results.table import Table
-from .significance import SIGNIFICANCE_LEVEL, Verdict, compare_with_best
+from .significance import SIGNIFICANCE_LEVEL, Verdict, compare_with_best, estimate_mean
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -28,11 +31,14 @@ COLUMN_LEGEND = (
     "relative squared distance of the replicas from the averaged model, averaged over time. 'MB put' is the data sent "
     "between replicas. '(2 of 3)' means that two of three runs reached the target."
 )
+DISPLAY_WIDTH = 120
 
 
 @dataclass
 class Comparison:
     """The training runs of several methods on one task.
+
+    Printed or displayed, it shows how each method compares with the first one, and then its `table`.
 
     Attributes:
         title: Description of the task and the conditions.
@@ -54,6 +60,12 @@ class Comparison:
     tried: dict[str, dict[float, float]] = field(default_factory=dict)
     tuned: dict[str, Configuration] = field(default_factory=dict)
     hold: int = 1
+
+    def __repr__(self) -> str:
+        return "\n".join([*self._describe_methods(), "", self.table().fitted(DISPLAY_WIDTH)])
+
+    def _repr_html_(self) -> str:
+        return "".join(f"<p>{html.escape(text)}</p>" for text in self._describe_methods()) + self.table()._repr_html_()
 
     @property
     def completed(self) -> dict[str, list[Result]]:
@@ -134,7 +146,7 @@ class Comparison:
         values = self.to_target(method, axis)
         reached = [value for value in values if math.isfinite(value)]
         if not reached:
-            return "never"
+            return "never" if values else "no run"
 
         text = format_mean(reached, ",.0f") if axis == "samples" else format_times(reached)
         if len(reached) < len(values):
@@ -147,6 +159,41 @@ class Comparison:
         if runs[0].metric == "accuracy":
             return format_mean([run.score * 100 for run in runs], ".1f", unit="%")
         return format_mean([run.score for run in runs], ".4g")
+
+    def _describe_methods(self) -> list[str]:
+        """Return one sentence per method. The baseline is the first method that has a finished run."""
+        baseline = next(iter(self.completed), "")
+        sentences = []
+        for name, runs in self.results.items():
+            if not runs:
+                sentences.append(f"{name} has no finished run.")
+                continue
+            answer = "is the baseline" if name == baseline else self._describe_speed(name, baseline)
+            sentences.append(f"{name} {answer}; its final {runs[0].metric} is {self.final(name)}.")
+        return sentences
+
+    def _describe_speed(self, name: str, baseline: str) -> str:
+        """State a method's speed relative to the baseline, as the geometric mean of the ratios for equal seeds."""
+        goal = "per sample" if self.target is None else f"to {self.format_target()}"
+        ours = self._get_log_times(name)
+        logs = [time - ours[seed] for seed, time in self._get_log_times(baseline).items() if seed in ours]
+        inconclusive = f"against {baseline} is inconclusive"
+        if not logs or not all(map(math.isfinite, logs)) or self.diverged.keys() & {name, baseline}:
+            return f"{inconclusive}, because some runs have no time {goal}"
+        if len(logs) == 1:
+            return f"{inconclusive} with one seed: {math.exp(logs[0]):.2f} times as fast {goal}"
+
+        ratio, low, high = map(math.exp, estimate_mean(logs))
+        interval = f"{goal} (95% interval {low:.2f}–{high:.2f})"
+        if low <= 1 <= high:
+            return f"{inconclusive}: {ratio:.2f} times as fast {interval}"
+        return f"is {ratio:.2f} times as fast as {baseline} {interval}"
+
+    def _get_log_times(self, name: str) -> dict[int, float]:
+        """Return the log of each seed's time to the target or, without a target, of its time per sample."""
+        runs = self.results[name]
+        times = [run.seconds / max(run.samples, 1) for run in runs] if self.target is None else self.to_target(name)
+        return {run.settings["seed"]: log_time(time) for run, time in zip(runs, times)}
 
     def table(self) -> Table:
         """Return a table with one row per method, showing mean ± standard deviation over seeds."""
@@ -161,7 +208,7 @@ class Comparison:
             self.title,
             columns=["method", "threads", "lr", *outcome, *diagnostics],
             rows=[self._format_row(name, verdicts.get(name, "–")) for name in self.completed],
-            notes=[*self.notes, self._describe_statistics(), *self._list_caveats()],
+            notes=[*self.notes, *self._describe_hardware(), self._describe_statistics(), *self._list_caveats()],
             brief=["method", *outcome],
         )
 
@@ -186,6 +233,19 @@ class Comparison:
         drift = fmean(run.mean_drift for run in runs)
         megabytes_sent = fmean(run.bytes_put for run in runs) / 1e6
         return [*row, f"{drift:.1e}", f"{megabytes_sent:,.1f}"]
+
+    def _describe_hardware(self) -> list[str]:
+        """Return one table note for each engine and set of devices that the methods used."""
+        notes = []
+        for runs in self.completed.values():
+            settings = runs[0].settings
+            engine = parse_engine(settings["engine"])
+            note = f"Trained on {', '.join(settings['devices'])} with the engine {type(engine).__name__}."
+            if isinstance(engine, Virtual):
+                step = engine.forward + engine.backward + engine.overhead
+                note += f" A step takes {step:g} virtual s; set yours with Virtual(forward=..., backward=...)."
+            notes.append(note)
+        return list(dict.fromkeys(notes))
 
     def _describe_statistics(self) -> str:
         """Return the table note that states the number of seeds, the time unit and the significance test."""
@@ -226,11 +286,12 @@ class Comparison:
         for name, errors in self.diverged.items():
             notes.append(f"{name}: {format_count(len(errors), 'run')} diverged, first with {errors[0]}")
 
-        updates_per_sample = [run.updates / max(run.samples, 1) for run in first_runs.values()]
-        if max(updates_per_sample) > 1.5 * min(updates_per_sample) and len(set(rates.values())) == 1:
+        per_update = {name: _count_samples_per_update(run) for name, run in first_runs.items()}
+        if max(per_update.values()) > 1.5 * min(per_update.values()) and len(set(rates.values())) == 1:
+            listed = ", ".join(f"{count} in {name}" for name, count in per_update.items())
             notes.append(
-                "The methods differ in updates per sample. N synchronous workers make one update where N asynchronous "
-                "workers make N, so at the same learning rate they learn less from the same samples."
+                f"The methods differ in updates per sample. Samples between two updates of a replica: {listed}. At "
+                "the same learning rate, a method with fewer updates tends to learn less from the same samples."
             )
 
         unaffected = [name for name, run in first_runs.items() if not run.settings["slow"]]
@@ -332,6 +393,12 @@ class Comparison:
         path = Path(path)
         path.write_text(json.dumps(self.to_dict(), indent=1, allow_nan=False), encoding="utf-8")
         return path
+
+
+def _count_samples_per_update(run: Result) -> int:
+    """Return the samples that all workers together train on between two optimizer steps of one replica."""
+    replicas = len(run.masses)
+    return replicas * int(run.settings["batch_size"]) if replicas > 1 else run.samples // max(run.updates, 1)
 
 
 def write_csv(path: str | Path, rows: Sequence[dict[str, Any]]) -> Path:

@@ -8,10 +8,11 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from ..errors import ArgumentError, UnknownArgument, choose
+from ..errors import ArgumentError, UnknownArgument, choose, warn
 from ..runtime.multinode.engine import Torchrun
 from ..runtime.validation import KEYWORD_HINTS, check_callback
 from ..train import train
+from .comparison import Comparison
 from .trials import Trial
 
 SAVE_HINT = "Save a finished run with comparison.results[name][0].save(path), or pass cache= to resume a comparison."
@@ -43,16 +44,21 @@ def check_option_names(options: Mapping[str, Any], other_names: Sequence[str]) -
 
 
 def select_options(options: Mapping[str, Any], method: str, methods: Collection[str]) -> dict[str, Any]:
-    """Return the options of one method. An option given as ``{method name: value}`` applies only to those methods."""
+    """Return the options of one method. An option given as ``{method name: value}`` applies only to those methods.
+
+    A name may omit the arguments: "DDP" stands for "DDP()" and for "DDP(workers=4)".
+    """
+    names = dict.fromkeys([*methods, *(name.partition("(")[0] for name in methods)])
     selected = {}
     for option, value in options.items():
         if option == "slow" or not isinstance(value, Mapping):
             selected[option] = value
             continue
         for name in value:
-            choose(option, name, methods)
-        if method in value:
-            selected[option] = value[method]
+            choose(option, name, names)
+        for name in (method.partition("(")[0], method):
+            if name in value:
+                selected[option] = value[name]
     return selected
 
 
@@ -82,6 +88,24 @@ def check_trial(trial: Trial, name: str) -> None:
     except ArgumentError as error:
         error.args = (f"{name}: {error}",)
         raise
+
+
+@contextmanager
+def keep_finished_runs(result: Any, comparisons: Collection[Comparison], is_stored: bool) -> Iterator[None]:
+    """End an experiment normally after Ctrl-C, if an exception would lose its finished runs.
+
+    Args:
+        result: The comparison or sweep that is returned. It gets a note.
+        comparisons: The comparisons that are being filled.
+        is_stored: Whether the caller keeps the runs anyway, through ``into=`` or ``cache=``.
+    """
+    try:
+        yield
+    except KeyboardInterrupt:
+        if is_stored or not any(comparison.completed for comparison in comparisons):
+            raise
+        result.notes.append("Interrupted by Ctrl-C. Only the finished runs are included.")
+        warn(result.notes[-1])
 
 
 @contextmanager

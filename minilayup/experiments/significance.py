@@ -56,6 +56,15 @@ def half_width(deviation: float, seeds: int) -> float:
     return float(stdtrit(seeds - 1, 0.975)) * deviation / math.sqrt(seeds)
 
 
+def estimate_mean(values: Sequence[float]) -> tuple[float, float, float]:
+    """Return the mean of two or more values and the ends of its 95% Student's t interval. NaN propagates."""
+    mean = statistics.fmean(values)
+    if math.isnan(mean):
+        return mean, mean, mean
+    half = half_width(statistics.stdev(values), len(values))
+    return mean, mean - half, mean + half
+
+
 def compare_with_best(values: Mapping[str, Sequence[float]], least: bool) -> tuple[str, dict[str, float]]:
     """Find the method with the best mean and test every other method against it.
 

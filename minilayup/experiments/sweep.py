@@ -18,9 +18,9 @@ from ..methods.base import Method
 from ..runtime.results.serialization import machine_info, replace_non_finite
 from ..runtime.results.table import Table
 from ..task import Task
-from .compare import COMPARE_DEFAULTS, Experiment
+from .compare import COMPARE_DEFAULTS, Experiment, choose_defaults
 from .comparison import Comparison, format_count, format_times, log_time, write_csv
-from .options import show_warnings_once
+from .options import keep_finished_runs, show_warnings_once
 from .significance import SIGNIFICANCE_LEVEL, is_competitive
 
 if TYPE_CHECKING:
@@ -184,7 +184,7 @@ def sweep(
         conditions: For each condition name, the arguments of `compare` to override, such as ``{"slow": {0: 4.0}}``,
             ``{"link": Link(1.0)}``, ``{"optimizer": torch.optim.Adam}`` or ``{"task": task.skewed(1.0)}``.
         title: Title of the sweep. Defaults to the task's name.
-        into: A sweep to fill in place, so that finished runs survive an interrupt.
+        into: A sweep to fill in place, so that finished runs survive an exception.
         finished: Callback that receives each completed comparison.
         **options: Arguments of `compare` for all conditions. ``target`` is required, here or in every condition.
     """
@@ -195,9 +195,10 @@ def sweep(
             experiment.check(prefix=f"Condition {name!r}, ")
 
         result = Sweep(title or task.name) if into is None else into
-        for name, experiment in experiments.items():
-            result.comparisons[name] = experiment.comparison
-            finished(experiment.run())
+        with keep_finished_runs(result, result.comparisons.values(), is_stored=bool(into or options.get("cache"))):
+            for name, experiment in experiments.items():
+                result.comparisons[name] = experiment.comparison
+                finished(experiment.run())
     return result
 
 
@@ -207,7 +208,8 @@ def _make_experiment(condition: str, shared: Mapping[str, Any], overrides: Mappi
     given = {name for name, value in overrides.items() if value is not None}
     replaced = {name for pair in ALTERNATIVES if pair & given for name in pair}
     kept = {name: value for name, value in shared.items() if name not in replaced}
-    arguments = {**COMPARE_DEFAULTS, **kept, **overrides}
+    arguments = {**kept, **overrides}
+    arguments = {**COMPARE_DEFAULTS, **choose_defaults(**arguments), **arguments}
 
     experiment = Experiment(**arguments)
     if arguments["target"] is None:

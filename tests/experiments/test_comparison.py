@@ -3,6 +3,7 @@
 import csv
 import json
 import math
+from dataclasses import replace
 from html.parser import HTMLParser
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pytest
 
 import minilayup as lu
 from minilayup.runtime.results.table import Table
-from tests.experiments.helpers import METHODS, compare, runs_with_scores, toy_task
+from tests.experiments.helpers import METHODS, compare, runs_with_scores, runs_with_times, toy_task
 
 COLUMNS = ["method", "threads", "s to 80%", "samples/virtual s", "final accuracy"]
 ROWS = [["SGD", "1", "12.3 ± 4.5", "1,234", "82.1% ± 0.3"], ["PD-ASGD 1F:1B", "2", "never", "99", "7.0% ± 0.3"]]
@@ -149,3 +150,39 @@ def test_table_fits_the_terminal(width: int) -> None:
     assert "1,234" not in text
     assert "1,234" in str(table)
     assert "1,234" in table._repr_html_()
+
+
+@pytest.mark.parametrize(
+    ("times", "answer"),
+    [
+        ([2.0, 2.0, 2.0], "is 2.00 times as fast as a to 50% (95% interval 2.00–2.00)"),
+        ([8.0, 9.0, 10.0], "is 0.45 times as fast as a to 50% (95% interval 0.34–0.59)"),
+        ([2.0, 4.0, 8.0], "against a is inconclusive: 1.00 times as fast to 50% (95% interval 0.18–5.59)"),
+        ([2.0], "against a is inconclusive with one seed: 2.00 times as fast to 50%"),
+        ([2.0, 2.0, float("inf")], "against a is inconclusive, because some runs have no time to 50%"),
+    ],
+)
+def test_display_starts_with_each_ratio_to_the_first_method(times, answer) -> None:
+    runs = [runs_with_times(time)[0] if time < 100 else runs_with_scores([0.0, 0.1])[0] for time in times]
+    runs = [replace(run, settings={**run.settings, "seed": seed}) for seed, run in enumerate(runs)]
+    comparison = lu.Comparison("title", {"a": runs_with_times(4.0, 4.0, 4.0), "<b>": runs}, target=0.5)
+    baseline, sentence, *_ = repr(comparison).splitlines()
+    assert baseline == "a is the baseline; its final accuracy is 100.0% ± 0.0."
+    assert sentence.startswith(f"<b> {answer}; its final accuracy is")
+    assert comparison._repr_html_().startswith(f"<p>{baseline}</p><p>&lt;b&gt; ")
+
+
+def test_display_without_a_target_compares_throughput_and_states_the_step_time() -> None:
+    engine = lu.Virtual(forward=0.002, backward=0.004, jitter=0)
+    text = str(compare([lu.SGD(), lu.LayUp(2)], engine=engine))
+    assert "LayUp() is 2.00 times as fast as SGD() per sample" in text
+    assert text.count("Trained on cpu with the engine Virtual. A step takes 0.006 virtual s") == 1
+    assert str(lu.Comparison("empty", {"a": []})).startswith("a has no finished run")
+
+
+@pytest.mark.parametrize(
+    ("method", "differs"),
+    [(lu.LayUp(4), False), (lu.LocalSGD(4, steps=3), False), (lu.BackupSGD(4, backup=0), False), (lu.Hogwild(4), True)],
+)
+def test_note_on_updates_counts_them_per_replica(method, differs) -> None:
+    assert ("learn less" in str(compare([lu.DDP(4), method], seeds=1).table())) == differs

@@ -27,6 +27,7 @@ VALUES = {
     "schedule": lambda samples: 0.5,
     "optimizer": partial(torch.optim.RMSprop, alpha=0.9),
     "scheduler": lambda optimizer: torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5),
+    "scheduler_every": 32,
     "max_grad_norm": 0.01,
     "max_layer_grad_norm": 0.01,
     "engine": lu.Virtual(jitter=0),
@@ -77,7 +78,7 @@ def test_every_option_of_train_is_tested():
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", VALUES)
 def test_option_has_the_same_effect_as_in_train(name):
-    option = {name: VALUES[name]}
+    option = {name: VALUES[name]} | ({"scheduler": VALUES["scheduler"]} if name == "scheduler_every" else {})
     options = {**SHORT, **option, **({"samples": None} if name == "epochs" else {})}
     method = lu.SyncSGD(2)
     expected = lu.train(toy_task(), method, **options)
@@ -105,7 +106,7 @@ def test_every_option_changes_the_cache_key():
         ({"samples": None}, "No stopping condition"),
         ({"samples": 8, "epochs": 1}, "Pass only one"),
         ({"lr": {"SDG()": 0.1}}, r"Did you mean 'SGD\(\)'"),
-        ({"max_grad_norm": 1.0}, r"LayUp\(\): .*max_grad_norm"),
+        ({"max_layer_grad_norm": {"LayUp": -1}}, r"LayUp\(\): .*max_layer_grad_norm"),
         ({"micro_batches": {"LayUp()": 3}}, r"LayUp\(\): .*not divisible"),
     ],
 )
@@ -121,6 +122,50 @@ def test_invalid_option_fails_before_any_run(options, message, no_training):
 def test_method_that_cannot_run_fails_before_any_run(method, no_training):
     with pytest.raises(ArgumentError, match=method.name):
         compare([lu.SGD(), method], lr=None, engine="threads")
+
+
+def test_class_name_selects_methods_unless_the_full_name_is_given():
+    results = compare(
+        [lu.SGD(), lu.LayUp(2), lu.LayUp(3)], lr={"LayUp(workers=3)": 0.3, "LayUp": 0.2, "SGD": 0.1}
+    ).results
+    assert [runs[0].settings["lr"] for runs in results.values()] == [0.1, 0.2, 0.3]
+
+
+@pytest.mark.parametrize(
+    ("link", "engine"), [(lu.Link(latency=0.1), "Virtual"), pytest.param(None, "Processes", marks=pytest.mark.slow)]
+)
+def test_first_comparison_of_ddp_pd_asgd_and_layup_with_clipping_works(link, engine):
+    options = {"samples": 32, "batch_size": 8, "seeds": 1, "lr": 0.1, "progress": False, "link": link}
+    with pytest.warns(UserWarning) as caught:
+        comparison = lu.compare(toy_task(), [lu.DDP(2), lu.PDASGD(), lu.LayUp(2)], max_grad_norm=0.5, **options)
+    assert any("LayUp() never has all gradients" in str(warning.message) for warning in caught)
+    settings = [runs[0].settings for runs in comparison.results.values()]
+    assert [(item["max_grad_norm"], item["max_layer_grad_norm"]) for item in settings] == [
+        (0.5, None),
+        *[(None, 0.5)] * 2,
+    ]
+    assert f"Trained on cpu with the engine {engine}." in str(comparison)
+
+
+def test_ctrl_c_returns_the_finished_runs():
+    def interrupt(name, outcome):
+        if name == "LayUp()":
+            raise KeyboardInterrupt
+
+    methods = [lu.SGD(), lu.LayUp(2), lu.Hogwild(2)]
+    with pytest.warns(UserWarning, match="Ctrl-C"):
+        comparison = compare(methods, seeds=2, done=interrupt)
+    assert [len(runs) for runs in comparison.results.values()] == [1, 1, 0]
+    assert "Hogwild() has no finished run" in str(comparison)
+    assert "Interrupted" in str(comparison)
+
+    with pytest.warns(UserWarning, match="Ctrl-C"):
+        result = sweep(methods, {"first": {}, "second": {}}, done=interrupt)
+    assert len(result.finished) == 2
+    assert result.table().rows[2][1] == "no run"
+
+    with pytest.raises(KeyboardInterrupt):  # There is nothing to keep.
+        compare(methods[:1], on_evaluation=lambda point, model: interrupt("LayUp()", None))
 
 
 def test_options_can_differ_by_method():

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass
-from statistics import fmean, stdev
+from statistics import fmean
 
-from ..significance import half_width
+from ..significance import estimate_mean as estimate_mean
 
 REACHED = "reaches the claimed size"
 UNDECIDED = "undecided"
@@ -87,12 +86,3 @@ class Ratio:
             return "–"
         bound = "≥ " if self.may_be_higher else "≤ " if self.may_be_lower else ""
         return f"{bound}{self.value:.2f} ({self.low:.2f}–{self.high:.2f})"
-
-
-def estimate_mean(values: Sequence[float]) -> tuple[float, float, float]:
-    """Return the mean of two or more values and the ends of its 95% Student's t interval. NaN propagates."""
-    mean = fmean(values)
-    if math.isnan(mean):
-        return mean, mean, mean
-    half = half_width(stdev(values), len(values))
-    return mean, mean - half, mean + half
