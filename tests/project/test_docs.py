@@ -19,9 +19,10 @@ PAGES = ["README.md", "CONTRIBUTING.md", *(f"docs/{path.name}" for path in sorte
 EXPECTED_OUTPUT = {
     "README.md": "LayUp() on Fashion-MNIST subset, cnn: test accuracy",
     "docs/training.md": "Hogwild() on my task: test accuracy",
+    "docs/from-ddp.md": "DDP() is the baseline",
     "docs/experiments.md": "SyncSGD()",
 }
-QUICK_PAGES = {"README.md"}
+MARKS = {"README.md": [], "docs/from-ddp.md": [pytest.mark.slow, pytest.mark.filterwarnings("error::UserWarning")]}
 
 
 def read(page):
@@ -35,7 +36,7 @@ def code_blocks(page, language):
 @pytest.mark.parametrize(
     "page",
     [
-        pytest.param(page, marks=[] if page in QUICK_PAGES else pytest.mark.slow)
+        pytest.param(page, marks=MARKS.get(page, pytest.mark.slow))
         for page in PAGES
         if page in EXPECTED_OUTPUT or code_blocks(page, "python")
     ],

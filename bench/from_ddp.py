@@ -1,0 +1,83 @@
+"""Time the LayUp loop of ``docs/from-ddp.md`` against the same loop with DDP, with and without a straggler.
+
+Loading a batch sleeps for 10 ms in place of a larger model's computation, and four times as long on the straggler.
+"""
+
+import os
+import re
+import sys
+import tempfile
+import time
+from importlib import import_module
+from pathlib import Path
+from statistics import median
+
+import torch
+from torch.utils.data import DataLoader, DistributedSampler, Subset
+
+import minilayup as lu
+
+GUIDE = Path(__file__).resolve().parents[1] / "docs" / "from-ddp.md"
+EPOCHS = 3
+REPEATS = 5
+
+
+class SlowDataset(Subset):
+    """A dataset whose batches take ``seconds[rank]`` to load."""
+
+    seconds = (0.01, 0.01)
+
+    def __getitems__(self, indices):
+        time.sleep(self.seconds[int(os.environ["RANK"])])
+        return super().__getitems__(indices)
+
+
+def train_with_ddp(dataset, epochs):
+    script = import_module("script")
+    torch.distributed.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(script.make_model())
+    sampler = DistributedSampler(dataset)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=1, gamma=0.7)
+    for epoch in range(epochs):
+        sampler.set_epoch(epoch)
+        for batch in DataLoader(dataset, batch_size=32, sampler=sampler):
+            script.compute_loss(model, batch).backward()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+            optimizer.zero_grad()
+        scheduler.step()
+    return model.module
+
+
+def measure(method, slowdown):
+    """Return the seconds and the test loss of one rank."""
+    script = import_module("script")
+    import_module("torch._dynamo")  # The first optimizer would import it on the clock.
+    train = train_with_ddp if method == "DDP" else import_module("with_layup").train
+    dataset = SlowDataset(script.train_set, range(len(script.train_set)))
+    dataset.seconds = (0.01, 0.01 * slowdown)
+    sys.stdout = None
+    start = time.perf_counter()
+    model = train(dataset, EPOCHS)
+    return time.perf_counter() - start, script.compute_loss(model.eval(), script.test_set.tensors).item()
+
+
+def main():
+    with tempfile.TemporaryDirectory() as folder:
+        os.chdir(folder)
+        sys.path.insert(0, folder)
+        for code, name in re.findall(r"```python\n(# (\w+\.py)\n.*?)```", GUIDE.read_text("utf-8"), flags=re.DOTALL):
+            Path(name).write_text(code, encoding="utf-8")
+        for slowdown in (4, 1):
+            pairs = [[min(lu.launch(measure, 2, name, slowdown)) for name in ("DDP", "LayUp")] for _ in range(REPEATS)]
+            ratios = sorted(ddp[0] / layup[0] for ddp, layup in pairs)
+            ddp_loss, layup_loss = (median(loss for _, loss in runs) for runs in zip(*pairs))
+            print(
+                f"Slowdown {slowdown}: LayUp is {median(ratios):.2f} times as fast ({ratios[0]:.2f} to "
+                f"{ratios[-1]:.2f}), with a test loss of {layup_loss:.3f} against {ddp_loss:.3f}"
+            )
+
+
+if __name__ == "__main__":
+    main()
