@@ -16,6 +16,7 @@ from ..methods.base import Method
 from ..rules import SGD, Rule, Schedule
 from ..runtime.engines.in_process import Virtual
 from ..runtime.engines.preflight import check_seeds
+from ..runtime.results.score import is_target_met
 from ..runtime.run import Diverged
 from ..task import Task
 from .comparison import format_count
@@ -154,7 +155,7 @@ def critical_rate(
     def is_success(outcome: Outcome) -> bool:
         if isinstance(outcome, Diverged):
             return False
-        return outcome.score >= target if task.accuracy else outcome.score <= target
+        return is_target_met(outcome.score, target, bool(task.accuracy))
 
     def try_rates(indices: Mapping[int, int]) -> dict[int, bool]:
         """Train each seed at learning rate ``rates[indices[seed]]`` and return whether it reached the target score."""

@@ -28,7 +28,7 @@ from ..run import Run
 from ..view import View
 from .drift import DriftMeter
 from .result import Point, Result
-from .score import eval_batch_size, score
+from .score import eval_batch_size, is_target_met, score
 from .snapshot import Snapshot, average_into, mean_buffers, normalize_weights
 
 EvaluationCallback = Callable[[Point, nn.Module], object]
@@ -270,7 +270,7 @@ class Evaluator:
         target = self.run.budget.target
         if target is None:
             return False
-        return bool(point.score >= target if self.run.task.accuracy else point.score <= target)
+        return is_target_met(point.score, target, bool(self.run.task.accuracy))
 
     def _snapshot(self) -> Snapshot:
         run = self.run
@@ -341,11 +341,11 @@ class Evaluator:
 
     def _get_averaging_seconds(self, snapshot: Snapshot) -> float:
         """Return how long the simulated network would take to form the averaged model with one all-reduce."""
-        link = self.run.link
+        network = self.run.network
         first, *others = snapshot.layers
-        if link is None or all(all(map(has_same_values, first, flats)) for flats in others):
+        if network is None or all(all(map(has_same_values, first, flats)) for flats in others):
             return 0.0
-        return link.all_reduce_time(sum(flat.nbytes for flat in first), len(snapshot.layers))
+        return network.link.all_reduce_time(sum(flat.nbytes for flat in first), len(snapshot.layers))
 
     def measure_drift(self) -> float:
         """Return the current drift of the replicas, without an evaluation."""

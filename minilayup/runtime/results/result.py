@@ -17,6 +17,7 @@ from ...errors import ArgumentError, choose, positive_int, warn
 from ..checkpoint.doubt import describe_split, read_existing, write_with_doubt
 from ..checkpoint.single_rank import write_single_rank
 from ..gpu.simulated import is_simulated
+from .score import is_target_met
 from .serialization import replace_non_finite
 from .trace import Trace
 
@@ -180,13 +181,13 @@ class Result:
         """
         positions, scores = self.curve(x)
         positive_int("hold", hold)
-        is_met = [score >= target if self.metric == "accuracy" else score <= target for score in scores]
+        is_met = [is_target_met(score, target, self.metric == "accuracy") for score in scores]
         for index, score in enumerate(scores):
             if sum(is_met[index : index + hold]) < hold:
                 continue
             if index == 0:
                 return positions[0]
-            fraction = (target - scores[index - 1]) / (score - scores[index - 1])
+            fraction = min(1.0, (target - scores[index - 1]) / (score - scores[index - 1]))
             start, end = positions[index - 1 : index + 1]
             if x != "seconds":
                 return start + fraction * (end - start)

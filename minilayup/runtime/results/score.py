@@ -25,6 +25,11 @@ def eval_batch_size(task: Task, batch_size: int) -> int:
     return batch_size if task.recipe is None else max(BUILTIN_EVAL_BATCH_SIZE, batch_size)
 
 
+def is_target_met(score: float, target: float, is_accuracy: bool) -> bool:
+    """Return whether a score is at least as good as a target. A batch's float32 mean can round 75% down."""
+    return bool(score >= target * (1 - 1e-6) if is_accuracy else score <= target)
+
+
 def split_indices(rows: int, size: int) -> list[Tensor]:
     """Split the indices of a dataset into batches whose sizes differ by at most one.
 

@@ -141,3 +141,20 @@ def test_json_round_trip_preserves_result(options) -> None:
     ):
         with pytest.raises(ArgumentError, match="no weights"):
             use()
+
+
+@pytest.mark.parametrize("batch_size", [7, 10, 30])
+def test_accuracy_equal_to_the_target_meets_it(batch_size):
+    """The float32 means of the batches add up to slightly more or less than the true accuracy."""
+    for target in (0.65, 0.7, 0.75, 0.9):
+        is_right = (torch.arange(100) < round(100 * target)).float().unsqueeze(1)
+        task = lu.Task(
+            lambda: torch.nn.Linear(1, 1),
+            (is_right,),
+            (is_right,),
+            lambda model, batch: model(batch[0]).mean(),
+            lambda model, batch: batch[0].mean(),
+        )
+        result = lu.train(task, lu.SGD(), samples=60, target=target, batch_size=batch_size, progress=False)
+        assert (result.samples, result.to_target(target, "samples")) == (0, 0)
+        assert result.to_target(target + 1e-4) == float("inf")
