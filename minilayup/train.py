@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -35,7 +35,7 @@ from .runtime.engines.segments import run_segments
 from .runtime.engines.watch import Watch
 from .runtime.gpu.formats import backward_weights, model_to_channels_last
 from .runtime.gpu.streams import release_gpu_memory
-from .runtime.links import Link
+from .runtime.links import Link, Links, find_worst_link
 from .runtime.multinode.engine import Torchrun, report_startup_errors, run_on_hosts
 from .runtime.plan import Plan
 from .runtime.results.evaluate import EvaluationCallback
@@ -79,7 +79,7 @@ def train(
     seed: int = 0,
     shuffle: bool = True,
     slow: Slow | None = None,
-    link: Link | None = None,
+    link: Links | None = None,
     trace: bool = True,
     evaluate_every: int | None = None,
     micro_batches: int = 1,
@@ -128,7 +128,8 @@ def train(
             training `DataLoader` replaces the default with its own setting.
         slow: Simulated stragglers, as slowdown factors by worker index or thread group. ``{0: 4.0}`` makes worker 0
             compute four times slower. With a `MovingStraggler`, the workers take turns.
-        link: Simulated latency, bandwidth and message loss between workers. By default, messages arrive instantly.
+        link: Simulated latency, bandwidth and message loss between workers: one `Link` for all workers, or
+            ``{worker: Link}`` for some of them. By default, messages arrive instantly.
         trace: Whether to record events and staleness.
         evaluate_every: Training samples between evaluations. Default: a tenth of the run if it is limited by
             ``epochs`` or ``samples`` and not by ``seconds``, otherwise half an epoch; at least one batch.
@@ -164,7 +165,8 @@ def train(
         SystemExit: With status 143 after SIGTERM, once the checkpoint for ``save`` is written.
     """
     # Validate the arguments and fill in defaults.
-    validation.check_types(task=task, method=method, link=link, slow=slow)
+    validation.check_types(task=task, method=method)
+    validation.check_cluster(link, slow, method.threads)
     validation.check_callback(on_evaluation)
     samples = validation.resolve_samples(task, epochs=epochs, samples=samples)
     schedule = validation.resolve_schedule(schedule)
@@ -218,7 +220,7 @@ def train(
         shuffle=shuffle,
         slow={} if slow is None or isinstance(slow, MovingStraggler) else slow,
         moving=slow if isinstance(slow, MovingStraggler) else None,
-        link=link,
+        link=dict(link) or None if isinstance(link, Mapping) else link,
         trace=trace,
         every=evaluate_every,
         micro_batches=micro_batches,
@@ -330,13 +332,13 @@ def run_plan(
     if end is None:  # Only now is the length of the run known.
         check_learning_rates(plan, start, result.samples)
     if plan.link is not None and result.samples:
-        _warn_about_link(plan.link, plan.method, result)
+        _warn_about_link(find_worst_link(plan.link), plan.method, result)
     return result
 
 
 def _warn_about_link(link: Link, method: Method, result: Result) -> None:
     """Warn if a simulated network had no effect on a run, or made its result unattainable."""
-    if result.is_link_unused:
+    if result.is_link_unused and link != Link():
         warn(
             f"link= had no effect, because {method} sent no messages. Shared memory is not simulated; "
             "a custom method can declare its traffic with run.transfer()."

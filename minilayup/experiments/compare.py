@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
@@ -15,15 +15,22 @@ from ..rules import Rule, Schedule
 from ..runtime.engines.devices import check_devices
 from ..runtime.engines.preflight import check_seeds, check_slow
 from ..runtime.engines.progress import progress_bar
-from ..runtime.links import Link
+from ..runtime.links import Links
 from ..runtime.run import Diverged
 from ..runtime.stragglers import MovingStraggler, Slow
-from ..runtime.validation import check_types, get_loader_options
+from ..runtime.validation import check_cluster, check_types, get_loader_options
 from ..task import Task
 from ..train import Engine
 from .comparison import Comparison
 from .offload import offload, release_state
-from .options import check_option_names, check_trial, keep_finished_runs, select_options, show_warnings_once
+from .options import (
+    check_option_names,
+    check_trial,
+    has_worker_keys,
+    keep_finished_runs,
+    select_options,
+    show_warnings_once,
+)
 from .trials import Outcome, Trial, TrialHasher, cache_path, run_all
 from .tuning import Search, run_searches, score_curve
 
@@ -57,7 +64,7 @@ def compare(
     engine: str | Engine = "threads",
     devices: Sequence[str] | None = None,
     slow: Slow | None = None,
-    link: Link | None = None,
+    link: Links | None = None,
     trace: bool = True,
     evaluate_every: int | None = None,
     cache: str | Path | None = None,
@@ -88,7 +95,7 @@ def compare(
         devices: Devices to train on. A method with fewer replicas than devices uses the first ones.
         slow: Stragglers, as ``{worker or thread group: slowdown factor}``. A method ignores keys that it does not have.
             Or a `MovingStraggler`.
-        link: Simulated latency, bandwidth and message loss between workers.
+        link: Simulated latency, bandwidth and message loss, as one `Link` or as ``{worker: Link}``.
         trace: Whether to record events and staleness.
         evaluate_every: Samples between evaluations.
         cache: Folder for finished runs. Cached runs are not repeated, so an interrupted comparison resumes, and runs
@@ -150,7 +157,7 @@ class Experiment:
     ) -> None:
         check_option_names(options, ["methods", *COMPARE_DEFAULTS])
         self.task = task
-        self.methods = _name_methods(methods)
+        self.methods = name_methods(methods)
         self.seeds = check_seeds(seeds)
         self.configurations = _resolve_configurations(configurations, rates, options)
         self.rates = () if self.configurations else _resolve_rates(rates, options)
@@ -163,13 +170,10 @@ class Experiment:
         if hold > 1 and target is None:
             raise ArgumentError(f"hold={hold} needs a score to hold. Pass target=.")
 
-        slow = options["slow"] = options["slow"] or {}
-        check_types(task=task, method=next(iter(self.methods.values())), link=None, slow=slow)
-        slowable = set().union(*(method.slowable() for method in self.methods.values()))
-        if isinstance(slow, MovingStraggler):  # Every method sees the same slow machine at the same time.
-            options["slow"] = replace(slow, workers=slow.workers or sum(isinstance(key, int) for key in slowable))
-        else:
-            check_slow(slow, slowable)
+        check_types(task=task, method=next(iter(self.methods.values())))
+        slow = options["slow"] or {}
+        link = options.get("link") if has_worker_keys(options.get("link")) else None  # Each run checks other forms.
+        options["slow"] = resolve_stragglers(self.methods.values(), link, slow)
         if target is not None:
             number("target", target, 0, open_low=True)
         if (devices := options.pop("devices")) is not None:
@@ -267,11 +271,13 @@ class Experiment:
 def trial(task: Task, method: Method, **options: Any) -> Trial:
     """Create the `Trial` (the specification of one training run) for a method in a comparison.
 
-    Methods can differ in worker count, so entries of the ``slow`` and ``devices`` options that do not apply to this
+    Methods can differ in worker count, so entries of ``slow``, ``link`` and ``devices`` that do not apply to this
     method are dropped. A method that cannot clip the whole gradient clips each layer instead.
     """
     if not isinstance(options["slow"], MovingStraggler):
         options["slow"] = {key: factor for key, factor in options["slow"].items() if key in method.slowable()}
+    if has_worker_keys(options.get("link")):
+        options["link"] = {key: link for key, link in options["link"].items() if key in range(method.threads)}
     if not method.whole_model_update and (limit := options.pop("max_grad_norm", None)) is not None:
         options["max_layer_grad_norm"] = options.get("max_layer_grad_norm") or limit
         warn(f"{method} never has all gradients at once, so it uses max_layer_grad_norm= instead of max_grad_norm=.")
@@ -349,7 +355,18 @@ def describe_tuning(rates: Sequence[float], seeds: Sequence[int]) -> str:
     )
 
 
-def _name_methods(methods: Any) -> dict[str, Method]:
+def resolve_stragglers(methods: Collection[Method], link: Links | None, slow: Slow) -> Slow:
+    """Check that each link and straggler applies to one of the methods, and return the stragglers that they share."""
+    slowable = set().union(*(method.slowable() for method in methods))
+    workers = sum(isinstance(key, int) for key in slowable)
+    check_cluster(link, slow, workers)
+    if isinstance(slow, MovingStraggler):  # Every method sees the same slow machine at the same time.
+        return replace(slow, workers=slow.workers or workers)
+    check_slow(slow, slowable)
+    return slow
+
+
+def name_methods(methods: Any) -> dict[str, Method]:
     """Validate the ``methods`` argument of `compare` and return the methods by display name."""
     if isinstance(methods, Method):
         raise ArgumentError(

@@ -43,6 +43,11 @@ def check_option_names(options: Mapping[str, Any], other_names: Sequence[str]) -
             raise UnknownArgument(str(error)) from None
 
 
+def has_worker_keys(value: object) -> bool:
+    """Return whether a value is a mapping by worker index, and not by method name."""
+    return isinstance(value, Mapping) and not any(isinstance(key, str) for key in value)
+
+
 def select_options(options: Mapping[str, Any], method: str, methods: Collection[str]) -> dict[str, Any]:
     """Return the options of one method. An option given as ``{method name: value}`` applies only to those methods.
 
@@ -51,7 +56,8 @@ def select_options(options: Mapping[str, Any], method: str, methods: Collection[
     names = dict.fromkeys([*methods, *(name.partition("(")[0] for name in methods)])
     selected = {}
     for option, value in options.items():
-        if option == "slow" or not isinstance(value, Mapping):
+        is_by_worker = option == "slow" or (option == "link" and has_worker_keys(value))
+        if is_by_worker or not isinstance(value, Mapping):
             selected[option] = value
             continue
         for name in value:

@@ -2,7 +2,8 @@
 
 Each worker has one full-duplex interface to a non-blocking switch. A message occupies the outgoing side of the sender's
 interface and the incoming side of the receiver's for ``size / bandwidth`` seconds, and arrives ``latency`` seconds
-later. Concurrent transfers share an interface on a first-come, first-served basis.
+later. Concurrent transfers share an interface on a first-come, first-served basis. If links differ, a message has the
+higher latency and loss of its two ends, and a collective runs as if every worker had the worst link.
 """
 
 from __future__ import annotations
@@ -10,9 +11,10 @@ from __future__ import annotations
 import math
 import threading
 from collections import defaultdict
-from dataclasses import dataclass
+from collections.abc import Callable, Container, Mapping
+from dataclasses import dataclass, replace
 
-from ..errors import SetupError, choose, number
+from ..errors import ArgumentError, SetupError, check_type, choose, number
 from .threads import Clock
 
 SERVER = -1  # The interface of shared state that belongs to no worker, such as a parameter server.
@@ -70,6 +72,33 @@ class Link:
         return (1 + repetitions) * size / self.bandwidth, (1 + 2 * repetitions) * self.latency
 
 
+Links = Link | Mapping[int, Link]  # One link for all workers, or links by worker. Unlisted workers have ideal links.
+
+
+def check_links(link: object, workers: int) -> None:
+    """Check the ``link`` argument of a run with ``workers`` workers."""
+    links: Mapping[object, Link] = link if isinstance(link, Mapping) else {0: Link() if link is None else link}
+    for worker, each in links.items():
+        check_type("link", each, Link, "a Link, such as minilayup.Link(latency=0.1), or {worker: Link}")
+        if worker not in range(workers):
+            raise ArgumentError(f"The key {worker!r} of link= is not a worker. Use an index from 0 to {workers - 1}.")
+    if len({(each.lost, each.all_reduce) for each in links.values()}) > 1:
+        raise ArgumentError("The links differ in lost= or all_reduce=, which apply to all workers. Make them equal.")
+
+
+def find_worst_link(link: Links, workers: Container[int] | None = None) -> Link:
+    """Return a link with the worst latency, bandwidth and loss among some workers, by default among all."""
+    if isinstance(link, Link):
+        return link
+    chosen = [Link(), *(each for worker, each in link.items() if workers is None or worker in workers)]
+    return replace(
+        next(iter(link.values()), Link()),
+        latency=max(each.latency for each in chosen),
+        bandwidth=min(each.bandwidth for each in chosen),
+        loss=max(each.loss for each in chosen),
+    )
+
+
 class Port:
     """One direction of a network interface, as the list of time intervals in which it is reserved."""
 
@@ -103,25 +132,38 @@ class Network:
 
     Args:
         clock: The run's clock.
-        link: The properties of every interface.
+        link: The properties of every interface, or of the interfaces of some workers.
+
+    Attributes:
+        link: The worst link, which sets the pace of a collective.
+        on_transfer: Callback that receives the arrival time of each transfer, and its size summed over the senders.
     """
 
-    def __init__(self, clock: Clock, link: Link) -> None:
-        self.link = link
+    def __init__(self, clock: Clock, link: Links) -> None:
+        self.link = find_worst_link(link)
+        self.on_transfer: Callable[[float, int], object] = lambda arrival, size: None
+        self._links = link
         self._clock = clock
         self._lock = threading.Lock()
         self._outgoing: defaultdict[int, Port] = defaultdict(Port)
         self._incoming: defaultdict[int, Port] = defaultdict(Port)
 
+    def get_link(self, *workers: int) -> Link:
+        """Return the link of one worker, or the link between two."""
+        return find_worst_link(self._links, workers)
+
     def send(self, sender: int, receiver: int, size: int, is_reliable: bool = True) -> tuple[float, float]:
         """Queue a message of ``size`` bytes, and return the clock times at which it is transmitted and has arrived."""
-        link = self.link
+        link = self.get_link(sender, receiver)
         duration, latency = link.split_reliable_time(size) if is_reliable else (size / link.bandwidth, link.latency)
         with self._lock:
             end = now = self._clock.now()
             if duration:
-                start, sent = self._outgoing[sender].reserve(now, now, duration)
-                end = max(sent, self._incoming[receiver].reserve(now, start, duration)[1])
+                # The faster interface is occupied for less time, so it can serve other peers meanwhile.
+                sending, receiving = (link.bandwidth / self.get_link(side).bandwidth for side in (sender, receiver))
+                start, sent = self._outgoing[sender].reserve(now, now, sending * duration)
+                end = max(sent, self._incoming[receiver].reserve(now, start, receiving * duration)[1])
+        self.on_transfer(end + latency, size)
         return end, end + latency
 
     def all_reduce(self, size: int, workers: int) -> float:
@@ -132,9 +174,10 @@ class Network:
             if duration:
                 ports = [side[worker] for side in (self._outgoing, self._incoming) for worker in range(workers)]
                 end = max(port.reserve(now, now, duration)[1] for port in ports)
+        self.on_transfer(end + latency, size * workers)
         return end + latency
 
 
-def as_network(clock: Clock, link: Link | Network | None) -> Network | None:
+def as_network(clock: Clock, link: Links | Network | None) -> Network | None:
     """Return an existing network as it is, or a new one for a link."""
-    return Network(clock, link) if isinstance(link, Link) else link
+    return link if link is None or isinstance(link, Network) else Network(clock, link)

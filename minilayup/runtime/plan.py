@@ -12,7 +12,7 @@ from torch import nn
 from ..methods.base import Method
 from ..rules import Rule, Schedule
 from ..task import Task
-from .links import Link
+from .links import Links
 from .stragglers import MovingStraggler
 from .traits import Traits
 
@@ -47,7 +47,7 @@ class Plan:
     seed: int
     shuffle: bool
     slow: Mapping[Any, float]
-    link: Link | None
+    link: Links | None
     trace: bool
     every: int
     micro_batches: int

@@ -24,7 +24,7 @@ from .budget import Batch, Budget
 from .copying import copy_model, lazy_clone
 from .gradients import GradientTransform, LossScale
 from .hooks import Grads
-from .links import SERVER, Link
+from .links import SERVER, Links
 from .memory import Memory
 from .queues import Queue
 from .replica import Layer, Replica, copy_non_trainable, non_trainable_tensors
@@ -76,7 +76,7 @@ class RunConfig(Protocol):
     model: nn.Module
     rule: Rule
     schedule: Schedule
-    link: Link | None
+    link: Links | None
     layers: str | list[str]
     seed: int
     shuffle: bool

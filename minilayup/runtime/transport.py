@@ -153,7 +153,7 @@ class LinkTransport(Transport):
             super()._deliver(mine, theirs, layer, message, writer, rng)
             return
 
-        link = self.network.link
+        link = self.network.get_link(mine.worker, theirs.worker)
         message = message._replace(flat=message.flat.clone())  # The sender keeps updating its layer.
         if rng.random() < link.loss:
             self.lost[writer] += 1

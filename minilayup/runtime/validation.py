@@ -32,7 +32,7 @@ from .engines.custom_state import check_rule_state, is_builtin
 from .engines.eval_batch import enlarge_eval_batch
 from .engines.preflight import check_data, check_schedule, check_score
 from .engines.probe import probe_model
-from .links import Link
+from .links import Links, check_links
 from .plan import Plan
 from .results.score import eval_batch_size
 from .run import reject_global_clipping
@@ -59,8 +59,8 @@ KEYWORD_HINTS = {
 }
 
 
-def check_types(*, task: object, method: object, link: object, slow: object) -> None:
-    """Check the types of the task, method, simulated link and straggler arguments."""
+def check_types(*, task: object, method: object) -> None:
+    """Check the types of the task and the method."""
     check_type(
         "task",
         task,
@@ -68,7 +68,11 @@ def check_types(*, task: object, method: object, link: object, slow: object) -> 
         "a task, such as minilayup.tasks.fashion_mnist() or minilayup.Task(model, train, test, loss)",
     )
     check_type("method", method, Method, "a training method, such as minilayup.LayUp(workers=2)")
-    check_type("link", link, (Link, type(None)), "a Link, such as minilayup.Link(latency=0.1)")
+
+
+def check_cluster(link: object, slow: object, workers: int) -> None:
+    """Check the simulated links of ``workers`` workers, and the type of the straggler argument."""
+    check_links(link, workers)
     check_type(
         "slow",
         slow,
@@ -176,7 +180,7 @@ def resolve_evaluation_interval(task: Task, budget: Budget, evaluate_every: int 
     return max(budget.batch_size, len(task.train) // 2)
 
 
-def check_engine(method: Method, link: Link | None, *, is_multiprocess: bool, is_virtual: bool = False) -> None:
+def check_engine(method: Method, link: Links | None, *, is_multiprocess: bool, is_virtual: bool = False) -> None:
     """Check that a single-process or multiprocess engine supports the method and the simulated link."""
     if is_multiprocess and link is not None:
         raise ArgumentError(

@@ -45,7 +45,8 @@ class DDP(Method):
     match `SyncSGD` up to rounding. Each worker needs its own process, as with ``engine="processes"``.
 
     The virtual clock runs a model of DistributedDataParallel instead, whose weights equal those of `SyncSGD`. Each
-    layer is a bucket, unless ``Virtual(buckets="torch")`` selects PyTorch's sizes. Buffers are not broadcast.
+    layer is a bucket, unless ``Virtual(buckets="torch")`` selects PyTorch's sizes. The broadcast of the buffers before
+    each forward pass takes time on a ``link``, but copies nothing.
 
     DistributedDataParallel reorders its buckets after its first step, and so again after each checkpoint. With more
     than two workers, the step after a checkpoint therefore sums in another order and may round differently.
@@ -112,8 +113,12 @@ def _simulate_worker(run: Run, replica: Replica) -> None:
         if all(member in local_grads for member in buckets[bucket_of[layer]]):
             launch(bucket_of[layer])
 
+    buffer_bytes = sum(buffer.nbytes for buffer in run.model.buffers())
     view = run.view(replica, on_layer, update="manual")
     for batch in run.rounds(replica.worker):
+        if buffer_bytes and run.network is not None and run.workers > 1:
+            # A broadcast is pipelined, so it takes about as long as one message.
+            run.clock.sleep(sum(run.network.link.split_reliable_time(buffer_bytes)))
         loss = view.forward(batch)
         view.backward(loss)
         for index in range(len(buckets)):

@@ -49,6 +49,8 @@ def serialize(value: Any) -> Any:
         return value
     if isinstance(value, (list, tuple)):
         return [serialize(item) for item in value]
+    if isinstance(value, dict) and {type(item) for item in value.values()} == {Link}:
+        return {"kind": "links", "items": serialize(list(value.items()))}
 
     for tag, cls in SERIALIZABLE_CLASSES.items():
         if type(value) is cls:
@@ -80,6 +82,8 @@ def deserialize(data: Any, argument: str) -> Any:
             f"The run used a custom {argument}, {data['name']}, which a checkpoint cannot store. "
             f"Pass it again as {argument}=."
         )
+    if tag == "links":
+        return dict(fields["items"])
     if tag == "graph":
         import networkx
 

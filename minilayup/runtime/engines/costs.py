@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 
+from ...errors import ArgumentError, choose
 from ...task import Task
 from ..copying import copy_model
 from ..replica import trainable
 
 # The sizes of DDP's first bucket and of its other buckets. "torch" has DistributedDataParallel's defaults.
 BUCKET_BYTES = {"layer": (0, 0), "torch": (2**20, 25 * 2**20)}
+
+Cost = str | Sequence[float] | Sequence[Sequence[float]]
 
 
 @dataclass(frozen=True)
@@ -34,14 +39,29 @@ class HostCosts:
     bucket_bytes: tuple[int, int]
 
 
+def resolve_cost(cost: Cost) -> Cost:
+    """Check the ``cost`` of a virtual engine, and return a profile as one (forward, backward) pair per layer."""
+    if isinstance(cost, str):
+        return choose("cost", cost, ("equal", "flops", "measured"), "a list with each layer's time")
+    try:
+        times = np.broadcast_to(np.array(cost, dtype=float).reshape(len(cost), -1), (len(cost), 2))
+        if np.isfinite(times).all() and times.min() >= 0 and times.sum(axis=0).all():
+            return tuple(map(tuple, times.tolist()))
+        problem = "a time is negative or not finite, or a pass takes no time"
+    except (TypeError, ValueError) as error:
+        problem = str(error)
+    raise ArgumentError(f"Invalid layer times: {problem}. Pass a number or a (forward, backward) pair per layer.")
+
+
 def layer_costs(
-    cost: str, task: Task, model: nn.Module, data: Any, layers: str | list[str], forward: float, backward: float
+    cost: Cost, task: Task, model: nn.Module, data: Any, layers: str | list[str], forward: float, backward: float
 ) -> dict[str, list[float]]:
     """Divide the virtual duration of the forward and backward passes among a model's layers.
 
     Args:
         cost: "equal" gives every layer the same time. "flops" divides by forward FLOPs, plus one so that no layer is
             free. "measured" divides by times measured on this machine, so results differ between machines.
+            A result of `resolve_cost` divides by its times.
         task: The task that provides the loss function.
         model: The model to profile. It is not modified.
         data: One batch.
@@ -58,8 +78,12 @@ def layer_costs(
     elif cost == "flops":
         flops = [1.0 + count for count in count_flops(task, model, data, layers).layers]
         shares = {"forward": flops, "backward": flops}
-    else:
+    elif isinstance(cost, str):
         shares = measure(task, model, data, layers)
+    else:
+        if len(cost) != (count := len(list(trainable(model, layers)))):
+            raise ArgumentError(f"cost= has {len(cost)} entries, but the model has {count} layers. Pass one per layer.")
+        shares = dict(zip(("forward", "backward"), np.transpose(cost).tolist()))
     return {"forward": _divide(forward, shares["forward"]), "backward": _divide(backward, shares["backward"])}
 
 

@@ -25,7 +25,7 @@ from ..stragglers import Slowdowns
 from ..threads import Program, ProgramError
 from ..view import Observer
 from .assembly import Assembly
-from .costs import BUCKET_BYTES, HostCosts, count_flops, layer_costs
+from .costs import BUCKET_BYTES, Cost, HostCosts, count_flops, layer_costs, resolve_cost
 from .custom_state import describe_uncounted_threads, is_builtin
 from .process_state import get_library_rng_states, set_library_rng_states
 from .progress import progress_bar
@@ -46,6 +46,8 @@ class Virtual:
         forward: Virtual seconds per forward pass.
         backward: Virtual seconds per backward pass.
         cost: How a pass's time is divided among the layers: "equal", by "flops", or as "measured" on this machine.
+            Or each layer's time from a profile, input side first: a number, or a pair for the two passes. The times
+            are scaled to add up to ``forward`` and ``backward``.
         jitter: Sigma of a log-normal factor that multiplies each duration.
         per: "batch" draws the jitter factor once per pass, and "layer" once per layer.
         overhead: Virtual seconds per batch outside the passes, such as for loading it. A straggler does not slow them.
@@ -60,7 +62,7 @@ class Virtual:
 
     forward: float = 1.0
     backward: float = 2.0
-    cost: str = "equal"
+    cost: Cost = "equal"
     jitter: float = 0.1
     per: str = "batch"
     overhead: float = 0.0
@@ -75,7 +77,7 @@ class Virtual:
     def __post_init__(self) -> None:
         number("forward", self.forward, 0, open_low=True)
         number("backward", self.backward, 0, open_low=True)
-        choose("cost", self.cost, ("equal", "flops", "measured"))
+        object.__setattr__(self, "cost", resolve_cost(self.cost))
         number("jitter", self.jitter, 0, 2)
         choose("per", self.per, ("batch", "layer"))
         number("overhead", self.overhead, 0)
@@ -89,6 +91,10 @@ class Virtual:
         always, optional = fields(self)[:5], fields(self)[5:]
         shown = [*always, *(field for field in optional if getattr(self, field.name) != field.default)]
         return f"{type(self).__name__}({', '.join(f'{field.name}={getattr(self, field.name)!r}' for field in shown)})"
+
+    def _prepare(self, run: Run) -> None:
+        """Give a run the settings that concern communication, before its threads are created."""
+        run.host_costs = HostCosts(self.send_cost, self.all_reduce_cost, BUCKET_BYTES[self.buckets])
 
 
 def run_in_threads(
@@ -137,7 +143,7 @@ def _run_virtual(
     clock = VirtualClock()
     assembly = Assembly(plan, clock, until=segment.until)
     assembly.run.keeps_initial_weights = not is_builtin(plan.method)
-    assembly.run.host_costs = HostCosts(engine.send_cost, engine.all_reduce_cost, BUCKET_BYTES[engine.buckets])
+    engine._prepare(assembly.run)
     jitter_rngs = [make_jitter_rng(index, plan.seed) for index in range(plan.method.threads)]
     programs = assembly.programs(partial(_make_virtual_observer, plan, engine, jitter_rngs))
     evaluator = assembly.evaluator
