@@ -1,7 +1,7 @@
 """Asynchronous SGD for PyTorch, from synchronous data parallelism to layer-wise gossip (LayUp).
 
 >>> import minilayup as lu
->>> result = lu.train(lu.tasks.fashion_mnist(model="cnn"), lu.LayUp(workers=2), seconds=20)
+>>> result = lu.train(lu.tasks.fashion_mnist(model="cnn"), lu.LayUp(workers=2, probability=1.0), seconds=20)
 >>> print(result.summary())
 """
 
@@ -17,6 +17,7 @@ from .experiments import theory
 from .experiments.calibration import calibrate as _calibrate
 from .experiments.compare import compare
 from .experiments.comparison import Comparison
+from .experiments.simulation import simulate
 from .experiments.sweep import Sweep, sweep
 from .methods import *  # noqa: F403
 from .resume import resume
@@ -72,6 +73,7 @@ __all__ = [
     "models",
     "resume",
     "rules",
+    "simulate",
     "sweep",
     "tasks",
     "theory",

@@ -14,9 +14,9 @@ import torch
 from .. import models, tasks
 from ..data.datasets import CHARACTERS, WINDOW
 from ..errors import ArgumentError, choose, warn
+from ..experiments import simulation
 from ..experiments.parallel import cores
 from ..methods import SGD, Method
-from ..methods.blockwise.base import BlockwiseMethod
 from ..runtime.engines.devices import gpus
 from ..runtime.engines.in_process import Virtual
 from ..runtime.gpu.simulated import is_simulated
@@ -29,7 +29,6 @@ from .resources import alone
 
 WORKLOADS = ("vision", "language")
 LEARNING_RATE = 0.01  # Small, because stale gradients lower the stability limit.
-SIMULATED_BATCHES = 64
 # The arguments of `train` that the simulation needs, because they change timing or communication.
 TIMING_OPTIONS = ("slow", "link", "layers", "micro_batches")
 # These change the cost of a step, which `Hardware.time_step` measures without them.
@@ -164,13 +163,14 @@ class Hardware:
         is_cpu = devices == ["cpu"]
         limit = (self.cores if is_cpu else len(devices)) * batch_size / step.total
         timing_options = {name: options[name] for name in TIMING_OPTIONS if name in options}
-        batches = SIMULATED_BATCHES // 2 if self.fast else SIMULATED_BATCHES
-        predicted = predict(task, method, batch_size, step, batches, **timing_options)
+        predicted = predict(task, method, batch_size, step, **timing_options)
+        seconds = result.seconds - result.points[-1].averaging_seconds
+        traffic = result.bytes_put * batch_size / result.samples
         return Measurement(
             label=str(method) if label is None else label,
             where=f"{self.cores} CPU {'core' if self.cores == 1 else 'cores'}" if is_cpu else ", ".join(devices),
             single=batch_size / step.total,
-            measured=_summarize(result, batch_size, batch_size),
+            measured=Statistics(result.samples / seconds, result.trace.mean_staleness(), traffic / 1e6),
             predicted=predicted._replace(throughput=min(predicted.throughput, limit)),
             is_limited=predicted.throughput > 1.02 * limit,  # Smaller differences come from the simulated jitter.
             result=result,
@@ -179,6 +179,18 @@ class Hardware:
     def report(self, runs: Sequence[Measurement], *quantities: str) -> Report:
         """Return a chart of the measured and predicted "throughput" (the default), "staleness" or "traffic"."""
         return Report(runs, quantities or ("throughput",))
+
+
+def predict(
+    task: Task, method: Method, batch_size: int, step: StepTime, batches: int = 64, **options: Any
+) -> Statistics:
+    """Simulate about ``batches`` batches, given the time that one worker needs for ``batch_size`` samples."""
+    # The update and loading the batch are charged to the passes, because a simulated straggler slows only those.
+    forward, backward = (step.total * part / (step.forward + step.backward) for part in step[:2])
+    steps = max(4, batches // (2 * method.threads))
+    prediction = simulation.predict(task, method, forward, backward, steps, 0.05, batch_size, **options)
+    throughput = method.workers * batch_size / prediction.step_time
+    return Statistics(throughput, prediction.staleness, prediction.bytes_sent / 1e6)
 
 
 def create_workload(name: str, is_large: bool) -> Workload:
@@ -195,27 +207,6 @@ def create_workload(name: str, is_large: bool) -> Workload:
     return Workload(replace(task, model=model, name="Python source, 6-block GPT"), batch_size=128, seconds=8.0)
 
 
-def predict(
-    task: Task, method: Method, batch_size: int, step: StepTime, batches: int = SIMULATED_BATCHES, **options: Any
-) -> Statistics:
-    """Predict a run on the virtual clock, from the time that one worker needs for a batch of ``batch_size`` samples."""
-    # The update and loading the batch are charged to the passes, because a simulated straggler slows only those.
-    scale = step.total / (step.forward + step.backward)
-    engine = Virtual(forward=scale * step.forward, backward=scale * step.backward, cost="flops", jitter=0.05)
-
-    # Virtual durations do not depend on the data, so tiny batches give the same schedule at a fraction of the cost.
-    tiny_batch = 2 * options.get("micro_batches", 1)
-    samples = max(batches, 8 * method.threads) * tiny_batch
-    # Blocks exchange activations, which shrink with the batch. Other methods exchange weights or gradients.
-    shrinkage = batch_size / tiny_batch if isinstance(method, BlockwiseMethod) else 1.0
-    if link := options.get("link"):
-        options["link"] = replace(link, bandwidth=link.bandwidth / shrinkage)
-
-    result = _train(task, method, batch_size=tiny_batch, samples=samples, engine=engine, lr=1e-9, **options)
-    statistics = _summarize(result, tiny_batch, batch_size)
-    return statistics._replace(traffic=shrinkage * statistics.traffic)
-
-
 def _train(task: Task, method: Method, **options: Any) -> Result:
     """Train without a progress bar, and evaluate only a few test samples, because only speed is reported."""
     defaults: dict[str, Any] = {"evaluate_every": 10**12, "score_worker0": False, "progress": False}
@@ -228,16 +219,6 @@ def _train(task: Task, method: Method, **options: Any) -> Result:
         options |= {"seconds": None, "samples": 2 * method.threads * options["batch_size"]}
         result = train(task, method, **options)
     return result
-
-
-def _summarize(result: Result, batch_size: int, reported_batch_size: int) -> Statistics:
-    batches = result.samples / batch_size
-    seconds = result.seconds - result.points[-1].averaging_seconds
-    return Statistics(
-        throughput=batches * reported_batch_size / seconds,
-        staleness=result.trace.mean_staleness(),
-        traffic=result.bytes_put / batches / 1e6,
-    )
 
 
 def _time_passes(task: Task, batch_size: int, device: torch.device, repeats: int) -> tuple[float, float]:

@@ -1,0 +1,138 @@
+"""Compare `minilayup.simulate` with published step times of physical GPU clusters, and draw the result.
+
+    python bench/gpu_clusters.py FOLDER [--out data/results]
+
+FOLDER has the measurements, whose sources docs/simulator.md lists:
+
+* l40s_step_times.csv: method, local_steps, mbit_per_s, step_ms, compute_ms
+* transformer_step_times.csv: gpus, node_gbit_per_s, all_reduce_ms, sgp_ms and the other methods' times, in *_ms
+"""
+
+import argparse
+import csv
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+import matplotlib
+from matplotlib.figure import Figure
+
+import minilayup as lu
+from minilayup.runtime.results import plotting
+
+# The Llama "debugmodel" of torchtitan at commit 624c312, with GPT-2's vocabulary, in float32.
+WIDTH, VOCABULARY, BLOCKS = 256, 50_257, 6
+BLOCK_PARAMETERS = 4 * WIDTH**2 + 3 * WIDTH * 768 + 2 * WIDTH
+ROTARY_BYTES = 131_072 * 8 * 8  # Each block has a buffer of complex64 rotations, for 131,072 positions.
+BASE_TRANSFORMER_PARAMETERS = 63_000_000  # Assumed, because the source does not state its model.
+
+
+class Setting(NamedTuple):
+    """A measured step time and its prediction, in milliseconds."""
+
+    group: str
+    label: str
+    measured: float
+    predicted: float
+
+    @property
+    def error(self) -> float:
+        """The relative error of the prediction."""
+        return self.predicted / self.measured - 1
+
+
+def make_llama_layers(buffer_bytes: int = ROTARY_BYTES) -> list[tuple[int, int, int, int]]:
+    """Return the model's layers. Their times are in proportion to their parameters, except that a lookup is free."""
+    head = (VOCABULARY + 1) * WIDTH  # With the final normalization.
+    block = (4 * BLOCK_PARAMETERS, BLOCK_PARAMETERS, BLOCK_PARAMETERS, buffer_bytes)
+    return [(4 * VOCABULARY * WIDTH, 0, 0, 0), *[block] * BLOCKS, (4 * head, head, head, 0)]
+
+
+def predict(layers: list, method: lu.Method, compute_ms: float, bits_per_second: float) -> float:
+    """Predict a step time in milliseconds, from the compute time and the nominal bandwidth alone."""
+    passes = {"forward": compute_ms / 3e3, "backward": 2 * compute_ms / 3e3}
+    (prediction,) = lu.simulate(layers, [method], link=lu.Link(bandwidth=bits_per_second / 8), **passes).values()
+    return 1e3 * prediction.step_time
+
+
+def read(path: Path) -> list[dict[str, str]]:
+    with path.open(encoding="utf-8-sig", newline="") as file:
+        return list(csv.DictReader(file))
+
+
+def check_l40s(path: Path, buffer_bytes: int = ROTARY_BYTES) -> Iterator[Setting]:
+    for row in read(path):
+        steps = int(row["local_steps"])
+        method = {"ddp": lu.DDP(4), "diloco": lu.DiLoCo(4, steps), "localsgd": lu.LocalSGD(4, steps)}[row["method"]]
+        layers = make_llama_layers(buffer_bytes)
+        predicted = predict(layers, method, float(row["compute_ms"]), 1e6 * float(row["mbit_per_s"]))
+        group = "4 L40S: DDP" if row["method"] == "ddp" else "4 L40S: LocalSGD and DiLoCo"
+        yield Setting(group, f"{method}, {row['mbit_per_s']} Mbit/s", float(row["step_ms"]), predicted)
+
+
+def check_four_per_node(path: Path) -> Iterator[Setting]:
+    layers = [(4 * BASE_TRANSFORMER_PARAMETERS / 14, 1, 1)] * 14
+    for row in read(path):
+        gpus = int(row["gpus"])
+        compute_ms = min(float(value) for name, value in row.items() if name.endswith("_ms"))
+        for column, method in (("all_reduce_ms", lu.DDP(gpus)), ("sgp_ms", lu.SGP(gpus, late=1))):
+            predicted = predict(layers, method, compute_ms, 1e9 * float(row["node_gbit_per_s"]))
+            label = f"{method}, {row['gpu']}, {row['node_gbit_per_s']} Gbit/s"
+            yield Setting(f"4 GPUs per node: {type(method).__name__}", label, float(row[column]), predicted)
+
+
+def summarize(settings: list[Setting]) -> dict[str, float]:
+    errors = [setting.error for setting in settings]
+    summary = {"median_absolute": median(map(abs, errors)), "lowest": min(errors), "highest": max(errors)}
+    return {"settings": len(errors), **{name: round(value, 3) for name, value in summary.items()}}
+
+
+def plot(groups: dict[str, list[Setting]]) -> Figure:
+    figure = Figure(figsize=(7.6, 4.2), layout="constrained")
+    axes = figure.subplots()
+    times = [setting.measured for settings in groups.values() for setting in settings]
+    ends = [0.7 * min(times), 1.4 * max(times)]
+    gray = plotting.COLORS[4]
+    axes.fill_between(ends, *([factor * end for end in ends] for factor in (0.85, 1.15)), color=gray, alpha=0.25, lw=0)
+    for (group, settings), (color, marker, _) in zip(groups.items(), plotting.STYLES):
+        x, y = zip(*((setting.measured, setting.predicted) for setting in settings))
+        axes.plot(x, y, linestyle="", color=color, marker=marker, fillstyle="none", markersize=7, label=group)
+    axes.set(xscale="log", yscale="log", xlim=ends, ylim=ends, title="The band marks an error of ±15%")
+    axes.set(xlabel="step time measured on GPUs (ms)", ylabel="predicted step time (ms)")
+    for axis in (axes.xaxis, axes.yaxis):
+        axis.set_major_formatter("{x:,.0f}")
+    axes.legend(loc="upper left")
+    return figure
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("--out", type=Path, default=Path("runs/gpu_clusters"))
+    arguments = parser.parse_args()
+    l40s, four_per_node = (arguments.folder / f"{name}_step_times.csv" for name in ("l40s", "transformer"))
+    if missing := [path.name for path in (l40s, four_per_node) if not path.is_file()]:
+        parser.error(f"{arguments.folder} does not have {' or '.join(missing)}.")
+
+    settings = [*check_l40s(l40s), *check_four_per_node(four_per_node)]
+    groups: dict[str, list[Setting]] = {}
+    for setting in settings:
+        groups.setdefault(setting.group, []).append(setting)
+        print(f"{setting.label:<55}{setting.measured:>10,.1f} ms{setting.predicted:>10,.1f} ms{setting.error:>+6.0%}")
+
+    without_buffers = [setting for setting in check_l40s(l40s, buffer_bytes=0) if setting.group.endswith("DDP")]
+    summaries = {name: summarize(members) for name, members in {**groups, "All": settings}.items()}
+    summaries["4 L40S: DDP, if its buffers are left out"] = summarize(without_buffers)
+    print(text := json.dumps(summaries, indent=1))
+
+    arguments.out.mkdir(parents=True, exist_ok=True)
+    (arguments.out / "gpu_clusters.json").write_text(f"{text}\n", encoding="utf-8")
+    with matplotlib.rc_context(plotting.STYLE):
+        svg = plotting.render(plot(groups), "Predicted against measured step times of GPU clusters")
+    (arguments.out / "gpu_clusters.svg").write_text(plotting.to_standalone(svg), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,213 @@
+"""Prediction of step times on a cluster, by training a stand-in for the model on the virtual clock."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import fmean
+from typing import Any
+
+import torch
+
+from ..errors import ArgumentError, positive_int
+from ..gossip import Exchange
+from ..methods.base import Method
+from ..methods.blockwise.base import BlockwiseMethod
+from ..runtime.engines.costs import BUCKET_BYTES, HostCosts
+from ..runtime.engines.in_process import Virtual
+from ..runtime.links import Link, Links
+from ..runtime.results.table import Table
+from ..runtime.results.trace import Event, Trace
+from ..runtime.run import Run
+from ..runtime.stragglers import Slow
+from ..runtime.view import AUXILIARY, INPUT_GRADIENTS
+from ..task import Task
+from ..train import train
+from .compare import name_methods, resolve_stragglers, trial
+from .stand_in import Model, make_profile, make_stand_in, merge_layers
+
+LAYER_STEPS = 512  # Layers times steps per worker. A longer run merges more layers, so that it takes no longer.
+MIN_LAYERS = 4
+PASSES = ("forward", "backward", INPUT_GRADIENTS, AUXILIARY)
+NOTES = [
+    "In a step, the workers together train one batch each. Exchanges count whole models per worker and step.",
+    "This is no time to accuracy: a stand-in does not learn, and a method that exchanges less can need more steps.",
+    "Measure that with lu.compare. Each worker has its own link, so nodes with several GPUs are not modeled.",
+]
+
+
+@dataclass(frozen=True)
+class Prediction:
+    """The timing of one method.
+
+    Attributes:
+        step_time: Seconds in which the workers together train as many batches as there are workers.
+        waiting: Mean fraction of the time in which a thread does not compute.
+        exchanges: Exchanges of the whole model that a worker completes per step. An all-reduce counts as one, and so
+            does a gossip message together with its reply.
+        staleness: Mean staleness of the updates.
+        bytes_sent: Bytes sent per batch.
+    """
+
+    step_time: float
+    waiting: float
+    exchanges: float
+    staleness: float
+    bytes_sent: float
+
+
+class Simulation(dict[str, Prediction]):
+    """The result of `simulate`: each method's `Prediction` by name. It displays as a table."""
+
+    def table(self) -> Table:
+        """Return the predictions as a table."""
+        rows = [
+            [name, f"{1000 * each.step_time:,.1f}", f"{each.waiting:.0%}", f"{each.exchanges:.2g}"]
+            for name, each in self.items()
+        ]
+        return Table("Simulated timing", ["method", "ms per step", "waiting", "exchanges per step"], rows, NOTES)
+
+    def __repr__(self) -> str:
+        return str(self.table())
+
+    def _repr_html_(self) -> str:
+        return self.table()._repr_html_()
+
+
+def simulate(
+    model: Model,
+    methods: Sequence[Method] | Mapping[str, Method],
+    *,
+    forward: float | None = None,
+    backward: float | None = None,
+    link: Links | None = None,
+    slow: Slow | None = None,
+    steps: int = 8,
+) -> Simulation:
+    """Predict each method's step time, waiting and exchanges on a cluster, without training the model.
+
+    The methods train a small stand-in with the model's layer sizes on the virtual clock. It does not learn, so the
+    result says nothing about the time to an accuracy. ``docs/simulator.md`` compares predictions with physical GPUs.
+
+    Args:
+        model: A module, which may be on the meta device, and whose layers are assumed to take equal time. Or a `Task`,
+            whose layers take time in proportion to their FLOPs. Or a table with one row per layer, input side first:
+            parameter bytes, forward seconds, backward seconds and, optionally, buffer bytes.
+        methods: A list of methods, or ``{name: method}``.
+        forward: Seconds of one forward pass on one worker. Default for a table: the sum of its rows.
+        backward: Seconds of one backward pass, likewise.
+        link: The network in seconds and bytes per second, as one `Link` or as ``{worker: Link}``.
+        slow: Stragglers, as in `minilayup.compare`.
+        steps: Steps per worker to measure, after as many to warm up. They are rounded up to a method's whole rounds.
+
+    Raises:
+        ArgumentError: If an argument is invalid.
+    """
+    by_name = name_methods(methods)
+    cluster: dict[str, Any] = {"link": link, "slow": resolve_stragglers(by_name.values(), link, slow or {})}
+    return Simulation(
+        (name, predict(model, method, forward, backward, steps, **cluster)) for name, method in by_name.items()
+    )
+
+
+@dataclass(frozen=True)
+class _ScaledVirtual(Virtual):
+    """A virtual engine for a model that is ``scale`` times smaller than the real one. It logs every transfer."""
+
+    scale: float = 1.0
+    transfers: list[tuple[float, int]] = field(default_factory=list)
+
+    def _prepare(self, run: Run) -> None:
+        first, others = (round(size / self.scale) for size in BUCKET_BYTES["torch"])
+        run.host_costs = HostCosts(0.0, 0.0, (first, others))
+        run.trace.continue_from(Trace(run.plan.method.threads, [], capacity=2**62))  # No event may be dropped.
+        assert run.network is not None
+        run.network.on_transfer = lambda *transfer: self.transfers.append(transfer)
+
+
+def predict(
+    model: Model,
+    method: Method,
+    forward: float | None,
+    backward: float | None,
+    steps: int = 8,
+    jitter: float = 0.0,
+    batch_size: int | None = None,
+    **options: Any,
+) -> Prediction:
+    """Predict the timing of one method.
+
+    Args:
+        model, method, forward, backward, steps: See `simulate`.
+        jitter: See `Virtual`.
+        batch_size: The real batch size. Only block-wise methods need it, because they send activations.
+        **options: The arguments of `minilayup.train` that change timing, such as ``link``, ``slow`` and ``layers``.
+    """
+    round_length = getattr(method, "steps", 1)
+    steps = 2 * round_length * math.ceil(positive_int("steps", steps) / round_length)
+    tiny_batch = 2 * options.get("micro_batches", 1)
+
+    cost: Any = "flops"
+    if not isinstance(method, BlockwiseMethod):
+        profile = make_profile(model, forward, backward, options.pop("layers", "module"))
+        profile = merge_layers(profile, max(MIN_LAYERS, LAYER_STEPS // steps))
+        task, scale = make_stand_in(profile)
+        cost = profile[:, 1:3]
+        forward = cost[:, 0].sum() if forward is None else forward
+        backward = cost[:, 1].sum() if backward is None else backward
+    elif isinstance(model, Task) and batch_size:
+        task, scale = replace(model, test=model.test.batch(torch.arange(2))), batch_size / tiny_batch
+    else:
+        raise ArgumentError(f"{method} sends activations, which a stand-in lacks. Use lu.train with engine='virtual'.")
+
+    engine = _ScaledVirtual(forward, backward, cost, jitter, scale=scale)  # type: ignore[arg-type]
+    options |= {"link": _scale_links(options.get("link") or Link(), scale), "slow": options.get("slow") or {}}
+    options |= {"batch_size": tiny_batch, "samples": steps * method.threads * tiny_batch, "evaluate_every": 10**12}
+    result = train(task, method, engine=engine, lr=1e-9, progress=False, **trial(task, method, **options).options)
+
+    events = result.trace.events()
+    batches = result.samples / tiny_batch
+    throughput, waiting = _measure_steady_state(events)
+    end = max(event.end for event in events)
+    # A synchronous method waits for every transfer sooner or later, whereas gossip can fall behind.
+    delivered = sum(size for arrival, size in engine.transfers if arrival <= end or method.synchronous)
+    has_replies = result.merges and type(method.exchange_rule()).settle is not Exchange.settle
+    exchange_bytes = (2 if has_replies else 1) * sum(parameter.nbytes for parameter in result.model.parameters())
+    return Prediction(
+        step_time=method.workers / throughput,
+        waiting=waiting,
+        exchanges=delivered / exchange_bytes / batches,
+        staleness=result.trace.mean_staleness(),
+        bytes_sent=scale * result.bytes_put / batches,
+    )
+
+
+def _scale_links(link: Any, scale: float) -> Any:
+    if isinstance(link, Mapping):
+        return {worker: _scale_links(each, scale) for worker, each in link.items()}
+    return replace(link, bandwidth=link.bandwidth / scale)
+
+
+def _measure_steady_state(events: list[Event]) -> tuple[float, float]:
+    """Return the batches per second and the mean fraction of waiting, over the second half of each thread's batches.
+
+    Each thread is timed until its own last event, because at the end of a short run the others wait for a straggler.
+    """
+    last_thread = {event.batch: event.program for event in events if event.kind == "backward"}
+    timelines: dict[int, list[Event]] = {}
+    for event in events:
+        timelines.setdefault(event.program, []).append(event)
+
+    throughput = 0.0
+    waiting = []
+    for thread, timeline in timelines.items():
+        passes = [event for event in timeline if event.kind in PASSES]
+        if batches := list(dict.fromkeys(event.batch for event in passes)):
+            measured = set(batches[len(batches) // 2 :])
+            first = next(event for event in passes if event.batch in measured)
+            start = max((event.end for event in timeline[: timeline.index(first)]), default=0.0)
+            seconds = max(event.end for event in timeline) - start
+            throughput += sum(last_thread.get(batch) == thread for batch in measured) / seconds
+            waiting.append(1 - sum(event.end - event.start for event in passes if event.start >= start) / seconds)
+    return throughput, max(0.0, fmean(waiting))
