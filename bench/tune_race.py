@@ -32,7 +32,14 @@ def tune(model: str, methods: Mapping[str, lu.Method], **options: Any) -> dict[s
     found: dict[str, Any] = {}
     for condition, slow in (("equal", {}), ("slowed", {workers - 1: SLOWDOWN})):
         searches = {
-            name: Search(task, method, trial(task, method, slow=slow, **options).options, CONFIGURATIONS, SEEDS)
+            name: Search(
+                task,
+                method,
+                trial(task, method, slow=slow, **options).options,
+                CONFIGURATIONS,
+                SEEDS,
+                fixed=["probability"] if isinstance(method, lu.LayUp) else [],  # The race exchanges in every batch.
+            )
             for name, method in methods.items()
         }
         run_searches(list(searches.values()), "runs/cache")

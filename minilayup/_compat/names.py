@@ -270,6 +270,7 @@ MOVED_NAMES = {
     "experiments.exchange_rules": {"stored": "serialize_sweep"},
     "experiments.findings": {
         "at_a_glance": "describe_comparison",
+        "describe_straggler_winner": "describe_comparison",
         "findings": "list_findings",
         "longer": "time_ratio",
         "summary": "tabulate_race",
@@ -283,8 +284,10 @@ MOVED_NAMES = {
         "end_with_parent": "exit_with_parent",
         "in_processes": "map_in_processes",
     },
+    "experiments.paper.rows": {"make_layup_rows": "make_time_rows", "make_pd_asgd_rows": "make_time_rows"},
     "experiments.race.cpu_headroom": {"share_of_a_core": "measure_core_share", "what_is_missing": "check_cpu_headroom"},
     "experiments.race.preview": {
+        "Bar": "format_bars",
         "TITLES": "experiments.findings:CONDITION_LABELS",
         "run_opening": "run_preview",
         "trial_of": "make_trial",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import textwrap
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -72,6 +74,8 @@ def race(
             finished = full_race.finished or preview_race.finished or ["none"]
             typer.echo("\nInterrupted. Finished runs:\n  " + "\n  ".join(finished))
 
+        if preview_race.finished and full_race.finished:
+            full_race.notes.append(_explain_difference(full_race))
         full_race.to_json(out / "results.json")
         if preview_race.finished:
             preview_race.to_json(out / "opening.json")
@@ -107,6 +111,21 @@ def _announce(full_race: Sweep) -> None:
             typer.echo(warning)
 
 
+def _explain_difference(full_race: Sweep) -> str:
+    """Return the reasons why the full race can rank the methods differently from the preview."""
+    arguments = full_race.arguments
+    text = (
+        f"The preview simulated {preview.WORKERS} workers on the {preview.MODEL} model, each with a processor of its "
+        f"own and free communication. The full race has {arguments['workers']} on the {arguments['model']} model"
+    )
+    if arguments["engine"] == "virtual":
+        return f"{text}."
+    return (
+        f"{text}. They share this machine and pay for communication, so a single worker is harder to beat. The target "
+        "also comes early in a run, so the time for all samples is the steadier measure."
+    )
+
+
 def format_title(full_race: Sweep) -> str:
     """Return the heading of the main `minilayup race` comparison, with its model, worker count and clock."""
     arguments = full_race.arguments
@@ -123,10 +142,10 @@ def render_preview(preview_race: Sweep) -> str:
     if not preview_race.finished:
         return ""
     parts = [
-        f"<h1>{format_headline(preview.TARGET, preview.WORKERS)}</h1>",
+        f"<h1>Simulated preview</h1><h2>{format_headline(preview.TARGET, preview.WORKERS)}</h2>",
         f"<p>A straggler is a slow worker, here {SLOWDOWN:g} times slower than the others. "
-        "This preview uses a virtual clock: compute time is simulated. The replay shows the first seed, and the "
-        "findings below it use all seeds.</p>",
+        "This preview uses a virtual clock: compute time is simulated. The replay shows only the first seed, so its "
+        "order can differ from the findings below it, which use all seeds.</p>",
         Replay(data=encode_race(preview_race)).page(),
         render_paragraphs(describe_race(preview_race)),
     ]
@@ -137,9 +156,10 @@ def print_results(*races: Sweep) -> None:
     """Print the summary table and the findings of each `minilayup race` comparison that has finished runs."""
     for sweep in races:
         if sweep.finished:
-            print_table(tabulate_race(sweep))
+            table = tabulate_race(sweep)
+            print_table(replace(table, notes=[*table.notes, *sweep.notes]))
             _print_findings(sweep)
 
 
 def _print_findings(sweep: Sweep) -> None:
-    typer.echo("\n" + "\n".join(describe_race(sweep)))
+    typer.echo("".join(f"\n{textwrap.fill(text, 100)}\n" for text in describe_race(sweep)), nl=False)

@@ -10,8 +10,9 @@ from statistics import fmean
 
 from ..runtime.results.result import Result
 from ..runtime.results.table import Table
-from .comparison import Comparison, format_times, log_time
-from .significance import SIGNIFICANCE_LEVEL, compare_with_best
+from .comparison import Comparison, log_time
+from .paper.ratios import UNDECIDED, Ratio, Sample
+from .significance import SIGNIFICANCE_LEVEL, compare_with_best, estimate_mean
 from .sweep import Sweep
 
 SLOWDOWN = 4.0  # The straggler of a race, its last worker, computes this many times slower.
@@ -31,72 +32,61 @@ def format_headline(target: float, workers: int) -> str:
 
 
 def describe_race(race: Sweep) -> list[str]:
-    """Return the significant findings of `minilayup race` as sentences, or explain why there are none."""
-    if findings := list_findings(race):
-        return findings
-
-    slowed = race.comparisons.get("slowed")
-    if slowed is None or not (verdicts := slowed.rank()):
-        return [TOO_FEW_SEEDS]
-
-    sentences = ["With a straggler, no tested method is significantly behind the best one."]
-    if untested := [name for name in slowed.results if name not in verdicts]:
-        sentences.append(f"Not tested, because runs missed the target or did not finish: {', '.join(untested)}.")
-    return sentences
+    """Return the findings of `minilayup race` as sentences, or explain why there are none."""
+    return list_findings(race) or [TOO_FEW_SEEDS]
 
 
 def list_findings(race: Sweep) -> list[str]:
-    """Return one sentence for each statistically significant finding about the straggler in `minilayup race`.
-
-    The findings cover how much the straggler delays each method, which method then wins, and whether a single worker
-    beats synchronous SGD. The list is empty until both conditions have run.
-    """
-    if not {"equal", "slowed"} <= race.comparisons.keys():
-        return []
-    equal = race.comparisons["equal"]
-    slowed = race.comparisons["slowed"]
-    findings = []
-
-    slowdowns = {name: time_ratio(slowed, name, equal, name) for name in slowed.results if name != "SGD"}
-    if delayed := _format_ratios(slowdowns):
-        findings.append(f"The straggler increases the time to {_describe_target(slowed)}: {delayed}.")
-
-    if winner := describe_straggler_winner(slowed):
-        findings.append(winner)
-
-    verdicts = slowed.rank()
-    ratio = time_ratio(slowed, "SyncSGD", slowed, "SGD")
-    are_ranked = {"SGD", "SyncSGD"} <= verdicts.keys()
-    is_reported = are_ranked and verdicts["SGD"].is_best and verdicts["SyncSGD"].is_behind
-    if ratio > 1 and not is_reported:
-        findings.append(f"A single worker is {ratio:.1f} times as fast as synchronous SGD waiting for the straggler.")
-    return findings
+    """Return the ranking under each condition of a race, and then LayUp against synchronous SGD under each."""
+    return [
+        f"{opening}, {text}"
+        for describe in (_describe_ranking, _describe_layup)
+        for condition, opening in (("equal", "Without a straggler"), ("slowed", "With the straggler"))
+        if condition in race.comparisons and (text := describe(race.comparisons[condition]))
+    ]
 
 
-def describe_straggler_winner(slowed: Comparison) -> str:
-    """Name the best method under a straggler and those significantly behind it. Return "" if none is behind."""
-    verdicts = slowed.rank()
-    behind = [name for name, verdict in verdicts.items() if verdict.is_behind]
-    if not behind:
+def _describe_ranking(comparison: Comparison) -> str:
+    """Name the best method and all that tie with it, then the others. Return "" if there are too few seeds."""
+    if not (verdicts := comparison.rank()):
         return ""
-
     best = next(iter(verdicts))
-    subject = f"With the straggler, {label_method(best)}"
+    *others, last = (label_method(name) for name, verdict in verdicts.items() if not verdict.is_behind)
+    text = f"{', '.join(others)} and {last} tie for" if others else f"{last} has"
     if verdicts[best].by_time:
-        ratios = {name: time_ratio(slowed, name, slowed, best) for name in behind}
-        return f"{subject} is fastest: {_format_ratios(ratios)}."
-    return f"{subject} has a better final test {slowed.first_run.metric} than {', '.join(map(label_method, behind))}."
+        text += f" the shortest time to {_describe_target(comparison)}."
+    else:
+        text += f" the best final {comparison.first_run.metric}."
+
+    behind = []
+    for name in comparison.results:
+        if name not in verdicts:
+            behind.append(f"{label_method(name)} (not every run finished or reached the target)")
+        elif verdicts[name].is_behind:
+            ratio = time_ratio(comparison, name, comparison, best)
+            behind.append(label_method(name) + (f" ({ratio:.1f} times as long)" if ratio > 1 else ""))
+    return f"{text} Behind: {', '.join(behind)}." if behind else text
 
 
-def _format_ratios(ratios: dict[str, float]) -> str:
-    """List the time ratios above 1, largest first and without NaNs: "A takes 3.8 times as long, B 1.3 times"."""
-    names = sorted((name for name in ratios if ratios[name] > 1), key=lambda name: -ratios[name])
-    if not names:
+def _describe_layup(comparison: Comparison) -> str:
+    """Compare LayUp with synchronous SGD in time for equal samples and in accuracy, or return "" if runs are missing.
+
+    Runs that stop at the target, as in the preview, train unequal samples and are not compared.
+    """
+    ours, rival = (comparison.results.get(name, []) for name in ("LayUp", "SyncSGD"))
+    seeds = [[run.settings["seed"] for run in runs] for runs in (ours, rival)]
+    if len(ours) < 2 or seeds[0] != seeds[1] or ours[0].settings.get("target") is not None:
         return ""
-    slowest, *others = names
-    clauses = [f"{label_method(slowest)} takes {ratios[slowest]:.1f} times as long"]
-    clauses += [f"{label_method(name)} {ratios[name]:.1f} times" for name in others]
-    return ", ".join(clauses)
+    times = [Sample(tuple(run.seconds for run in runs)) for runs in (ours, rival)]
+    ratio = Ratio.of(times[1], times[0])
+    speed = ratio.judge(better="LayUp is faster", worse="LayUp is slower")
+    _, low, high = estimate_mean([mine.score - theirs.score for mine, theirs in zip(ours, rival)])
+    accuracy = "LayUp is higher" if low > 0 else "LayUp is lower" if high < 0 else UNDECIDED
+    return (
+        f"{ours[0].method} trains {ours[0].samples:,} samples in {times[0].mean:.1f} {ours[0].unit_label} and "
+        f"synchronous SGD in {times[1].mean:.1f}, a speedup of {ratio:.1f}: {speed}. Their final accuracies are "
+        f"{fmean(run.score for run in ours):.1%} and {fmean(run.score for run in rival):.1%}: {accuracy}."
+    )
 
 
 def time_ratio(comparison: Comparison, name: str, baseline: Comparison, reference: str) -> float:
@@ -156,6 +146,7 @@ def tabulate_race(race: Sweep) -> Table:
         "Mean ± standard deviation over seeds. 'never' or '(1 of 3)': no run or only some runs reached the target.",
         f"Slowdown is the ratio of the two times, shown if significant. The {final} is without a straggler.",
         "SGD has one worker and never a straggler. F and B count the forward and backward threads of PD-ASGD.",
+        "LayUp exchanges in every batch (probability=1.0).",
         *thread_notes,
     ]
     title = f"{run.task}: time to {_describe_target(equal)} ({run.unit_label})"
@@ -172,7 +163,7 @@ def _find_slow_thread(run: Result) -> tuple[str, int] | None:
 
 
 def describe_comparison(comparison: Comparison, *, caveats: bool = True) -> str:
-    """Summarize a comparison in one paragraph: the fastest and slowest method, and which gaps are significant.
+    """Summarize a comparison in one paragraph: the best method, those that tie with it, and those behind it.
 
     Args:
         comparison: The runs to summarize.
@@ -180,21 +171,7 @@ def describe_comparison(comparison: Comparison, *, caveats: bool = True) -> str:
     """
     if not comparison.completed:
         return "No run finished."
-
-    on_target = [name for name in comparison.completed if comparison.has_reached_target(name)]
-    describe = _describe_times if len(on_target) > 1 else _describe_scores
-    sentences = [describe(comparison, on_target)]
-
-    if verdicts := comparison.rank():
-        best, *others = verdicts
-        if behind := [name for name in others if verdicts[name].is_behind]:
-            sentences.append(f"Significantly behind {best}: {', '.join(behind)}.")
-        if tied := [name for name in others if not verdicts[name].is_behind]:
-            sentences.append(f"Not significantly different from {best}: {', '.join(tied)}.")
-
-    if caveats:
-        sentences += list_caveats(comparison)
-    return " ".join(sentences)
+    return " ".join([_describe_ranking(comparison), *list_caveats(comparison) * caveats]).strip()
 
 
 def list_caveats(comparison: Comparison) -> list[str]:
@@ -208,41 +185,6 @@ def list_caveats(comparison: Comparison) -> list[str]:
     if comparison.first_run.unit == "s" and not is_conclusive:
         caveats.append("To exclude this machine's timing noise, run: minilayup race --engine virtual")
     return caveats
-
-
-def _describe_times(comparison: Comparison, on_target: list[str]) -> str:
-    """Name the first and the last method to reach the target score, and the methods that missed it."""
-
-    def format_cost(name: str) -> str:
-        seconds = fmean(comparison.to_target(name, "seconds"))
-        samples = fmean(comparison.to_target(name, "samples"))
-        return f"{format_times([seconds])} {comparison.first_run.unit_label} and {samples:,.0f} samples"
-
-    # Sort on a log scale to agree with `Comparison.rank`.
-    first, *_, last = sorted(on_target, key=lambda name: fmean(map(log_time, comparison.to_target(name))))
-    text = (
-        f"{first} reached {_describe_target(comparison)} first, after {format_cost(first)}. "
-        f"{last} was last, after {format_cost(last)}."
-    )
-    if missed := [name for name in comparison.completed if name not in on_target]:
-        text += f" Missed the target with at least one seed: {', '.join(missed)}."
-    return text
-
-
-def _describe_scores(comparison: Comparison, on_target: list[str]) -> str:
-    """Name the method with the best final score, when at most one method reached the target score."""
-    scores = {name: fmean(run.score for run in runs) for name, runs in comparison.completed.items()}
-    if comparison.first_run.metric == "accuracy":
-        best = max(scores, key=lambda name: scores[name])
-        text = f"{best} had the highest final accuracy, {scores[best]:.1%}."
-    else:
-        best = min(scores, key=lambda name: scores[name])
-        text = f"{best} had the lowest final loss, {scores[best]:.4g}."
-
-    if comparison.target is None:
-        return text
-    subject = f"Only {on_target[0]}" if on_target else "No method"
-    return f"{subject} reached {_describe_target(comparison)} with every seed. {text}"
 
 
 def _describe_target(comparison: Comparison) -> str:

@@ -20,7 +20,7 @@ from minilayup import tasks
 from minilayup.cli import app
 from minilayup.errors import ArgumentError
 from minilayup.experiments import baselines, exchange_rules
-from minilayup.experiments.findings import TOO_FEW_SEEDS, describe_comparison, list_findings
+from minilayup.experiments.findings import TOO_FEW_SEEDS, list_findings
 from minilayup.experiments.race import preview, report, runner
 from minilayup.methods import BY_NAME
 from tests.experiments.helpers import race_with_times
@@ -384,12 +384,12 @@ def test_race_reports_each_finding_once(
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
     for race in [preview_race] if interrupt_preview else [preview_race, full_race]:
         findings = list_findings(race)
-        assert len(findings) == 3
-        for finding in findings:
-            assert result.stdout.count(finding) == 1
+        assert len(findings) == 4
+        for finding in findings[1::2]:  # Without a straggler, the two races are equal.
+            assert " ".join(result.stdout.split()).count(finding) == 1
             assert page.count(escape(finding)) == 1
+    assert ("The preview simulated 4 workers" in result.stdout) != interrupt_preview
     assert page.count("Time to 80% test accuracy on Fashion-MNIST, 4 workers") == 1
-    assert escape(describe_comparison(full_race.comparisons["slowed"], caveats=False)) not in page  # No paraphrase.
     assert "main job" not in result.stdout + page
 
 
@@ -411,9 +411,15 @@ def test_report_is_self_contained_and_accessible(small_race: tuple[Path, str]) -
     body = text[text.index("<body>") :]
     order = [
         body.index(marker)
-        for marker in ('class="minilayup-living"', 'role="img" aria-label="Fash', "<details>", ">drift</th>")
+        for marker in (
+            'role="img" aria-label="Fash',
+            "Findings",
+            'class="minilayup-living"',
+            "<details>",
+            ">drift</th>",
+        )
     ]
-    assert order == sorted(order)  # The replay, the curves, then the collapsed full tables.
+    assert order == sorted(order)  # The curves, the findings, the replay, then the collapsed full tables.
     assert all(a["role"] == "img" and len(a["aria-label"]) > 20 for a in plots)
     identifiers = [attributes["id"] for tag, attributes in page.tags if tag == "svg" and "id" in attributes]
     assert len(identifiers) == len(set(identifiers))

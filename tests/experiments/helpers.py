@@ -39,7 +39,8 @@ def _make_run(seed: int, scores: list[float], *, samples: int, seconds: float, u
         replace(run.points[0], samples=samples * step, updates=step, seconds=seconds * step, score=score)
         for step, score in enumerate(scores)
     ]
-    return replace(run, points=points, unit=unit, settings={**run.settings, "seed": seed})
+    totals = {"samples": points[-1].samples, "seconds": points[-1].seconds}
+    return replace(run, points=points, unit=unit, **totals, settings={**run.settings, "seed": seed})
 
 
 def runs_with_scores(*curves: list[float], seconds: float = 2.0) -> list[lu.Result]:

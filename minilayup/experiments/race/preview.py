@@ -1,13 +1,13 @@
 """The first stage of `minilayup race`: a preview with four workers on the virtual clock, with and without a straggler.
 
 It takes half a minute on two cores and gives the same results on every machine, because it uses no wall-clock time.
-Each run stops when the averaged model reaches the target accuracy. The length of its progress bar shows how much
-virtual time that took.
+Each run stops when the averaged model reaches the target accuracy. A bar shows how much virtual time that took.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from statistics import geometric_mean
 from tempfile import TemporaryDirectory
 
 from ...data.datasets import shipped_folder
@@ -18,7 +18,7 @@ from ...runtime.engines.watch import Watch
 from ...task import Task
 from ...tasks import fashion_mnist
 from ..compare import record_outcome, trial
-from ..comparison import Comparison, format_count
+from ..comparison import Comparison
 from ..findings import CONDITION_LABELS, SLOWDOWN, format_headline, label_method
 from ..sweep import Sweep
 from ..trials import Outcome, Trial, run_all
@@ -37,7 +37,7 @@ SECONDS_PER_MARK = 40.0  # Virtual seconds per character of a bar.
 
 def contestants() -> dict[str, tuple[Method, float]]:
     """Return the methods of the preview by name, untuned, each with a learning rate that suits it without momentum."""
-    return {"SGD": (SGD(), 0.1), "SyncSGD": (SyncSGD(WORKERS), 0.2), "LayUp": (LayUp(WORKERS), 0.2)}
+    return {"SGD": (SGD(), 0.1), "SyncSGD": (SyncSGD(WORKERS), 0.2), "LayUp": (LayUp(WORKERS, probability=1.0), 0.2)}
 
 
 def make_trial(
@@ -64,7 +64,7 @@ def make_trial(
 
 
 def run_preview(preview: Sweep, echo: Callable[[str], object] = lambda text: None) -> None:
-    """Run the `minilayup race` preview: the first seed with progress bars, then the other seeds in parallel.
+    """Run the `minilayup race` preview, and draw its times as bars.
 
     Args:
         preview: The sweep to fill in place, so that finished runs survive an interrupt.
@@ -74,7 +74,7 @@ def run_preview(preview: Sweep, echo: Callable[[str], object] = lambda text: Non
         f"{format_headline(TARGET, WORKERS)}\n"
         "This preview uses a virtual clock: compute time is simulated, so every machine gives the same result.\n"
         "Each method's learning rate and momentum are tuned. Communication takes no time.\n"
-        f"Each # is {SECONDS_PER_MARK:g} virtual seconds. Shorter is better.\n"
+        "LayUp exchanges its layers in every batch (probability=1.0).\n"
     )
     task = fashion_mnist(model=MODEL)
     methods = {name: method for name, (method, _) in contestants().items()}
@@ -82,19 +82,12 @@ def run_preview(preview: Sweep, echo: Callable[[str], object] = lambda text: Non
     for condition, label in CONDITION_LABELS.items():
         preview.comparisons[condition] = Comparison(f"{task.name}: {label}", {name: [] for name in methods}, TARGET)
 
-    cases = []
-    for condition, label in CONDITION_LABELS.items():
-        echo(f"\n{label}\n")
-        for name, (method, rule) in tuned[condition].items():
-            if condition == "slowed" and name == "SGD":
-                continue
-            cases.append((condition, name))
-            time_bar = Bar(name, echo)
-            outcome = make_trial(task, method, rule, condition, seed=0, watch=time_bar).run()
-            _record(preview, condition, name, outcome, seed=0)
-            time_bar.end(f"{preview.comparisons[condition].reached(name)} s")
+    # Single-worker SGD has no straggler. The first seed runs in this process, because the replay needs its trace.
+    cases = [(condition, name) for condition in tuned for name in methods if (condition, name) != ("slowed", "SGD")]
+    for condition, name in cases:
+        _record(preview, condition, name, make_trial(task, *tuned[condition][name], condition, 0).run(), seed=0)
+        echo(".")
 
-    echo(f"\nRepeating with {format_count(SEEDS - 1, 'more seed')} to test for significance ")
     keys = [(condition, name, seed) for seed in range(1, SEEDS) for condition, name in cases]
     trials = [make_trial(task, *tuned[condition][name], condition, seed) for condition, name, seed in keys]
     with TemporaryDirectory() as cache:  # Only cached trials run in parallel.
@@ -102,7 +95,10 @@ def run_preview(preview: Sweep, echo: Callable[[str], object] = lambda text: Non
             condition, name, seed = keys[index]
             _record(preview, condition, name, outcome, seed=seed)
             echo(".")
-    echo("\n")
+
+    echo(f"\n\nEach # is {SECONDS_PER_MARK:g} virtual seconds, averaged over {SEEDS} seeds. Shorter is better.\n")
+    for condition, label in CONDITION_LABELS.items():
+        echo(f"\n{label}\n{format_bars(preview.comparisons[condition])}")
 
 
 def _record(preview: Sweep, condition: str, name: str, outcome: Outcome, seed: int) -> None:
@@ -112,20 +108,10 @@ def _record(preview: Sweep, condition: str, name: str, outcome: Outcome, seed: i
         record_outcome(preview.comparisons[key], name, outcome, seed=seed, seed_order=range(SEEDS))
 
 
-class Bar:
-    """A progress bar that grows with a run's virtual time. It only appends characters, so it works in log files."""
-
-    def __init__(self, name: str, echo: Callable[[str], object]) -> None:
-        self._echo = echo
-        self._marks = 0
-        echo(f"  {label_method(name):<19}")
-
-    def __call__(self, run: Watch) -> None:
-        """Extend the progress bar to the run's current virtual time."""
-        marks = int(run.seconds / SECONDS_PER_MARK)
-        self._echo("#" * (marks - self._marks))
-        self._marks = marks
-
-    def end(self, label: str) -> None:
-        """Print ``label`` after the progress bar and end the line."""
-        self._echo(f" {label}\n")
+def format_bars(comparison: Comparison) -> str:
+    """Draw each method's time to the target as a bar. Like the findings, it is the geometric mean over all seeds."""
+    lines = []
+    for name, runs in comparison.completed.items():
+        seconds = geometric_mean(min(run.to_target(TARGET), run.seconds) for run in runs)
+        lines.append(f"  {label_method(name):<19}{'#' * round(seconds / SECONDS_PER_MARK)} {seconds:,.0f} s\n")
+    return "".join(lines)

@@ -1,4 +1,4 @@
-"""The `minilayup race` report: one HTML page with findings, learning curves, tables, timelines and staleness."""
+"""The `minilayup race` report: one HTML page with learning curves, findings, tables, timelines and staleness."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ from ..findings import (
     CONDITION_LABELS,
     describe_comparison,
     describe_race,
-    describe_straggler_winner,
     list_caveats,
     tabulate_race,
 )
@@ -168,26 +167,24 @@ def render_page(race: Sweep, opening: str = "", title: str = DEFAULT_TITLE) -> s
 
     Args:
         race: The runs of the full race.
-        opening: HTML to place at the top of the page.
+        opening: HTML about the preview, which follows the findings of the full race.
         title: Heading of the section on the full race.
     """
     comparisons = {condition: comparison for condition, comparison in race.comparisons.items() if comparison.completed}
-    parts = [opening, f"<h1>{escape(title)}</h1>", render_paragraphs(race.notes)]
-
-    sentences = []
-    if "equal" in comparisons and comparisons.keys() <= CONDITION_LABELS.keys():
-        parts.append(_render_table(tabulate_race(race)))
-        sentences += describe_race(race)
-    for comparison in comparisons.values():
-        sentences += list_caveats(comparison)
-    parts.append(render_paragraphs(dict.fromkeys(sentences)))
-
+    parts = [f"<h1>{escape(title)}</h1>"]
     for condition, comparison in comparisons.items():
         parts.append(f"<h2>{escape(CONDITION_LABELS.get(condition, condition))}</h2>")
-        is_reported = condition == "slowed" and bool(describe_straggler_winner(comparison))
-        if not is_reported:
-            parts.append(render_paragraphs([describe_comparison(comparison, caveats=False)]))
         parts.append(_render_figure(curves(comparison), "Lines show the mean over seeds, and bands show the range."))
+
+    parts += ["<h2>Findings</h2>", render_paragraphs(race.notes)]
+    if "equal" in comparisons and comparisons.keys() <= CONDITION_LABELS.keys():
+        parts.append(_render_table(tabulate_race(race)))
+        sentences = describe_race(race)
+    else:
+        sentences = [f"{name}: {describe_comparison(each, caveats=False)}" for name, each in comparisons.items()]
+    for comparison in comparisons.values():
+        sentences += list_caveats(comparison)
+    parts += [render_paragraphs(dict.fromkeys(sentences)), opening]
 
     body = "\n".join([*parts, _render_details(race, comparisons.values())])
     head = '<meta charset="utf-8"><meta name="viewport" content="width=device-width"><title>minilayup race</title>'

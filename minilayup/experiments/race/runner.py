@@ -59,7 +59,7 @@ def contestants(workers: int) -> dict[str, Method]:
         "SyncSGD": SyncSGD(workers),
         "Hogwild!": Hogwild(workers),
         f"PD-ASGD 1F:{workers - 1}B": PDASGD(forward=1, backward=workers - 1, slack=0),
-        "LayUp": LayUp(workers),
+        "LayUp": LayUp(workers, probability=1.0),
     }
 
 

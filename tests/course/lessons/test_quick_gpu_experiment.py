@@ -73,7 +73,7 @@ def test_notebook_runs_with_default_and_custom_model(tmp_path, forked_kernels):
             rows = list(csv.DictReader((tmp_path / "runs" / "my_race.csv").open()))
             assert len(rows) == 4
             assert all(float(row[metric]) >= 0 for row in rows)
-            assert "LayUp() on my model" in code["save"].outputs[-1].text
+            assert "LayUp(probability=1.0) on my model" in code["save"].outputs[-1].text
             code["yours"].source = CUSTOM_MODEL
         run_cell(client, nbformat.v4.new_code_cell(RESOURCE_CHECK))
 

@@ -4,6 +4,7 @@ import json
 import math
 import re
 from collections.abc import Iterator
+from statistics import geometric_mean
 
 import node
 import pytest
@@ -27,21 +28,14 @@ def preview_race() -> Iterator[tuple[lu.Sweep, str]]:
 
 
 @pytest.mark.slow
-def test_bar_length_tracks_time_to_target(preview_race: tuple[lu.Sweep, str]) -> None:
+def test_bars_show_the_mean_over_all_seeds(preview_race: tuple[lu.Sweep, str]) -> None:
     race, output = preview_race
     bars = re.findall(r"^  (.+?) +(#+) ([\d.]+) s$", output, re.MULTILINE)
-    assert [name for name, _, _ in bars] == [
-        "single-worker SGD",
-        "synchronous SGD",
-        "LayUp",
-        "synchronous SGD",
-        "LayUp",
-    ]
-    assert all(
-        len(bar) * preview.SECONDS_PER_MARK >= float(seconds) - preview.SECONDS_PER_MARK for _, bar, seconds in bars
-    )
+    assert [name for name, _, _ in bars] == ["single-worker SGD", "synchronous SGD", "LayUp"] * 2
+    means = [geometric_mean(each.to_target(name)) for each in race.comparisons.values() for name in each.results]
+    assert [(len(bar), int(seconds)) for _, bar, seconds in bars] == [(round(mean / 5), round(mean)) for mean in means]
     assert "\r" not in output
-    assert output.endswith(" .....\n")
+    assert all("probability=1.0" in each.results["LayUp"][0].method for each in race.comparisons.values())
     assert race.comparisons["slowed"].results["SGD"] == race.comparisons["equal"].results["SGD"]
 
 
