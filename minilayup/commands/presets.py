@@ -13,7 +13,7 @@ from ..errors import ArgumentError, DataError, choose, positive_int
 from ..experiments import baselines
 from ..experiments.paper import regimes, report, scaling
 from ..experiments.paper.protocol import Protocol, Study
-from ..experiments.paper.rows import make_simulated_rows
+from ..experiments.paper.rows import PROTOCOL, make_simulated_rows
 from ..experiments.paper.workloads import WORKLOADS, make_workload_rows
 from ..runtime.results.serialization import format_json, machine_info, replace_non_finite, round_floats
 from .common import output_folder, parse_devices, print_table
@@ -62,7 +62,7 @@ def _run_paper(
     out = output_folder(out, *report.FILES)
     parts = report.read_parts(out)
     if is_simulated:
-        study = Study(Protocol(**changes), cache)
+        study = Study(replace(PROTOCOL, **changes), cache)
         typer.echo("Testing the claims on the virtual clock. If interrupted, the same command resumes.")
         parts[report.SIMULATED] = report.make_part(study, make_simulated_rows(study))
     else:

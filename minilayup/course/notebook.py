@@ -1,7 +1,7 @@
 """Linting of lesson notebooks, and updating of the measured numbers in their prose.
 
 A measured number is followed by a source comment, as in ``2.4<!-- =lesson01 cnn.beta .1f -->``. The comment names a
-file in ``data/results/``, a path within that file and a format.
+file in ``data/results/``, a path within that file and a format. In a list, the path gives an index or an item's "key".
 """
 
 from __future__ import annotations
@@ -61,6 +61,8 @@ def fill_numbers(text: str) -> str:
         value: Any = stored(match["file"])
         for key in match["path"].split("."):
             try:
+                if isinstance(value, list) and not key.lstrip("-").isdigit():
+                    value = {item["key"]: item for item in value}
                 value = value[int(key)] if isinstance(value, list) else value[key]
             except (KeyError, IndexError, ValueError, TypeError):
                 raise KeyError(

@@ -8,7 +8,7 @@ for every method, whatever its number of parameters.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from statistics import fmean
@@ -77,7 +77,7 @@ class Configuration:
     Attributes:
         method: The method.
         rule: The optimizer.
-        values: The searched hyperparameters by name.
+        values: The searched hyperparameters by name, and main parameters that were left as they are.
         edges: Names of those that lie on the edge of their grid.
     """
 
@@ -140,6 +140,7 @@ class Search:
         if getattr(method, "probability", None) == 0:  # The no-exchange control must stay one.
             fixed = ("probability",)
         own_axes = [axis for axis in PARAMETERS.get(type(method), ()) if axis.name not in fixed]
+        self._fixed = {name: getattr(method, name) for name in fixed}
         self._axes = (RATE_FACTORS, MOMENTUM, *own_axes)
         self._time_limit = math.inf
         self._direction: Position | None = None  # The last move that improved on the best position.
@@ -166,6 +167,17 @@ class Search:
     def best_cost(self) -> tuple[int, float]:
         """The entry of ``costs`` for the best configuration. With a target, the cost is the mean log time."""
         return self.costs[self._best_position]
+
+    def extend(self, budget: int, others: Iterable[Search]) -> None:
+        """Raise the budget. The optima that other searches have found for the same method are tried first."""
+        self.budget = budget
+        self._starts = [other._best_position for other in others if other.method == self.method]
+
+    def restart(self, count: int, seeds: Sequence[int]) -> Search:
+        """Forget the costs, and try only the best ``count`` configurations again, on other seeds. Return self."""
+        self._starts = sorted(self.costs, key=self.costs.__getitem__)[:count]
+        self.budget, self.seeds, self.costs, self._time_limit = count, seeds, {}, math.inf
+        return self
 
     def make_trial(self, configuration: Configuration, **overrides: Any) -> Trial:
         """Create a run of a configuration under the condition of this search."""
@@ -243,7 +255,10 @@ class Search:
         method: Any = self.method
         edges = tuple(axis.name for axis, index in zip(self._axes, position) if axis.is_edge(index))
         return Configuration(
-            replace(method, **own) if own else method, rule, {"lr": lr, "momentum": momentum, **own}, edges
+            replace(method, **own) if own else method,
+            rule,
+            {"lr": lr, "momentum": momentum, **self._fixed, **own},
+            edges,
         )
 
 

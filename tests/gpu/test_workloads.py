@@ -1,6 +1,7 @@
 """The papers' workloads on GPUs, with tiny generated datasets."""
 
 import json
+from dataclasses import replace
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ from typer.testing import CliRunner
 import minilayup as lu
 from minilayup.cli import app
 from minilayup.data import imdb
+from minilayup.experiments.paper.workloads import WORKLOADS
 
 
 @pytest.fixture
@@ -42,6 +44,8 @@ def test_resnet50_gossips_between_two_gpus(tmp_path, monkeypatch):
 @pytest.mark.usefixtures("reviews")
 def test_paper_preset_fills_only_the_rows_that_it_ran(tmp_path, monkeypatch):
     monkeypatch.setattr("minilayup.experiments.paper.workloads.ENGINE", PROCESSES)
+    workload = WORKLOADS["lstm-imdb"]
+    monkeypatch.setitem(WORKLOADS, "lstm-imdb", replace(workload, protocol=replace(workload.protocol, seed_sets=1)))
     arguments = ["compare", "--preset", "paper", "--device", "gpu", "--workload", "lstm-imdb", "--seeds", 2]
     arguments += ["--configurations", 1, "--samples", 128, "--out", tmp_path, "--cache", tmp_path / "cache"]
     outcome = CliRunner().invoke(app, list(map(str, arguments)), catch_exceptions=False)
@@ -51,4 +55,4 @@ def test_paper_preset_fills_only_the_rows_that_it_ran(tmp_path, monkeypatch):
     assert [row["claim"] for row in rows] == ["workloads", "workloads", "mfu"] * 2
     assert all((row["verdict"] == "not run on GPUs") == IS_SIMULATED for row in rows)
     assert all(("simulated GPUs" in row["ours"]) == IS_SIMULATED for row in rows)
-    assert "| ResNet-50 on CIFAR-10 | – | – | not run |" in (tmp_path / "claims.md").read_text(encoding="utf-8")
+    assert "on CIFAR-10 |" not in (tmp_path / "claims.md").read_text(encoding="utf-8")

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 
 NOT_RUN = "not run"
 NOT_TESTABLE = "not testable here"
-VOID = "void: so is the no-exchange control"
 
 
 @dataclass(frozen=True)
@@ -41,6 +40,9 @@ class Row:
         megabytes: The data that the method under test and its rival sent, formatted.
         verdict: The verdict.
         interval: The ratio and the ends of its interval, or None if there is none.
+        key: The name under which lessons and documents cite the row.
+        rival: The name of the method that the row compares with.
+        sets: The ratio and its interval for each set of seeds.
     """
 
     claim: str
@@ -49,6 +51,9 @@ class Row:
     megabytes: str = "–"
     verdict: str = NOT_RUN
     interval: tuple[float, float, float] | None = None
+    key: str = ""
+    rival: str = ""
+    sets: tuple[tuple[float, ...], ...] = ()
 
 
 _V4 = "GPUs; vision and language modeling"
@@ -61,9 +66,10 @@ CLAIMS = {
     "efficient": Claim("LayUp is up to 27% faster than communication-efficient methods", "v4", _V4, 1.27),
     "delay": Claim("LayUp is robust to communication delays", "v4", "GPUs; delays of unknown length injected"),
     "straggler": Claim("LayUp is robust to stragglers", "v4", "GPUs; slowdown unknown"),
+    # Only tables of earlier releases have rows for this one.
     "control": Claim("Control: gossip is faster than no exchange at all", "–", "not a published claim"),
     "drift": Claim("LayUp has less parameter drift", "v4", _V4),
-    "layer-wise": Claim("Layer-wise updates beat whole-model updates", "v1", _V1),
+    "layer-wise": Claim("Layer-wise updates beat whole-model updates", "v1, v4", _V1),
     "lppsgd": Claim("PD-ASGD is up to 2.97× faster than Hogwild! on several devices (LPPSGD)", "v1", _V1, 2.97),
     "asynchronous": Claim("PD-ASGD is up to 2.14× faster than comparable asynchronous methods", "v3", _V3, 2.14),
     "delayed-device": Claim("PD-ASGD is up to 5.95× faster than synchronous SGD under delays", "v3", _V3, 5.95),

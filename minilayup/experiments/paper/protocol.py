@@ -32,9 +32,14 @@ class Protocol:
         samples: Training samples after which a run has missed the target.
         evaluations: Number of evaluations in a run that uses all its samples.
         batch_size: Samples per batch on each worker.
-        seeds: Number of measured seeds, which differ from the tuning seeds.
+        seeds: Number of measured seeds in each set. They differ from the tuning seeds.
         configurations: Number of configurations that each method tries under each condition.
         tuning_seeds: Seeds on which each configuration is tried.
+        late_configurations: How many of the configurations are tried after all searches have a first optimum,
+            starting with the method's optima under its other conditions.
+        seed_sets: Number of independent sets of measured seeds. A verdict must hold in each of them.
+        final_seeds: Seeds on which the better half of the configurations is tried again, to choose among them. The
+            lowest of many noisy times is often a lucky one.
     """
 
     target: float = 0.75
@@ -44,6 +49,9 @@ class Protocol:
     seeds: int = 10
     configurations: int = 8
     tuning_seeds: tuple[int, ...] = TUNING_SEEDS
+    late_configurations: int = 0
+    seed_sets: int = 1
+    final_seeds: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         number("target", self.target, 0, open_low=True)
@@ -53,16 +61,19 @@ class Protocol:
 
     @property
     def measured_seeds(self) -> list[int]:
-        """The first ``seeds`` seeds that are not tuning seeds."""
-        candidates = range(self.seeds + len(self.tuning_seeds))
-        return [seed for seed in candidates if seed not in self.tuning_seeds][: self.seeds]
+        """The first seeds that are not tuning seeds, for all sets."""
+        count = self.seed_sets * self.seeds
+        used = self.tuning_seeds + self.final_seeds
+        return [seed for seed in range(count + len(used)) if seed not in used][:count]
 
     def describe(self) -> str:
         """Return the protocol as a sentence for reports."""
+        final = f"the better half again on {len(self.final_seeds)} more, " if self.final_seeds else ""
         return (
             f"Each method tried {self.configurations} configurations per condition on {len(self.tuning_seeds)} seeds, "
-            f"and its best one then ran on {self.seeds} other seeds, in batches of {self.batch_size}. A run must meet "
-            f"the target score of {self.target:g} at {HOLD} consecutive evaluations, within {self.samples:,} samples."
+            f"{final}and its best one then ran on {len(self.measured_seeds)} other seeds, in batches of "
+            f"{self.batch_size}. A run must meet the target score of {self.target:g} at {HOLD} consecutive "
+            f"evaluations, within {self.samples:,} samples."
         )
 
 
@@ -166,14 +177,24 @@ class Study:
         cells = list(cells)
         cells = [*((condition.base, contestant) for condition, contestant in cells if condition.base), *cells]
         untuned = {_get_key(cell): cell for cell in cells if _get_key(cell) not in self._searches}
-        runs = len(untuned) * self.protocol.configurations * len(self.protocol.tuning_seeds)
-        bar = progress_bar(runs, "runs", f"{title}, tuning", self.progress)
+        protocol = self.protocol
+        finalists = math.ceil(protocol.configurations / 2)
+        runs = protocol.configurations * len(protocol.tuning_seeds) + finalists * len(protocol.final_seeds)
+        bar = progress_bar(len(untuned) * runs, "runs", f"{title}, tuning", self.progress)
         try:
             for has_base in (False, True):
                 stage = {key: cell for key, cell in untuned.items() if bool(cell[0].base) == has_base}
                 searches = {key: self._make_search(*cell) for key, cell in stage.items()}
                 run_searches(list(searches.values()), self.cache, bar.update)
                 self._searches |= searches
+            new = [self._searches[key] for key in untuned]
+            for search in new:
+                search.extend(protocol.configurations, self._searches.values())
+            run_searches(new, self.cache, bar.update)
+            if protocol.final_seeds:
+                run_searches(
+                    [search.restart(finalists, protocol.final_seeds) for search in new], self.cache, bar.update
+                )
         finally:
             bar.close()
 
@@ -232,7 +253,7 @@ class Study:
             condition.task,
             contestant.method,
             options,
-            protocol.configurations,
+            max(1, protocol.configurations - protocol.late_configurations),
             protocol.tuning_seeds,
             fixed=contestant.fixed,
             start=self._searches[condition.base.name, contestant.name] if condition.base else None,

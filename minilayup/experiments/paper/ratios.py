@@ -9,7 +9,8 @@ from statistics import fmean
 from ..significance import estimate_mean as estimate_mean
 
 REACHED = "reaches the claimed size"
-UNDECIDED = "undecided"
+UNDECIDED = "no clear difference"
+UNCONFIRMED = "not confirmed"
 
 
 @dataclass(frozen=True)
@@ -45,6 +46,7 @@ class Ratio:
         high: Upper end of the interval.
         may_be_higher: Whether the numerator contains lower bounds.
         may_be_lower: Whether the denominator contains lower bounds.
+        sets: The mean and the interval of each independent set of seeds, if the ratio is to be judged by them.
     """
 
     value: float
@@ -52,21 +54,24 @@ class Ratio:
     high: float
     may_be_higher: bool = False
     may_be_lower: bool = False
+    sets: tuple[tuple[float, ...], ...] = ()
 
     @classmethod
-    def of(cls, numerator: Sample, denominator: Sample) -> Ratio:
-        """Compute a Student's t interval on the log ratios of two samples with the same seeds."""
+    def of(cls, numerator: Sample, denominator: Sample, sets: int = 1) -> Ratio:
+        """Compute a Student's t interval on the log ratios of two samples with the same seeds, in ``sets`` sets."""
         logs = [above - below for above, below in zip(numerator.logs, denominator.logs, strict=True)]
-        value, low, high = map(math.exp, estimate_mean(logs))
-        return cls(value, low, high, numerator.misses > 0, denominator.misses > 0)
+        size = len(logs) // sets
+        parts = [logs, *(logs[index * size : (index + 1) * size] for index in range(sets))]
+        (value, low, high), *intervals = (tuple(map(math.exp, estimate_mean(part))) for part in parts)
+        return cls(value, low, high, numerator.misses > 0, denominator.misses > 0, tuple(intervals))
 
     def is_above(self, threshold: float) -> bool:
-        """Return whether the ratio is significantly above a threshold, whatever the missed runs would need."""
-        return self.low > threshold and not self.may_be_lower
+        """Return whether every set is significantly above a threshold, whatever the missed runs would need."""
+        return self.low > threshold and all(low > threshold for _, low, _ in self.sets) and not self.may_be_lower
 
     def is_below(self, threshold: float) -> bool:
-        """Return whether the ratio is significantly below a threshold, whatever the missed runs would need."""
-        return self.high < threshold and not self.may_be_higher
+        """Return whether every set is significantly below a threshold, whatever the missed runs would need."""
+        return self.high < threshold and all(high < threshold for *_, high in self.sets) and not self.may_be_higher
 
     def judge(self, up_to: float | None = None, better: str = "faster", worse: str = "slower") -> str:
         """Return the verdict on a claim of an advantage.
@@ -76,13 +81,18 @@ class Ratio:
             better: The verdict for a significant advantage.
             worse: The verdict for a significant disadvantage.
         """
-        if up_to is not None and self.is_above(up_to):
-            return REACHED
-        verdict = better if self.is_above(1) else worse if self.is_below(1) else UNDECIDED
-        return verdict if up_to is None else f"{verdict}; claimed size not reached here"
+        if self.is_above(1):
+            return f"{better}; {REACHED}" if up_to is not None and self.is_above(up_to) else better
+        if self.is_below(1):
+            return worse
+        return UNCONFIRMED if self.low > 1 or self.high < 1 else UNDECIDED
 
-    def __str__(self) -> str:
+    def __format__(self, spec: str) -> str:
         if math.isnan(self.value) or (self.may_be_higher and self.may_be_lower):
             return "–"
         bound = "≥ " if self.may_be_higher else "≤ " if self.may_be_lower else ""
-        return f"{bound}{self.value:.2f} ({self.low:.2f}–{self.high:.2f})"
+        value, low, high = (format(number, spec or ".2f") for number in (self.value, self.low, self.high))
+        return f"{bound}{value} ({low}–{high})"
+
+    def __str__(self) -> str:
+        return format(self)

@@ -6,15 +6,14 @@ from typing import TYPE_CHECKING, Any
 
 from .protocol import Study
 from .ratios import Ratio
-from .setting import BACKUP, EFFICIENT, OVERLAPPED, READINGS, make_condition
+from .setting import BACKUP, EFFICIENT, LAYUP, ONE_WAY, OVERLAPPED, make_condition
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 SLOWDOWNS = (1.0, 4.0, 10.0)
 ALL_REDUCE_STEPS = (0.0, 0.5, 2.0)
-# LocalSGD and CO2 are never the best of their family in the claims table, and SlowMo includes the former.
-CONTESTANTS = (*READINGS, OVERLAPPED, BACKUP, *(each for each in EFFICIENT if each.name not in ("LocalSGD", "CO2")))
+CONTESTANTS = (LAYUP._replace(fixed=()), ONE_WAY, OVERLAPPED, BACKUP, *EFFICIENT)  # LayUp's probability is tuned too.
 SHORTLIST = 1.5  # Methods that took this many times as long as the fastest on the tuning seeds are not run further.
 
 FAMILIES = {

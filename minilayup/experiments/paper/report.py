@@ -24,9 +24,9 @@ SIMULATED = "simulated"
 COLUMNS = ("claim", "version", "their conditions", "our conditions", "ratio (95% interval)", "MB sent", "verdict")
 LEGEND = (
     "A ratio above 1 favors the claim: for times, it is the rival's time to the target over that of the method named "
-    "first. '≥' and '≤' mean that runs which missed the target count with their duration. '†' marks an optimum on the "
-    "edge of its grid. 'MB sent' is given for both methods in the same order. Intervals are not corrected for the "
-    "number of rows."
+    "first. A verdict needs the 95% intervals of two independent sets of seeds on the same side of 1; the ratio uses "
+    "both sets. 'Not confirmed' means that only their union excludes 1. p is the probability of an exchange. '≥' and "
+    "'≤' mean that runs missed the target, and '†' marks an optimum on the edge of its grid."
 )
 
 Parts = dict[str, dict[str, Any]]  # By `SIMULATED` or a key of `WORKLOADS`.
@@ -59,12 +59,9 @@ def read_parts(folder: Path) -> Parts:
 
 
 def list_rows(parts: Parts) -> list[Row]:
-    """Return the rows in the order of the claims. Whatever has not been run gets a row that says so."""
+    """Return the rows in the order of the claims."""
     rows = [Row(**row) for part in parts.values() for row in part["rows"]]
-    rows += [Row("workloads", workload.title) for name, workload in WORKLOADS.items() if name not in parts]
     rows.append(Row("imagenet", "there is no ImageNet loader", verdict=NOT_TESTABLE))
-    covered = {row.claim for row in rows}
-    rows += [Row(claim, "–") for claim in CLAIMS if claim not in covered]
     return sorted(rows, key=lambda row: list(CLAIMS).index(row.claim))
 
 
@@ -84,10 +81,10 @@ def render_claims(parts: Parts) -> str:
     lines = []
     previous = None
     for row in list_rows(parts):
-        text, *cells = _get_cells(row)
-        lines.append([f"**{text}**", *cells] if row.claim != previous else ["", "", "", *cells[2:]])
+        text, version, _, *cells = _get_cells(row)
+        lines.append([f"**{text}** ({version})" if row.claim != previous else "", *cells])
         previous = row.claim
-    return render_markdown(COLUMNS, lines)
+    return render_markdown([COLUMNS[0], *COLUMNS[3:]], lines)
 
 
 def render_report(parts: Parts) -> str:

@@ -5,83 +5,70 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from statistics import fmean
 from typing import Any
 
+import torch
+
 from ...errors import Diverged
-from ...methods import DDP, LPPSGD, PDASGD, SGD, Hogwild, LayUp, LocalSGD, Method
+from ...methods import ADPSGD, DDP, LPPSGD, PDASGD, SGD, GoSGD, Hogwild, LayUp, LocalSGD, Method
 from ...rules import Cosine
+from ...runtime.links import Link
 from ...runtime.results.result import Result
+from ...task import Task
+from ...tasks import classification_loss
 from ..footprint import footprint
+from ..simulation import predict
+from ..stand_in import Profile, make_profile
 from ..trials import Outcome, Trial
-from .claims import CLAIMS, VOID, Row
-from .protocol import Condition, Contestant, Measurement, Study
-from .ratios import UNDECIDED, Ratio, Sample, estimate_mean
-from .setting import (
-    BACKUP,
-    EFFICIENT,
-    LAYUP,
-    NO_EXCHANGE,
-    OVERLAPPED,
-    READINGS,
-    SKEW,
-    WORKERS,
-    get_task,
-    make_condition,
+from .claims import CLAIMS, Row
+from .protocol import Condition, Contestant, Measurement, Protocol, Study
+from .ratios import UNCONFIRMED, Ratio, Sample
+from .setting import BACKUP, EFFICIENT, FIXED, LAYUP, ONE_WAY, OVERLAPPED, SKEW, WORKERS, get_task, make_condition
+
+PROTOCOL = Protocol(
+    configurations=12,
+    tuning_seeds=(100, 101, 102, 103),
+    late_configurations=4,
+    seed_sets=2,
+    final_seeds=(*range(104, 112),),
 )
-
-ALL_REDUCE_STEPS = (0.0, 0.5, 2.0)
-LATENCIES = (0.0, 1.0, 10.0)
 SLOWDOWN = 4.0
-DEVICE_SLOWDOWNS = (4.0, 8.0, 16.0)
 ACCURACY_TOLERANCE = 0.01
-
-# Methods with six threads.
 PD_ASGD = Contestant("PD-ASGD 2F:4B", PDASGD(2, 4))
-D_ASGD = Contestant("D-ASGD 2F:4B", PDASGD(2, 4, update="block"))
-HOGWILD = Contestant("Hogwild!", Hogwild(6))
-HOGWILD_BY_LAYER = Contestant("layer-wise Hogwild!", Hogwild(6, update="layer"))
-PARTITIONED = Contestant("LPPSGD 3×2", LPPSGD(3, trainers=2))
-SIX_SYNCHRONOUS = Contestant("DDP", DDP(6))
-SINGLE = Contestant("SGD", SGD())
 
 
-def make_row(claim: str, ours: str, ratio: Ratio, verdict: str, megabytes: Sequence[float] = ()) -> Row:
-    """Create a row from a ratio and the data that the two methods sent."""
+def make_row(
+    study: Study,
+    key: str,
+    claim: str,
+    text: str,
+    numerator: Sample,
+    denominator: Sample,
+    verdicts: Sequence[str] = ("faster", "slower"),
+    megabytes: Sequence[float] = (),
+) -> Row:
+    """Create a row from two samples, the verdicts for a ratio above and below 1, and the data that was sent."""
+    ratio = Ratio.of(numerator, denominator, study.protocol.seed_sets)
     sent = " / ".join(f"{value:,.0f}" for value in megabytes) if any(megabytes) else "–"
-    return Row(claim, ours, str(ratio), sent, verdict, (ratio.value, ratio.low, ratio.high))
+    verdict = ratio.judge(CLAIMS[claim].up_to, *verdicts)
+    return Row(claim, text, str(ratio), sent, verdict, (ratio.value, ratio.low, ratio.high), key, sets=ratio.sets)
 
 
 def compare_times(
-    study: Study,
-    claim: str,
-    condition: Condition,
-    ours: Contestant,
-    rivals: Sequence[Contestant],
-    rival_condition: Condition | None = None,
+    study: Study, key: str, claim: str, condition: Condition, ours: Contestant, rivals: Sequence[Contestant]
 ) -> Row:
-    """Compare a method's time to the target with that of the fastest of its rivals.
-
-    A win is void if the no-exchange control ran under the same condition and beats that rival too, because the task
-    then does not test communication.
-    """
-    (fastest, *_) = study.shortlist(rival_condition or condition, rivals)
-    name, rival, mine = fastest.name, study[rival_condition or condition, fastest], study[condition, ours]
-    ratio = Ratio.of(rival.times, mine.times)
-
-    verdict = ratio.judge(CLAIMS[claim].up_to)
-    control = study.measurements.get((condition.name, NO_EXCHANGE.name))
-    if ratio.is_above(1) and control is not None and Ratio.of(rival.times, control.times).is_above(1):
-        verdict = f"faster, but {VOID}"
-
-    text = f"{condition.name}: {_label(ours.name, mine)} against {_label(name, rival)}"
+    """Compare a method's time to the target with that of the rival that was fastest on the tuning seeds."""
+    (fastest, *_) = study.shortlist(condition, rivals)
+    mine, rival = study[condition, ours], study[condition, fastest]
+    text = f"{condition.name}: {_label(ours.name, mine)} against {_label(fastest.name, rival)}"
     if len(rivals) > 1:
         text += f", the best of {len(rivals)}"
-    return make_row(claim, text, ratio, verdict, (mine.megabytes, rival.megabytes))
+    row = make_row(study, key, claim, text, rival.times, mine.times, megabytes=(mine.megabytes, rival.megabytes))
+    return replace(row, rival=fastest.name)
 
 
 def _label(name: str, measurement: Measurement) -> str:
-    """Return a method's name with its tuned probability and its misses. A dagger marks an optimum on a grid's edge."""
+    """Return a method's name with its probability and its misses. A dagger marks an optimum on a grid's edge."""
     best = measurement.configuration
     details = [f"p = {best.values['probability']:g}"] if "probability" in best.values else []
     if misses := measurement.times.misses:
@@ -89,188 +76,130 @@ def _label(name: str, measurement: Measurement) -> str:
     return f"{name}{'†' * bool(best.edges)}" + (f" ({', '.join(details)})" if details else "")
 
 
-def make_layup_rows(study: Study) -> Iterator[Row]:
-    """Test LayUp's claims about speed, utilization, delays and stragglers."""
-    links = [make_condition(all_reduce=steps) for steps in ALL_REDUCE_STEPS]
-    delays = [make_condition(latency=latency) for latency in LATENCIES]
-    stragglers = [make_condition(slowdown=SLOWDOWN, is_moving=is_moving) for is_moving in (False, True)]
-    iid_straggler = make_condition(slowdown=SLOWDOWN, skew=0.0)
-
-    networks = [*links, *delays]
-    periodic, asynchronous = EFFICIENT[:-1], EFFICIENT[-1:]  # AD-PSGD does not wait for a straggler, unlike the others.
-    groups = [(condition, rivals) for condition in networks for rivals in ([OVERLAPPED], EFFICIENT)]
-    groups += [
-        (condition, rivals) for condition in stragglers for rivals in ([OVERLAPPED], [BACKUP], periodic, asynchronous)
-    ]
-    groups.append((iid_straggler, [BACKUP]))
-    study.tune(
-        "LayUp's claims", ((condition, member) for condition, rivals in groups for member in (*READINGS, *rivals))
-    )
-
-    cells = [(condition, reading) for condition, _ in groups for reading in READINGS]
-    cells += [(condition, study.shortlist(condition, rivals)[0]) for condition, rivals in groups]
-    study.measure("LayUp's claims", [*cells, (links[0], NO_EXCHANGE), (iid_straggler, NO_EXCHANGE)])
-    # The control learns the same on any network. If it misses the target on the free one, it cannot void a row.
-    if not study[links[0], NO_EXCHANGE].times.misses:
-        study.measure("The control", [(condition, NO_EXCHANGE) for condition in (*networks, *stragglers)])
-
-    for reading in READINGS:
-        for condition in links:
-            yield compare_times(study, "synchronous", condition, reading, [OVERLAPPED])
-            yield compare_times(study, "efficient", condition, reading, EFFICIENT)
-            yield _compare_busy_shares(study, condition, reading)
-        for condition in delays:
-            yield compare_times(study, "delay", condition, reading, [OVERLAPPED])
-            yield compare_times(study, "delay", condition, reading, EFFICIENT)
-        for condition in stragglers:
-            for rivals in ([OVERLAPPED], [BACKUP], periodic, asynchronous):
-                yield compare_times(study, "straggler", condition, reading, rivals)
-        yield compare_times(study, "straggler", iid_straggler, reading, [BACKUP])
-    for condition in (links[0], iid_straggler):
-        yield compare_times(study, "control", condition, LAYUP, [NO_EXCHANGE])
-
-
-def _compare_busy_shares(study: Study, condition: Condition, reading: Contestant) -> Row:
-    """Compare the fraction of time that workers compute, which bounds the MFU."""
-
-    def get_share(run: Result) -> float:
-        return (1 - fmean(run.waiting)) * (1 - run.points[-1].averaging_seconds / run.seconds)
-
-    mine, rival = (collect(study[condition, contestant].outcomes, get_share) for contestant in (reading, OVERLAPPED))
-    ratio = Ratio.of(mine, rival)
-    text = f"{condition.name}: {reading.name} computes {mine.mean:.0%} of the time, DDP {rival.mean:.0%}"
-    return make_row("busy", text, ratio, ratio.judge(better="higher", worse="lower"))
-
-
 def collect(outcomes: Sequence[Outcome], measure: Callable[[Result], float]) -> Sample:
-    """Measure each run. A diverged run gives NaN, which leaves the row undecided."""
+    """Measure each run. A diverged run gives NaN, which leaves the row without a verdict."""
     return Sample(tuple(math.nan if isinstance(outcome, Diverged) else measure(outcome) for outcome in outcomes))
 
 
-def make_drift_rows(study: Study) -> Iterator[Row]:
-    """Compare the time average of drift with that of local SGD, at equal bytes and equal hyperparameters.
+def make_time_rows(study: Study) -> list[Row]:
+    """Test the claims about the time to the target. PD-ASGD and its rivals have six threads."""
+    free, iid, slow_link = make_condition(), make_condition(skew=0), make_condition(all_reduce=2)
+    straggler = make_condition(slowdown=SLOWDOWN)
+    # In PD-ASGD, thread 5 is a backward thread.
+    mild, severe = (Condition(f"IID, one {k}× slower thread", iid.task, {"slow": {5: k}}, iid) for k in (4, 16))
+    six_synchronous = [Contestant("DDP(6)", DDP(6))]
 
-    Per step, local SGD sends 2(n - 1) / (n H) models, pairwise averaging 2p and push-sum p.
-    """
-    share = (WORKERS - 1) / WORKERS
-    pairs = [(LayUp(WORKERS, probability=share / steps), LocalSGD(WORKERS, steps)) for steps in (2, 8)]
-    pairs.append((LayUp(WORKERS, exchange="push-sum", probability=share), LocalSGD(WORKERS, 2)))
-
-    protocol = study.protocol
-    options = {"samples": protocol.samples // 4, "batch_size": protocol.batch_size, "lr": 0.1, "engine": "virtual"}
-    options |= {"evaluate_every": protocol.samples, "score_worker0": False}
-    groups = {
-        method: [Trial(get_task(SKEW), method, {**options, "seed": seed}) for seed in protocol.measured_seeds]
-        for pair in pairs
-        for method in pair
+    tests: dict[str, tuple[str, Condition, Contestant, Sequence[Contestant]]] = {
+        "ddp_free": ("synchronous", free, LAYUP, [OVERLAPPED]),
+        "ddp_iid": ("synchronous", iid, LAYUP, [OVERLAPPED]),
+        "ddp_slow_link": ("synchronous", slow_link, LAYUP, [OVERLAPPED]),
+        "ddp_default": ("synchronous", free, Contestant("default LayUp", LayUp(WORKERS), FIXED), [OVERLAPPED]),
+        "ddp_one_way": ("synchronous", free, ONE_WAY, [OVERLAPPED]),
+        "efficient_free": ("efficient", free, LAYUP, EFFICIENT),
+        "efficient_slow_link": ("efficient", slow_link, LAYUP, EFFICIENT),
+        "delay": ("delay", make_condition(delay=1), LAYUP, [OVERLAPPED]),
+        "straggler_ddp": ("straggler", straggler, LAYUP, [OVERLAPPED]),
+        "straggler_tolerant": ("straggler", straggler, LAYUP, [BACKUP, EFFICIENT[-1]]),
+        "gosgd": ("layer-wise", iid, ONE_WAY, [Contestant("GoSGD", GoSGD(WORKERS))]),
+        "d_asgd": ("layer-wise", iid, PD_ASGD, [Contestant("D-ASGD 2F:4B", PDASGD(2, 4, update="block"))]),
+        "lppsgd": ("lppsgd", iid, PD_ASGD, [Contestant("LPPSGD 3×2", LPPSGD(3, trainers=2))]),
+        "hogwild": ("asynchronous", iid, PD_ASGD, [Contestant("layer-wise Hogwild!", Hogwild(6, update="layer"))]),
+        "pd_asgd_4x": ("delayed-device", mild, PD_ASGD, six_synchronous),
+        "pd_asgd_16x": ("delayed-device", severe, PD_ASGD, six_synchronous),
     }
-    outcomes = study.run("Drift", groups)
-    for layup, local in pairs:
-        mine, rival = (collect(outcomes[method], lambda run: run.mean_drift) for method in (layup, local))
-        sent = [collect(outcomes[method], lambda run: run.bytes_put / 1e6).mean for method in (layup, local)]
-        ratio = Ratio.of(rival, mine)
-        name = "LayUp one-way" if layup.exchange == "push-sum" else "LayUp"
-        text = f"equal bytes, lr 0.1: {name} with probability {layup.probability:.2g} against {local.steps} local steps"
-        yield make_row("drift", text, ratio, ratio.judge(better="less drift", worse="more drift"), sent)
+    cases = [case[1:] for case in tests.values()]
+    study.tune("Times", [(condition, each) for condition, ours, rivals in cases for each in (ours, *rivals)])
+    cells = [(where, each) for where, ours, rivals in cases for each in (ours, study.shortlist(where, rivals)[0])]
+    study.measure("Times", cells)
+    return [compare_times(study, key, *test) for key, test in tests.items()]
 
 
-def _make_shared_memory_condition() -> Condition:
-    return Condition("IID, 6 threads", get_task())
+def profile_resnet50() -> Profile:
+    """Return the layers of ResNet-50 on ImageNet's images, with times in proportion to their FLOPs."""
+    from torchvision.models import resnet50
+
+    data = (torch.zeros(2, 3, 224, 224), torch.zeros(2, dtype=torch.long))
+    return make_profile(Task(resnet50, data, data, classification_loss), 1.0, 2.0)
 
 
-def make_pd_asgd_rows(study: Study) -> Iterator[Row]:
-    """Test PD-ASGD's claims about speed, against methods with as many threads."""
-    equal = _make_shared_memory_condition()
+def make_utilization_rows(study: Study) -> Iterator[Row]:
+    """Compare the fraction of time that workers compute, which bounds the MFU. DDP hides more in a deep model."""
+    profile: Any = profile_resnet50()
+    link = Link(bandwidth=Link(bandwidth=1.0).all_reduce_time(profile[:, 0].sum(), WORKERS) / 1.5)
 
-    def slow_down(thread: int, factor: float, name: str) -> Condition:
-        return Condition(f"IID, one {factor:g}× slower {name}", equal.task, {"slow": {thread: factor}}, equal)
+    def measure(method: Method, seed: int) -> float:
+        return 1 - predict(profile, method, 1.0, 2.0, jitter=0.1, link=link, seed=seed).waiting
 
-    workers = [slow_down(0, factor, "worker") for factor in DEVICE_SLOWDOWNS]
-    ladders = [
-        [slow_down(thread, factor, f"{group} thread") for factor in DEVICE_SLOWDOWNS]
-        for thread, group in ((0, "forward"), (5, "backward"))
-    ]
-    cells = [(equal, contestant) for contestant in (PD_ASGD, D_ASGD, HOGWILD, HOGWILD_BY_LAYER, PARTITIONED)]
-    cells += [(condition, SIX_SYNCHRONOUS) for condition in workers]
-    cells += [(condition, PD_ASGD) for ladder in ladders for condition in ladder]
-    study.measure("PD-ASGD's claims", cells)
+    seeds = study.protocol.measured_seeds
+    mine, rival = (Sample(tuple(measure(each.method, seed) for seed in seeds)) for each in (LAYUP, OVERLAPPED))
+    text = f"ResNet-50's layers, all-reduce 0.5 steps: LayUp (p = 1) computes {mine.mean:.0%}, DDP {rival.mean:.0%}"
+    yield make_row(study, "utilization", "busy", f"{text} of the time", mine, rival, ("higher", "lower"))
 
-    yield compare_times(study, "layer-wise", equal, PD_ASGD, [D_ASGD])
-    yield compare_times(study, "layer-wise", equal, HOGWILD_BY_LAYER, [HOGWILD])
-    yield compare_times(study, "lppsgd", equal, PD_ASGD, [PARTITIONED])
-    for rival in (PARTITIONED, HOGWILD, HOGWILD_BY_LAYER):
-        yield compare_times(study, "asynchronous", equal, PD_ASGD, [rival])
-    for ladder in ladders:
-        for condition, rival_condition in zip(ladder, workers):
-            yield compare_times(study, "delayed-device", condition, PD_ASGD, [SIX_SYNCHRONOUS], rival_condition)
+
+def _run_seeds(study: Study, title: str, trial: Trial) -> list[Outcome]:
+    """Run a trial on the virtual clock with each measured seed."""
+    options = {**trial.options, "batch_size": study.protocol.batch_size, "engine": "virtual", "evaluate_every": 10**9}
+    trials = [replace(trial, options={**options, "seed": seed}) for seed in study.protocol.measured_seeds]
+    return study.run(title, {title: trials})[title]
+
+
+def make_drift_rows(study: Study) -> Iterator[Row]:
+    """Compare the time average of drift with periodic averaging and whole-model gossip, at equal bytes.
+
+    Per step, local SGD sends 2(n - 1) / (n H) models, and pairwise averaging 2p.
+    """
+    options = {"samples": study.protocol.samples // 4, "lr": 0.1}
+    for key, probability, name, method in (
+        ("drift_periodic", (WORKERS - 1) / WORKERS / 2, "LocalSGD with 2 local steps", LocalSGD(WORKERS, 2)),
+        ("drift_gossip", 1.0, "ADPSGD", ADPSGD(WORKERS)),
+    ):
+        methods = (LayUp(WORKERS, probability=probability), method)
+        runs = [_run_seeds(study, "Drift", Trial(get_task(SKEW), each, options)) for each in methods]
+        mine, rival = (collect(each, lambda run: run.mean_drift) for each in runs)
+        sent = [collect(each, lambda run: run.bytes_put / 1e6).mean for each in runs]
+        text = f"equal bytes, lr 0.1: LayUp (p = {probability:g}) against {name}"
+        yield make_row(study, key, "drift", text, rival, mine, ("less drift", "more drift"), sent)
 
 
 def make_memory_rows(study: Study) -> Iterator[Row]:
     """Compare the peak memory of activations and gradients with that of Hogwild! on as many threads."""
-    batch_size = study.protocol.batch_size
-
-    def measure(method: Method) -> Sample:
-        options: dict[str, Any] = {
-            "samples": 32 * batch_size,
-            "batch_size": batch_size,
-            "evaluate_every": 10**9,
-            "lr": 0.01,
-        }
-        return Sample(tuple(footprint(get_task(), method, seed=seed, **options).together for seed in range(3)))
-
-    for forward, backward in ((1, 1), (1, 2), (2, 4)):
-        rival = measure(Hogwild(forward + backward, update="layer"))
-        for slack in (0, 1, 4):
-            mine = measure(PDASGD(forward, backward, slack))
-            ratio = Ratio.of(rival, mine)
-            text = (
-                f"{forward}F:{backward}B, slack {slack}: {mine.mean / 1e3:,.0f} kB of activations and gradients, "
-                f"layer-wise Hogwild! {rival.mean / 1e3:,.0f} kB"
-            )
-            verdict = "the same" if ratio.low == ratio.high == 1 else ratio.judge(None, "less memory", "more memory")
-            yield make_row("memory", text, ratio, verdict)
+    options: dict[str, Any] = {"samples": 1024, "batch_size": 32, "evaluate_every": 10**9, "lr": 0.01}
+    seeds = study.protocol.measured_seeds
+    mine, rival = (
+        Sample(tuple(footprint(get_task(), method, seed=seed, **options).together for seed in seeds))
+        for method in (PD_ASGD.method, Hogwild(6, update="layer"))
+    )
+    text = f"activations and gradients: {PD_ASGD.name} (slack {PDASGD.slack}) against layer-wise Hogwild!"
+    yield make_row(study, "memory", "memory", text, rival, mine, ("less memory", "more memory"))
 
 
 def make_accuracy_rows(study: Study) -> Iterator[Row]:
     """Compare the accuracy after a long run with cosine decay with that of single-worker SGD."""
-    iid = _make_shared_memory_condition()
-    baseline = (Condition("IID, 1 thread", iid.task), SINGLE)
-    cells = [(iid, PD_ASGD), *((make_condition(), reading) for reading in READINGS)]
-    study.measure("Tuning SGD", [baseline, *cells])
+    iid = make_condition(skew=0)
+    cells = [(iid, Contestant("SGD", SGD())), (make_condition(), LAYUP), (iid, PD_ASGD)]
+    study.measure("Tuning SGD", cells)
 
-    protocol = study.protocol
-    samples = round(protocol.samples * 100_000 / 25_600)  # Ten epochs with the default protocol.
-    options = {"samples": samples, "batch_size": protocol.batch_size, "schedule": Cosine(samples), "engine": "virtual"}
-    options |= {"evaluate_every": samples, "trace": False}
-    groups = {}
-    for condition, contestant in (baseline, *cells):
-        best = study[condition, contestant].configuration
-        seeds = protocol.measured_seeds[: max(2, protocol.seeds // 2)]
-        groups[contestant.name] = [
-            Trial(condition.task, best.method, {**options, "rule": best.rule, "seed": seed}) for seed in seeds
-        ]
-    scores = {name: collect(runs, lambda run: run.score) for name, runs in study.run("Accuracy", groups).items()}
+    samples = round(study.protocol.samples * 100_000 / 25_600)  # Ten epochs with the default protocol.
+    scores = []
+    for cell in cells:
+        best = study[cell].configuration
+        options = {"samples": samples, "rule": best.rule, "schedule": Cosine(samples), "trace": False}
+        runs = _run_seeds(study, "Accuracy", Trial(cell[0].task, best.method, options))
+        scores.append(collect(runs, lambda run: run.score))
 
-    reference = scores[SINGLE.name]
-    for condition, contestant in cells:
-        mine = scores[contestant.name]
-        _, low, high = estimate_mean([a - b for a, b in zip(mine.values, reference.values)])
-        verdict = UNDECIDED
-        if low >= -ACCURACY_TOLERANCE:
-            verdict = "within one point of SGD"
-        elif high < -ACCURACY_TOLERANCE:
-            verdict = "more than one point below SGD"
-        data = "non-IID" if condition.task.skew else "IID"
-        text = (
-            f"{samples / len(iid.task.train):.3g} epochs, cosine decay, {len(mine.values)} seeds, "
-            f"{data}: {contestant.name} {mine.mean:.1%}, SGD {reference.mean:.1%}"
-        )
-        ratio = Ratio.of(mine, reference)
-        precise = f"{ratio.value:.3f} ({ratio.low:.3f}–{ratio.high:.3f})"
-        yield replace(make_row("accuracy", text, ratio, verdict), ratio=precise)
+    reference = scores[0]
+    threshold = 1 - ACCURACY_TOLERANCE / reference.mean
+    for key, cell, mine in zip(("accuracy_layup", "accuracy_pd_asgd"), cells[1:], scores[1:]):
+        name = _label(cell[1].name, study[cell])
+        text = f"{cell[0].name}, {samples / len(iid.task.train):.3g} epochs: {name} {mine.mean:.1%}"
+        row = make_row(study, key, "accuracy", f"{text}, SGD {reference.mean:.1%}", mine, reference)
+        ratio = Ratio.of(mine, reference, study.protocol.seed_sets)
+        verdict = "over one point below SGD" if ratio.is_below(threshold) else UNCONFIRMED
+        verdict = "within one point of SGD" if ratio.is_above(threshold) else verdict
+        yield replace(row, ratio=f"{ratio:.3f}", verdict=verdict)
 
 
 def make_simulated_rows(study: Study) -> list[Row]:
     """Run all tests on the virtual clock, and return their rows."""
-    makers = (make_layup_rows, make_drift_rows, make_pd_asgd_rows, make_memory_rows, make_accuracy_rows)
+    makers = (make_time_rows, make_utilization_rows, make_drift_rows, make_memory_rows, make_accuracy_rows)
     return [row for make_rows in makers for row in make_rows(study)]

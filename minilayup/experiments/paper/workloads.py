@@ -14,9 +14,8 @@ from ...methods import DDP
 from ...runtime.gpu.simulated import is_simulated
 from ...runtime.gpu.streams import is_gpu
 from ...task import Task
-from .claims import CLAIMS, NOT_RUN, Row
+from .claims import NOT_RUN, Row
 from .protocol import Condition, Contestant, Protocol, Study
-from .ratios import Ratio
 from .rows import SLOWDOWN, collect, compare_times, make_row
 from .setting import LAYUP, ONE_WAY
 
@@ -42,7 +41,7 @@ class Workload:
 
 
 def _make_protocol(target: float, samples: int, batch_size: int) -> Protocol:
-    return Protocol(target, samples, batch_size=batch_size, seeds=5, tuning_seeds=(TUNING_SEED,))
+    return Protocol(target, samples, batch_size=batch_size, seeds=5, tuning_seeds=(TUNING_SEED,), seed_sets=2)
 
 
 def _make_cifar(depth: int, classes: int, target: float) -> Workload:
@@ -86,14 +85,13 @@ def make_workload_rows(
 
     rows = []
     for reading in readings:
-        rows += [compare_times(study, "workloads", condition, reading, [ddp]) for condition in (equal, slowed)]
+        rows += [compare_times(study, "", "workloads", condition, reading, [ddp]) for condition in (equal, slowed)]
         # With the same model and devices, the ratio of MFUs is the ratio of throughputs.
         mine, rival = (
             collect(study[equal, each].outcomes, lambda run: run.samples_per_second) for each in (reading, ddp)
         )
-        ratio = Ratio.of(mine, rival)
         text = f"{workload.title}: {reading.name} {mine.mean:,.0f} samples/s, DDP {rival.mean:,.0f}"
-        rows.append(make_row("mfu", text, ratio, ratio.judge(CLAIMS["mfu"].up_to, "higher", "lower")))
+        rows.append(make_row(study, "", "mfu", text, mine, rival, ("higher", "lower")))
 
     has_gpus = is_gpu(torch.device(devices[0]))
     stand_in = "simulated GPUs" if is_simulated(devices) else "" if has_gpus else "the CPU"

@@ -1,4 +1,4 @@
-"""Tests that ``claim_sweep.js`` and the capstone agree with the claims table and the virtual clock."""
+"""Tests that ``claim_sweep.js`` agrees with the claims table and the virtual clock."""
 
 from __future__ import annotations
 
@@ -8,57 +8,27 @@ import node
 import pytest
 
 import minilayup as lu
-from minilayup.course.figures import ClaimSweep
 from minilayup.course.resources import stored
 from minilayup.experiments.paper.claims import CLAIMS
 from minilayup.experiments.paper.ratios import REACHED, Ratio
-from tests.course.lessons.lessons import read_cells
 
 needs_node = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
-ROWS = stored("claims")["simulated"]["rows"]
-
-# The capstone's source comments cite rows by index, which would silently change meaning if the table were reordered.
-CITED_ROWS = {
-    0: r"free network: LayUp \(.* against DDP",
-    1: r"free network: LayUp \(.* against DiLoCo",
-    3: r"all-reduce 0.5 steps: LayUp \(.* against DDP",
-    6: r"all-reduce 2 steps: LayUp \(.* against DDP",
-    7: r"all-reduce 2 steps: LayUp \(.* against DiLoCo",
-    15: r"4× straggler: LayUp \(.* against DDP",
-    16: r"4× straggler: LayUp \(.* against BackupSGD",
-    18: r"4× straggler: LayUp \(.* against ADPSGD",
-    24: r"free network: LayUp one-way against DDP",
-    30: r"all-reduce 2 steps: LayUp one-way against DDP",
-    57: r"IID, 6 threads: PD-ASGD .* against Hogwild!",
-    58: r"IID, 6 threads: PD-ASGD .* against layer-wise Hogwild!",
-    62: r"IID, one 4× slower backward thread",
-    63: r"IID, one 8× slower backward thread",
-    64: r"IID, one 16× slower backward thread",
-}
-
-
-def test_capstone_cites_the_intended_rows():
-    cited = set(re.findall(r"=claims simulated\.rows\.(\d+)", " ".join(read_cells("99").values())))
-    assert set(map(int, cited)) == CITED_ROWS.keys()
-    for index, pattern in CITED_ROWS.items():
-        assert re.match(pattern, ROWS[index]["ours"])
-
-
-def test_claimed_speedups_are_those_of_the_claims_table():
-    keys = {"pd_asgd": "delayed-device", "layup_sync": "synchronous", "layup_efficient": "efficient"}
-    claimed = {name: claim["claimed"] for name, claim in ClaimSweep().data.items()}
-    assert claimed == {name: CLAIMS[key].up_to for name, key in keys.items()}
+ROWS = {row["key"]: row for row in stored("claims")["simulated"]["rows"]}
 
 
 @needs_node
-def test_verdicts_match_the_library():
-    judge_all = """Object.values(data).flatMap(({claimed, sweeps}) => Object.values(sweeps).flat()
-      .flatMap(setting => setting.results).map(r => [r, claimed, claim_sweepModule.verdict(r, claimed)]))"""
+def test_claimed_speedups_and_verdicts_match_the_library():
+    judge_all = """Object.keys(data).flatMap(claim => Object.keys(data[claim]).flatMap(condition => {
+      const {claimed, sweep} = figure.start({claim, condition}, data);
+      return sweep.map(row => [claim, row, claimed, claim_sweepModule.verdict(row, claimed)]);
+    }))"""
+    keys = {"pd_asgd": "delayed-device", "layup_sync": "synchronous", "layup_efficient": "efficient"}
     judged = node.node("claim_sweep", judge_all)
-    assert {verdict for _, _, verdict in judged} == {"reached", "not reached in this setting", "inconclusive"}
-    for result, claimed, verdict in judged:
-        ratio = Ratio(*result["interval"], may_be_higher="≥" in result["text"], may_be_lower="≤" in result["text"])
-        assert (verdict == "reached") == (ratio.judge(claimed) == REACHED)
+    assert {verdict for *_, verdict in judged} == {"reached", "not reached in this setting", "inconclusive"}
+    for claim, row, claimed, verdict in judged:
+        assert claimed == CLAIMS[keys[claim]].up_to
+        ratio = Ratio(*row["interval"], "≥" in row["ratio"], "≤" in row["ratio"], row["sets"])
+        assert (verdict == "reached") == (REACHED in ratio.judge(claimed))
         assert (verdict == "not reached in this setting") == ratio.is_below(claimed)
 
 
@@ -87,5 +57,5 @@ def test_every_setting_draws_and_the_answer_is_hidden_at_first():
       })))"""
     drawings, preview = node.node("claim_sweep", f"[{draw_all}, still(figure, data)]")
     assert not re.search("undefined|NaN|null|false|does not hold", " ".join(drawings))
-    assert ROWS[64]["ratio"] in drawings[0]
-    assert ROWS[64]["ratio"] not in preview
+    assert ROWS["pd_asgd_16x"]["ratio"] in drawings[0]
+    assert ROWS["pd_asgd_16x"]["ratio"] not in preview

@@ -4,16 +4,18 @@ import csv
 import json
 import subprocess
 import sys
+from dataclasses import replace
 from functools import cache, partial
 
+import numpy as np
 import pytest
 from typer.testing import CliRunner
 
 from minilayup.cli import app
+from minilayup.course.resources import stored
 from minilayup.experiments import trials
-from minilayup.experiments.paper import regimes, rows, scaling, setting
+from minilayup.experiments.paper import regimes, report, rows, scaling, setting
 from minilayup.experiments.paper.claims import CLAIMS
-from minilayup.experiments.paper.workloads import WORKLOADS
 from tests.experiments.tiny_task import make_tiny_task
 
 SHORT = ("--seeds", 2, "--samples", 256, "--configurations", 1, "--target", 0.3)
@@ -35,15 +37,18 @@ def invoke(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_paper_preset_gives_every_claim_a_verdict_and_resumes(invoke, tmp_path, monkeypatch):
-    for name in ("ALL_REDUCE_STEPS", "LATENCIES", "DEVICE_SLOWDOWNS"):
-        monkeypatch.setattr(rows, name, getattr(rows, name)[:1])
+    monkeypatch.setattr(rows, "profile_resnet50", lambda: np.array([(1e6, 1, 2, 0)] * 2))
+    monkeypatch.setattr(
+        "minilayup.commands.presets.PROTOCOL", replace(rows.PROTOCOL, tuning_seeds=(100,), final_seeds=())
+    )
     first = invoke("--preset", "paper", *SHORT)
     assert first.exit_code == 0, first.output
     with (tmp_path / "out" / "claims.csv").open(encoding="utf-8") as file:
         table = list(csv.DictReader(file))
-    assert list(dict.fromkeys(row["claim"] for row in table)) == [claim.text for claim in CLAIMS.values()]
-    not_run = [row["our conditions"] for row in table if row["verdict"] == "not run"]
-    assert not_run == [*(workload.title for workload in WORKLOADS.values()), "–"]
+    untested = {claim.text for claim in CLAIMS.values()} - {row["claim"] for row in table}
+    assert untested == {CLAIMS[key].text for key in ("control", "workloads", "mfu")}  # The last two need GPUs.
+    keys = [row["key"] for row in json.loads((tmp_path / "out" / "claims.json").read_bytes())["simulated"]["rows"]]
+    assert keys == [row["key"] for row in stored("claims")["simulated"]["rows"]]
     assert "refut" not in first.stdout
 
     monkeypatch.setattr(trials, "compute_entry", None)
@@ -55,10 +60,10 @@ def test_scale_preset_draws_both_figures(invoke, tmp_path, monkeypatch):
     monkeypatch.setattr(regimes, "SLOWDOWNS", (10.0,))
     monkeypatch.setattr(regimes, "ALL_REDUCE_STEPS", (0.5,))
     assert invoke("--preset", "scale", "--workers", 5, *SHORT).exit_code == 0
-    stored = json.loads((tmp_path / "out" / "scale.json").read_text(encoding="utf-8"))
-    assert sorted({point["workers"] for point in stored["scaling"]}) == [2, 4, 5]
-    assert all((point["drift"] < 1e-10) == (point["method"] == "DDP") for point in stored["scaling"])
-    assert stored["regimes"][0]["fastest"] in (tmp_path / "out" / "regimes.svg").read_text(encoding="utf-8")
+    scale = json.loads((tmp_path / "out" / "scale.json").read_text(encoding="utf-8"))
+    assert sorted({point["workers"] for point in scale["scaling"]}) == [2, 4, 5]
+    assert all((point["drift"] < 1e-10) == (point["method"] == "DDP") for point in scale["scaling"])
+    assert scale["regimes"][0]["fastest"] in (tmp_path / "out" / "regimes.svg").read_text(encoding="utf-8")
     assert "Mean drift" in (tmp_path / "out" / "scaling.svg").read_text(encoding="utf-8")
 
 
@@ -78,6 +83,14 @@ def test_invalid_options_are_rejected(invoke, arguments, message):
     result = invoke(*arguments)
     assert result.exit_code == 2
     assert message in result.stderr
+
+
+def test_table_of_an_earlier_release_opens(tmp_path):
+    row = {"claim": "control", "ours": "old row", "ratio": "–", "megabytes": "–", "verdict": "faster", "interval": None}
+    (tmp_path / "claims.json").write_text(
+        json.dumps({"simulated": {"rows": [row], "protocol": "", "measurements": []}})
+    )
+    assert "old row" in report.render_report(report.read_parts(tmp_path))
 
 
 def test_foreign_claims_file_is_not_overwritten(invoke, tmp_path):

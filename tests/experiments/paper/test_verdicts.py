@@ -1,14 +1,14 @@
 """Ratios and verdicts, on made-up measurements."""
 
 import math
-from types import SimpleNamespace
 
 import pytest
 from scipy import stats
 
-from minilayup.experiments.paper import rows
-from minilayup.experiments.paper.protocol import Condition, Contestant, Protocol
+import minilayup as lu
+from minilayup.experiments.paper.protocol import Condition, Contestant, Protocol, Study
 from minilayup.experiments.paper.ratios import Ratio, Sample
+from minilayup.experiments.tuning import Search
 
 NOISE = (0.9, 1.0, 1.1, 0.95, 1.05)
 ONES = Sample((1.0,) * len(NOISE))
@@ -27,10 +27,10 @@ def test_interval_is_a_t_interval_on_log_ratios():
 @pytest.mark.parametrize(
     "factor, verdict",
     [
-        (2.0, "reaches the claimed size"),
-        (1.33, "faster; claimed size not reached here"),
-        (1.0, "undecided; claimed size not reached here"),
-        (0.1, "slower; claimed size not reached here"),
+        (2.0, "faster; reaches the claimed size"),
+        (1.33, "faster"),
+        (1.0, "no clear difference"),
+        (0.1, "slower"),
     ],
 )
 def test_up_to_claim_is_reached_or_not_reached(factor, verdict):
@@ -39,41 +39,70 @@ def test_up_to_claim_is_reached_or_not_reached(factor, verdict):
 
 def test_misses_count_only_against_the_method_that_missed():
     assert Ratio.of(times(2, misses=1), ONES).judge() == "faster"
-    assert Ratio.of(times(0.5, misses=1), ONES).judge() == "undecided"
+    assert Ratio.of(times(0.5, misses=1), ONES).judge() == "not confirmed"
     assert Ratio.of(ONES, times(2, misses=1)).judge() == "slower"
-    assert Ratio.of(ONES, times(0.5, misses=1)).judge() == "undecided"
+    assert Ratio.of(ONES, times(0.5, misses=1)).judge() == "not confirmed"
     assert str(Ratio.of(times(2, misses=1), ONES)).startswith("≥ 1.99")
 
 
 def test_ratio_with_a_method_that_always_diverged_is_undecided():
     ratio = Ratio.of(times(math.nan, misses=5), ONES)
-    assert (str(ratio), ratio.judge()) == ("–", "undecided")
+    assert (str(ratio), ratio.judge()) == ("–", "no clear difference")
 
 
-class MadeUpStudy:
-    def __init__(self, **samples):
-        configuration = SimpleNamespace(edges=("lr",), values={})
-        self.measurements = {
-            ("here", name.replace("_", " ")): SimpleNamespace(times=sample, megabytes=1.0, configuration=configuration)
-            for name, sample in samples.items()
-        }
+@pytest.mark.parametrize(
+    "first, second, verdict",
+    [
+        (2.0, 2.0, "faster; reaches the claimed size"),
+        (2.0, 1.3, "faster"),
+        (1.3, 1.05, "not confirmed"),
+        (0.95, 0.7, "not confirmed"),
+        (1.21, 0.83, "no clear difference"),
+    ],
+)
+def test_verdict_needs_both_sets_of_seeds(first, second, verdict):
+    both = Sample(times(first).values + times(second).values)
+    assert Ratio.of(both, Sample(2 * ONES.values), sets=2).judge(up_to=1.32) == verdict
 
-    def __getitem__(self, cell):
-        return self.measurements[cell[0].name, cell[1].name]
 
-    def shortlist(self, condition, rivals):
-        return rivals
+def test_each_search_tries_the_optimum_of_the_other_conditions_within_its_budget(monkeypatch):
+    def run_searches(searches, *_):
+        for search in searches:
+            while proposal := search.propose():
+                rate, momentum, *_ = position = proposal[0]
+                slope = 0 if search.options["is_flat"] else 1  # Local search cannot cross a flat landscape.
+                search.costs[position] = (0, -99 if rate <= 3 and momentum == 0 else slope * (rate + 9 * momentum))
+
+    monkeypatch.setattr("minilayup.experiments.paper.protocol.run_searches", run_searches)
+    study = Study(Protocol(configurations=12, late_configurations=1), progress=False)
+    sgd = Contestant("SGD", lu.SGD())
+    conditions = [Condition(str(is_flat), None, {"is_flat": is_flat}) for is_flat in (False, True)]
+    study.tune("", [(condition, sgd) for condition in conditions])
+    assert [(len(each.costs), each.best_cost) for each in study._searches.values()] == [(12, (0, -99))] * 2
 
 
-@pytest.mark.parametrize("control, is_void", [(ONES, True), (Sample(ONES.values, misses=2), False), (times(3), False)])
-def test_win_is_void_if_the_control_wins_too(control, is_void):
-    study = MadeUpStudy(ours=ONES, rival=times(2), no_exchange=control)
-    row = rows.compare_times(
-        study, "delay", Condition("here", None), Contestant("ours", None), [Contestant("rival", None)]
-    )
-    assert ("void" in row.verdict) == is_void
-    assert row.ours == "here: ours† against rival†"
+def test_final_seeds_choose_among_the_better_half(monkeypatch):
+    tried = []
+
+    def run_searches(searches, *_):
+        for search in searches:
+            while proposal := search.propose():
+                (seed,) = search.seeds
+                tried.append(proposal[0])
+                search.costs[proposal[0]] = (0, len(tried) if seed == 100 else -len(tried))  # The order is reversed.
+
+    monkeypatch.setattr("minilayup.experiments.paper.protocol.run_searches", run_searches)
+    study = Study(Protocol(configurations=6, tuning_seeds=(100,), final_seeds=(101,)), progress=False)
+    study.tune("", [(Condition("", None), Contestant("SGD", lu.SGD()))])
+    assert tried[6:] == tried[:3]
+    assert study._searches["", "SGD"]._best_position == tried[2]
+
+
+def test_configuration_names_a_fixed_probability():
+    search = Search(None, lu.LayUp(probability=1.0), {}, 1, [0], fixed=["probability"])
+    search.costs[search.propose()[0]] = (0, 0.0)
+    assert str(search.best).endswith("probability 1")
 
 
 def test_measured_seeds_never_include_tuning_seeds():
-    assert Protocol(seeds=4, tuning_seeds=(1, 2)).measured_seeds == [0, 3, 4, 5]
+    assert Protocol(seeds=4, tuning_seeds=(1, 2), final_seeds=(4,)).measured_seeds == [0, 3, 5, 6]
