@@ -1,21 +1,21 @@
-"""Copy the stored results in data/results into the tables of docs/comparisons.md.
+"""Copy the stored results in data/results into the tables of the manual.
 
     python bench/comparisons_page.py
 
-The page says which command writes each result file. A table sits between ``<!-- name -->`` and ``<!-- end -->``.
+The pages say which command writes each result file. A table sits between ``<!-- name -->`` and ``<!-- end -->``.
 """
 
 import json
 import re
 from pathlib import Path
-from statistics import geometric_mean, median
+from statistics import fmean, geometric_mean, median
 from typing import Any
 
 from minilayup.experiments.paper.ratios import Ratio, Sample
 from minilayup.experiments.paper.report import LEGEND, render_claims, render_markdown
 
 ROOT = Path(__file__).parents[1]
-PAGE = ROOT / "docs" / "comparisons.md"
+PAGES = [ROOT / "docs" / f"{name}.md" for name in ("comparisons", "simulator", "benchmarks")]
 DEFAULT_RULE = "average, p 0.5"
 TOLERANCE = 0.15
 
@@ -54,10 +54,37 @@ def render_calibration() -> str:
     return render_markdown(["real run", "method", "straggler", "predicted", "measured", "median error", "range"], rows)
 
 
+def render_wall_clock() -> str:
+    """Tabulate the times and accuracies of DDP and LayUp in real processes."""
+    rows = []
+    for title, workload in load("wall_clock")["workloads"].items():
+        for condition, result in workload["conditions"].items():
+            methods = result["methods"].values()
+            seconds = " / ".join(f"{geometric_mean(each['seconds']):.1f}" for each in methods)
+            accuracies = " / ".join(f"{fmean(each['accuracy']):.1%}" for each in methods)
+            gain, low, high = (f"{100 * value:+.1f}".replace("-", "−") for value in result["accuracy_gain"])
+            to_target = f"{result['speedup_to_target']} to {workload['target']:.0%}"
+            cells = [seconds, result["speedup"], to_target, accuracies, f"{gain} ({low} to {high})"]
+            rows.append([f"{title}, {condition}", *cells])
+    columns = ["seconds, DDP / LayUp", "speedup for equal samples", "speedup to the target"]
+    return render_markdown(["", *columns, "final accuracy, DDP / LayUp", "LayUp's gain in points"], rows)
+
+
+def render_clusters() -> str:
+    """Tabulate the errors of the predicted step times of GPU clusters."""
+    rows = [
+        [name, str(row["settings"]), f"{row['median_absolute']:.0%}", f"{row['lowest']:+.0%} to {row['highest']:+.0%}"]
+        for name, row in load("gpu_clusters").items()
+    ]
+    return render_markdown(["cluster and method", "settings", "median absolute error", "range"], rows)
+
+
 def fill(page: str) -> str:
     """Return the page with its tables replaced by the current ones."""
     tables = {
-        "claims": f"{LEGEND}\n\n{render_claims(load('claims'))}",
+        "claims": f"{render_claims(load('claims'))}\n\n{LEGEND}",
+        "wall_clock": render_wall_clock(),
+        "clusters": render_clusters(),
         "exchanges": render_exchanges(),
         "calibration": render_calibration(),
     }
@@ -66,4 +93,5 @@ def fill(page: str) -> str:
 
 
 if __name__ == "__main__":
-    PAGE.write_text(fill(PAGE.read_text(encoding="utf-8")), encoding="utf-8")
+    for path in PAGES:
+        path.write_text(fill(path.read_text(encoding="utf-8")), encoding="utf-8")

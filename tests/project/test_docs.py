@@ -17,7 +17,7 @@ from tests.compat.api_snapshot import commands
 ROOT = Path(__file__).parents[2]
 PAGES = ["README.md", "CONTRIBUTING.md", *(f"docs/{path.name}" for path in sorted(ROOT.glob("docs/*.md")))]
 EXPECTED_OUTPUT = {
-    "README.md": "LayUp() on Fashion-MNIST subset, cnn: test accuracy",
+    "README.md": "LayUp(probability=1.0) on Fashion-MNIST subset, cnn: test accuracy",
     "docs/training.md": "Hogwild() on my task: test accuracy",
     "docs/from-ddp.md": "DDP() is the baseline",
     "docs/experiments.md": "SyncSGD()",
@@ -112,21 +112,23 @@ def test_readme_quotes_layup_and_lists_the_files_of_the_core():
     assert sorted(listed) == sorted(path.name for path in ROOT.glob("minilayup/core/[a-z]*.py"))
 
 
-def test_readme_results_are_rows_of_the_claims_table():
-    quoted = re.findall(r"\d\.\d\d \([\d.]+–[\d.]+\)", read("README.md"))
-    rows = comparisons_page.load("claims")["simulated"]["rows"]
-    beginnings = [
-        "4× straggler: LayUp (p = 1) against DDP",
-        "4× straggler: LayUp (p = 1) against BackupSGD",
-        "free network: LayUp (p = 1) against DDP",
-        "equal bytes, lr 0.1: LayUp with",
-    ]
-    ratios = {row["ours"]: row["ratio"] for row in reversed(rows)}
-    names = [row["ours"] for row in rows]
-    assert quoted == [ratios[next(name for name in names if name.startswith(text))] for text in beginnings]
+def test_readme_results_are_stored_ones():
+    quoted = re.findall(r"(?:≥ )?\d\.\d\d \([\d.]+–[\d.]+\)", read("README.md"))
+    ratios = {row["key"]: row["ratio"] for row in comparisons_page.load("claims")["simulated"]["rows"]}
+    workloads = comparisons_page.load("wall_clock")["workloads"].values()
+    real = [each["conditions"][name]["speedup"] for name in ("4× straggler", "no straggler") for each in workloads]
+    keys = ["straggler_ddp", "straggler_tolerant", "ddp_slow_link", "ddp_free", "ddp_default", "ddp_one_way"]
+    assert quoted == real + [ratios[key] for key in keys]
 
 
-def test_comparisons_page_shows_the_stored_results():
-    page = read("docs/comparisons.md")
-    assert comparisons_page.fill(page) == page
-    assert page.count("<!-- end -->") == 3
+def test_manual_shows_the_stored_results():
+    pages = [path.read_text(encoding="utf-8") for path in comparisons_page.PAGES]
+    assert list(map(comparisons_page.fill, pages)) == pages
+    assert "".join(pages).count("<!-- end -->") == 5
+
+
+def test_lessons_cite_claims_by_key():
+    notebooks = [path.read_text(encoding="utf-8") for path in ROOT.glob("notebooks/*.ipynb")]
+    cited = set(re.findall(r"=claims simulated\.rows\.(\w+)", "".join(notebooks)))
+    assert cited
+    assert cited <= {row["key"] for row in comparisons_page.load("claims")["simulated"]["rows"]}
