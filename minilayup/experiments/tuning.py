@@ -140,7 +140,7 @@ class Search:
         if getattr(method, "probability", None) == 0:  # The no-exchange control must stay one.
             fixed = ("probability",)
         own_axes = [axis for axis in PARAMETERS.get(type(method), ()) if axis.name not in fixed]
-        self._fixed = {name: getattr(method, name) for name in fixed}
+        self._fixed = {name: getattr(method, name) for name in fixed if hasattr(method, name)}
         self._axes = (RATE_FACTORS, MOMENTUM, *own_axes)
         self._time_limit = math.inf
         self._direction: Position | None = None  # The last move that improved on the best position.

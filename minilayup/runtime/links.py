@@ -13,6 +13,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, replace
+from typing import Any
 
 from ..errors import ArgumentError, SetupError, check_type, choose, number
 from .threads import Clock
@@ -77,7 +78,7 @@ Links = Link | Mapping[int, Link]  # One link for all workers, or links by worke
 
 def check_links(link: object, workers: int) -> None:
     """Check the ``link`` argument of a run with ``workers`` workers."""
-    links: Mapping[object, Link] = link if isinstance(link, Mapping) else {0: Link() if link is None else link}
+    links: Mapping[Any, Any] = link if isinstance(link, Mapping) else {0: Link() if link is None else link}
     for worker, each in links.items():
         check_type("link", each, Link, "a Link, such as minilayup.Link(latency=0.1), or {worker: Link}")
         if worker not in range(workers):
