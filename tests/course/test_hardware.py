@@ -48,14 +48,14 @@ def test_tiny_batches_predict_the_communication_of_full_ones(method):
     engine = lu.Virtual(forward=0.04 / 3, backward=0.08 / 3, cost="flops", jitter=0)
     full = lu.train(small_task(), method, samples=64 * 24, link=link, engine=engine, progress=False)
     predicted = predict(small_task(), method, 64, STEP, link=link)
-    assert predicted.traffic == pytest.approx(full.bytes_put / 24 / 1e6, rel=0.01)
+    assert predicted.traffic == pytest.approx(full.bytes_put / 24 / 1e6)
     assert predicted.throughput == pytest.approx(full.samples_per_second, rel=0.05)
 
 
 def test_prediction_is_limited_by_the_number_of_cores(runs):
     synchronous, hogwild = runs
     assert synchronous.result.unit == "s"
-    assert synchronous.measured.traffic == pytest.approx(synchronous.predicted.traffic, rel=0.01)
+    assert synchronous.measured.traffic == pytest.approx(synchronous.predicted.traffic)
     assert not synchronous.is_limited
     assert hogwild.is_limited
     assert hogwild.predicted.throughput == pytest.approx(2 * hogwild.single)
