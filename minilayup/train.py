@@ -220,7 +220,7 @@ def train(
         shuffle=shuffle,
         slow={} if slow is None or isinstance(slow, MovingStraggler) else slow,
         moving=slow if isinstance(slow, MovingStraggler) else None,
-        link=dict(link) or None if isinstance(link, Mapping) else link,
+        link=(dict(link) or None) if isinstance(link, Mapping) else link,
         trace=trace,
         every=evaluate_every,
         micro_batches=micro_batches,

@@ -106,8 +106,9 @@ def simulate(
     """
     by_name = name_methods(methods)
     cluster: dict[str, Any] = {"link": link, "slow": resolve_stragglers(by_name.values(), link, slow or {})}
+    profile = make_profile(model, forward, backward).tolist()  # Once, because a task's model has to be built and run.
     return Simulation(
-        (name, predict(model, method, forward, backward, steps, **cluster)) for name, method in by_name.items()
+        (name, predict(profile, method, forward, backward, steps, **cluster)) for name, method in by_name.items()
     )
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -87,11 +87,11 @@ def check_links(link: object, workers: int) -> None:
         raise ArgumentError("The links differ in lost= or all_reduce=, which apply to all workers. Make them equal.")
 
 
-def find_worst_link(link: Links, workers: Container[int] | None = None) -> Link:
+def find_worst_link(link: Links, workers: Iterable[int] | None = None) -> Link:
     """Return a link with the worst latency, bandwidth and loss among some workers, by default among all."""
     if isinstance(link, Link):
         return link
-    chosen = [Link(), *(each for worker, each in link.items() if workers is None or worker in workers)]
+    chosen = [Link(), *(link[worker] for worker in (link if workers is None else workers) if worker in link)]
     return replace(
         next(iter(link.values()), Link()),
         latency=max(each.latency for each in chosen),
