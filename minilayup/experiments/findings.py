@@ -171,7 +171,10 @@ def describe_comparison(comparison: Comparison, *, caveats: bool = True) -> str:
     """
     if not comparison.completed:
         return "No run finished."
-    return " ".join([_describe_ranking(comparison), *list_caveats(comparison) * caveats]).strip()
+    sentences = [_describe_ranking(comparison)]
+    if caveats:
+        sentences += list_caveats(comparison)
+    return " ".join(sentences).strip()
 
 
 def list_caveats(comparison: Comparison) -> list[str]:

@@ -181,7 +181,8 @@ def render_page(race: Sweep, opening: str = "", title: str = DEFAULT_TITLE) -> s
         parts.append(_render_table(tabulate_race(race)))
         sentences = describe_race(race)
     else:
-        sentences = [f"{name}: {describe_comparison(each, caveats=False)}" for name, each in comparisons.items()]
+        rankings = {name: describe_comparison(each, caveats=False) for name, each in comparisons.items()}
+        sentences = [f"{name}: {text}" for name, text in rankings.items() if text]  # One seed gives no ranking.
     for comparison in comparisons.values():
         sentences += list_caveats(comparison)
     parts += [render_paragraphs(dict.fromkeys(sentences)), opening]
