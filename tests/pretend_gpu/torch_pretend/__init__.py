@@ -36,6 +36,10 @@ def _stream(device, id: int) -> torch.Stream:
     return torch.Stream(stream_id=id, device_index=number(device), device_type=KIND)
 
 
+def _create_event(enable_timing=False, blocking=False) -> torch.Event:
+    return torch.Event(torch.device(NAME, number()), enable_timing=enable_timing)
+
+
 @contextmanager
 def _use_stream(stream):
     """Select a stream, like ``torch.cuda.stream``."""
@@ -66,7 +70,7 @@ def _module() -> types.ModuleType:
     module = types.ModuleType(f"torch.{NAME}", "Simulated GPUs, with the functions of torch.cuda.")
     functions = {
         "Stream": lambda device=None, priority=0: torch.Stream(device=torch.device(NAME, number(device))),
-        "Event": lambda enable_timing=False: torch.Event(torch.device(NAME, number()), enable_timing=enable_timing),
+        "Event": _create_event,
         "stream": _use_stream,
         "device": _use_device,
         "current_stream": lambda device=None: _stream(device, backend.current(number(device))),
