@@ -13,6 +13,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, fields, replace
+from types import NoneType
 from typing import Any, NamedTuple
 
 import torch
@@ -29,6 +30,7 @@ from .runtime.schedules import Constant, Cosine, Schedule, Step, WarmUp
 __all__ = ["SGD", "AdamW", "Constant", "Cosine", "Rule", "Schedule", "Step", "WarmUp"]
 
 STEP_TABLE_SIZE = 1024  # Step counts that one kernel creates on a GPU, see `_get_device_steps`.
+_SKIPS_16_BITS = torch.__version__ < "2.14"  # The fused SGD kernel of the CPU skips most 16-bit values in 2.10.
 _ONE = torch.ones((), dtype=torch.float32, device="cpu")  # Adding a Python number would create a tensor each time.
 
 
@@ -124,23 +126,18 @@ class Rule(ABC):
         return type(self) in (SGD, AdamW)
 
     def _apply_used(self, tensors: list[Tensor], grads: Grads, state: Any, lr: float) -> None:
-        present = [grad for grad in grads if grad is not None]  # `None in grads` would compare tensors, at 30 µs each.
-        if len(present) < len(grads):
+        if NoneType in map(type, grads):  # `None in grads` would compare tensors, at 30 µs each.
             used = [index for index, grad in enumerate(grads) if grad is not None]
             tensors = [tensors[index] for index in used]
+            grads = [grads[index] for index in used]
             state = [state[index] for index in used]
-        if present:
-            self.apply(tensors, present, state, lr)
+        if grads:
+            self.apply(tensors, grads, state, lr)  # type: ignore[arg-type]
 
 
 def _is_fusing(fused: bool | None, tensor: Tensor) -> bool:
     """Return whether to update many parameters per kernel. By default, only GPUs do."""
     return not (tensor.is_cpu or tensor.is_mps) if fused is None else fused
-
-
-def _is_fused_sgd_broken(tensor: Tensor) -> bool:
-    """Return whether PyTorch's CPU kernel may skip most 16-bit values. It does in version 2.10, and not in 2.14."""
-    return not tensor.is_cuda and tensor.itemsize == 2 and torch.__version__ < "2.14"
 
 
 def match_layout(tensor: Tensor, grad: Tensor) -> Tensor:
@@ -228,19 +225,37 @@ class SGD(Rule):
         if self.momentum and state[0] is None:
             raise ArgumentError("The momentum was 0 when training began, so it has no buffer. Start it above 0.")
 
-        if not _is_fusing(self.fused, tensors[0]) or _is_fused_sgd_broken(tensors[0]):
-            self._apply_each(tensors, grads, state, lr)
-            return
+        first = tensors[0]
+        if not _is_fusing(self.fused, first) or (_SKIPS_16_BITS and first.itemsize == 2 and not first.is_cuda):
+            return self._apply_each(tensors, grads, state, lr)
 
         # One kernel takes only dense gradients, and either initializes all momentum buffers or none.
-        initialized = {slot.initialized[0] for slot in state} if self.momentum else {1}
-        if len(initialized) == 1 and not any([grad.is_sparse for grad in grads]):
-            self._apply_fused(tensors, grads, state, lr, is_first_step=0 in initialized)
-        elif len(tensors) == 1:
-            self._apply_each(tensors, grads, state, lr)
-        else:
-            for tensor, grad, slot in zip(tensors, grads, state):
-                SGD.apply(self, [tensor], [grad], [slot], lr)
+        is_first_step = bool(self.momentum) and not state[0].initialized[0]
+        dense, buffers = [], []
+        for tensor, grad, slot in zip(tensors, grads, state):
+            if grad.is_sparse or (self.momentum and slot.initialized[0] == is_first_step):
+                return self._apply_separately(tensors, grads, state, lr)
+            dense.append(match_layout(tensor, grad))
+            if self.momentum:
+                buffers.append(slot.momentum)
+
+        if first.is_complex():
+            tensors, dense, buffers = map(_view_as_real, (tensors, dense, buffers))
+        torch._fused_sgd_(
+            tensors,
+            dense,
+            buffers,
+            weight_decay=self.weight_decay,
+            momentum=self.momentum,
+            lr=lr,
+            dampening=self.dampening,
+            nesterov=self.nesterov,
+            maximize=False,
+            is_first_step=is_first_step,
+        )
+        if is_first_step:
+            for slot in state:
+                slot.initialized[0] = 1
 
     def for_sparse(self, names: Collection[str]) -> Rule:
         if names and self.weight_decay and type(self).apply is SGD.apply:
@@ -270,28 +285,11 @@ class SGD(Rule):
                 grad = grad.add(slot.momentum, alpha=self.momentum) if self.nesterov else slot.momentum
             tensor.add_(grad, alpha=-lr)
 
-    def _apply_fused(
-        self, tensors: list[Tensor], grads: list[Tensor], state: list[Any], lr: float, is_first_step: bool
-    ) -> None:
-        grads = list(map(match_layout, tensors, grads))
-        buffers = [slot.momentum for slot in state] if self.momentum else []
-        if tensors[0].is_complex():
-            tensors, grads, buffers = map(_view_as_real, (tensors, grads, buffers))
-        torch._fused_sgd_(
-            tensors,
-            grads,
-            buffers,
-            weight_decay=self.weight_decay,
-            momentum=self.momentum,
-            lr=lr,
-            dampening=self.dampening,
-            nesterov=self.nesterov,
-            maximize=False,
-            is_first_step=is_first_step,
-        )
-        if is_first_step:
-            for slot in state:
-                slot.initialized[0] = 1
+    def _apply_separately(self, tensors: list[Tensor], grads: list[Tensor], state: list[Any], lr: float) -> None:
+        """Update parameters that cannot share a kernel. Dense ones still use the fused kernel."""
+        apply = SGD._apply_each if len(tensors) == 1 else SGD.apply
+        for tensor, grad, slot in zip(tensors, grads, state):
+            apply(self, [tensor], [grad], [slot], lr)
 
 
 def _view_as_real(tensors: list[Tensor]) -> list[Tensor]:

@@ -220,6 +220,7 @@ MOVED_NAMES = {
         "front": "render_index",
         "page": "render_lesson",
     },
+    "course.timeline": {"with_events": "_compat.gpu:with_events"},
     "data.batches": {"apply": "map_leaves", "common_length": "count_samples", "in_words": "describe_batch"},
     "data.samples": {"as_data": "to_leaf", "whole_numbers": "to_labels"},
     "experiments.baselines": {"told": "describe_setup"},
@@ -276,7 +277,11 @@ MOVED_NAMES = {
         "summary": "tabulate_race",
         "told": "describe_race",
     },
-    "experiments.flops": {"in_tensorfloat32": "is_tf32_enabled"},
+    "experiments.flops": {
+        "DATA_SHEETS": "_compat.gpu:DATA_SHEETS",
+        "in_tensorfloat32": "is_tf32_enabled",
+        "stated_peak": "_compat.gpu:stated_peak",
+    },
     "experiments.measure": {"Look": "GradientCallback", "computed": "batch_intervals", "looked_at": "instrument"},
     "experiments.parallel": {
         "as_they_end": "iter_completed",

@@ -80,12 +80,13 @@ class GradientHooks:
 
     def _take(self, index: int) -> Grads:
         """Move a layer's gradients out of ``.grad``. This replaces ``zero_grad()``, and frees them after the update."""
-        grads: Grads = [leaf.grad for leaf in self._leaves[index]]
+        grads: Grads = []
         for leaf in self._leaves[index]:
+            grads.append(leaf.grad)
             leaf.grad = None
         return grads
 
     def _find_remaining(self) -> list[int]:
         """Return the indices of the layers that have a gradient in ``.grad``, last layer first."""
-        indices = reversed(range(len(self._leaves)))
-        return [index for index in indices if any(leaf.grad is not None for leaf in self._leaves[index])]
+        found = {index for index, leaves in enumerate(self._leaves) for leaf in leaves if leaf.grad is not None}
+        return sorted(found, reverse=True)

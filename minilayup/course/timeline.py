@@ -1,41 +1,22 @@
-"""A chart of when each worker of a real run computed, for lesson 10.
-
-On a GPU, the trace records when a thread launched a pass, not when the GPU executed it. `with_events` therefore makes
-each worker record CUDA events on its stream, and add their times to the trace when it has finished. This works with
-threads and with processes, because a worker process sends its trace to the parent.
-"""
+"""A chart of when each worker of a real run computed, for lesson 10."""
 
 from __future__ import annotations
 
-import copy
-from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
 from itertools import groupby, pairwise
 from statistics import median
 from typing import Any, NamedTuple
 
-import torch
 from matplotlib.figure import Figure as Canvas
 from matplotlib.patches import Patch
 
 from ..errors import ArgumentError
-from ..methods import Method
 from ..runtime.gpu.simulated import is_simulated
-from ..runtime.gpu.streams import get_device_module, is_gpu
-from ..runtime.gpu.view import GPUView
-from ..runtime.results.observers import Recorder
 from ..runtime.results.plotting import COLORS, DRAW_LOCK
 from ..runtime.results.result import Result
-from ..runtime.results.trace import NO_LAYER
-from ..runtime.run import Run
-from ..runtime.threads import Program
-from ..runtime.view import View
 from .chart import Chart
 from .measurements import Measurement
 
-DEVICE_PREFIX = "gpu "  # Of the kinds of trace events whose times come from CUDA events.
-MAX_TIMED_PASSES = 400  # Each thread keeps the CUDA events of its latest passes.
 WINDOW_STEPS = 4  # The chart spans this many steps of the slowest worker.
 STYLES: dict[str, dict[str, Any]] = {
     "forward": {"label": "forward", "facecolor": COLORS[0], "edgecolor": "white", "hatch": "////"},
@@ -58,92 +39,9 @@ class Span(NamedTuple):
     end: float
 
 
-class _TimedPass(NamedTuple):
-    """A pass and the CUDA events that enclose it."""
-
-    kind: str
-    batch: int
-    start: Any
-    end: Any
-
-
-def with_events(method: Method, device: str) -> Method:
-    """Return a copy of ``method`` that times its passes with CUDA events, or ``method`` itself for the CPU."""
-    if not is_gpu(torch.device(device)):
-        return method
-    timed = copy.copy(method)
-    object.__setattr__(timed, "programs", partial(_create_timed_programs, method))  # Methods are frozen.
-    return timed
-
-
-def _create_timed_programs(method: Method, run: Run) -> list[Program]:
-    timer = _EventTimer(run)
-    programs = method.programs(run)
-    for program in programs:
-        program.body = partial(timer.run_thread, program, program.body)
-    return programs
-
-
-class _EventTimer:
-    """A timer that records a CUDA event when a pass starts and after each of its layers.
-
-    A backward pass thus ends with its last gradient, before DistributedDataParallel waits for the all-reduce.
-    """
-
-    def __init__(self, run: Run) -> None:
-        observer = run.observer
-        assert isinstance(observer, Recorder)
-        self._run = run
-        self._passes: dict[int, deque[_TimedPass]] = defaultdict(partial(deque, maxlen=MAX_TIMED_PASSES))
-        self._streams: dict[int, torch.Stream] = {}
-
-        self._on_pass_start = observer.on_pass_start
-        self._on_layer_computed = observer.on_layer_computed
-        observer.on_pass_start = self.on_pass_start  # type: ignore[method-assign]
-        observer.on_layer_computed = self.on_layer_computed  # type: ignore[method-assign]
-
-    def on_pass_start(self, view: View, kind: str) -> None:
-        self._on_pass_start(view, kind)
-        if isinstance(view, GPUView):
-            thread = view.program.index
-            self._streams[thread] = view.stream
-            timed = _TimedPass(kind, view.program.step, _record_event(view.stream), _record_event(view.stream))
-            self._passes[thread].append(timed)
-
-    def on_layer_computed(self, view: View, kind: str, index: int) -> None:
-        self._on_layer_computed(view, kind, index)
-        if isinstance(view, GPUView):
-            self._passes[view.program.index][-1].end.record(view.stream)  # Replaces the event's earlier time.
-
-    def run_thread(self, program: Program, body: Callable[[], None]) -> None:
-        """Run a thread, then convert its CUDA events to the run's clock and add them to the trace."""
-        body()
-        if program.index not in self._streams:
-            return
-
-        stream = self._streams[program.index]
-        get_device_module(stream.device).synchronize(stream.device)
-        reference = _record_event(stream)
-        reference.synchronize()
-        now = self._run.clock.now()
-        for timed in self._passes.pop(program.index):
-            start = now - timed.start.elapsed_time(reference) / 1e3
-            end = now - timed.end.elapsed_time(reference) / 1e3
-            kind = DEVICE_PREFIX + timed.kind
-            self._run.trace.record((program.worker, program.index, kind, NO_LAYER, timed.batch, 0, 0, start, end))
-
-
-def _record_event(stream: torch.Stream) -> Any:
-    event = get_device_module(stream.device).Event(enable_timing=True)
-    event.record(stream)
-    return event
-
-
 def extract_spans(result: Result) -> list[list[Span]]:
-    """Return each thread's passes and straggler delays in order, with times from CUDA events if the run has them."""
-    prefix = DEVICE_PREFIX if _has_device_times(result) else ""
-    kinds = {f"{prefix}forward": "forward", f"{prefix}backward": "backward", "slowed": "slowed"}
-    events = [event for event in result.trace.events() if event.kind in kinds]
+    """Return each thread's passes and straggler delays in order."""
+    events = [event for event in result.trace.events() if event.kind in STYLES]
 
     lanes = []
     for thread in range(result.threads):
@@ -151,20 +49,16 @@ def extract_spans(result: Result) -> list[list[Span]]:
         spans = []
         for (kind, _), group in groupby(own, lambda event: (event.kind, event.batch)):
             layers = list(group)
-            spans.append(Span(kinds[kind], layers[0].start, layers[-1].end))
+            spans.append(Span(kind, layers[0].start, layers[-1].end))
         lanes.append(spans)
     return lanes
-
-
-def _has_device_times(result: Result) -> bool:
-    return bool(result.trace.events(f"{DEVICE_PREFIX}forward"))
 
 
 class Timeline(Chart):
     """A chart of the same length of time near the end of each run, with one row per worker.
 
     Args:
-        runs: Results of `Hardware.run` for data-parallel methods. On GPUs, pass the methods through `with_events`.
+        runs: Results of `Hardware.run` for data-parallel methods.
 
     Attributes:
         seconds: The length of time shown.
@@ -196,19 +90,11 @@ class Timeline(Chart):
         return sum(span.end - span.start for span in lane if span.kind != "slowed") / self.seconds
 
     def _explain_times(self) -> str:
-        notes = []
-        for run in self._runs:
-            devices = run.result.settings["devices"]
-            if not is_gpu(torch.device(devices[0])):
-                notes.append(f"Measured with the wall clock on {run.where}, without a GPU.")
-            elif _has_device_times(run.result):
-                notes.append(f"Passes were timed with CUDA events on {run.where}.")
-            else:
-                notes.append(f"{run.label} shows when its kernels were launched, not when they ran. Use with_events.")
-            if is_simulated(devices):
-                notes.append("These GPUs are simulated, so the times say nothing about real ones.")
+        notes = [f"Measured with the wall clock on {run.where}." for run in self._runs]
+        if any(is_simulated(run.result.settings["devices"]) for run in self._runs):
+            notes.append("These GPUs are simulated, so the times say nothing about real ones.")
         notes.append("A pass includes any time that it waited for a shared processor or for a kernel launch.")
-        notes.append("In the gaps, a worker waits for the all-reduce, updates its weights or loads a batch.")
+        notes.append("In the gaps, a worker waits for a collective, updates its weights or loads a batch.")
         return " ".join(dict.fromkeys(notes))
 
     def _draw(self) -> Canvas:

@@ -195,7 +195,8 @@ def _count_bytes(tensor: Tensor) -> int:
 def _select(tensor: Tensor, indices: Tensor) -> Tensor:
     """Return ``tensor[indices]`` as a leaf tensor."""
     # index_select takes a third of the time of advanced indexing for a batch of 64 images.
-    return tensor.detach().index_select(0, indices).requires_grad_(tensor.requires_grad)
+    batch = tensor.index_select(0, indices)
+    return batch.detach().requires_grad_() if tensor.requires_grad else batch
 
 
 def is_tensor_data(source: Any) -> bool:

@@ -29,7 +29,7 @@ from .threads import Clock, Deadlock, Program, Stop
 
 def make_pause_state() -> Tensor:
     """Create the shared memory for `RealClock.share_pauses`."""
-    state = torch.tensor([math.inf, 0.0], dtype=torch.float64)
+    state = torch.tensor([math.inf, 0.0, 0.0], dtype=torch.float64)
     state.share_memory_()
     return state
 
@@ -47,6 +47,7 @@ class RealClock(Clock):
         self._shared_start: float | None = None
         self._offset = 0.0
         self._excluded = [0.0]  # Total length of the completed pauses.
+        self._counted_until = [0.0]  # The latest time that `count_paused_time` has added to the run.
         self._start = time.perf_counter()
         self.rng_state: Any = None
         self._stopping = threading.Event()
@@ -69,12 +70,18 @@ class RealClock(Clock):
         """Pause and resume together with the clocks of other processes, given one `make_pause_state` tensor for all."""
         values: Any = state.numpy().data
         self._paused_at = values[:1]
-        self._excluded = values[1:]
+        self._excluded = values[1:2]
+        self._counted_until = values[2:]
         self._poll_seconds = 0.001  # Another process cannot notify a waiting thread.
+
+    def count_paused_time(self) -> None:
+        if self.is_paused:
+            self._counted_until[0] = time.perf_counter() - self._start + self._offset - self._excluded[0]
 
     def resume(self) -> None:
         if self.is_paused:
-            self._excluded[0] = time.perf_counter() - self._start + self._offset - self._paused_at[0]
+            resumed_at = max(self._paused_at[0], self._counted_until[0])
+            self._excluded[0] = time.perf_counter() - self._start + self._offset - resumed_at
         super().resume()
 
     def continue_at(self, seconds: float) -> None:

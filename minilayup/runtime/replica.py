@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Container, Iterator
+from functools import partial
 from typing import Any
 
 import torch
@@ -23,6 +24,7 @@ class Layer(core.Layer):
         names: Qualified name of each parameter, as in ``named_parameters()``. The `Replica` sets them.
         state: Optimizer state, such as momentum buffers. None until it is set from `Rule.begin`.
         writes: Number of updates and merges by each thread. Separate counters lose no increment in a race.
+        get_version: Function that returns `version` without a Python call, for code that runs for every layer.
         steps: Running sum of this worker's optimizer steps. None unless the exchange rule sends steps.
     """
 
@@ -44,6 +46,7 @@ class Layer(core.Layer):
         self.names: list[str] = []
         self.state: Any = None
         self.writes = memory.counters(writers)
+        self.get_version = self.writes.total if isinstance(self.writes, SparseCounters) else partial(sum, self.writes)
         self.steps: Tensor | None = None
 
     over = core.Layer.unflatten
@@ -58,8 +61,7 @@ class Layer(core.Layer):
     @property
     def version(self) -> int:
         """The number of optimizer steps and gossip merges applied to this layer. Staleness is measured in versions."""
-        writes = self.writes
-        return writes.total() if isinstance(writes, SparseCounters) else sum(writes)
+        return self.get_version()
 
 
 def is_dense(tensor: Tensor) -> bool:

@@ -392,10 +392,12 @@ class Run:
             scale: Multiplier of the learning rate.
             state: The layer's entry from `own_state`. Defaults to the shared optimizer state.
         """
-        assert view.batch is not None
+        batch = view.batch
+        assert batch is not None
         if view.update == "manual" and view.transform.is_active:
             raise SetupError("With update='manual', run.write() would skip clipping and unscaling. Call run.step().")
-        self.rule.at(view.batch.samples).step(layer, grads, self.lr(view.batch) * scale, state)
+        lr = self.lr(batch) if math.isnan(batch.lr) else batch.lr
+        self.rule.at(batch.samples).step(layer, grads, lr * scale, state)
         layer.writes[view.program.index] += 1
 
     def step(self, view: View, grads: Mapping[Layer, Grads], scale: float = 1.0, states: Any = None) -> None:
@@ -450,7 +452,7 @@ class Run:
             return
         skipped = self.transport.skipped[writer]
         self.transport.put(self.replicas[worker], self.replicas[peer], layer.index, writer, self._rngs[worker])
-        if self.transport.skipped[writer] == skipped:
+        if self.host_costs is not None and self.transport.skipped[writer] == skipped:
             self.charge_send(layer.flat.nbytes)
 
     def take(self, worker: int) -> None:

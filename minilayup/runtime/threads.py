@@ -54,6 +54,7 @@ class Program:
             checkpoints) to the next. None starts from ``seed``. The constructor takes it as ``stream``.
         baton: Lock that the thread waits on before it starts, and for its turn on the virtual clock.
         warm_up: Function that the thread runs before the clock starts, or None. Threads warm up one at a time.
+        pass_seconds: How long a "forward" and a "backward" pass took alone on the GPU, if the warm-up measured it.
     """
 
     worker: int
@@ -65,6 +66,7 @@ class Program:
     stream: InitVar[Any] = None
     baton: threading.Lock = field(default_factory=threading.Lock, repr=False)
     warm_up: Callable[[], None] | None = field(default=None, repr=False)
+    pass_seconds: dict[str, float] = field(default_factory=dict, init=False, repr=False)
 
     def __post_init__(self, stream: Any) -> None:
         self.rng_state = stream
@@ -175,6 +177,9 @@ class Clock(ThreadGroup):
         if not self.is_paused:
             self._paused_at[0] = self.now()
         self._attention.set()
+
+    def count_paused_time(self) -> None:
+        """Count the current pause, if any, as training time up to now, because a GPU was still training."""
 
     def resume(self) -> None:
         """Let time and the halted threads continue where they were paused."""

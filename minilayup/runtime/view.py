@@ -34,11 +34,7 @@ BACKWARD_MESSAGE = (
 class NoLock(nullcontext[None]):
     """A lock that never blocks, for models that any number of threads can run at once."""
 
-    def acquire(self) -> None:
-        """Do nothing."""
-
-    def release(self) -> None:
-        """Do nothing."""
+    acquire = release = bool  # A built-in that does nothing. These run for every layer, and Python calls cost more.
 
 
 class Observer:
@@ -67,8 +63,14 @@ class Observer:
             kind: "forward", "backward", `INPUT_GRADIENTS` or `AUXILIARY`.
         """
 
+    def on_compute_start(self, view: View) -> None:
+        """Handle the end of a wait at the start of a pass, such as DDP's broadcast of the buffers."""
+
     def on_pass_end(self, view: View, kind: str) -> None:
         """Handle the end of the pass that `on_pass_start` announced."""
+
+    def wait_for_device(self, view: View) -> None:
+        """Block until a GPU has executed the calling thread's work, if the run's measurements need that."""
 
     def on_loss(self, view: View, batch: Batch, loss: float) -> None:
         """Handle the loss value of a batch once it is available on the CPU."""
@@ -153,12 +155,18 @@ class View(core.View):
         )
 
     def wrap(self, kind: Callable[..., Callable[[Any], Tensor]]) -> None:
-        """Compute the loss through a wrapper, such as DistributedDataParallel.
+        """Compute the loss through a wrapper, such as DistributedDataParallel. Time before the loss counts as waiting.
 
         Args:
             kind: Factory ``(module, loss)`` that returns a function from batch data to the loss.
         """
-        wrapped = kind(self.module, self._loss)
+        loss = self._loss
+
+        def compute_loss(module: nn.Module, data: Any) -> Tensor:
+            self.observer.on_compute_start(self)
+            return loss(module, data)
+
+        wrapped = kind(self.module, compute_loss)
         self._loss = lambda module, data: wrapped(data)
 
     def train_only(self, block: range | None) -> None:
@@ -246,7 +254,7 @@ class View(core.View):
         try:
             if self.transform.is_active and self.update != "manual":
                 self.transform([grads])
-            super()._on_gradients(index, grads)
+            self._on_layer(self, self.layers[index], grads)
         finally:
             self.pass_lock.acquire()
 

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterator
+from dataclasses import replace
 
 import pytest
 import torch
@@ -71,18 +72,40 @@ def precisions() -> Iterator[None]:
 
 @pytest.mark.usefixtures("precisions")
 def test_peak_follows_the_tf32_settings(monkeypatch: pytest.MonkeyPatch) -> None:
-    def peak(task: lu.Task) -> float:
-        run = lu.train(task, lu.SGD(), samples=BATCH, batch_size=BATCH, progress=False)
+    def get_format(task: lu.Task, **options) -> str:
+        run = lu.train(task, lu.SGD(), samples=BATCH, batch_size=BATCH, progress=False, **options)
         run.settings["devices"] = ["cuda:0"]
-        return utilisation(run, task).peak.rate
+        return utilisation(run, task).peak.source
 
     samples = torch.randn(64, 1, 28, 28), torch.arange(64) % 10
     cnn_task = lu.Task(lu.models.cnn, samples, samples, lu.tasks.classification_loss)
-    monkeypatch.setattr(torch.cuda, "get_device_name", lambda device: "NVIDIA A100-SXM4-40GB")
-    assert (peak(make_task()), peak(cnn_task)) == (19.5e12, 156e12)
+    monkeypatch.setattr(lu.experiments.flops, "measured_peak", lambda size, device, numbers: Peak(1.0, numbers))
+    assert (get_format(make_task()), get_format(cnn_task)) == ("float32", "tensorfloat32")
+    assert get_format(cnn_task, autocast="bfloat16") == "bfloat16"
     torch.backends.cudnn.conv.fp32_precision = "ieee"
-    assert peak(cnn_task) == 19.5e12
+    assert get_format(cnn_task) == "float32"
     torch.backends.cuda.matmul.fp32_precision = "tf32"
-    assert peak(make_task()) == 156e12
-    monkeypatch.setattr(torch.cuda, "get_device_name", lambda device: "Tesla T4")  # The T4 has no TF32.
-    assert peak(make_task()) == 8.1e12
+    assert get_format(make_task()) == "tensorfloat32"
+
+
+@pytest.mark.usefixtures("precisions")
+@pytest.mark.parametrize("numbers", ["tensorfloat32", "bfloat16"])
+def test_measuring_a_peak_restores_the_precision(numbers: str) -> None:
+    assert numbers in measured_peak(size=32, repeats=1, numbers=numbers).source
+    assert torch.backends.cuda.matmul.fp32_precision == "ieee"
+
+
+def test_flops_are_counted_without_computing_unless_the_model_needs_values() -> None:
+    devices = []
+
+    def loss(model, batch):
+        devices.append(batch[0].device.type)
+        return lu.tasks.classification_loss(model, batch)
+
+    task = make_task()
+    model, batch = task.model(), task.train.batch(torch.arange(BATCH))
+    counted = count_flops(replace(task, loss=loss), model, batch)
+    assert devices == ["meta"]
+    assert count_flops(replace(task, loss=lambda *args: loss(*args) * args[1][1].max().item()), model, batch) == counted
+    assert devices[1:] == ["meta", "cpu"]
+    assert all(parameter.is_cpu and parameter.grad is None for parameter in model.parameters())

@@ -45,10 +45,8 @@ def test_stream_model_agrees_with_the_race_detector(device, races, mistake):
     [(lu.LayUp(2), "threads", ONE_GPU), pytest.param(lu.DDP(2), PROCESSES, TWO_GPUS, marks=two_gpus)],
     ids=["threads", "processes"],
 )
-def test_timeline_uses_event_times(method, engine, devices):
-    timed = timeline.with_events(method, devices[0])
-    result = lu.train(small_task(), timed, samples=320, batch_size=16, engine=engine, devices=devices, progress=False)
+def test_timeline_has_every_pass(method, engine, devices):
+    result = lu.train(small_task(), method, samples=320, batch_size=16, engine=engine, devices=devices, progress=False)
     passes = [span for lane in timeline.extract_spans(result) for span in lane]
     assert len(passes) == 2 * 20
     assert all(span.end > span.start for span in passes)
-    assert len(result.trace.events("gpu backward")) == 20

@@ -6,7 +6,7 @@ import minilayup as lu
 from minilayup.course.figures import lanes
 
 
-def test_stream_starts_a_pass_after_its_thread_launches_it(device, note):
+def test_stream_has_the_passes_of_its_thread(device, note):
     task = lu.tasks.fashion_mnist("cnn")
     measurements = lanes.measure(task, device, tries=2, batches=20 if IS_SIMULATED else 80)
     for load, by_workers in measurements["loads"].items():
@@ -20,6 +20,5 @@ def test_stream_starts_a_pass_after_its_thread_launches_it(device, note):
     starts = {lane: {} for lane in ("stream", "thread")}
     for lane, phase, batch, start, _ in two_workers["passes"]:
         starts[lane.split()[0]][phase, batch] = start
-    common = starts["stream"].keys() & starts["thread"].keys()
-    assert common
-    assert all(starts["stream"][key] >= starts["thread"][key] - 1e-4 for key in common)
+    assert starts["stream"]
+    assert starts["stream"].items() <= starts["thread"].items()

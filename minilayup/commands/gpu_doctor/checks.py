@@ -105,8 +105,11 @@ def list_checks() -> list[Check]:
         multiprocess(DDP_SPEED, partial(measure_processes, method=DDP(2)), needs_collectives=True),
         Check(PLAIN_LOOP_SPEED, measure_plain_loop, gpus=1),
         Check("speed-sgd-threads", partial(measure_threads, method=SGD()), gpus=1),
+        # A traced thread waits for the GPU after each layer. The difference from the same run without it is that cost.
+        Check("speed-sgd-untraced", partial(measure_threads, method=SGD(), trace=False), gpus=1),
         Check("speed-sync-sgd-threads", partial(measure_threads, method=SyncSGD(2))),
         Check("speed-layup-threads", partial(measure_threads, method=LayUp(2))),
+        Check("speed-layup-untraced", partial(measure_threads, method=LayUp(2), trace=False)),
         Check("cnn", partial(check_method, method=SGD("layer"), model=make_cnn), gpus=1),
         Check("adamw", partial(check_method, method=SyncSGD(2), rule=adamw)),
         Check("lstm-sgd", partial(check_lstm, method=SGD(), tolerance=ROUNDING), gpus=1),

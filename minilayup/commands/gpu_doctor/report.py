@@ -10,6 +10,7 @@ from typing import get_args
 
 import torch
 
+from ...runtime.engines.devices import describe_cpu_build
 from ...runtime.gpu.simulated import is_simulated
 from ...runtime.results.serialization import machine_info, replace_non_finite
 from ...runtime.results.table import Table
@@ -42,7 +43,9 @@ class Report:
         counts = ", ".join(f"{self.count(status)} {status}" for status in get_args(Status) if self.count(status))
         if is_simulated(self.devices):
             return f"{counts} on simulated GPUs, which say nothing about real hardware."
-        return f"{counts} on {' and '.join(self.devices)}." if self.devices else f"{counts}. No GPU was tested."
+        if not self.devices:
+            return f"{counts}. No GPU was tested. {describe_cpu_build()}".strip()
+        return f"{counts} on {' and '.join(self.devices)}."
 
     def format_line(self, name: str) -> str:
         """Format an outcome in one line."""

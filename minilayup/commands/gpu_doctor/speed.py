@@ -43,14 +43,16 @@ def measure_plain_loop(devices: list[str]) -> Outcome:
     return _summarize(steps * workload.batch_size / seconds, before, [_read_peaks(devices)])
 
 
-def measure_method(devices: list[str], *, method: Method, engine: str | Engine) -> Outcome:
+def measure_method(devices: list[str], *, method: Method, engine: str | Engine, trace: bool = True) -> Outcome:
     """Measure a `train` call. Its peak memory on a GPU is the sum of the peaks of all its processes."""
     workload = select_workload(devices)
     task = workload.make_task()
     before = _reset_peaks(devices)
     with tempfile.TemporaryDirectory() as folder:
         task = replace(task, loss=PeakRecordingLoss(task.loss, devices, Path(folder)))
-        result = train_workload(task, workload, method=method, engine=engine, devices=devices, evaluations=PARTS)
+        result = train_workload(
+            task, workload, method=method, engine=engine, devices=devices, evaluations=PARTS, trace=trace
+        )
         check_complete(result)
         peaks = [json.loads(path.read_text(encoding="utf-8")) for path in Path(folder).iterdir()]
 

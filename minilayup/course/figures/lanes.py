@@ -1,7 +1,6 @@
 """Timelines for lesson 10: the forward and backward passes of each CPU thread and CUDA stream, on a common clock.
 
-On a GPU, a thread only launches a pass. `record` therefore enqueues a CUDA event before and after each pass, and
-converts the events to the run's clock when the run has ended.
+A traced thread waits for its GPU after each layer, so a stream has the same passes as its thread.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from ...experiments.measure import shares
 from ...methods import Hogwild, Method
 from ...runtime.engines.in_process import Threads, Virtual
 from ...runtime.gpu.simulated import is_simulated
-from ...runtime.gpu.streams import get_device_module, get_device_name
+from ...runtime.gpu.streams import get_device_name
 from ...runtime.gpu.view import GPUView
 from ...runtime.queues import Queue
 from ...runtime.results.observers import Recorder
@@ -119,24 +118,15 @@ class Pass(NamedTuple):
     end: float
 
 
-class _Marker(NamedTuple):
-    """A CUDA event recorded at the start or end of a forward or backward pass."""
-
-    thread: int
-    kind: str
-    batch: int
-    event: Any
-
-
 class PassTimer:
-    """A timer for a run's forward and backward passes, which records CUDA events on a GPU and process time on the CPU.
+    """A timer for a run's forward and backward passes, in process time.
 
     Attributes:
         cpu_seconds: Process time, summed over all cores, from the first pass to the last.
     """
 
     def __init__(self) -> None:
-        self._markers: dict[Any, list[_Marker]] = {}  # Keyed by CUDA stream.
+        self._gpu_trace = Trace(0, [])
         self._cpu_start = math.inf
         self.cpu_seconds = 0.0
 
@@ -146,19 +136,16 @@ class PassTimer:
         def programs(run: Run) -> list[Program]:
             observer = run.observer
             assert isinstance(observer, Recorder)
-            self._clock = run.clock
             record_start = observer.on_pass_start
             record_end = observer.on_pass_end
 
             def on_start(view: View, kind: str) -> None:
                 self._cpu_start = min(self._cpu_start, time.process_time())
                 record_start(view, kind)
-                self._mark(view, kind)
+                if isinstance(view, GPUView):
+                    self._gpu_trace = run.trace
 
             def on_end(view: View, kind: str) -> None:
-                if kind == "forward":
-                    observer.finish_forward(view)  # Record the computation before a straggler's added delay.
-                self._mark(view, kind)
                 self.cpu_seconds = time.process_time() - self._cpu_start
                 record_end(view, kind)
 
@@ -170,32 +157,14 @@ class PassTimer:
         object.__setattr__(instrumented, "programs", programs)  # Methods are frozen, but this is a private copy.
         return instrumented
 
-    def _mark(self, view: View, kind: str) -> None:
-        if isinstance(view, GPUView) and view.batch is not None:
-            stream = view.stream
-            event = get_device_module(stream.device).Event(enable_timing=True)
-            event.record(stream)
-            self._markers.setdefault(stream, []).append(_Marker(view.program.index, kind, view.batch.index, event))
-
     def passes(self) -> list[Pass]:
         """Return the `Pass` intervals of all CUDA streams on the run's clock. Streams are numbered in thread order."""
-        passes = []
-        streams = sorted(self._markers, key=lambda stream: self._markers[stream][0].thread)
-        for k, stream in enumerate(streams):
-            last = get_device_module(stream.device).Event(enable_timing=True)
-            last.record(stream)
-            last.synchronize()
-            now = self._clock.now()
-
-            markers = self._markers[stream]
-            times = [now - marker.event.elapsed_time(last) / 1e3 for marker in markers]
-            for marker, start, end in zip(markers[::2], times[::2], times[1::2]):
-                passes.append(Pass(f"stream {k}", marker.kind, marker.batch, start, end))
-        return passes
+        passes = [span for span in extract_thread_passes(self._gpu_trace) if span.kind != "away"]
+        return [span._replace(lane=span.lane.replace("thread", "stream")) for span in passes]
 
 
 def extract_thread_passes(trace: Trace) -> list[Pass]:
-    """Return the `Pass` intervals of all threads in a `Trace`. On a GPU, they are the time spent launching kernels."""
+    """Return the `Pass` intervals of all threads in a `Trace`."""
     events = [event for event in trace.events() if event.kind in KINDS]
     events.sort(key=lambda event: (event.program, event.start, event.end))
     passes = []

@@ -40,7 +40,12 @@ MakeObserver = Callable[[Run, Evaluator, Slowdowns], Observer]
 
 def make_real_observer(run: Run, evaluator: Evaluator, slowdowns: Slowdowns) -> Observer:
     """Create the `RealObserver` for a run in wall-clock time, given each thread's slowdown factor."""
-    return RealObserver(run.clock, run.trace, slowdowns, evaluator.record_loss)
+    observer = RealObserver(run.clock, run.trace, slowdowns, evaluator.record_loss)
+    if gpus := list(filter(is_gpu, map(run.device, range(run.plan.method.threads)))):
+        observer.by_layer |= run.link is not None
+        # A delayed message must not start early. Threads that share a GPU keep it busy for each other.
+        observer.runs_ahead = run.link is None and len(set(gpus)) == len(gpus)
+    return observer
 
 
 class Assembly:

@@ -17,6 +17,8 @@ from torch import Tensor, nn
 from ...errors import ArgumentError
 from ..gpu.formats import Loss
 
+_is_alias = torch._C._is_alias_of  # type: ignore[attr-defined]
+
 
 class _BufferSlot(NamedTuple):
     """A module's named buffer and the replica tensor that it must refer to."""
@@ -51,10 +53,11 @@ class ReassignmentGuard:
             self._record_slots(model)
         loss = self._loss(model, data)
 
-        for parameter, original in self._originals.items():
-            if has_moved(parameter, original):
-                _restore_parameter(parameter, original, self._watched.get(parameter))
-                self._watch(model, parameter)
+        if not all(map(_is_alias, self._originals, self._originals.values())):
+            for parameter, original in self._originals.items():
+                if has_moved(parameter, original):
+                    _restore_parameter(parameter, original, self._watched.get(parameter))
+                    self._watch(model, parameter)
         self._watched = dict.fromkeys(self._watched)
 
         # The backward pass may need a buffer's old values, so buffers are overwritten only after it.
@@ -125,7 +128,7 @@ class _SkipFlattening:
 
 def has_moved(parameter: Tensor, original: Tensor) -> bool:
     """Return whether a parameter no longer uses the storage of ``original``."""
-    return not torch._C._is_alias_of(parameter, original)  # type: ignore[attr-defined]
+    return not _is_alias(parameter, original)
 
 
 def _is_compatible(tensor: Tensor, original: Tensor) -> bool:

@@ -7,6 +7,7 @@ to a stream. Every run starts new threads, so each of them computes one batch th
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -23,7 +24,7 @@ from ..memory import Memory, SharedMemory
 from ..plan import Plan
 from ..replica import Layer, Replica
 from ..run import Run
-from ..threads import Program
+from ..threads import Clock, Program
 from .process_state import preserve_global_state
 from .reassignment import disable_flattening
 
@@ -44,13 +45,15 @@ def add_warm_ups(plan: Plan, run: Run, programs: Sequence[Program], gpu_state: G
             else:
                 data_fraction = DATA_FRACTION if program is threads[-1] and has_batches else 0.0
             streams = pool[index :: len(threads)] or pool[:1]
-            compute = program.warm_up or partial(_train_trial_batch, plan, run, device, streams, gpu_state)
+            compute = program.warm_up or partial(_train_trial_batch, plan, run, program, streams, gpu_state)
             program.warm_up = partial(_warm_up, plan, run, device, compute, data_fraction)
 
 
 def _warm_up(plan: Plan, run: Run, device: torch.device, compute: Callable[[], None], data_fraction: float) -> None:
     select_device(device)
-    with preserve_global_state(plan.devices), torch.autograd.set_multithreading_enabled(False):
+    # A straggler's delay derives from its trial, which must not share the GPU with that of another process.
+    turn = run.counter_lock if plan.slow or plan.moving else nullcontext()
+    with turn, preserve_global_state(plan.devices), torch.autograd.set_multithreading_enabled(False):
         if not plan.traits.has_stateful_loss:
             compute()
         layers = [layer for replica in run.replicas for layer in replica.layers if layer.flat.device == device]
@@ -65,22 +68,29 @@ def _warm_up(plan: Plan, run: Run, device: torch.device, compute: Callable[[], N
 
 
 def _train_trial_batch(
-    plan: Plan, run: Run, device: torch.device, streams: Sequence[torch.Stream], gpu_state: GPUState
+    plan: Plan, run: Run, program: Program, streams: Sequence[torch.Stream], gpu_state: GPUState
 ) -> None:
     """Train a batch on the ``streams`` of existing views, or else on that of the view which this thread will create."""
+    device = run.device(program.worker)
     replica = next((replica for replica in run.replicas if replica.device == device), None)
     if replica is None:
         return
 
-    train = partial(_run_passes, plan, replica)
+    train = partial(_run_passes, plan, replica, run.clock, program.pass_seconds)
     if not is_gpu(device):
         return train()
-    for stream in streams or [gpu_state.streams.peek(device)]:
+    streams = streams or [gpu_state.streams.peek(device)]
+    for stream in [*streams, streams[0]] if plan.slow or plan.moving else streams:  # A first batch is slower.
         bind_to_stream(train, stream, [device])()
 
 
-def _run_passes(plan: Plan, replica: Replica) -> None:
-    """Run one micro-batch forward and backward, with no more memory than a layer-wise update needs."""
+def _run_passes(plan: Plan, replica: Replica, clock: Clock, seconds: dict[str, float]) -> None:
+    """Run and time one micro-batch forward and backward, with no more memory than a layer-wise update needs."""
+
+    def now() -> float:
+        synchronize([replica.device])
+        return clock.now()
+
     # deepcopy would copy a buffer's whole storage, which in a worker process holds all replicas.
     memo: dict[int, Any] = {id(buffer): buffer.detach().clone() for buffer in replica.module.buffers()}
     for name, parameter in replica.module.named_parameters():
@@ -94,13 +104,17 @@ def _run_passes(plan: Plan, replica: Replica) -> None:
 
     indices = torch.arange(plan.batch_size // plan.micro_batches) % len(plan.task.train)
     compute_loss = apply_formats(plan.task.loss, replica.device, plan.autocast, plan.channels_last)
-    loss = compute_loss(model, plan.task.batch(indices, replica.device, plan.seed, 0))
+    batch = plan.task.batch(indices, replica.device, plan.seed, 0)
+    start = now()
+    loss = compute_loss(model, batch)
+    middle = now()
 
     remove_backward_hooks(loss)
     for parameter in model.parameters():
         if parameter.requires_grad:
             parameter.register_post_accumulate_grad_hook(_discard_gradient)
     loss.backward()
+    seconds.update(forward=middle - start, backward=now() - middle)
 
 
 def _discard_gradient(parameter: Tensor) -> None:

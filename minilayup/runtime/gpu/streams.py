@@ -141,7 +141,10 @@ def record_completion(device: torch.device) -> Callable[[], object]:
     """Return a function that blocks until the work now queued on the device's current CUDA stream has completed."""
     if not is_gpu(device):
         return lambda: None
-    return get_current_stream(device).record_event().synchronize  # type: ignore[no-any-return]
+    # A default CUDA event spins while it waits, which would take a core from the other threads. XPU has no such option.
+    event = get_device_module(device).Event(**{} if device.type == "xpu" else {"blocking": True})
+    event.record(get_current_stream(device))
+    return event.synchronize  # type: ignore[no-any-return]
 
 
 def release_gpu_memory(devices: Iterable[torch.device]) -> None:

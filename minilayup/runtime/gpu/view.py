@@ -15,7 +15,7 @@ from torch import Tensor
 from ...core import gpu as core
 from ..budget import Batch
 from ..view import View
-from .streams import SideStreams, Streams, record_completion, synchronize
+from .streams import SideStreams, Streams, get_device_module, record_completion, synchronize
 
 __all__ = ["GPU", "GPUView", "Launches", "SideStreams", "synchronize"]
 
@@ -102,7 +102,8 @@ class GPUView(core.GPUView, View):
 
     def seconds(self) -> float:
         """Wait for the `View`'s CUDA stream and return the wall-clock time. CPU time would not reflect GPU work."""
-        self.stream.synchronize()
+        with get_device_module(self.device).stream(self.stream):
+            record_completion(self.device)()
         return time.perf_counter()
 
     def _load(self, batch: Batch) -> Batch:

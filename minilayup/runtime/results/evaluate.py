@@ -22,7 +22,7 @@ from ...methods.base import Method
 from ..budget import Batch
 from ..copying import copy_model, has_same_values, lazy_clone
 from ..engines.process_state import preserve_global_state
-from ..gpu.streams import synchronize
+from ..gpu.streams import is_gpu, synchronize
 from ..replica import Layer, Replica, non_trainable_tensors
 from ..run import Run
 from ..view import View
@@ -124,7 +124,7 @@ class Evaluator:
             with ExitStack() as locks:
                 for lock in run.update_locks:
                     locks.enter_context(lock)
-                synchronize(run.devices)  # Queued GPU work belongs to the training time.
+                synchronize(run.devices)  # The evaluation may run in another process, which cannot wait for this.
                 locks.enter_context(run.pass_lock)  # Evaluation runs the model too.
                 with run.counter_lock:
                     run.clock.pause()
@@ -132,6 +132,9 @@ class Evaluator:
 
     def on_pause(self) -> None:
         """Evaluate the paused run and resume it."""
+        if any(map(is_gpu, self.run.devices)):
+            synchronize(self.run.devices)
+            self.run.clock.count_paused_time()
         if self.is_due:
             self.take_snapshot()
         self.run.clock.resume()

@@ -1,8 +1,7 @@
 """Observers of forward and backward passes. They record trace events, check losses and simulate compute time.
 
 `RealObserver` measures wall-clock time and simulates stragglers by sleeping. `VirtualObserver` advances the virtual
-clock layer by layer. On a GPU, trace events carry the time and layer version at kernel launch, and a batch counts as
-complete once its last CUDA event has completed.
+clock layer by layer.
 """
 
 from __future__ import annotations
@@ -10,15 +9,16 @@ from __future__ import annotations
 import math
 import random
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from functools import partial, update_wrapper
+from itertools import pairwise
 from typing import Any
-
-from torch import nn
 
 from ..budget import Batch
 from ..copying import is_compiled
+from ..gpu.streams import record_completion
 from ..gpu.view import GPUView
 from ..hooks import Grads
 from ..replica import Layer, trainable
@@ -37,24 +37,25 @@ class TracedRun(Run):
 
     def write(self, view: View, layer: Layer, grads: Grads, scale: float = 1.0, state: Any = None) -> None:
         start = self.clock.now()
-        super().write(view, layer, grads, scale, state)
-        self._record_updates(view, [layer], start)
+        Run.write(self, view, layer, grads, scale, state)  # super() would be slower.
+        self._record_update(view, layer, layer.get_version(), start, self.clock.now())
 
     def step(self, view: View, grads: Mapping[Layer, Grads], scale: float = 1.0, states: Any = None) -> None:
+        self.observer.wait_for_device(view)
         start = self.clock.now()
         super().step(view, grads, scale, states)
-        self._record_updates(view, grads, start)
+        versions = [layer.get_version() for layer in grads]  # Before the wait, during which other threads update.
+        self.observer.wait_for_device(view)
+        end = self.clock.now()
+        for layer, version in zip(grads, versions):
+            self._record_update(view, layer, version, start, end)
 
-    def _record_updates(self, view: View, layers: Iterable[Layer], start: float) -> None:
+    def _record_update(self, view: View, layer: Layer, version: int, start: float, end: float) -> None:
         assert view.batch is not None
         program = view.program
         batch = view.batch.index
-        first = view.layers[0].index
-        end = self.clock.now()
-        for layer in layers:
-            read = view.observer_state.read[layer.index - first]
-            version = layer.version
-            self.trace.record((program.worker, program.index, "write", layer.index, batch, read, version, start, end))
+        read = view.observer_state.read[layer.index - view.layers[0].index]
+        self.trace.record((program.worker, program.index, "write", layer.index, batch, read, version, start, end))
 
     def record(self, kind: str, start: float) -> None:
         program = self.clock.program
@@ -64,11 +65,11 @@ class TracedRun(Run):
 
     def put(self, worker: int, peer: int, layer: Layer) -> None:
         start = self.clock.now()
-        super().put(worker, peer, layer)
+        Run.put(self, worker, peer, layer)
 
-        program = self.clock.program
+        program = self.clock.thread_local.program
         batch = program.step
-        version = layer.version
+        version = layer.get_version()
         end = self.clock.now()
         self.trace.record((program.worker, program.index, "put", layer.index, batch, version, version, start, end))
 
@@ -81,19 +82,23 @@ class PassState:
         read: Version of each layer that the forward pass read. All zeros if tracing is off.
         since: Start time of the current event, on the run's clock.
         first: Whether the current forward pass belongs to the first micro-batch.
-        entered: Indices of the layers that the forward pass has reached.
+        entered: Time at which the forward pass reached each layer, by index.
         inside: Index of the layer that the forward pass is computing, if any.
         beside: Number of auxiliary computations, such as local losses, started for this batch.
         halved: Whether the backward pass is split into an input-gradient pass and a weight-gradient pass.
+        is_paced: Whether each layer is followed by a wait, for virtual time or for the GPU.
+        wait_for_layer: Function that blocks until the GPU has executed the latest layer.
     """
 
     read: list[int]
     since: float = 0.0
     first: bool = True
-    entered: set[int] = field(default_factory=set)
+    entered: dict[int, float] = field(default_factory=dict)
     inside: int | None = None
     beside: int = 0
     halved: bool = False
+    is_paced: bool = True
+    wait_for_layer: Callable[[], object] = bool
 
 
 class Recorder(Observer):
@@ -121,24 +126,31 @@ class Recorder(Observer):
     def on_view_created(self, view: View) -> Callable[[int], None] | None:
         view.observer_state = PassState(read=[0] * len(view.layers))
         if not self.by_layer:
-            return None if len(self.slow) == 1 else lambda index: self.clock.wait_while_paused()
+            return None if len(self.slow) == 1 else lambda index: self.halt_if_paused(view)
+        if not self.atomic_forward:
+            self._wrap_layers(view)
+        return partial(self.on_layer_computed, view, "backward")
 
+    def _wrap_layers(self, view: View) -> None:
+        """Route the ``forward`` of each layer through `_call_forward`. A forward pre-hook costs several times more."""
         first = view.layers[0].index
         modules = [module for _, module, _ in trainable(view.module, view.replica.layer_spec)]
-        # A hook inside a compiled block would break its graph or be skipped, so the block reads its layers on entry.
+        # A call inside a compiled block would break its graph or be skipped, so the block reads its layers on entry.
         blocks = [block for block in view.module.modules() if is_compiled(block)]
         enclosing = {module: block for block in reversed(blocks) for module in block.modules()}
-        if not self.atomic_forward:
-            for index, module in enumerate(modules[first : first + len(view.layers)]):
-                enclosing.get(module, module).register_forward_pre_hook(partial(self._on_enter_layer, view, index))
-        return partial(self.on_layer_computed, view, "backward")
+        indices = defaultdict(list)
+        for index, module in enumerate(modules[first : first + len(view.layers)]):
+            indices[enclosing.get(module, module)].append(index)
+        for module, own in indices.items():
+            forward = module.forward
+            vars(module)["forward"] = update_wrapper(partial(self._call_forward, view, own, forward), forward, (), ())
 
     def on_batch_start(self, view: View) -> None:
         state: PassState = view.observer_state
         state.first = True
         state.beside = 0
         if self.trace.on:
-            state.read = [layer.version for layer in view.layers]
+            state.read = [layer.get_version() for layer in view.layers]
 
     def on_pass_start(self, view: View, kind: str) -> None:
         view.program = self.clock.program
@@ -147,7 +159,7 @@ class Recorder(Observer):
         state: PassState = view.observer_state
         state.since = self.clock.now()
         if kind == "forward":
-            state.entered = set()
+            state.entered = {}
             state.inside = None
         elif kind == AUXILIARY:
             state.beside += 1
@@ -177,8 +189,11 @@ class Recorder(Observer):
         layer = view.layers[index]
         read = state.read[index]
         # Read the version first, because other threads may update the layer while the clock advances.
-        version = read if view.stashed or kind == "forward" else layer.version
-        self.advance_clock(view, kind, layer.index)
+        version = read if view.stashed or kind == "forward" else layer.get_version()
+        if state.is_paced:
+            self.advance_clock(view, kind, layer.index)
+        if self.clock.is_paused:
+            self.halt_if_paused(view)
 
         if self.trace.on:
             program = view.program
@@ -192,36 +207,47 @@ class Recorder(Observer):
     def advance_clock(self, view: View, kind: str, layer: int) -> None:
         """Advance a virtual clock by one layer's forward or backward compute time. The default does nothing."""
 
+    def halt_if_paused(self, view: View) -> None:
+        """Block the view's thread while the clock is paused for an evaluation."""
+        self.clock.wait_while_paused()
+
     def finish_forward(self, view: View) -> None:
-        """Time and trace the last layer of a forward pass, and any layers whose forward hook never fired."""
+        """Time the last layer of a forward pass and any layers that it did not call, and trace the whole pass."""
         if not self.by_layer:
             return
 
         state: PassState = view.observer_state
-        self._leave_layer(view)
-        for index in range(len(view.layers)):
-            if index not in state.entered:  # A model may use parameters without calling their module.
-                state.entered.add(index)
-                self.on_layer_computed(view, "forward", index)
+        if len(state.entered) < len(view.layers):  # A model may use parameters without calling their module.
+            self._call_forward(view, range(len(view.layers)), None)
+        if state.inside is None:  # The pass is already recorded.
+            return
+        self.advance_clock(view, "forward", view.layers[state.inside].index)
+        self.wait_for_device(view)
+        state.inside = None
         state.first = False
 
-    def _on_enter_layer(self, view: View, index: int, module: nn.Module, inputs: Any) -> None:
-        """End the previous layer's trace event and record the `Layer.version` that the forward pass reads next."""
+        if self.trace.on:
+            worker, thread = view.program.worker, view.program.index
+            batch = view.batch.index if view.batch else -1
+            times = [state.since, *list(state.entered.values())[1:], self.clock.now()]
+            for index, (start, end) in zip(state.entered, pairwise(times)):
+                read = state.read[index]
+                self.trace.record((worker, thread, "forward", view.layers[index].index, batch, read, read, start, end))
+            state.since = times[-1]
+
+    def _call_forward(self, view: View, indices: Sequence[int], forward: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Note when the pass reaches the given layers and which versions it reads. Then call their ``forward``."""
         state: PassState = view.observer_state
-        if index in state.entered:
-            return  # The layer is reused, or recomputed in the backward pass. Only the first read counts.
-
-        self._leave_layer(view)  # A layer is read first and charged afterward, so the previous layer is charged now.
-        state.entered.add(index)
-        state.inside = index
-        if self.trace.on and state.first and not view.stashed:
-            state.read[index] = view.layers[index].version
-
-    def _leave_layer(self, view: View) -> None:
-        index = view.observer_state.inside
-        if index is not None:
-            view.observer_state.inside = None
-            self.on_layer_computed(view, "forward", index)
+        for index in indices:
+            if index in state.entered:
+                continue  # The layer is reused, or recomputed in the backward pass. Only the first read counts.
+            if state.is_paced and state.inside is not None:  # A layer is read first and charged afterward.
+                self.advance_clock(view, "forward", view.layers[state.inside].index)
+            state.inside = index
+            state.entered[index] = self.clock.now()
+            if forward and state.first and self.trace.on and not view.stashed:
+                state.read[index] = view.layers[index].get_version()
+        return forward and forward(*args, **kwargs)
 
     def _record_interval(self, view: View, kind: str, start: float, end: float) -> None:
         """Record a trace event that belongs to no particular layer."""
@@ -234,44 +260,92 @@ class Recorder(Observer):
 class RealObserver(Recorder):
     """The `Observer` of forward and backward passes for runs in wall-clock time.
 
-    A straggler with slowdown factor f sleeps after each pass for f - 1 times the CPU time of the pass. On a GPU, the
-    time until the GPU finishes is used instead. While the clock is paused, each thread halts after its forward pass
-    or the current layer of its backward pass.
+    A straggler with slowdown factor f sleeps after each pass for f - 1 times its own compute time. While the clock is
+    paused, each thread halts after its forward pass or the current layer of its backward pass.
+
+    A thread could launch a whole batch long before the GPU executes it, so that times and layer versions would describe
+    the launches. With ``by_layer``, the thread is therefore *paced*: it waits for the GPU before and after each pass,
+    and after each layer.
+
+    Attributes:
+        runs_ahead: Whether a paced thread waits for the layer before the last instead, so that its GPU does not idle.
     """
+
+    runs_ahead = True
 
     def __init__(self, clock: Clock, trace: Trace, slow: Sequence[float] | Slowdowns, check: LossCallback) -> None:
         super().__init__(clock, trace, slow, check)
-        self._pass_start = [0.0] * len(slow)
+        self._pass_start = [(0.0, 0.0)] * len(slow)  # On the compute timer, and in CPU time.
         self._factors = [1.0] * len(slow)  # The slowdown of each thread's current pass.
         self._overslept = [0.0] * len(slow)  # Subtracted from the thread's next sleep.
+        self._shortest: dict[tuple[int, str], float] = {}  # By thread and kind of pass.
+
+    def on_view_created(self, view: View) -> Callable[[int], None] | None:
+        on_computed = super().on_view_created(view)
+        view.observer_state.is_paced = self.by_layer and isinstance(view, GPUView)
+        return on_computed
 
     def advance_clock(self, view: View, kind: str, layer: int) -> None:
-        if kind != "forward":  # The user's loss may hold a lock that evaluation needs too.
-            self.clock.wait_while_paused()
+        state: PassState = view.observer_state
+        if state.is_paced:
+            wait_for_previous = state.wait_for_layer
+            state.wait_for_layer = record_completion(view.replica.device)
+            is_last = kind != "forward" and layer == view.layers[0].index
+            (wait_for_previous if self.runs_ahead and not is_last else state.wait_for_layer)()
+            # A forward pass continues during a pause, because the loss may hold a lock that the evaluation needs.
+            self.clock.count_paused_time()
+
+    def wait_for_device(self, view: View) -> None:
+        if view.observer_state.is_paced:
+            record_completion(view.replica.device)()
+
+    def halt_if_paused(self, view: View) -> None:
+        if self.clock.is_paused and isinstance(view, GPUView):
+            view.seconds()
+            self.clock.count_paused_time()
+        self.clock.wait_while_paused()
 
     def on_pass_start(self, view: View, kind: str) -> None:
-        self.clock.wait_while_paused()
+        self.halt_if_paused(view)
         super().on_pass_start(view, kind)
-        thread = view.program.index
-        self._factors[thread] = self.slow[thread]
-        if self._factors[thread] != 1:
-            self._pass_start[thread] = read_compute_timer(view, self.clock)
+        self._factors[view.program.index] = self.slow[view.program.index]
+        self.on_compute_start(view)
+
+    def on_compute_start(self, view: View) -> None:
+        self.wait_for_device(view)
+        view.observer_state.since = self.clock.now()
+        if self._factors[view.program.index] != 1:
+            self._pass_start[view.program.index] = read_compute_timer(view, self.clock), time.thread_time()
 
     def on_pass_end(self, view: View, kind: str) -> None:
+        if kind in (AUXILIARY, INPUT_GRADIENTS):
+            self.wait_for_device(view)
         super().on_pass_end(view, kind)
         thread = view.program.index
         if self._factors[thread] == 1:
-            self.clock.wait_while_paused()
+            self.halt_if_paused(view)
             return
 
-        duration = read_compute_timer(view, self.clock) - self._pass_start[thread]
-        delay = (self._factors[thread] - 1) * duration - self._overslept[thread]
+        delay = (self._factors[thread] - 1) * self._measure_own_time(view, kind) - self._overslept[thread]
         start = self.clock.now()
         self.clock.sleep(max(delay, 0.0))
         end = self.clock.now()
 
         self._overslept[thread] = end - start - delay
         self._record_interval(view, "slowed", start, end)
+
+    def _measure_own_time(self, view: View, kind: str) -> float:
+        """Return the seconds that the pass would have taken alone, without communication.
+
+        On a GPU, the duration includes other workers' kernels and waiting. The GPU's part is therefore taken from the
+        warm-up, or else from the shortest pass so far. The CPU time counts if the host was the slower of the two.
+        """
+        key = view.program.index, kind
+        start, cpu_start = self._pass_start[key[0]]
+        cpu_seconds = time.thread_time() - cpu_start
+        duration = read_compute_timer(view, self.clock) - start
+        self._shortest[key] = min(duration, self._shortest.get(key, math.inf))
+        return min(duration, max(cpu_seconds, view.program.pass_seconds.get(kind, self._shortest[key])))
 
 
 def read_compute_timer(view: View, clock: Clock | None = None) -> float:

@@ -86,10 +86,11 @@ class Trace:
         The event is a plain tuple in the field order of `Event`. The garbage collector soon stops tracking plain
         tuples, whereas it would keep scanning named tuples.
         """
-        _, program, kind, layer, _, read, version, _, _ = event
+        program = event[1]
         self._rings[program].append(event)
         self._counts[program] += 1
-        if kind == "write":
+        if event[2] == "write":
+            _, _, _, layer, _, read, version, _, _ = event
             self._staleness[program][layer][version - 1 - read] += 1
 
     def export(self, program: int) -> tuple[list[RawEvent], int, list[Counter[int]]]:
@@ -161,8 +162,7 @@ class Trace:
             end: End of the measurement, in seconds on the run's clock.
         """
         timelines = [
-            sorted((begin, finish) for _, _, kind, *_, begin, finish in tuple(ring) if kind not in WAITING_KINDS)
-            for ring in self._rings
+            sorted([event[-2:] for event in tuple(ring) if event[2] not in WAITING_KINDS]) for ring in self._rings
         ]
         first_intervals = [timeline[0] for timeline in timelines if timeline]
         start = max((begin for begin, _ in first_intervals), default=0.0)
@@ -172,8 +172,9 @@ class Trace:
             busy = 0.0
             counted_until = start  # Intervals can overlap, because an update may happen during a pass.
             for begin, finish in timeline:
-                busy += max(0.0, finish - max(begin, counted_until))
-                counted_until = max(counted_until, finish)
+                if finish > counted_until:
+                    busy += finish - (begin if begin > counted_until else counted_until)
+                    counted_until = finish
             fractions.append(1 - busy / (end - start) if end > start else 0.0)
         return fractions
 

@@ -1,9 +1,8 @@
-"""Tests of the timeline recordings of lesson 10, with fake CUDA streams and events."""
+"""Tests of the timeline recordings of lesson 10, with fake CUDA streams."""
 
 from __future__ import annotations
 
 import os
-import time
 
 import pytest
 import torch
@@ -17,22 +16,6 @@ from minilayup.runtime.view import View
 TASK = lu.tasks.fashion_mnist("small-mlp")
 METHOD = lu.LocalSGD(2, steps=5)  # Each worker gets half of the batches regardless of machine load.
 SETTINGS = {"samples": 20 * 8, "batch_size": 8}
-
-
-class FakeEvent:
-    """A fake CUDA event on a stream that is always idle."""
-
-    def __init__(self, enable_timing: bool) -> None:
-        assert enable_timing
-
-    def record(self, stream: object) -> None:
-        self.at = time.perf_counter()
-
-    def synchronize(self) -> None:
-        pass
-
-    def elapsed_time(self, later: FakeEvent) -> float:
-        return 1e3 * (later.at - self.at)
 
 
 class FakeStream:
@@ -79,17 +62,14 @@ def test_threads_record_forward_before_backward(full_window):
 
 def test_streams_get_lanes_on_the_run_clock(monkeypatch, full_window):
     monkeypatch.setattr("minilayup.runtime.engines.assembly.View", FakeGPUView)
-    monkeypatch.setattr(torch.cuda, "Event", FakeEvent)
     recording = lanes.record(TASK, METHOD, **SETTINGS)
     assert recording["lanes"] == ["thread 0", "thread 1", "stream 0", "stream 1"]
     launched = index_passes(recording, "thread")
     computed = index_passes(recording, "stream")
     lane = {(name[:6], batch): name[-1] for name, _, batch, *_ in recording["passes"]}
     assert all(lane["thread", k] == lane["stream", k] for k in range(20))
-    assert launched.keys() == computed.keys()
+    assert launched == computed
     assert len(launched) == 40
-    for key in launched:  # A pass cannot execute before it is launched.
-        assert all(late >= early - 2e-5 for early, late in zip(launched[key], computed[key]))
 
 
 def test_sharing_pins_one_core_and_restores_affinity():

@@ -164,9 +164,9 @@ def test_disabled_trace_installs_no_hooks(on: bool, monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(Run, "view", view)
     train(lu.Hogwild(2), engine="threads", trace=on)
-    hooks = sum(len(m._forward_pre_hooks) for v in views for m in v.module.modules())
+    hooks = sum("forward" in vars(m) for v in views for m in v.module.modules())
     assert len(views) == 2
-    assert hooks == (4 if on else 0)  # One pre-hook per layer records the version that is read.
+    assert hooks == (4 if on else 0)  # One wrapper per layer records the version that is read.
 
 
 @pytest.mark.parametrize("method", [lu.PDASGD(1, 2), lu.LayUp(2, probability=1.0)], ids=str)
