@@ -17,10 +17,10 @@ from ..errors import ArgumentError, choose, warn
 from ..experiments import simulation
 from ..experiments.parallel import cores
 from ..methods import SGD, Method
-from ..runtime.engines.devices import gpus
+from ..runtime.engines.devices import describe_cpu_build, gpus
 from ..runtime.engines.in_process import Virtual
 from ..runtime.gpu.simulated import is_simulated
-from ..runtime.gpu.streams import get_device_name, synchronize
+from ..runtime.gpu.streams import get_device_name, get_free_memory, synchronize
 from ..runtime.results.result import Result
 from ..task import Task
 from ..train import train
@@ -28,6 +28,12 @@ from .measurements import Measurement, Report, Statistics
 from .resources import alone
 
 WORKLOADS = ("vision", "language")
+# The lessons' sliders allow this many batches in flight. Each keeps activations, given here per sample, and its stream
+# keeps gradients and workspaces. The factor allows for temporary tensors and for the allocator's fragmentation.
+MAX_IN_FLIGHT = 20
+ACTIVATION_BYTES = {"vision": 3.7e6, "language": 10.3e6}
+STREAM_BYTES = 80e6
+MEMORY_FACTOR = 1.4
 LEARNING_RATE = 0.01  # Small, because stale gradients lower the stability limit.
 # The arguments of `train` that the simulation needs, because they change timing or communication.
 TIMING_OPTIONS = ("slow", "link", "layers", "micro_batches")
@@ -86,11 +92,13 @@ class Hardware:
     fast: bool = False
     _workloads: dict[str, Workload] = field(default_factory=dict, init=False, repr=False)
     _step_times: dict[str, StepTime] = field(default_factory=dict, init=False, repr=False)
+    _launch_seconds: dict[str, float] = field(default_factory=dict, init=False, repr=False)
 
     def __str__(self) -> str:
         names = [f"{gpu} ({get_device_name(gpu)})" for gpu in self.gpus]
         label = "Simulated GPUs" if is_simulated(self.gpus) else "GPUs"
-        return f"CPU cores: {self.cores}. {label}: {', '.join(names) or 'none, so real runs use the CPU'}."
+        text = f"CPU cores: {self.cores}. {label}: {', '.join(names) or 'none, so real runs use the CPU'}."
+        return text if names else f"{text} {describe_cpu_build()}".strip()
 
     @property
     def device(self) -> str:
@@ -102,11 +110,15 @@ class Hardware:
         return self.gpus[:count] or ["cpu"]
 
     def workload(self, name: str = "vision") -> Workload:
-        """Return the "vision" or "language" workload. With a GPU, its model is large enough to keep the GPU busy."""
+        """Return the "vision" or "language" workload. With a GPU, its model is large and its batches fit."""
         choose("workload", name, WORKLOADS)
         if name not in self._workloads:
             has_physical_gpu = bool(self.gpus) and not is_simulated(self.gpus)
             workload = create_workload(name, is_large=has_physical_gpu)
+            if has_physical_gpu:
+                free = min(get_free_memory(torch.device(gpu)) for gpu in self.gpus[:4])
+                fitting = (free / MAX_IN_FLIGHT - STREAM_BYTES) / (MEMORY_FACTOR * ACTIVATION_BYTES[name])
+                workload = workload._replace(batch_size=max(8, int(min(fitting, workload.batch_size)) // 8 * 8))
             if self.fast:
                 task = tasks.python_source("small-gpt") if name == "language" else workload.task
                 workload = workload._replace(task=task, seconds=workload.seconds / 8)
@@ -118,7 +130,8 @@ class Hardware:
         if workload not in self._step_times:
             alone()
             task, batch_size, seconds = self.workload(workload)
-            forward, backward = _time_passes(task, batch_size, torch.device(self.device), repeats=3 if self.fast else 9)
+            times = _time_passes(task, batch_size, torch.device(self.device), repeats=3 if self.fast else 9)
+            forward, backward, self._launch_seconds[workload] = times
             result = _train(task, SGD(), batch_size=batch_size, seconds=seconds / 2, devices=[self.device])
             total = batch_size / result.samples_per_second
             scale = min(1.0, total / (forward + backward))  # In a run, consecutive passes can overlap on a GPU.
@@ -166,6 +179,8 @@ class Hardware:
         predicted = predict(task, method, batch_size, step, **timing_options)
         seconds = result.seconds - result.points[-1].averaging_seconds
         traffic = result.bytes_put * batch_size / result.samples
+        interpreters = method.workers if result.settings["engine"].startswith("Processes") else 1
+        launching = self._launch_seconds.get(workload, 0) * result.samples / batch_size / interpreters
         return Measurement(
             label=str(method) if label is None else label,
             where=f"{self.cores} CPU {'core' if self.cores == 1 else 'cores'}" if is_cpu else ", ".join(devices),
@@ -174,6 +189,7 @@ class Hardware:
             predicted=predicted._replace(throughput=min(predicted.throughput, limit)),
             is_limited=predicted.throughput > 1.02 * limit,  # Smaller differences come from the simulated jitter.
             result=result,
+            is_host_limited=not is_cpu and launching > seconds / 2,  # Hooks and updates add to the launches.
         )
 
     def report(self, runs: Sequence[Measurement], *quantities: str) -> Report:
@@ -221,8 +237,8 @@ def _train(task: Task, method: Method, **options: Any) -> Result:
     return result
 
 
-def _time_passes(task: Task, batch_size: int, device: torch.device, repeats: int) -> tuple[float, float]:
-    """Return the median seconds of the forward and the backward pass, with one intra-op thread as in a run."""
+def _time_passes(task: Task, batch_size: int, device: torch.device, repeats: int) -> list[float]:
+    """Return the median seconds of the forward pass, the backward pass and launching both, with one intra-op thread."""
 
     def now() -> float:
         synchronize([device])
@@ -240,11 +256,12 @@ def _time_passes(task: Task, batch_size: int, device: torch.device, repeats: int
             model.zero_grad()
             start = now()
             loss = task.loss(model, batch)
+            launching = time.perf_counter() - start
             middle = now()
             loss.backward()
-            times.append((middle - start, now() - middle))
+            launching += time.perf_counter() - middle
+            times.append((middle - start, now() - middle, launching))
     finally:
         torch.set_num_threads(num_threads)
 
-    forward, backward = zip(*times[1:])  # The first step loads kernels and allocates memory.
-    return median(forward), median(backward)
+    return list(map(median, zip(*times[1:])))  # The first step loads kernels and allocates memory.

@@ -51,6 +51,7 @@ class Measurement:
         predicted: The statistics on the virtual clock.
         is_limited: Whether the predicted throughput is limited by the number of GPUs or CPU cores.
         result: The real run, including its trace. Its score comes from too few test samples to be meaningful.
+        is_host_limited: Whether a Python interpreter spent most of the run launching GPU kernels.
     """
 
     label: str
@@ -60,6 +61,7 @@ class Measurement:
     predicted: Statistics
     is_limited: bool
     result: Result = field(repr=False)
+    is_host_limited: bool = False
 
 
 class Report(Chart):
@@ -101,6 +103,11 @@ class Report(Chart):
         limited = [run.label for run in self.runs if run.is_limited]
         if limited and "throughput" in self.quantities:
             notes.append(f"The number of processors limits the predicted throughput of: {'; '.join(limited)}.")
+        if by_host := [run.label for run in self.runs if run.is_host_limited]:
+            notes.append(
+                f"The host, not the GPU, limits: {'; '.join(by_host)}. Launching the kernels takes most of the time, "
+                "and threads share one Python interpreter. A larger model would show what the GPU can do."
+            )
         if "throughput" in self.quantities:
             notes.append("Predictions scale with the measured speed of one worker. On a busy machine, compare ratios.")
         notes.append("Each value comes from one short run, so repeat it before you trust a small difference.")

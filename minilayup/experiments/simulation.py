@@ -25,7 +25,7 @@ from ..runtime.view import AUXILIARY, INPUT_GRADIENTS
 from ..task import Task
 from ..train import train
 from .compare import name_methods, resolve_stragglers, trial
-from .stand_in import Model, make_profile, make_stand_in, merge_layers
+from .stand_in import Model, make_profile, make_stand_in, merge_layers, narrow_resnet
 
 LAYER_STEPS = 512  # Layers times steps per worker. A longer run merges more layers, so that it takes no longer.
 MIN_LAYERS = 4
@@ -158,7 +158,10 @@ def predict(
         forward = cost[:, 0].sum() if forward is None else forward
         backward = cost[:, 1].sum() if backward is None else backward
     elif isinstance(model, Task) and batch_size:
-        task, scale = replace(model, test=model.test.batch(torch.arange(2))), batch_size / tiny_batch
+        module = model.model()
+        scale = narrow_resnet(module) * batch_size / tiny_batch
+        task = replace(model, model=module, test=model.test.batch(torch.arange(2)))
+        steps = max(2, 8 // method.threads)  # Every thread takes part in every batch, so about 8 batches in all.
     else:
         raise ArgumentError(f"{method} sends activations, which a stand-in lacks. Use lu.train with engine='virtual'.")
 

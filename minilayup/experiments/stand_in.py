@@ -59,6 +59,21 @@ def merge_layers(profile: Profile, count: int) -> Profile:
     return np.add.reduceat(profile, np.unique(groups, return_index=True)[1])
 
 
+def narrow_resnet(model: nn.Module) -> int:
+    """Divide a torchvision ResNet's channels by 8 in place, which keeps its blocks and their shares of the FLOPs.
+
+    Returns:
+        By how much its activations have shrunk: 8, or 1 for any other model, which is left as it is.
+    """
+    if type(model).__module__ != "torchvision.models.resnet" or model.groups != 1:
+        return 1
+    for name, tensor in model.state_dict(keep_vars=True).items():
+        sizes = [size // 8 if size >= 64 else size for size in tensor.shape]
+        sizes[:1] = tensor.shape[:1] if name.startswith("fc.") else sizes[:1]
+        tensor.data = tensor.data[tuple(map(slice, sizes))].clone()
+    return 8
+
+
 class StandInLayer(nn.Module):
     """A layer that has parameters and a buffer of given sizes, but computes almost nothing."""
 

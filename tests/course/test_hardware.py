@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
+
 import pytest
 import torch
 from matplotlib.figure import Figure as Canvas
 
 import minilayup as lu
-from minilayup.course import figures
+import minilayup.commands.doctor
+from minilayup.course import figures, timeline
 from minilayup.course.figures.hardware_lab import parse_state
 from minilayup.course.hardware import WORKLOADS, Hardware, StepTime, create_workload, predict
 from minilayup.course.resources import small_task
@@ -117,3 +121,62 @@ def test_gpu_workload_is_large_and_trains(name):
     assert sum(parameter.numel() for parameter in task.model().parameters()) > 10**7
     loss = task.loss(task.model(), task.train.batch(torch.arange(2)))
     assert loss.isfinite()
+
+
+@pytest.mark.parametrize("name", WORKLOADS)
+@pytest.mark.parametrize(("free", "least"), [(3.2e9, 8), (14.5e9, 40), (80e9, 128)], ids=["4 GB", "T4", "80 GB"])
+def test_gpu_workload_fits_at_every_slider_position(monkeypatch, name, free, least):
+    monkeypatch.setattr(lu.course.hardware, "get_free_memory", lambda device: free + 50e9 * (device.index == 0))
+    task, batch_size, _ = Hardware(gpus=["cuda:0", "cuda:1"]).workload(name)
+    with torch.device("meta"):
+        model = task.model()
+    saved = {}
+    with torch.autograd.graph.saved_tensors_hooks(
+        lambda t: saved.setdefault(t.untyped_storage()._cdata, t), lambda t: t
+    ):
+        task.loss(model, [tensor.to("meta") for tensor in task.train.batch(torch.arange(batch_size))])
+    gradients = sum(parameter.nbytes for parameter in model.parameters())
+    assert 20 * sum(tensor.untyped_storage().nbytes() for tensor in saved.values()) + gradients < 0.9 * free
+    assert batch_size >= least
+
+
+@pytest.mark.parametrize("method", [lu.LayUp(2), lu.BLL(2)], ids=str)
+def test_prediction_for_the_gpu_workload_computes_about_one_tiny_batch(monkeypatch, method):
+    products = []
+    convolve = torch.nn.Conv2d._conv_forward
+
+    def count(self, x, weight, bias):
+        products.append(weight.numel() * len(x))
+        return convolve(self, x, weight, bias)
+
+    monkeypatch.setattr(torch.nn.Conv2d, "_conv_forward", count)
+    predicted = predict(create_workload("vision", is_large=True).task, method, 256, STEP)
+    assert 256 / STEP.total < predicted.throughput < 2.1 * 256 / STEP.total
+    assert sum(products) <= 2 * 11.2e6  # Two samples through ResNet-18's weights.
+
+
+def test_cpu_build_beside_an_nvidia_driver_gets_the_install_command(monkeypatch):
+    monkeypatch.setattr("shutil.which", lambda name: name)
+    monkeypatch.setattr(torch.version, "cuda", None)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(lu.commands.doctor, "gpus", list)
+    manual = (Path(__file__).parents[2] / "docs" / "installation.md").read_text(encoding="utf-8")
+    for text in (str(Hardware(gpus=[])), lu.commands.doctor.check_gpu().what_follows):
+        commands = re.findall("`(.+?)`", text)
+        assert len(commands) == 2
+        assert "\n".join(commands) in manual
+    monkeypatch.setattr(torch.version, "cuda", "13.0")
+    assert "pip" not in str(Hardware(gpus=[]))
+
+
+@pytest.mark.slow
+def test_ddp_broadcast_of_the_buffers_is_not_part_of_a_forward_pass():
+    data = torch.randn(64, 4), torch.arange(64) % 4
+    task = lu.Task(torch.nn.BatchNorm1d(4), data, data, lu.tasks.classification_loss)
+    options = {"samples": 64, "batch_size": 4, "evaluate_every": 10**9, "progress": False}
+    result = lu.train(task, lu.DDP(2), engine="processes", slow={0: 30.0}, **options)
+    straggler, fast = timeline.extract_spans(result)
+    # Worker 0 sends the buffers after the delay that follows its backward pass.
+    for delay, forward in zip(straggler[3::4], fast[2::2]):
+        assert (delay.kind, forward.kind) == ("slowed", "forward")
+        assert forward.start >= delay.end
