@@ -23,7 +23,7 @@ from typing import Literal
 
 import torch
 
-from ..runtime.engines.devices import gpus
+from ..runtime.engines.devices import describe_cpu_build, gpus
 from ..runtime.gpu.simulated import is_simulated
 
 __all__ = ["Finding", "findings", "report"]
@@ -183,6 +183,9 @@ def check_gpu() -> Finding:
             "process is not supported, so lu.gpus(), --device gpu and doctor --gpu do not include MPS."
         )
         return Finding("GPU", "note", "Apple MPS.", advice)
+
+    if advice := describe_cpu_build():
+        return Finding("GPU", "note", "Everything runs on the CPU.", advice)
 
     if shutil.which("nvidia-smi"):
         text = "An NVIDIA driver is installed, but PyTorch cannot use a GPU."

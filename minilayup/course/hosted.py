@@ -118,7 +118,7 @@ def format_open_links(name: str, origin: Origin, is_original: bool) -> str:
 def make_standalone(
     document: dict[str, Any], file: Path, origin: Origin, siblings: Collection[str], is_original: bool
 ) -> None:
-    """Give a notebook an install cell and embedded images, and redirect its links, in place.
+    """Give a notebook an install cell and embedded images, redirect its links and request a GPU, in place.
 
     Args:
         document: The parsed notebook.
@@ -159,6 +159,7 @@ def make_standalone(
 
     position = 1 if cells and cells[0]["cell_type"] == "markdown" else 0  # Below the title.
     document["cells"] = cells[:position] + added + cells[position:]
+    document.setdefault("metadata", {})["accelerator"] = "GPU"  # Without it, Colab starts a runtime with only a CPU.
 
 
 def _format_service_links(github_url: str) -> str:

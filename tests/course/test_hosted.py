@@ -149,7 +149,8 @@ def test_repository_has_current_install_cells_and_previews():
 def test_exported_notebook_is_self_contained(tmp_path):
     nbformat = pytest.importorskip("nbformat")
     file, *_ = export(tmp_path, ["04", "05"], home=Origin(HOME, ref="v1"))
-    nbformat.validate(json.loads(file.read_text("utf-8")))
+    nbformat.validate(document := json.loads(file.read_text("utf-8")))
+    assert document["metadata"]["accelerator"] == "GPU"
     cells = {id: source(cell) for id, cell in read_cells(tmp_path).items()}
     assert list(cells)[:4] == ["title", "open-in", "install", "setup-text"]
     assert "](data:image/png;base64,iVBOR" in cells["title"]

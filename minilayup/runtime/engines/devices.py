@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import warnings
 from collections.abc import Sequence
 from typing import Any
@@ -13,6 +14,9 @@ from ...errors import ArgumentError, check_type, warn
 from ...methods.base import Method
 from ...methods.blockwise.base import BlockwiseMethod
 from ..gpu.streams import is_gpu, select_device
+
+UNINSTALL = "pip uninstall -y torch torchvision"  # Otherwise pip keeps another build of the same version.
+WHEELS = "https://download.pytorch.org/whl"
 
 
 def check_devices(
@@ -187,11 +191,26 @@ def _parse_device(name: Any) -> torch.device:
         raise _make_device_error(name, error) from None
 
 
+def describe_cpu_build() -> str:
+    """Return how to get PyTorch's CUDA build if its CPU build is installed beside an NVIDIA driver, or else ""."""
+    if torch.version.cuda or torch.version.hip or not shutil.which("nvidia-smi"):
+        return ""
+    return (
+        "This machine has an NVIDIA driver, but PyTorch is the CPU build, which is pip's default on Windows. To use "
+        f"the GPU, run `{UNINSTALL}`, then `pip install torch torchvision --index-url {WHEELS}/cu130`, "
+        "and restart Python."
+    )
+
+
 def _make_device_error(name: Any, error: Exception) -> ArgumentError:
     reason = str(error).splitlines()[0]
+    advice = describe_cpu_build() if str(name).startswith("cuda") else ""
     if "no kernel image" in reason:  # https://github.com/pytorch/pytorch/issues/190385
-        reason = (
-            "this build of PyTorch has no kernels for it. GPUs older than Turing need the CUDA 12.6 build, last "
-            "offered for PyTorch 2.14: pip install torch==2.14.* --index-url https://download.pytorch.org/whl/cu126"
+        reason = "this build of PyTorch has no kernels for it"
+        advice = (
+            "On Kaggle, select the accelerator 'GPU T4 x2' instead of the P100. Elsewhere, a GPU older than Turing "
+            f'needs the last CUDA 12.6 build: run `{UNINSTALL}`, then `pip install "torch==2.14.*" '
+            f'"torchvision==0.29.*" --index-url {WHEELS}/cu126`, and restart Python.'
         )
-    return ArgumentError(f"devices: {name!r} cannot be used on this machine ({reason}). Use 'cpu' instead.")
+    fix = f"{advice} Or use 'cpu'." if advice else "Use 'cpu' instead."
+    return ArgumentError(f"devices: {name!r} cannot be used on this machine ({reason}). {fix}")
