@@ -86,6 +86,7 @@ def train_workload(
     engine: str | Engine,
     devices: Sequence[str] | None = None,
     evaluations: int = 1,
+    trace: bool = True,
 ) -> Result:
     """Train with default settings, which include tracing."""
     _, rule_class, arguments = OPTIMIZERS[workload.optimizer]
@@ -100,6 +101,7 @@ def train_workload(
         devices=devices,
         evaluate_every=samples // evaluations,
         progress=False,
+        trace=trace,
     )
 
 

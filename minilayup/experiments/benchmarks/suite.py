@@ -30,6 +30,7 @@ from ...task import Task
 from .accuracy import measure_time_to_accuracy
 from .call_cost import METHODS as CALL_METHODS
 from .call_cost import measure_call, measure_in_processes
+from .host_cost import measure_host_cost
 from .memory import measure_gradient_memory
 from .multinode import measure_multinode
 from .operations import METHODS as GPU_METHODS
@@ -199,6 +200,8 @@ BENCHMARKS: dict[str, Callable[[int, bool], BenchmarkResult]] = {
     **{f"cost-one-{model}": partial(measure_one_worker, model) for model in WORKLOADS},
     **{f"cost-two-{model}": partial(measure_two_workers, model) for model in WORKLOADS},
     **{f"cost-ops-{method}": partial(measure_operations, method) for method in GPU_METHODS},
+    **{f"host-cost-train-{workers}": partial(measure_host_cost, "train", workers) for workers in (1, 2)},
+    **{f"host-cost-core-{workers}": partial(measure_host_cost, "core", workers) for workers in (1, 2)},
     **{f"1gb-memory-{method}": partial(measure_call, method, "memory", large=True) for method in CALL_METHODS},
     **{f"1gb-cpu-{method}": partial(measure_call, method, "cpu", large=True) for method in CALL_METHODS},
     "accuracy": measure_time_to_accuracy,

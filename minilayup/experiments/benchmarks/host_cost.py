@@ -1,0 +1,103 @@
+"""A benchmark of the host's CPU time per step, which limits the throughput on a fast GPU.
+
+The model has as many layers as ResNet-18 but tiny tensors, so that a step costs only Python and operator dispatch.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from ... import core, rules
+from ...methods import LayUp
+from ...runtime.threads import preserve_torch_state
+from ...tasks import Task, classification_loss
+from ...train import train
+from .timing import BenchmarkResult, ratios
+
+BATCH_SIZE = 2
+FEW_STEPS = 8  # A run of this length is subtracted, which removes the setup and the evaluation.
+LR = 1e-4
+MOMENTUM = 0.9
+
+
+def make_model() -> nn.Module:
+    """Create a model with 41 layers."""
+    blocks = [nn.Sequential(nn.Conv2d(2, 2, 1, bias=False), nn.BatchNorm2d(2), nn.ReLU()) for _ in range(20)]
+    return nn.Sequential(*blocks, nn.Flatten(), nn.Linear(8, 10))
+
+
+def add_hook(parameters: list[nn.Parameter], gossips: bool) -> None:
+    """Update one layer with a fused step during the backward pass, and then do the arithmetic of an averaging."""
+    weights = [parameter.data for parameter in parameters]
+    momenta = list(map(torch.zeros_like, weights))
+    mine, theirs = torch.zeros(8), torch.zeros(8)
+    options: Any = {"weight_decay": 0.0, "dampening": 0.0, "nesterov": False, "maximize": False, "is_first_step": False}
+    missing = len(parameters)
+
+    def on_gradient(_: Tensor) -> None:
+        nonlocal missing
+        missing -= 1
+        if not missing:
+            missing = len(parameters)
+            grads: Any = [parameter.grad for parameter in parameters]
+            torch._fused_sgd_(weights, grads, momenta, lr=LR, momentum=MOMENTUM, **options)
+            for parameter in parameters:
+                parameter.grad = None
+            if gossips:
+                difference = mine - theirs
+                theirs.add_(difference, alpha=0.5)
+                mine.sub_(difference, alpha=0.5)
+
+    for parameter in parameters:
+        parameter.register_post_accumulate_grad_hook(on_gradient)
+
+
+def train_with(library: str, workers: int, steps: int) -> None:
+    """Train with LayUp, through "train", the "core", or the shortest loop that does the same "by hand"."""
+    batch = torch.randn(BATCH_SIZE, 2, 2, 2), torch.arange(BATCH_SIZE)
+
+    def train_by_hand(worker: int) -> None:
+        model = make_model()
+        for module in model.modules():
+            if parameters := list(module.parameters(recurse=False)):
+                add_hook(parameters, gossips=workers > 1)
+        for _ in range(steps // workers):
+            classification_loss(model, batch).backward()
+
+    if library == "core":
+        batches = [batch] * steps
+        core.train(make_model(), classification_loss, batches, core.layup, workers=workers, lr=LR, momentum=MOMENTUM)
+    elif library == "train":
+        data = torch.randn(512, 2, 2, 2), torch.arange(512) % 10
+        task = Task(make_model, data, batch, classification_loss)
+        options: Any = {"batch_size": BATCH_SIZE, "rule": rules.SGD(LR, MOMENTUM, fused=True), "progress": False}
+        train(task, LayUp(workers, probability=1.0), samples=steps * BATCH_SIZE, evaluate_every=10**9, **options)
+    else:
+        with ThreadPoolExecutor(workers, initializer=torch.set_num_threads, initargs=(1,)) as pool:
+            list(pool.map(train_by_hand, range(workers)))
+
+
+def time_steps(run: Callable[[int], None], steps: int) -> float:
+    """Return the CPU seconds that ``steps`` further steps add to a run."""
+    start = time.process_time()
+    run(FEW_STEPS)
+    middle = time.process_time()
+    run(FEW_STEPS + steps)
+    return time.process_time() - middle - (middle - start)
+
+
+def measure_host_cost(library: str, workers: int, pairs: int, tiny: bool = False) -> BenchmarkResult:
+    """Measure the CPU time per LayUp step of "train" or the "core", relative to a hand-written hook loop."""
+    steps = 2 if tiny else 120
+    ours, by_hand = (partial(time_steps, partial(train_with, name, workers), steps) for name in (library, "by hand"))
+    name = {"train": "lu.train with its trace", "core": "core.train"}[library]
+    description = f"CPU time per step, 41 tiny layers, {workers} LayUp worker(s): {name} / hand-written hook loop"
+    with preserve_torch_state():
+        return BenchmarkResult.of(f"host-cost-{library}-{workers}", description, ratios(ours, by_hand, pairs), 1.25)
