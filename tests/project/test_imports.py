@@ -25,7 +25,7 @@ DEPENDENCY_ORDER = """
     runtime.engines.process_state runtime.checkpoint runtime.results runtime.engines runtime.multinode
     runtime.validation train resume runtime
     experiments course course.grading experiments.benchmarks commands cli
-    _compat one_page one_page_pd_asgd one_page_bll __init__ __main__
+    _compat one_page one_page_pd_asgd one_page_pd_asgd_gpus one_page_bll __init__ __main__
 """.split()
 
 
