@@ -55,8 +55,8 @@ class Gradients(GradientHooks):
     def _complete(self, index: int) -> None:
         if self._on_computed is not None:
             self._on_computed(index)
-        if self._is_layerwise and not self.accumulating:
-            self._on_gradients(index, self._take(index))
+        if not self.accumulating:
+            GradientHooks._complete(self, index)  # super() would be slower.
 
     def finish(self) -> None:
         """Pass the gradients that remain after a backward pass to ``write_all``, or else to ``write``."""

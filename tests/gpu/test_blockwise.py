@@ -131,10 +131,10 @@ def test_state_is_stored_round_robin(monkeypatch):
 
 @simulated_only
 @pytest.mark.parametrize("method", [*METHODS, *VARIANTS, lu.BLL(3)], ids=str)
-def test_host_waits_once_per_batch(method):
+def test_untraced_host_waits_once_per_batch(method):
     def count_waits(batches):
         before = sum(gpu.found()["waits"].values())
-        train(method, TWO_GPUS, samples=8 * batches, evaluate_every=96)
+        train(method, TWO_GPUS, samples=8 * batches, evaluate_every=96, trace=False)
         return sum(gpu.found()["waits"].values()) - before
 
     assert count_waits(4) - count_waits(2) == 2

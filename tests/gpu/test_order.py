@@ -69,7 +69,7 @@ def test_without_final_synchronization_evaluation_races_with_merges(races, monke
     for module in (in_process, streams):
         monkeypatch.setattr(module, "synchronize", lambda devices: None)
     monkeypatch.setattr("minilayup.runtime.results.evaluate.synchronize", lambda devices: None)
-    lu.train(small_task(), lu.LayUp(2, probability=1.0), devices=ONE_GPU, **{**OPTIONS, "evaluate_every": 10**6})
+    lu.train(small_task(), lu.LayUp(2, probability=1.0), devices=ONE_GPU, trace=False, **{**OPTIONS, "evaluate_every": 10**6})
     assert count_races(races, "the default stream") > 0
 
 
@@ -130,9 +130,9 @@ ASYNCHRONOUS = [lu.SGD("layer"), lu.Hogwild(2), lu.PDASGD(1, 2), lu.LayUp(2, pro
 
 
 @pytest.mark.parametrize("method", [lu.SGD(), *ASYNCHRONOUS, lu.ADPSGD(2), lu.SyncSGD(2), lu.LocalSGD(2, 4)], ids=str)
-def test_host_waits_once_per_batch(races, method):
+def test_untraced_host_waits_once_per_batch(races, method):
     """The only wait is for the previous batch's loss. Sends, all-reduces and updates never block the host."""
-    lu.train(small_task(), method, devices=ONE_GPU, **{**OPTIONS, "evaluate_every": 10**6})
+    lu.train(small_task(), method, devices=ONE_GPU, trace=False, **{**OPTIONS, "evaluate_every": 10**6})
     waits = Counter()
     for label, count in gpu.found()["waits"].items():
         if "the default stream" not in label and "all of device" not in label:  # skip setup and teardown
@@ -201,9 +201,13 @@ def test_training_restores_the_gpu_rng_state(monkeypatch):
     assert set(restored) == {(7, ONE_GPU[0])}
 
 
-def test_straggler_timing_synchronizes_the_stream(races):
-    lu.train(small_task(), lu.SGD(), devices=ONE_GPU, slow={0: 1.5}, **{**OPTIONS, "samples": 2 * 16})
-    assert sum(count for label, count in gpu.found()["waits"].items() if label.startswith("all of a stream")) == 8
+def test_untraced_straggler_waits_for_the_gpu_around_each_pass(races):
+    def count_waits(samples):
+        before = sum(gpu.found()["waits"].values())
+        lu.train(small_task(), lu.SGD(), devices=ONE_GPU, slow={0: 1.5}, trace=False, **{**OPTIONS, "samples": samples})
+        return sum(gpu.found()["waits"].values()) - before
+
+    assert count_waits(3 * 16) - count_waits(2 * 16) == 2 * 2 + 1  # The last wait reads the loss.
 
 
 def test_held_target_and_moving_straggler():
