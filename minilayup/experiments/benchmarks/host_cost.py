@@ -87,7 +87,8 @@ def train_with(library: str, workers: int, steps: int) -> None:
 def time_steps(run: Callable[[int], None], steps: int) -> float:
     """Return the CPU seconds that ``steps`` further steps add to a run."""
     start = time.process_time()
-    run(FEW_STEPS)
+    if steps > FEW_STEPS:  # Otherwise noise could make the difference negative.
+        run(FEW_STEPS)
     middle = time.process_time()
     run(FEW_STEPS + steps)
     return time.process_time() - middle - (middle - start)
