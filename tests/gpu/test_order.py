@@ -69,7 +69,7 @@ def test_without_final_synchronization_evaluation_races_with_merges(races, monke
     for module in (in_process, streams):
         monkeypatch.setattr(module, "synchronize", lambda devices: None)
     monkeypatch.setattr("minilayup.runtime.results.evaluate.synchronize", lambda devices: None)
-    lu.train(small_task(), lu.LayUp(2, probability=1.0), devices=ONE_GPU, trace=False, **{**OPTIONS, "evaluate_every": 10**6})
+    lu.train(small_task(), lu.LayUp(2, probability=1.0), devices=ONE_GPU, **{**OPTIONS, "evaluate_every": 10**6})
     assert count_races(races, "the default stream") > 0
 
 
