@@ -23,7 +23,7 @@ from ..runtime.run import Run
 from ..runtime.stragglers import Slow
 from ..runtime.view import AUXILIARY, INPUT_GRADIENTS
 from ..task import Task
-from ..train import train
+from ..train import initialize_model, train
 from .compare import name_methods, resolve_stragglers, trial
 from .stand_in import Model, make_profile, make_stand_in, merge_layers, narrow_resnet
 
@@ -158,7 +158,7 @@ def predict(
         forward = cost[:, 0].sum() if forward is None else forward
         backward = cost[:, 1].sum() if backward is None else backward
     elif isinstance(model, Task) and batch_size:
-        module = model.model()
+        module = initialize_model(model, 0, [torch.device("cpu")])
         scale = narrow_resnet(module) * batch_size / tiny_batch
         task = replace(model, model=module, test=model.test.batch(torch.arange(2)))
         steps = max(2, 8 // method.threads)  # Every thread takes part in every batch, so about 8 batches in all.

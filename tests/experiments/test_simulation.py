@@ -1,11 +1,14 @@
 """Predictions for a cluster, against closed forms and full runs on the virtual clock."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 import torch
 from torch import nn
 
 import minilayup as lu
+from minilayup.experiments.simulation import predict
 from minilayup.experiments.stand_in import merge_layers
 from tests.experiments.tiny_task import make_tiny_task
 
@@ -109,3 +112,14 @@ def test_published_ddp_step_time_needs_the_rotary_buffers():
     assert sum(layer[0] for layer in make_llama_layers()) == 4 * 30_846_720
     assert predict(make_llama_layers(), lu.DDP(4), 27.27, 1e9) == pytest.approx(1994, rel=0.05)
     assert predict(make_llama_layers(buffer_bytes=0), lu.DDP(4), 27.27, 1e9) < 0.8 * 1994
+
+
+@pytest.mark.slow
+def test_blockwise_prediction_leaves_the_callers_resnet_and_rng_alone():
+    task = lu.tasks.fashion_mnist("resnet18")
+    model = task.model()
+    before = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+    rng_state = torch.get_rng_state()
+    predict(replace(task, model=lambda: model), lu.BLL(2), 1.0, 2.0, batch_size=8)
+    assert all(torch.equal(tensor, before[name]) for name, tensor in model.state_dict().items())
+    assert torch.equal(torch.get_rng_state(), rng_state)
