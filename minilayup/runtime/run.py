@@ -392,12 +392,10 @@ class Run:
             scale: Multiplier of the learning rate.
             state: The layer's entry from `own_state`. Defaults to the shared optimizer state.
         """
-        batch = view.batch
-        assert batch is not None
+        assert view.batch is not None
         if view.update == "manual" and view.transform.is_active:
             raise SetupError("With update='manual', run.write() would skip clipping and unscaling. Call run.step().")
-        lr = self.lr(batch) if math.isnan(batch.lr) else batch.lr
-        self.rule.at(batch.samples).step(layer, grads, lr * scale, state)
+        self.rule.at(view.batch.samples).step(layer, grads, self.lr(view.batch) * scale, state)
         layer.writes[view.program.index] += 1
 
     def step(self, view: View, grads: Mapping[Layer, Grads], scale: float = 1.0, states: Any = None) -> None:
