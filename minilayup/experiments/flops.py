@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from ..data.batches import to_device
-from ..errors import ArgumentError
+from ..errors import ArgumentError, choose
 from ..runtime.copying import alias_on, copy_model
 from ..runtime.engines import costs
 from ..runtime.engines.costs import Flops
@@ -24,7 +24,8 @@ from ..runtime.results.serialization import machine_info
 from ..runtime.threads import preserve_torch_state
 from ..task import Task
 
-__all__ = ["Flops", "Peak", "Utilisation", "count_flops", "measured_peak", "utilisation"]
+# minilayup._compat provides stated_peak.
+__all__ = ["Flops", "Peak", "Utilisation", "count_flops", "measured_peak", "stated_peak", "utilisation"]  # noqa: F822
 
 GPU_MATRIX_SIZE = 4096  # Enough to fill a large GPU, in 64 MB per matrix.
 
@@ -66,6 +67,7 @@ def measured_peak(
         device: The device to measure.
         numbers: Number format: "float32", "tensorfloat32", "float16" or "bfloat16".
     """
+    choose("numbers", numbers, ("float32", "tensorfloat32", "float16", "bfloat16"))
     matrix = torch.randn(size, size).to(device, getattr(torch, numbers.removeprefix("tensor")))
     matmul: Any = torch.backends.cuda.matmul
     precision = matmul.fp32_precision

@@ -109,3 +109,14 @@ def test_flops_are_counted_without_computing_unless_the_model_needs_values() -> 
     assert count_flops(replace(task, loss=lambda *args: loss(*args) * args[1][1].max().item()), model, batch) == counted
     assert devices[1:] == ["meta", "cpu"]
     assert all(parameter.is_cpu and parameter.grad is None for parameter in model.parameters())
+
+
+def test_unknown_number_format_is_rejected() -> None:
+    with pytest.raises(ArgumentError, match="float16"):
+        measured_peak(size=8, numbers="fp16")
+
+
+def test_star_import_still_provides_stated_peak() -> None:
+    namespace: dict[str, object] = {}
+    exec("from minilayup.experiments.flops import *", namespace)
+    assert namespace["stated_peak"] is stated_peak
