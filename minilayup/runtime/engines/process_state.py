@@ -1,10 +1,11 @@
-"""Process-wide state that a run depends on: global RNGs and environment variables."""
+"""Process-wide state that a run depends on: global RNGs, environment variables and the Jupyter kernel."""
 
 from __future__ import annotations
 
 import multiprocessing
 import os
 import random
+import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -13,6 +14,12 @@ import numpy as np
 import torch
 
 from ..threads import RNG_LOCK, preserve_torch_state
+
+
+def is_in_kernel() -> bool:
+    """Return whether this process is a Jupyter kernel."""
+    ipython = sys.modules.get("IPython")  # A kernel has imported it, and other programs need not have it installed.
+    return ipython is not None and hasattr(ipython.get_ipython(), "kernel")
 
 
 @contextmanager

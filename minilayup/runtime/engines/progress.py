@@ -8,7 +8,25 @@ from contextlib import AbstractContextManager, nullcontext
 from threading import RLock
 from typing import Any
 
+from .process_state import is_in_kernel
+
 LOG_INTERVAL = 30.0  # minimum seconds before the first log line and between lines
+
+
+class _CellOutput:
+    """A file whose latest text replaces a cell's output. tqdm's own widget would be dead in a saved notebook."""
+
+    encoding = "utf-8"
+    _handle: Any = None
+
+    def write(self, text: str) -> None:
+        from IPython.display import display
+
+        bundle = {"text/plain": text.strip()}
+        if self._handle is None:
+            self._handle = display(bundle, raw=True, display_id=True)
+        else:
+            self._handle.update(bundle, raw=True)
 
 
 def progress_bar(total: float | None, unit: str, title: str = "", show: bool = True) -> Any:
@@ -20,13 +38,14 @@ def progress_bar(total: float | None, unit: str, title: str = "", show: bool = T
         title: Text in front of the bar.
         show: If False, return a disabled bar.
     """
-    from tqdm.auto import tqdm
+    from tqdm import tqdm
 
     class Bar(tqdm):  # type: ignore[misc]
         monitor_interval = 0  # tqdm's monitor thread would outlive the run
 
     Bar.set_lock(RLock())  # the default is an interprocess lock, which leaks if the process is killed
-    bar = Bar(total=total, unit=f" {unit}", desc=title or None, leave=False, disable=None if show else True)
+    options = {"file": _CellOutput(), "position": 0, "delay": 1.0} if is_in_kernel() else {}
+    bar = Bar(total=total, unit=f" {unit}", desc=title or None, leave=False, disable=None if show else True, **options)
     if show and bar.disable:
         return ProgressLog(total, unit, title)
     return bar

@@ -7,7 +7,6 @@ import html
 import io
 import math
 import re
-import sys
 import threading
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -17,6 +16,8 @@ from matplotlib.axes import Axes
 from matplotlib.collections import PolyCollection
 from matplotlib.figure import Figure as Canvas
 from matplotlib.lines import Line2D
+
+from ..engines.process_state import is_in_kernel
 
 Position = tuple[float, float]  # (x, y)
 
@@ -72,7 +73,7 @@ def canvas(width: float = 7.2, height: float = 3.6) -> Canvas:
 def render(figure: Canvas, label: str, prefix: str = "m", upper: float = 1.0) -> str:
     """Render a figure like `render_svg`. In a Jupyter kernel, embed an image that untrusted notebooks show instead."""
     svg = render_svg(figure, label, prefix, upper)
-    if not _is_in_kernel():
+    if not is_in_kernel():
         return svg
 
     opening_tag, _, content = svg.partition(">")
@@ -83,11 +84,6 @@ def render(figure: Canvas, label: str, prefix: str = "m", upper: float = 1.0) ->
         content=content.rpartition("</svg>")[0],
     )
     return f"{opening_tag}>{fallback}\n"
-
-
-def _is_in_kernel() -> bool:
-    ipython = sys.modules.get("IPython")  # A kernel has imported it, and other programs need not have it installed.
-    return ipython is not None and hasattr(ipython.get_ipython(), "kernel")
 
 
 def render_png(figure: Canvas) -> bytes:
