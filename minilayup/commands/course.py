@@ -41,8 +41,8 @@ def lab(
         bool, typer.Option("--allow-root", help="Allow JupyterLab to run as root, for example in a container.")
     ] = False,
 ) -> None:
-    """Open the lesson notebooks in JupyterLab."""
-    from ..course.bundled import lesson_folder
+    """Open the first lesson in JupyterLab."""
+    from ..course.bundled import lesson_folder, shipped_notebooks
 
     with plain_errors():
         if find_spec("jupyterlab") is None:
@@ -50,7 +50,8 @@ def lab(
         folder = lesson_folder(folder)
 
     typer.echo(f"The notebooks are in {folder}. Press Ctrl-C to stop JupyterLab.")
-    command = [sys.executable, "-m", "jupyterlab", f"--notebook-dir={folder}"]
+    root = folder.parent if folder == shipped_notebooks() else folder  # Lessons link to a checkout's docs and source.
+    command = [sys.executable, "-m", "jupyterlab", f"--notebook-dir={root}", str(folder / "00_start_here.ipynb")]
     if allow_root:
         command.append("--allow-root")
     raise typer.Exit(subprocess.call(command))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import sys
@@ -53,7 +54,7 @@ def test_package_includes_notebooks_but_not_solutions() -> None:
 def test_installed_package_copies_only_missing_notebooks(installed: Path) -> None:
     folder = bundled.lesson_folder(Path("mine"))
     assert folder == installed / "mine"
-    assert len(list(folder.rglob("*.*"))) == len(list_packaged_files(LESSONS))
+    assert all((folder / file.relative_to(LESSONS)).exists() for file in list_packaged_files(LESSONS))
     (folder / "00_start_here.ipynb").write_text("my answers")
     (folder / "01_sync_sgd.ipynb").unlink()
     assert bundled.lesson_folder(Path("mine")) == folder
@@ -79,4 +80,33 @@ def test_lab_starts_jupyterlab_in_notebook_folder(installed: Path, monkeypatch: 
     result = CliRunner().invoke(app, ["lab", "mine", "--allow-root"])
     assert result.exit_code == 0
     assert f"The notebooks are in {installed / 'mine'}." in result.stdout
-    assert commands == [[sys.executable, "-m", "jupyterlab", f"--notebook-dir={installed / 'mine'}", "--allow-root"]]
+    CliRunner().invoke(app, ["lab"])
+    first = str(installed / "mine" / "00_start_here.ipynb")
+    assert commands[0][2:] == ["jupyterlab", f"--notebook-dir={installed / 'mine'}", first, "--allow-root"]
+
+    monkeypatch.setattr(bundled, "PACKAGE", ROOT / "minilayup")
+    CliRunner().invoke(app, ["lab"])
+    assert commands[-1] == [
+        sys.executable,
+        "-m",
+        "jupyterlab",
+        f"--notebook-dir={ROOT}",
+        str(LESSONS / Path(first).name),
+    ]
+
+
+def test_every_link_in_a_student_folder_opens(installed: Path) -> None:
+    shutil.copytree(ROOT / "docs", bundled.PACKAGE / "_docs")
+    shutil.copytree(ROOT / "minilayup" / "core", bundled.PACKAGE / "core")
+    folder = bundled.lesson_folder(Path("mine"))
+    for file in [*folder.glob("*.ipynb"), *folder.rglob("*.md")]:
+        for link in re.findall(r"\]\((?!https?:|#)([^)#\s]+)", file.read_text("utf-8")):
+            assert (file.parent / link).resolve().is_relative_to(folder), (file, link)
+            assert (file.parent / link).is_file(), (file, link)
+    lesson = (folder / "09_layup.ipynb").read_text("utf-8")
+    assert "(reference/docs/glossary.md)" in lesson
+    assert "(reference/minilayup/core/methods.py)" in lesson
+
+    (folder / "reference/minilayup/core/methods.py").write_text("an earlier version")
+    bundled.lesson_folder(Path("mine"))
+    assert "def layup" in (folder / "reference/minilayup/core/methods.py").read_text("utf-8")

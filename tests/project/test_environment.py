@@ -40,7 +40,7 @@ IN_CONDA = bounds([line for line in CONDA["dependencies"] if isinstance(line, st
 def test_wheel_includes_every_subpackage() -> None:
     packaged = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["setuptools"]["packages"]
     found = {".".join(path.parent.relative_to(ROOT).parts) for path in ROOT.glob("minilayup/**/*.py")}
-    assert set(packaged) == found | {"minilayup._data", "minilayup._notebooks"}
+    assert set(packaged) == found | {"minilayup._data", "minilayup._docs", "minilayup._notebooks"}
 
 
 def test_conda_forge_is_the_only_channel() -> None:
