@@ -62,10 +62,11 @@ lint: $(VENV)/.dev ## check style, formatting and types
 	$(PY) -m mypy
 
 figures: $(VENV)/.lab ## update each lesson's static image and the measurements quoted in its text
+	@$(PY) bench/diagrams.py
 	@$(PY) bench/figures.py $(ARGS)
 
-site: $(VENV)/.run ## build the lessons as interactive web pages in site/
-	@$(PY) -m minilayup course site site $(ARGS)
+site: $(VENV)/.lab ## run the lessons and build them as interactive web pages in site/ (about 10 minutes)
+	@$(PY) -m minilayup course site site --run $(ARGS)
 
 results: $(VENV)/.lab ## repeat the measurements that the lessons quote (about an hour)
 	@for lesson in bench/lessons/lesson_*.py; do $(PY) $$lesson || exit 1; done

@@ -21,7 +21,7 @@ from markdown_it.token import Token
 
 from ...errors import ArgumentError
 from .. import figures
-from ..bundled import shipped_notebooks
+from ..bundled import locate, shipped_notebooks
 from ..figures import Figure, LayUpTimeline, Living
 from ..hosted import IMAGE_TYPES, is_generated
 from ..notebook import HARDWARE_PREFIX, source
@@ -33,6 +33,7 @@ from .sanitizer import LinkResolver
 from .templates import GENERATOR_TAG, LessonPage, render_chart, render_figure, render_index, render_lesson
 
 FOLDER = Path(__file__).parent
+GLOSSARY_PAGE = "glossary.html"
 CHECK_CALL = re.compile(r"\s*check\(")
 # Captures a lesson's duration without the hardware requirements that follow it.
 DURATION = re.compile(r"<p>([^<]{0,9}\d+ minutes[^;<]*)[^<]*</p>")
@@ -68,7 +69,7 @@ class _Cell(NamedTuple):
     @property
     def needs_hardware(self) -> bool:
         """True if the cell trains on the reader's machine."""
-        return self.id.startswith(HARDWARE_PREFIX) or "HardwareLab(" in self.text
+        return self.id.startswith(HARDWARE_PREFIX) or "Lab(" in self.text
 
 
 def build(
@@ -117,6 +118,8 @@ def build(
     for previous, lesson, following in zip([None, *lessons], lessons, [*lessons[1:], None]):
         pages[lesson.file] = render_lesson(lesson, previous, following)
         assets.update(lesson.images)
+    if any(f'"{GLOSSARY_PAGE}' in lesson.body for lesson in lessons):
+        pages[GLOSSARY_PAGE] = _render_glossary(files[0], origin)
 
     contents = {name: text.encode() for name, text in pages.items()}
     if origin.location:
@@ -134,6 +137,18 @@ def build(
             f"folder={str(folder)!r} cannot be written to ({error.strerror}). Choose another folder."
         ) from None
     return [folder / name for name in pages]
+
+
+def _render_glossary(notebook: Path, origin: Origin) -> str:
+    """Render the manual's glossary as a page beside that of ``notebook``."""
+
+    def resolve(target: str) -> str | None:
+        if not urlsplit(target).scheme:
+            target = posixpath.relpath(f"docs/{target}", "notebooks")
+        return _resolve_link(target, notebook, origin, {})
+
+    body, _ = render_markdown(locate("docs/glossary.md").read_text("utf-8"), resolve)
+    return render_lesson(LessonPage(GLOSSARY_PAGE, "Glossary", "The terms of the course.", body), None, None)
 
 
 def _find_previous_pages(folder: Path) -> set[Path]:
@@ -233,7 +248,7 @@ def _render_cells(
                 yield EXERCISE_NOTICE
         else:
             if cell.needs_hardware:
-                if needs_hardware_notice or "HardwareLab(" in text:
+                if needs_hardware_notice or "Lab(" in text:
                     needs_hardware_notice = False
                     yield HARDWARE_NOTICE
             elif needs_output_notice and _has_output(text):
@@ -324,6 +339,8 @@ def _resolve_link(target: str, file: Path, origin: Origin, images: dict[str, Pat
     name = posixpath.normpath(unquote(url.path))
     fragment = f"#{url.fragment}" if url.fragment else ""
     local = file.parent / name
+    if name == "../docs/glossary.md":
+        return GLOSSARY_PAGE + fragment
     if not name.startswith(("..", "/")):
         if name.endswith(".ipynb") and local.parent == file.parent and local.is_file():
             return quote(local.stem) + ".html" + fragment

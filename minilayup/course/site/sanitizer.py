@@ -14,8 +14,8 @@ LinkResolver = Callable[[str], str | None]
 
 HEADINGS = {f"h{level}" for level in range(1, 7)}
 ALLOWED_TAGS = HEADINGS | set(
-    """a b blockquote br caption code details div em figcaption figure hr i img kbd li ol p pre s span strong sub
-    summary sup table tbody td th thead tr u ul""".split()
+    """a b blockquote br caption code details div em figcaption figure hr i img ins kbd li ol p pre s span strong
+    sub summary sup table tbody td th thead tr u ul""".split()
 )
 ALLOWED_ATTRIBUTES = {
     "*": {"class", "lang", "title"},

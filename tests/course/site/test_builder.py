@@ -285,3 +285,12 @@ def test_course_site_is_small_self_contained_and_free_of_solutions(tmp_path: Pat
         comments = re.findall(r"^# (?!%%).{40,}", solution.read_text(encoding="utf-8"), re.MULTILINE)
         assert comments
         assert not [comment for comment in comments if comment in rendered]
+
+
+def test_linked_glossary_becomes_a_page(tmp_path: Path) -> None:
+    write_notebook(tmp_path / "in", "00_first.ipynb", "# First\n\nSee the [glossary](../docs/glossary.md).")
+    build(tmp_path / "site", tmp_path / "in")
+    assert 'href="glossary.html"' in (tmp_path / "site" / "00_first.html").read_text("utf-8")
+    glossary = (tmp_path / "site" / "glossary.html").read_text("utf-8")
+    assert "<td>Straggler</td>" in glossary
+    assert '<a href="index.html">notebook</a>' in glossary
