@@ -1,16 +1,16 @@
 # %% 06.1
 # The forward threads allow 2 / 10 ms = 200 batches/s, the backward threads 3 / 24 ms = 125, and eight cores 235. The
-# backward threads are the bottleneck, so batches queue up until all 2 + 3 + 3 = 8 contexts are in use. Each holds
+# backward threads are the bottleneck, so batches queue up until all 2 + 3 + 3 = 8 views are in use. Each holds
 # one batch's 5 MB of activations.
 throughput = min(2 / 0.010, 3 / 0.024, 8 / (0.010 + 0.024))
-contexts = 2 + 3 + 3
-answer_06_1 = {"batches/s": throughput, "in flight": contexts, "MB": 5 * contexts}
+views = 2 + 3 + 3
+answer_06_1 = {"batches/s": throughput, "in flight": views, "MB": 5 * views}
 
 # %% 06.2
 # Four cores allow 4 / 35 ms = 114 batches/s, one forward thread 100, and three backward threads 120 (two only 80). The
 # forward thread is the bottleneck and the queue stays empty, so slack would not help.
 # Two cores allow at most 57 batches/s. One forward and two backward threads could reach 80, so they keep both cores
-# busy. The three threads need all three permitted contexts, so the slack is 0.
+# busy. The three threads need all three permitted views, so the slack is 0.
 answer_06_2 = {"4 cores": (1, 3, 0), "2 cores": (1, 2, 0)}
 
 # %% 06.3

@@ -68,7 +68,7 @@ def two_queues(run):
 answer_07_4 = two_queues
 
 # %% 07.5
-# The pool of free contexts bounds the batches in flight, so `ready` needs no maxsize. Shutdown follows the data: first
+# The pool of free views bounds the batches in flight, so `ready` needs no maxsize. Shutdown follows the data: first
 # the forward threads end, then each backward thread gets a sentinel, which queues up behind the remaining losses.
 import copy
 import queue
@@ -84,22 +84,22 @@ def pd_asgd(model, loss_fn, batches, lr, num_forward, num_backward, slack):
     for batch in [*batches, *[None] * num_forward]:
         todo.put(batch)
     for _ in range(num_forward + num_backward + slack):
-        context = copy.deepcopy(model)
-        for leaf, shared in zip(context.parameters(), model.parameters()):
+        view = copy.deepcopy(model)
+        for leaf, shared in zip(view.parameters(), model.parameters()):
             leaf.data = shared.data
             leaf.register_post_accumulate_grad_hook(on_gradient)
-        free.put(context)
+        free.put(view)
 
     def forward():
         while (batch := todo.get()) is not None:
-            context = free.get()  # Blocks while F + B + slack batches are in flight.
-            ready.put((context, loss_fn(context, batch)))
+            view = free.get()  # Blocks while F + B + slack batches are in flight.
+            ready.put((view, loss_fn(view, batch)))
 
     def backward():
         while (item := ready.get()) is not None:
-            context, loss = item
+            view, loss = item
             loss.backward()  # The hooks update the shared weights, last layer first.
-            free.put(context)
+            free.put(view)
 
     forward_threads = [threading.Thread(target=forward) for _ in range(num_forward)]
     backward_threads = [threading.Thread(target=backward) for _ in range(num_backward)]

@@ -85,7 +85,7 @@ def _in_flight_hint(predicted: float, slack: float) -> str:
     if predicted == FORWARD + BACKWARD:
         return "That is one batch for each thread. Batches that wait in the queue are in flight too."
     if predicted == slack:
-        return "That is the slack alone. There is also one context per thread."
+        return "That is the slack alone. There is also one view per thread."
     return "Which group is the bottleneck? If batches queue up in front of it, what limits their number?"
 
 
@@ -113,7 +113,7 @@ def _check_layouts(answer: Any) -> Verdict:
     The answer is a dict from machine name to (forward threads, backward threads, spare `View` objects). It passes if
     each simulated machine meets its throughput, memory and staleness limits in `TARGETS`.
     """
-    expected = "(F, B, slack) for each machine that meets its limits on throughput, staleness and contexts"
+    expected = "(F, B, slack) for each machine that meets its limits on throughput, staleness and views"
     if not isinstance(answer, dict) or set(answer) != set(TARGETS):
         return Verdict(False, expected, f"{answer!r}", 'Give {"4 cores": (F, B, slack), "2 cores": (F, B, slack)}.')
     summaries = []
@@ -141,12 +141,12 @@ def _evaluate_layout(machine: str, layout: Any) -> tuple[str, str]:
     runs = _simulate(forward, backward, slack, FORWARD_SECONDS, BACKWARD_SECONDS)
     rate = fmean(run.rate * run.speed(target.cores) for run in runs)
     tau = fmean(run.staleness for run in runs)
-    summary = f"F = {forward}, B = {backward}, {sum(layout)} contexts, {rate:.0f} batches/s, mean staleness {tau:.1f}"
+    summary = f"F = {forward}, B = {backward}, {sum(layout)} views, {rate:.0f} batches/s, mean staleness {tau:.1f}"
     if sum(layout) > target.max_views:
         excess = "the slack" if slack else "all of the threads"
         return (
             summary,
-            f"There is memory for only F + B + slack = {target.max_views} contexts. Do you need {excess}?",
+            f"There is memory for only F + B + slack = {target.max_views} views. Do you need {excess}?",
         )
     if rate < target.min_rate:
         limit = ideal(forward, backward, FORWARD_SECONDS, BACKWARD_SECONDS, slack, target.cores).limit
@@ -154,7 +154,7 @@ def _evaluate_layout(machine: str, layout: Any) -> tuple[str, str]:
     if tau > target.max_staleness:
         return summary, (
             f"The mean staleness must be at most {target.max_staleness:g}. If the backward threads are the bottleneck, "
-            "every context is in use. If the forward threads are, the queue stays empty."
+            "every view is in use. If the forward threads are, the queue stays empty."
         )
     return summary, ""
 
@@ -194,7 +194,6 @@ class SiteView:
         self._site.done.append(loss)
 
 
-# The notebook prints the source of this class as part of the exercise.
 class Site:
     """The simulated training run of exercise 06.3, with forward and backward threads on a virtual clock."""
 
@@ -298,5 +297,5 @@ EXERCISES = [
         asked=LAYOUT_PARAMETERS,
     ),
     Exercise("06.2", "Configure two machines", "design", 25, _check_layouts),
-    Exercise("06.3", "Repair a context pool", "repair", 20, _check_view_pool, graded=False),
+    Exercise("06.3", "Repair a view pool", "repair", 20, _check_view_pool, graded=False),
 ]

@@ -29,7 +29,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return super().reducer_override(obj)
 
 
-def run_ranks(function: Callable[[], object], world_size: int = 2) -> None:
+def run_ranks(function: Callable[[], object], world_size: int = 2) -> Any:
     """Call a function in several processes on this machine, as torchrun would, and show what each rank printed.
 
     Unlike `minilayup.launch`, this accepts a function from a notebook cell. Each rank gets a copy of the function and
@@ -39,12 +39,16 @@ def run_ranks(function: Callable[[], object], world_size: int = 2) -> None:
         function: A function without arguments. It may call ``torch.distributed.init_process_group("gloo")``.
         world_size: Number of processes.
 
+    Returns:
+        The function's return value on rank 0.
+
     Raises:
         ArgumentError: If the function cannot be copied to another process.
         torch.multiprocessing.ProcessRaisedException: If a rank raises an exception.
     """
-    for _, output in call_in_ranks(_call, world_size, serialize(function)):
-        sys.stdout.write(output)
+    results, outputs = zip(*call_in_ranks(_call, world_size, serialize(function)))
+    sys.stdout.write("".join(outputs))
+    return results[0]
 
 
 def serialize(function: Callable[..., object]) -> bytes:
@@ -84,5 +88,5 @@ def _run_rank(function: Callable[..., Any], arguments: tuple[Any, ...], cells: d
     return result, output.getvalue()
 
 
-def _call(payload: bytes) -> None:
-    pickle.loads(payload)()
+def _call(payload: bytes) -> Any:
+    return pickle.loads(payload)()

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from ...runtime.engines.process_state import seeded
 from ..exercise import Verdict, explain_error
@@ -146,6 +147,8 @@ def check_layup_step(answer: Any) -> Verdict:
                 leftover[worker] = _check_step(cluster, worker, peer, leftover.get(worker, {}))
             case = "worker 2 averages with worker 0, which is in the middle of its backward pass"
             _check_concurrent_steps(cluster)
+            case = "worker 2 averages with worker 0, which is in the middle of an update"
+            _check_lock_free(cluster)
         if cluster.monitor.error is not None:
             raise cluster.monitor.error
     except NotImplementedError:
@@ -244,6 +247,31 @@ def _check_concurrent_steps(cluster: Cluster) -> None:
             raise Problem(f"{name} is averaged with the wrong replica", hint)
         hint = "A copy from before the backward pass is out of date by now. Read both tensors inside the hook."
         raise Problem(f"the sum of the replicas is not conserved in {name}", hint)
+
+
+def _check_lock_free(cluster: Cluster) -> None:
+    """Let worker 2 take a whole step before each in-place operation of worker 0, which a lock would enclose."""
+    others: list[threading.Thread] = []
+    problems: list[Problem] = []
+
+    class Interleave(TorchDispatchMode):
+        def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+            if func._schema.is_mutable and not problems:
+                others.append(cluster.start(2, peer=0))
+                try:
+                    cluster.finish(others[-1])
+                except Problem as problem:  # Raised below, after worker 0 has released its lock.
+                    problems.append(problem)
+            return func(*args, **kwargs or {})
+
+    def step() -> None:
+        with Interleave():  # type: ignore[no-untyped-call]
+            cluster.steps[0](*cluster.batches[0], 1)
+
+    cluster.monitor.call(step).join(8 * DEADLOCK_SECONDS)
+    if problems:
+        others[-1].join(DEADLOCK_SECONDS)
+        raise problems[0]
 
 
 def _diagnose_update(

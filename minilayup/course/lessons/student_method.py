@@ -8,18 +8,15 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from matplotlib.figure import Figure as Canvas
-
 from ...methods import Method, SyncSGD
 from ...rules import SGD
 from ...runtime.engines.in_process import Virtual
 from ...runtime.replica import Replica
-from ...runtime.results import plotting
 from ...runtime.results.result import Result
 from ...runtime.run import Run
 from ...runtime.threads import Program, ProgramError
 from ...train import train
-from ..chart import Chart
+from ..curves import Curves
 from ..resources import small_task
 
 WORKERS = 4
@@ -84,7 +81,7 @@ def train_with_straggler(
         random.setstate(rng_state)
 
 
-class AgainstSync(Chart):
+class AgainstSync(Curves):
     """A chart of test accuracy against virtual time, for a student's method and for synchronous SGD.
 
     Args:
@@ -99,21 +96,5 @@ class AgainstSync(Chart):
             "your LayUp": train_with_straggler(StudentMethod(work), seconds, slow=slow),
             "synchronous SGD": train_with_straggler(SyncSGD(WORKERS), seconds, slow=slow),
         }
-        summaries = [
-            f"{name} {result.score:.0%} after {result.samples:,} samples" for name, result in self.runs.items()
-        ]
-        caption = f"Worker 3 is {slow:g} times slower. Final accuracy: {'; '.join(summaries)}."
-        with plotting.DRAW_LOCK:
-            super().__init__(self._draw(), "Test accuracy of the averaged model against virtual time.", caption)
-
-    def _draw(self) -> Canvas:
-        canvas = Canvas(figsize=(7.2, 3.0), layout="constrained")
-        axes = canvas.subplots()
-        for k, (name, result) in enumerate(self.runs.items()):
-            seconds, scores = result.curve("seconds")
-            plotting.line(axes, k, name).set_data(seconds, [100 * score for score in scores])
-        end = max(result.seconds for result in self.runs.values())
-        axes.set(xlabel="Time (virtual s)", ylabel="Test accuracy (%)", xlim=(0, end), ylim=(0, 85))
-        axes.spines[["top", "right"]].set_visible(False)
-        canvas.legend(loc="outside upper center", ncols=2, frameon=False)
-        return canvas
+        curves = {name: result.curve("seconds") for name, result in self.runs.items()}
+        super().__init__(curves, "virtual s", f"Worker 3 is {slow:g} times slower.")

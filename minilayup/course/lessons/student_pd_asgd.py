@@ -100,6 +100,7 @@ class Trial:
         self.paused_backward = 0
         self.paused_in_flight = 0  # The batches in flight while all backward passes were paused.
         self.stuck: list[str] = []  # The lines of the threads that never ended.
+        self.has_stuck_forward = False
 
     def run(self, answer: Callable[..., Any]) -> None:
         """Call the student's function, and let the paused passes continue in four stages."""
@@ -125,6 +126,7 @@ class Trial:
                 if not monitor.has_timed_out or not monitor.settle():
                     break
             self.stuck = [locate_line(thread) or "a thread pool" for thread in monitor.running.copy()]
+            self.has_stuck_forward = any(thread in self.passes["forward"] for thread in monitor.running.copy())
 
     def compute_loss(self, model: Any, batch: tuple[Tensor, Tensor]) -> Tensor:
         """Run a forward pass. The student's function receives this method as ``loss_fn``."""
@@ -159,7 +161,7 @@ class Trial:
             if any(weights[0] is others[0] for others in self.in_flight.values()):
                 self._stop(
                     "two batches in flight use the same Parameter objects, so they would share .grad",
-                    "Give each batch a context of its own, and reuse it only after its backward pass has finished.",
+                    "Give each batch a view of its own, and reuse it only after its backward pass has finished.",
                 )
             self.started.append(batch)
             self.in_flight[batch] = weights
@@ -190,7 +192,7 @@ def _require_decoupling(trial: Trial) -> None:
     if not trial.started:
         raise Problem(
             "no forward pass was started" + _describe_stuck(trial),
-            "Fill the pool of free contexts, start the threads, and let a forward thread call loss_fn(context, batch).",
+            "Fill the pool of free views, start the threads, and let a forward thread call loss_fn(view, batch).",
         )
     if trial.passes["forward"].keys() & trial.passes["backward"].keys():
         raise Problem(
@@ -209,7 +211,7 @@ def _require_decoupling(trial: Trial) -> None:
         if count != wanted:
             raise Problem(
                 f"the number of {kind} passes that can run at once is {count} instead of {wanted}",
-                f"Start exactly num_{kind} {kind} threads, give each a context, and hold no lock during a pass.",
+                f"Start exactly num_{kind} {kind} threads, give each a view, and hold no lock during a pass.",
             )
 
 
@@ -217,7 +219,7 @@ def _require_bound(trial: Trial) -> None:
     """Raise `Problem` unless the number of batches in flight reaches F + B + slack and never exceeds it."""
     limit = sum(trial.case)
     if trial.peak_in_flight > limit:
-        hint = "A forward thread must wait while all F + B + slack contexts are in use."
+        hint = "A forward thread must wait while all F + B + slack views are in use."
         if not trial.case.slack:
             hint += " Note that Queue(maxsize=0) is unbounded."
         raise Problem(f"{trial.peak_in_flight} batches were in flight at once, but the limit is {limit}", hint)
@@ -225,7 +227,7 @@ def _require_bound(trial: Trial) -> None:
         raise Problem(
             f"with slow backward passes, the forward threads stopped at {trial.paused_in_flight} of {limit} batches "
             "in flight",
-            "Create F + B + slack contexts, and let a forward thread continue for as long as one is free.",
+            "Create F + B + slack views, and let a forward thread continue for as long as one is free.",
         )
 
 
@@ -240,7 +242,7 @@ def _require_shutdown(trial: Trial) -> None:
     if done < BATCHES and trial.stuck:
         raise Problem(
             f"deadlock after {done} of {BATCHES} batches" + _describe_stuck(trial),
-            "Return each context to the pool after its backward pass, and keep the backward threads running until "
+            "Return each view to the pool after its backward pass, and keep the backward threads running until "
             "all forward threads have ended.",
         )
     if len(trial.started) < BATCHES:
@@ -255,10 +257,13 @@ def _require_shutdown(trial: Trial) -> None:
         )
     if trial.stuck:
         outcome = "deadlock after the last batch" if trial.finished_at_return is None else "threads were left running"
-        raise Problem(
-            outcome + _describe_stuck(trial),
-            "Each backward thread needs a sentinel of its own, such as None, that tells it to stop.",
-        )
+        hint = "Each backward thread needs a sentinel of its own, such as None, that tells it to stop."
+        if trial.has_stuck_forward:  # The backward threads may only be waiting for it.
+            hint = (
+                "A forward thread never learns that the batches have run out. Between empty() and get(), another one "
+                "can take the last batch. Give each forward thread a sentinel, or use get_nowait()."
+            )
+        raise Problem(outcome + _describe_stuck(trial), hint)
 
 
 def _require_updates(trial: Trial) -> None:
@@ -267,7 +272,7 @@ def _require_updates(trial: Trial) -> None:
     if not steps.any():
         raise Problem(
             "the weights of the model never changed",
-            "Register the update hook on each context's parameters, and make those share the model's storage. "
+            "Register the update hook on each view's parameters, and make those share the model's storage. "
             "A deepcopy alone has separate weights and no hooks.",
         )
     if not torch.allclose(steps, torch.ones_like(steps)):
@@ -275,10 +280,10 @@ def _require_updates(trial: Trial) -> None:
         hint = "Check the sign and the learning rate, and register exactly one hook per parameter."
         if not steps.all():
             description = "some updates did not reach the model"
-            hint = "Every parameter of every context needs a hook, and must share its storage with the model."
+            hint = "Every parameter of every view needs a hook, and must share its storage with the model."
         elif torch.allclose(steps[:, -1], torch.ones(LAYERS)):
             description = "the gradients of earlier batches were applied again"
-            hint = "Set .grad to None after the update. Otherwise, the context's next backward() adds to it."
+            hint = "Set .grad to None after the update. Otherwise, the view's next backward() adds to it."
         raise Problem(description, hint)
     if trial.has_late_update:
         raise Problem(
@@ -288,7 +293,7 @@ def _require_updates(trial: Trial) -> None:
     if not trial.has_seen_update:
         raise Problem(
             "the forward passes always used the initial weights",
-            "A context must share the model's storage, so that it sees the updates.",
+            "A view must share the model's storage, so that it sees the updates.",
         )
 
 

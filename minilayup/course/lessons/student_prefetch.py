@@ -7,8 +7,10 @@ from typing import Any
 from unittest import mock
 
 import torch
+from matplotlib.figure import Figure as Canvas
 from torch import Tensor
 
+from ..chart import Chart
 from ..exercise import Verdict
 from .stream_model import COPY_MS, DEVICE, Operation, Problem, StreamModel, get_values
 
@@ -65,6 +67,22 @@ def check_prefetch(answer: Any) -> Verdict:
     except _Failure as failure:
         return Verdict(False, EXPECTED, *failure.args)
     return Verdict(True, EXPECTED, f"no race; {_describe_time(cuda)}")
+
+
+def plot_prefetch(prefetch: Prefetch) -> Chart:
+    """Plot when each stream of the `StreamModel` works in a training loop over a generator that passes the check."""
+    cuda = _train(prefetch, BATCHES, reads_loss=True)
+    canvas = Canvas(figsize=(7.2, 1.8), layout="constrained")
+    axes = canvas.subplots()
+    for name, ms, color in (("a copy", COPY_MS, "#9ED9C9"), (STEP, STEP_MS, "#9EC9E2")):
+        for batch, operation in enumerate(operation for operation in cuda.operations if operation.name == name):
+            lane = f"side stream {operation.stream} (copies)" if operation.stream else "default stream (steps)"
+            bar = axes.barh(lane, ms, left=operation.done.ms - ms, color=color, edgecolor="black")
+            axes.bar_label(bar, [str(batch)], label_type="center")
+    axes.set(xlabel="Time (ms), simulated. Each bar shows its batch.", xlim=(0, SERIAL_MS))
+    return Chart(
+        canvas, "A timeline of the copies and the training steps on their streams.", f"{_describe_time(cuda)}."
+    )
 
 
 def _train(prefetch: Prefetch, count: int, reads_loss: bool) -> StreamModel:

@@ -163,9 +163,9 @@ MUTANTS = {
         "more backward threads are always faster": ({"4 cores": (1, 6, 0), "2 cores": (1, 2, 0)}, "the threads"),
         "twice as many, for twice the time": ({"4 cores": (1, 2, 0), "2 cores": (1, 2, 0)}, "the backward threads"),
         "more forward threads": ({"4 cores": (2, 1, 0), "2 cores": (1, 2, 0)}, "the backward threads"),
-        "all cores busy, never mind the pool": ({"4 cores": (2, 3, 0), "2 cores": (1, 2, 0)}, "every context"),
+        "all cores busy, never mind the pool": ({"4 cores": (2, 3, 0), "2 cores": (1, 2, 0)}, "every view"),
         "slack makes it faster": ({"4 cores": (1, 3, 4), "2 cores": (1, 2, 0)}, "the slack"),
-        "one layout fits all": ({"4 cores": (1, 3, 0), "2 cores": (1, 3, 0)}, "3 contexts"),
+        "one layout fits all": ({"4 cores": (1, 3, 0), "2 cores": (1, 3, 0)}, "3 views"),
         "a thread for each core": ({"4 cores": (1, 3, 0), "2 cores": (1, 1, 0)}, "the backward threads"),
     },
     "06.3": {

@@ -112,6 +112,9 @@ def plain_pd_asgd(bug):
         for _ in range(num_forward + num_backward + (0 if bug == "slack ignored" else slack)):
             free.put(model if bug == "one module for all batches" else make_context(model, lr, bug))
         remaining = iter(batches[:-1] if bug == "last batch dropped" else batches)
+        todo = queue.Queue()
+        for batch in batches:
+            todo.put(batch)
         has_pool = bug not in ("no pool", "maxsize=slack")
 
         def run_backward(context, loss):
@@ -129,6 +132,10 @@ def plain_pd_asgd(bug):
                 free.put(context)
 
         def forward():
+            if bug == "forward thread waits for more batches":
+                for batch in iter(todo.get, None):
+                    context = free.get()
+                    ready.put((context, loss_fn(context, batch)))
             for batch in batches if bug == "every thread trains all batches" else remaining:
                 context = free.get() if has_pool else make_context(model, lr)
                 with lock:
@@ -182,6 +189,7 @@ BUGS = {
     "every thread trains all batches": "two forward passes",
     "last batch dropped": "23 of 24 batches had a forward pass",
     "early sentinels": "stopped too early",
+    "forward thread waits for more batches": "A forward thread never learns",
     "one sentinel": "sentinel of its own",
     "timeout instead of a sentinel": "longer than any timeout",
     "backward threads not joined": "returned while",

@@ -86,14 +86,19 @@ def test_check_preserves_rng_state():
     assert torch.equal(torch.get_rng_state(), state)
 
 
-def test_lock_inside_the_hook_passes():
+@pytest.mark.slow
+@pytest.mark.parametrize("part", ["update", "exchange"])
+def test_lock_inside_the_hook_is_reported(monkeypatch, part):
+    monkeypatch.setattr(student_layup_step, "DEADLOCK_SECONDS", 2.0)
     lock = threading.Lock()
 
-    def update(parameter, lr):
+    def locked(*arguments):
         with lock:
-            sgd(parameter, lr)
+            {"update": sgd, "exchange": average}[part](*arguments)
 
-    assert grade(layup_step(update)).passed
+    verdict = grade(layup_step(**{part: locked}))
+    assert "with lock:" in verdict.yours
+    assert "no lock" in verdict.hint
 
 
 @pytest.mark.slow
