@@ -7,6 +7,7 @@
 
 from .exercise import Exercise, Verdict
 from .lesson import Lesson, open
+from .listing import Listing
 from .resources import alone, small_task, stored
 
-__all__ = ["Exercise", "Lesson", "Verdict", "alone", "open", "small_task", "stored"]
+__all__ = ["Exercise", "Lesson", "Listing", "Verdict", "alone", "open", "small_task", "stored"]

@@ -67,6 +67,7 @@ class Lesson:
             self.exercises[id] = self.exercises[choose("exercise", id, self.exercises)].with_numbers(overrides)
         self._folder = folder
         self._tried: set[str] = set()
+        self._passed: dict[str, Any] = {}
 
     def __str__(self) -> str:
         """Describe the lesson, package versions and hardware, which may explain why a student's results differ."""
@@ -103,7 +104,15 @@ class Lesson:
         verdict = self.exercises[choose("exercise", id, self.exercises)].grade(answer)
         if verdict.tried:
             self._tried.add(id)
+        self._passed[id] = answer if verdict.passed else None
         return verdict
+
+    def has_passed(self, id: str, answer: Any) -> bool:
+        """Return whether this answer passed the exercise's latest check. If not, print what to do first."""
+        if answer is not None and answer is self._passed.get(choose("exercise", id, self.exercises)):
+            return True
+        print(f"This cell runs your answer to {id}. Make its check pass, then run this cell again.")  # noqa: T201
+        return False
 
     def check(self, id: str, answer: Any) -> None:
         """Check an answer to an exercise and print the verdict. An untouched stub is reported as not tried.

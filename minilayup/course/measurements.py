@@ -118,7 +118,7 @@ class Report(Chart):
         for quantity in self.quantities:
             name, unit, _ = QUANTITIES[quantity]
             values = (
-                f"{run.label} {_format(run.measured, quantity)} (predicted {_format(run.predicted, quantity)})"
+                f"{run.label}: {_format(run.measured, quantity)} (predicted {_format(run.predicted, quantity)})"
                 for run in self.runs
             )
             sentences.append(f"{name} in {unit}: {'; '.join(values)}.")

@@ -1,12 +1,13 @@
-"""A chart of when each worker of a real run computed, for lesson 10."""
+"""A chart of when each worker of a run computed, for lessons 00 and 10."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import groupby, pairwise
 from statistics import median
 from typing import Any, NamedTuple
 
+import numpy as np
 from matplotlib.figure import Figure as Canvas
 from matplotlib.patches import Patch
 
@@ -19,9 +20,9 @@ from .measurements import Measurement
 
 WINDOW_STEPS = 4  # The chart spans this many steps of the slowest worker.
 STYLES: dict[str, dict[str, Any]] = {
-    "forward": {"label": "forward", "facecolor": COLORS[0], "edgecolor": "white", "hatch": "////"},
-    "backward": {"label": "backward", "facecolor": COLORS[1], "edgecolor": "white"},
-    "slowed": {"label": "straggler's delay", "facecolor": "#E6E6E6", "edgecolor": COLORS[4], "hatch": ".."},
+    "forward": {"label": "forward", "facecolor": "#A6A6A6", "edgecolor": "white", "hatch": "////"},
+    "backward": {"label": "backward", "facecolor": COLORS[0], "edgecolor": "white"},
+    "slowed": {"label": "straggler's delay", "facecolor": "white", "edgecolor": COLORS[4], "hatch": ".."},
 }
 
 
@@ -55,21 +56,22 @@ def extract_spans(result: Result) -> list[list[Span]]:
 
 
 class Timeline(Chart):
-    """A chart of the same length of time near the end of each run, with one row per worker.
+    """A chart of the same length of time near the end of each run, with one row per thread.
 
     Args:
-        runs: Results of `Hardware.run` for data-parallel methods.
+        runs: Results of `Hardware.run`, or of `minilayup.train` by name, for data-parallel methods on one clock.
 
     Attributes:
         seconds: The length of time shown.
         windows: For each run and worker, the spans shown, in seconds from the start of the window.
     """
 
-    def __init__(self, runs: Sequence[Measurement]) -> None:
+    def __init__(self, runs: Sequence[Measurement] | Mapping[str, Result]) -> None:
         if not runs:
             raise ArgumentError("There is no run to plot. Pass a list of results of hardware.run().")
-        self._runs = list(runs)
-        all_lanes = [extract_spans(run.result) for run in runs]
+        self._runs = list(runs.items()) if isinstance(runs, Mapping) else [(run.label, run.result) for run in runs]
+        self._scale, self._unit = (1e3, "ms") if self._runs[0][1].unit == "s" else (1.0, "virtual s")
+        all_lanes = [extract_spans(result) for _, result in self._runs]
         if not all(any(lanes) for lanes in all_lanes):
             raise ArgumentError("A run has an empty trace, so there is nothing to plot. Remove trace=False.")
 
@@ -80,47 +82,52 @@ class Timeline(Chart):
             super().__init__(self._draw(), self._describe(), caption=self._explain_times())
 
     def _describe(self) -> str:
-        sentences = [f"A timeline of {1e3 * self.seconds:,.0f} ms of each run."]
-        for run, window in zip(self._runs, self.windows):
+        sentences = [f"A timeline of {self._scale * self.seconds:,.0f} {self._unit} of each run."]
+        for (label, _), window in zip(self._runs, self.windows):
             shares = (f"worker {worker} for {self._get_busy_share(lane):.0%}" for worker, lane in enumerate(window))
-            sentences.append(f"{run.label} is in a forward or backward pass on {' and on '.join(shares)} of it.")
+            sentences.append(f"{label} is in a forward or backward pass on {' and on '.join(shares)} of it.")
         return " ".join(sentences)
 
     def _get_busy_share(self, lane: Sequence[Span]) -> float:
         return sum(span.end - span.start for span in lane if span.kind != "slowed") / self.seconds
 
     def _explain_times(self) -> str:
-        notes = [f"Measured with the wall clock on {run.where}." for run in self._runs]
-        if any(is_simulated(run.result.settings["devices"]) for run in self._runs):
+        devices = dict.fromkeys(device for _, result in self._runs for device in result.settings["devices"])
+        notes = ["In the gaps, a thread waits for other threads, updates its weights or loads a batch."]
+        if self._unit == "ms":
+            notes.append(f"Measured with the wall clock on {', '.join(devices)}.")
+            notes.append("A pass includes any time that it waited for a shared processor or for a kernel launch.")
+        if is_simulated(list(devices)):
             notes.append("These GPUs are simulated, so the times say nothing about real ones.")
-        notes.append("A pass includes any time that it waited for a shared processor or for a kernel launch.")
-        notes.append("In the gaps, a worker waits for a collective, updates its weights or loads a batch.")
-        return " ".join(dict.fromkeys(notes))
+        return " ".join(notes)
 
     def _draw(self) -> Canvas:
         rows = sum(map(len, self.windows))
-        canvas = Canvas(figsize=(7.2, 0.9 + 0.35 * len(self._runs) + 0.42 * rows), layout="constrained")
+        canvas = Canvas(figsize=(7.2, 0.9 + 0.35 * len(self._runs) + 0.3 * rows), layout="constrained")
         panels = canvas.subplots(len(self._runs), 1, sharex=True, squeeze=False)[:, 0]
-        for axes, run, window in zip(panels, self._runs, self.windows):
+        for axes, (label, result), window in zip(panels, self._runs, self.windows):
             for worker, lane in enumerate(window):
                 for kind, style in STYLES.items():
-                    bars = [(1e3 * span.start, 1e3 * (span.end - span.start)) for span in lane if span.kind == kind]
-                    axes.broken_barh(bars, (worker - 0.35, 0.7), linewidth=0.5, **style)
-            axes.set_title(run.label, loc="left", fontweight="bold", fontsize=11, parse_math=False)
-            axes.set_yticks(range(len(window)), [f"worker {worker}" for worker in range(len(window))])
-            axes.set(xlim=(0, 1e3 * self.seconds), ylim=(len(window) - 0.5, -0.5))
+                    bars = [(span.start, span.end - span.start) for span in lane if span.kind == kind]
+                    axes.broken_barh(
+                        self._scale * np.reshape(bars, (-1, 2)), (worker - 0.35, 0.7), linewidth=0.5, **style
+                    )
+            axes.set_title(label, loc="left", fontweight="bold", fontsize=11, parse_math=False)
+            row = "worker" if result.threads == result.workers else "thread"
+            axes.set_yticks(range(len(window)), [f"{row} {worker}" for worker in range(len(window))])
+            axes.set(xlim=(0, self._scale * self.seconds), ylim=(len(window) - 0.5, -0.5))
             axes.tick_params(left=False)
             axes.spines[["top", "right", "left"]].set_visible(False)
 
-        panels[-1].set_xlabel("Time (ms)")
+        panels[-1].set_xlabel(f"Time ({self._unit})")
         handles = [Patch(**style) for style in STYLES.values()]
         canvas.legend(handles=handles, loc="outside upper center", ncols=len(handles), frameon=False)
         return canvas
 
 
 def _estimate_step(lane: Sequence[Span]) -> float:
-    """Return the median seconds from one forward pass to the next, or the duration of a thread's only step."""
-    starts = [span.start for span in lane if span.kind == "forward"]
+    """Return the median seconds from the start of one step to the next, or the duration of a thread's only step."""
+    starts = [span.start for span in lane if span.kind == lane[0].kind]
     if len(starts) < 2:
         return lane[-1].end - lane[0].start
     return median(later - earlier for earlier, later in pairwise(starts))

@@ -6,6 +6,7 @@ their table ``FIGURES`` are in `minilayup._compat.figures`, and load when they a
 """
 
 from ..chart import Chart
+from ..curves import Curves
 from .browser import Ink, Lanes, Living, Machine, Pool, Race, Vote, WriteAtOnce
 from .claim_sweep import ClaimSweep
 from .controls import Prediction
@@ -21,6 +22,7 @@ from .measured_step import measure_step
 from .stationary import Stationary
 from .step_profile import StepProfile
 from .traffic_tradeoff import TrafficTradeoff
+from .training_lab import TrainingLab
 
 LIVING: dict[str, type[Living]] = {
     "00": Race,
@@ -74,6 +76,8 @@ __all__ = [
     "Vote",
     "WriteAtOnce",
     "Chart",
+    "Curves",
+    "TrainingLab",
     "HardwareLab",
     "StepProfile",
     "Interleaving",

@@ -1,8 +1,7 @@
-"""A browser figure whose controls start runs on the learner's machine."""
+"""A browser figure whose controls start runs on the learner's machine, for notebooks of earlier releases."""
 
 from __future__ import annotations
 
-import html
 import shlex
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -55,29 +54,17 @@ class HardwareLab:
         import ipywidgets as w
         from IPython.display import display
 
+        def run() -> str:
+            report = self.run(figure.state)
+            chart.update(report)
+            return report.description  # Some notebook front ends do not update an output from a callback.
+
         figure = self.figure.widget()
-        button = w.Button(description="Run on this machine", button_style="primary", layout={"width": "auto"})
-        status = jupyter.create_status()
+        button, status, _ = jupyter.create_run_button("Run on this machine", run)
         box = w.VBox([figure, w.HBox([button, w.HTML(STYLE)]), status])
         box.add_class("minilayup-hardware")
         jupyter.show(box, snapshot=self.figure.snapshot())
         chart = display(self.report(), display_id=True)
-
-        def on_click(_: Any) -> None:
-            button.disabled = True
-            status.value = "Training…"
-            try:
-                report = self.run(figure.state)
-            except Exception as error:  # Jupyter would show a callback's exception only in its log console.
-                status.value = html.escape(f"The run failed. {type(error).__name__}: {error}")
-            else:
-                chart.update(report)
-                # Repeats the values, because some notebook front ends do not update an output from a callback.
-                status.value = html.escape(report.description)
-            finally:
-                button.disabled = False
-
-        button.on_click(on_click)
 
 
 def parse_state(line: str) -> Settings:

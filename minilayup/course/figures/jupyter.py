@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import html
+from collections.abc import Callable
 from functools import partial
 from typing import Any, ClassVar, Protocol
 
@@ -75,6 +76,33 @@ def create_status() -> Any:
     box = w.HTML()
     box.add_class("minilayup-words")
     return box
+
+
+def create_run_button(description: str, run: Callable[[], str]) -> tuple[Any, Any, Callable[[Any], None]]:
+    """Create a button that calls ``run``, and a status that shows its returned text, its error or an interrupt.
+
+    Returns:
+        The button, the status and the button's callback.
+    """
+    import ipywidgets as w
+
+    button = w.Button(description=description, button_style="primary", layout={"width": "auto"})
+    status = create_status()
+
+    def on_click(_: Any) -> None:
+        button.disabled = True
+        status.value = "Training…"
+        text = f"Interrupted. Press “{description}” to start a new run."
+        try:
+            text = run()
+        except Exception as error:  # Jupyter would show a callback's exception only in its log console.
+            text = f"The run failed. {type(error).__name__}: {error}"
+        finally:
+            status.value = html.escape(text)
+            button.disabled = False
+
+    button.on_click(on_click)
+    return button, status, on_click
 
 
 class PanelContent(Protocol):

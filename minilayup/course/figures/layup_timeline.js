@@ -38,32 +38,44 @@ export function scheduleDDP({ slow, latency, bandwidth, exchange }, seconds = SE
 }
 
 /**
- * Schedule LayUp until `seconds`, with a one-way send of every layer in every step. As in the library, a send is skipped
- * while the previous message for that layer has not been acknowledged.
+ * Schedule LayUp until `seconds`, with pairwise averaging of every layer in every step. The peer merges a message when it
+ * arrives, and replies over its own link. As in the library, a send is skipped while that layer's last reply is pending.
  */
 export function scheduleLayUp({ slow, latency, bandwidth, exchange }, seconds = SECONDS) {
-  const batches = [[], []], messages = [], skipped = [];
+  const batches = [[], []], messages = [], replies = [], skipped = [], due = [];
   [1, slow].forEach((slowdown, worker) => {
-    const acknowledged = {};
-    let linkFree = 0;
     for (let time = 0; time < seconds - EPSILON;) {
       const batch = batchAt(time, slowdown);
       time = batch.end;
       batches[worker].push({ ...batch, next: time });
       for (const { layer, end: computed } of batch.layers) {
-        const queued = exchange === "layer" ? computed : batch.end;
-        if (queued < (acknowledged[layer] ?? 0) - EPSILON) {
-          skipped.push({ worker, layer, queued });
-          continue;
-        }
-        const start = Math.max(queued, linkFree);
-        linkFree = start + LAYER_MB / bandwidth;
-        messages.push({ worker, layer, computed, start, sent: linkFree, arrival: linkFree + latency });
-        acknowledged[layer] = linkFree + 2 * latency;
+        due.push({ worker, layer, computed, queued: exchange === "layer" ? computed : batch.end });
       }
     }
   });
-  return { batches, messages, skipped };
+
+  const linkFree = [0, 0], answeredAt = [{}, {}];
+  function transmit(item) {
+    const start = Math.max(item.queued, linkFree[item.worker]), sent = start + LAYER_MB / bandwidth;
+    linkFree[item.worker] = sent;
+    return { ...item, start, sent, arrival: sent + latency };
+  }
+  while (due.length) {
+    const item = due.reduce((first, other) => (other.queued < first.queued ? other : first));
+    due.splice(due.indexOf(item), 1);
+    const { worker, layer, queued, isReply } = item;
+    if (isReply) {
+      replies.push(transmit(item));
+      answeredAt[1 - worker][layer] = replies.at(-1).arrival;
+    } else if (queued < (answeredAt[worker][layer] ?? 0) - EPSILON) {
+      skipped.push(item);
+    } else {
+      messages.push(transmit(item));
+      answeredAt[worker][layer] = Infinity;
+      due.unshift({ worker: 1 - worker, layer, queued: messages.at(-1).arrival, isReply: true });
+    }
+  }
+  return { batches, messages, replies, skipped };
 }
 
 const mean = (values) => values.reduce((sum, value) => sum + value, 0) / values.length;
@@ -92,6 +104,7 @@ const NARROW = { width: 360, left: 8, right: 350, band: 66, titles: [16, 232], l
 
 const round = (value) => Math.round(10 * value) / 10;
 const shade = (color, opacity) => ({ fill: color, "fill-opacity": opacity, stroke: color, "stroke-width": 1 });
+const reply = (color) => ({ fill: "none", stroke: color, "stroke-dasharray": "2 3" });
 const STYLES = {
   forward: shade(GREY, 0.22),
   backward: shade(BLUE, 0.38),
@@ -145,7 +158,7 @@ function drawReductions(canvas, layout, top, { reductions }) {
 }
 
 /** Draw each message as a ribbon. Its width is the transmission time, and its slant is the latency. */
-function drawMessages(canvas, layout, top, { messages, skipped }, { latency }) {
+function drawMessages(canvas, layout, top, { messages, replies, skipped }, { latency }) {
   const edges = [top + LANE + 1, top + LANE + layout.band - 1];
   const ribbons = messages.map(({ worker, layer, start, sent, arrival }) => {
     const from = edges[worker], to = edges[1 - worker], inward = worker ? 1 : -1, x = canvas.x(arrival), color = SENDER_COLORS[worker];
@@ -156,6 +169,10 @@ function drawMessages(canvas, layout, top, { messages, skipped }, { latency }) {
       ? text(canvas.x(middle), round(from + (to - from) / 3 + 4.5), layer, { anchor: "middle", size: 13 }) : "";
     return canvas.polygon([[start, from], [sent, from], [arrival, to], [start + latency, to]], shade(color, 0.26)) + merge + label;
   });
+  const answers = replies.map(({ worker, start, sent, arrival }) => {
+    const from = edges[worker], to = edges[1 - worker];
+    return canvas.polygon([[start, from], [sent, from], [arrival, to], [start + latency, to]], reply(SENDER_COLORS[worker]));
+  });
   const inFlight = messages.filter(({ start, arrival }) => start < canvas.now && canvas.now < Math.min(arrival, SECONDS));
   const packets = inFlight.map(({ worker, layer, start, arrival }) => {
     const progress = (canvas.now - start) / (arrival - start), x = Math.min(canvas.x(canvas.now), layout.width - 11);
@@ -165,7 +182,7 @@ function drawMessages(canvas, layout, top, { messages, skipped }, { latency }) {
   });
   const crosses = skipped.filter(({ queued }) => queued <= canvas.now).map(({ worker, queued }) =>
     drawCross(canvas.x(queued), edges[worker] + (worker ? -8 : 8)));
-  return [...ribbons, ...crosses, ...packets].join("");
+  return [...answers, ...ribbons, ...crosses, ...packets].join("");
 }
 
 const drawCross = (x, y) => tag("path", { d: `M ${x - 4} ${y - 4} l 8 8 m 0 -8 l -8 8`, stroke: "currentColor", "stroke-width": 2 });
@@ -189,6 +206,7 @@ function drawLegend({ legend }, narrow) {
     [(x, y) => tag("path", { d: `M ${x} ${y - 12} h 7 l 11 14 h -7 z`, ...shade(GREEN, 0.26) })
       + tag("path", { d: `M ${x} ${y + 2} h 7 l 11 -14 h -7 z`, ...shade(PINK, 0.26) }), "layer sent to the peer"],
     [(x, y) => tag("path", { d: `M ${x + 9} ${y - 10} l -5 9 h 10 z`, fill: PINK, stroke: "currentColor" }), "merged by the peer"],
+    [(x, y) => tag("path", { d: `M ${x} ${y + 2} h 7 l 11 -14 h -7 z`, ...reply(PINK) }), "the peer's reply"],
     [(x, y) => drawCross(x + 9, y - 5), "send skipped"],
   ];
   const columns = narrow ? [4, 172] : [78, 252, 464, 646];
@@ -258,8 +276,8 @@ export default {
   },
   ends: SECONDS,
   pace: 1.4,
-  size: [WIDE.width, 408],
-  narrowSize: [NARROW.width, 548],
+  size: [WIDE.width, 429],
+  narrowSize: [NARROW.width, 569],
   draw,
   say,
 };

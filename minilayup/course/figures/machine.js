@@ -225,14 +225,14 @@ export default createFigure({
   pair: (settings) => [true, false].map((first) => configure(settings, first === (settings.passes === "both"))),
   names: ({ passes, forward, backward, update }) => {
     const decoupled = `${update === "layer" ? "PD-ASGD" : "D-ASGD"}, F:B = ${forward}:${backward}`;
-    const names = [decoupled, `Hogwild!, ${forward + backward} threads`];
+    const names = [decoupled, `${update === "layer" ? "Layer-wise " : ""}Hogwild!, ${forward + backward} threads`];
     return passes === "both" ? names.reverse() : names;
   },
   pace: 2,
   bet: {
     question: "A forward pass takes 1 s and a backward pass 2 s. PD-ASGD has two forward and four backward threads. "
-      + "In the time that six Hogwild! threads need for 100 batches, how many does PD-ASGD train?",
-    label: "Your prediction", low: 50, high: 250, step: 10, value: 150, unit: "batches", runs: 24.5,
+      + "What is its throughput, as a percentage of that of six Hogwild! threads?",
+    label: "Your prediction", low: 50, high: 250, step: 10, value: 150, unit: "%", runs: 24.5,
     shown: (guess, [, other]) => [(other.done * guess) / 100, null],
     outcome: (settings) =>
       (100 * countSteadyBatches(configure(settings, false))) / countSteadyBatches(configure(settings, true)),

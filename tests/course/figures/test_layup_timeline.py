@@ -106,11 +106,12 @@ def test_synchronous_timeline_matches_virtual_clock(case, exchange, monkeypatch)
 @each_exchange
 def test_gossip_timeline_matches_virtual_clock(case, exchange, monkeypatch):
     calls = record_calls(monkeypatch, "send")
-    method = (lu.LayUp if exchange == "layer" else WholeModelGossip)(2, exchange="push-sum", probability=1.0)
+    method = (lu.LayUp if exchange == "layer" else WholeModelGossip)(2, probability=1.0)
     schedule = evaluate("scheduleLayUp", case, exchange)
     assert_same_passes(schedule, train(method, case))
     for worker in range(2):
-        drawn = [[m["sent"], m["arrival"]] for m in schedule["messages"] if m["worker"] == worker]
+        drawn = [[m["sent"], m["arrival"]] for m in schedule["messages"] + schedule["replies"] if m["worker"] == worker]
+        drawn = sorted(times for times in drawn if times[0] < SECONDS)
         sent = [times for (sender, *_), times in calls if sender == worker]
         assert len(drawn) >= 4
         assert drawn == [pytest.approx(list(times)) for times in sent[: len(drawn)]]
@@ -120,7 +121,7 @@ def test_statistics_match_a_long_run():
     case = CASES[3]
     statistics = evaluate("summarize", case, "layer")
     ddp = train(lu.DDP(2), case, seconds=280)
-    layup = train(lu.LayUp(2, exchange="push-sum", probability=1.0), case, seconds=280)
+    layup = train(lu.LayUp(2, probability=1.0), case, seconds=280)
     assert statistics["ddp"] == pytest.approx(ddp.samples / ddp.seconds, rel=0.05)
     assert statistics["layup"] == pytest.approx(layup.samples / 280, rel=0.05)
     assert statistics["waiting"] == pytest.approx(sum(ddp.waiting) / 2, abs=0.02)

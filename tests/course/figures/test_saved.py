@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from types import SimpleNamespace
 from xml.etree import ElementTree
 
@@ -12,6 +13,7 @@ from minilayup.course import figures
 from minilayup.course.figures import browser
 from minilayup.course.figures.saved import WIDGET_TYPE
 from minilayup.course.lesson import LESSONS
+from minilayup.runtime.engines.progress import progress_bar
 from minilayup.runtime.results import plotting
 
 PNG_SIGNATURE = b"\x89PNG"
@@ -112,3 +114,53 @@ def test_plot_in_a_kernel_embeds_an_image_and_stays_valid_svg(monkeypatch):
 def test_plot_outside_a_kernel_embeds_no_image():
     pytest.importorskip("ipykernel")
     assert "<img" not in plotting.render(plotting.canvas(2, 2), "a plot")
+
+
+def create_lab(outputs, samples):
+    """Display the staleness widget of lesson 04, and return it with its button and status."""
+    from ipywidgets import IntSlider
+
+    lab = figures.TrainingLab(lambda staleness: lu.Hogwild(staleness + 1), 0.2, samples, staleness=IntSlider(max=15))
+    lab._ipython_display_()
+    controls, status, _ = get_widget(outputs[0]).children
+    return lab, controls.children[-1], status
+
+
+@pytest.mark.slow
+def test_training_lab_diverges_with_staleness_and_recovers_with_a_lower_rate(outputs, monkeypatch):
+    monkeypatch.setitem(sys.modules, "anywidget", None)
+    lab, button, status = create_lab(outputs, 12_800)
+    lab.controls["staleness"].value = 7
+    button.click()
+    assert status.value == outputs[1]["text/plain"] == "staleness 7, lr 0.2: diverged."
+    lab.controls["lr"].value = 0.03
+    button.click()
+    assert [points[-1].score > 0.65 for label, points in lab.runs if "diverged" not in label] == [True, True]
+    assert all(label in lab._plot.value for label, _ in lab.runs)
+
+
+def test_training_lab_draws_during_a_run_and_survives_an_interrupt(outputs):
+    lab, button, status = create_lab(outputs, 640)
+
+    def interrupt(change):
+        lab._plot.unobserve(interrupt, "value")
+        assert status.value == "Training…"
+        raise KeyboardInterrupt
+
+    lab._plot.observe(interrupt, "value")
+    with pytest.raises(KeyboardInterrupt):
+        button.click()
+    assert status.value.startswith("Interrupted")
+    assert not button.disabled
+    button.click()
+    assert ["stopped" in label for label, _ in lab.runs] == [False, True, False]
+
+
+def test_progress_bar_in_a_kernel_is_text_that_vanishes(outputs, monkeypatch):
+    monkeypatch.setattr("IPython.get_ipython", lambda: SimpleNamespace(kernel=object()))
+    bar = progress_bar(10, "samples")
+    bar.delay = bar.mininterval = 0
+    bar.update(5)
+    assert "5/10" in outputs[0]["text/plain"]
+    bar.close()
+    assert outputs == [{"text/plain": ""}]

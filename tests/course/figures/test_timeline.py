@@ -21,7 +21,7 @@ def test_chart_shows_that_only_ddp_waits_for_the_straggler():
     busy = [sum(span.end - span.start for span in window[1]) / chart.seconds for window in chart.windows]
     assert busy == pytest.approx([1 / 3, 1])
     assert "worker 1 for 33%" in chart.description
-    assert "CPU core" in chart.caption
+    assert "wall clock" not in chart.caption
 
 
 def test_chart_accepts_a_run_in_which_a_worker_had_no_batch():

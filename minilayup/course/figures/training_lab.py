@@ -1,0 +1,107 @@
+"""Sliders that train a real network, and a live plot of its loss. It needs only ipywidgets, not anywidget."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import matplotlib
+from matplotlib.figure import Figure as Canvas
+
+from ...errors import Diverged
+from ...methods import Method
+from ...runtime.results import plotting
+from ...runtime.results.result import Point
+from ...train import train
+from ..resources import small_task
+from . import jupyter
+from .controls import WRAP
+from .saved import Snapshot
+
+RATES = (0.005, 0.01, 0.02, 0.03, 0.05, 0.1, 0.2, 0.3, 0.5)
+MAX_LOSS = 3.0  # Guessing among ten classes has a loss of 2.3.
+
+
+class TrainingLab:
+    """A button that trains `small_task` on the virtual clock with the settings of the controls beside it.
+
+    Displaying it makes the first run. The plot keeps the last five runs, and the notebook saves it as an image.
+
+    Args:
+        create_method: Function that takes the controls' values as keyword arguments and returns a method.
+        lr: Initial value of the learning rate's slider, one of `RATES`.
+        samples: Training samples per run.
+        **controls: ipywidgets controls, such as ``staleness=IntSlider(max=15, description="Staleness")``.
+
+    Attributes:
+        controls: The controls by name, including "lr".
+        runs: The settings and the evaluations of each run so far.
+    """
+
+    def __init__(self, create_method: Callable[..., Method], lr: float, samples: int = 12_800, **controls: Any) -> None:
+        import ipywidgets as w
+
+        self.controls = controls | {"lr": w.SelectionSlider(options=RATES, value=lr, description="Learning rate")}
+        self.runs: list[tuple[str, list[Point]]] = []
+        self._create_method = create_method
+        self._samples = samples
+        self._plot = w.HTML()
+        self._canvas = Canvas()
+
+    def run(self) -> str:
+        """Train with the current settings while the plot follows the loss, and return a description of the outcome."""
+        settings = {name: control.value for name, control in self.controls.items()}
+        label = ", ".join(f"{name} {value}" for name, value in settings.items())
+        lr = settings.pop("lr")
+        points: list[Point] = []
+
+        def on_evaluation(point: Point, _: object) -> None:
+            points.append(point)
+            self._draw()
+
+        method = self._create_method(**settings)
+        self.runs.append((f"{label} (stopped)", points))  # Until it completes.
+        options: dict[str, Any] = {"samples": self._samples, "batch_size": 32, "evaluate_every": 640, "progress": False}
+        outcome = "diverged"
+        with suppress(Diverged):  # The outcome reports it.
+            result = train(small_task(), method, lr=lr, engine="virtual", on_evaluation=on_evaluation, **options)
+            outcome = (
+                f"accuracy {result.score:.0%} after {result.seconds:.0f} s, mean τ {result.trace.mean_staleness():.1f}"
+            )
+        self.runs[-1] = f"{label}: {outcome}", points
+        self._draw()
+        return f"{label}: {outcome}."
+
+    def _draw(self) -> None:
+        with plotting.DRAW_LOCK, matplotlib.rc_context(plotting.STYLE):
+            self._canvas = Canvas(figsize=(7.2, 3.8))
+            panels = self._canvas.subplots(1, 2, sharey=True, gridspec_kw={"bottom": 0.42, "top": 0.97, "left": 0.08})
+            for k, (label, points) in list(enumerate(self.runs))[-len(plotting.STYLES) :]:
+                color, marker, dashes = plotting.STYLES[k % len(plotting.STYLES)]
+                losses = [point.loss for point in points]
+                for axes, name in zip(panels, ("samples", "seconds")):
+                    xs = [getattr(point, name) for point in points]
+                    axes.plot(xs, losses, color=color, marker=marker, markersize=3, linestyle=dashes, label=label)
+            panels[0].set(xlabel="Samples", ylabel="Training loss", xlim=(0, self._samples), ylim=(0, MAX_LOSS))
+            panels[1].set(xlabel="Time (virtual s)", xlim=0)
+            panels[0].legend(loc="upper left", bbox_to_anchor=(-0.15, -0.22))
+        self._plot.value = plotting.render_svg(self._canvas, "Training loss", prefix=f"m{self._plot.model_id}")
+
+    def _ipython_display_(self) -> None:
+        import ipywidgets as w
+
+        def run_and_save() -> str:
+            description = self.run()
+            saved.update(
+                Snapshot(plotting.render_png(self._canvas), description, plotting.get_pixel_width(self._canvas))
+            )
+            return description
+
+        button, status, on_click = jupyter.create_run_button("Train", run_and_save)
+        for control in self.controls.values():
+            control.style.description_width = "8em"
+        box = w.VBox([w.Box([*self.controls.values(), button], layout=WRAP), status, self._plot])
+        box.add_class("minilayup-figure")
+        saved = jupyter.show(box)
+        on_click(button)
