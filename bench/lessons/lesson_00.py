@@ -10,12 +10,33 @@ from __future__ import annotations
 
 import statistics
 import sys
+from functools import partial
 
 from store import sample_std, write
 
 import minilayup as lu
+from minilayup import course
 from minilayup._compat.figures.race_in_small import BATCH, METHODS, SECONDS, race_task
 from minilayup.runtime.results.serialization import machine_info
+
+
+def tune_overview(quick: bool) -> dict[str, float]:
+    """Return each method's best learning rate for the lesson's overview, by mean accuracy over both conditions."""
+    methods = [lu.SyncSGD(3), lu.Hogwild(3), lu.PDASGD(forward=1, backward=2), lu.LayUp(3, probability=1.0)]
+    options = {"seconds": 30 if quick else 300, "engine": "virtual", "evaluate_every": 1_280, "progress": False}
+
+    def score(method: lu.Method, lr: float) -> float:
+        try:
+            runs = [
+                lu.train(course.small_task(), method, lr=lr, seed=seed, slow=slow, **options)
+                for seed in (100, 101)
+                for slow in ({}, {2: 4.0})
+            ]
+        except lu.Diverged:
+            return 0.0
+        return statistics.fmean(statistics.fmean(run.curve("seconds")[1]) for run in runs)
+
+    return {method.name: max((0.05, 0.1, 0.2, 0.4, 0.8), key=partial(score, method)) for method in methods}
 
 
 def main(quick: bool) -> None:
@@ -56,7 +77,7 @@ def main(quick: bool) -> None:
         "seeds": list(seeds),
         "workers": 4,
     }
-    write("00", {"settings": settings, "machine": machine_info(), **results}, quick)
+    write("00", {"settings": settings, "machine": machine_info(), "rates": tune_overview(quick), **results}, quick)
 
 
 if __name__ == "__main__":

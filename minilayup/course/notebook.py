@@ -29,15 +29,12 @@ REQUIRED_CELLS = [  # (cell ID, cell type, required text), in order. {n} is the 
     ("stub-{n}-3", "code", "answer_{n}_3"),
     ("check-{n}-3", "code", 'check("{n}.3", answer_{n}_3)'),
     ("questions", "markdown", "## Questions"),
-    ("claims", "markdown", "## Claimed, measured, not tested"),
     ("summary", "markdown", "## Summary"),
     ("references", "markdown", "## References"),
     ("next", "markdown", "## Next"),
 ]
 METHOD_CELLS = [  # The lessons in `METHOD_LESSONS` also have these, after "meaning".
     ("equation", "markdown", "$$"),
-    ("scratch", "code", "torch"),
-    ("library", "code", "lu."),
     ("hardware", "code", "hardware"),
 ]
 METHOD_LESSONS = ("01", "02", "04", "05", "06", "07", "08", "09", "11", "12")
@@ -90,7 +87,7 @@ def refresh(path: Path, alt: str | None = None) -> bool:
     for cell in notebook["cells"]:
         if cell["cell_type"] == "markdown":
             text = fill_numbers(source(cell))
-            if alt is not None:
+            if alt is not None and cell["id"] == "title":
                 text = re.sub(r"!\[[^\]]*\]\((figures/[^)]+)\)", lambda match: f"![{alt}]({match[1]})", text)
             cell["source"] = text.splitlines(keepends=True)
 
@@ -138,8 +135,8 @@ def lint_notebook(path: Path) -> list[str]:
     for cell in notebook["cells"]:
         problems += [f"{cell['id']}: {problem}" for problem in lint_cell(cell)]
         uses_answer = cell["cell_type"] == "code" and re.search(rf"answer_{number}_\d", source(cell))
-        if uses_answer and not cell["id"].startswith(("stub-", "check-")):
-            problems.append(f"Cell {cell['id']!r} uses a student's answer. Only stub and check cells may do so.")
+        if uses_answer and not cell["id"].startswith(("stub-", "check-", "race-")):
+            problems.append(f"Cell {cell['id']!r} uses a student's answer. Only stub, check and race cells may do so.")
     return problems
 
 

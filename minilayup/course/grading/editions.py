@@ -15,8 +15,9 @@ from ..lesson import Lesson
 from ..notebook import code_cells
 from .records import GradedNotebook, StudentRecord
 
-# The code cells of the handouts of release ce1e980, as {lesson: {cell ID: source}}.
+# The code cells of the handouts of releases ce1e980 and 1d36fb8, as {lesson: {cell ID: source}}.
 EARLIER_CELLS = Path(__file__).parents[2] / "_compat" / "handout_cells.json"
+RELEASED_CELLS = (EARLIER_CELLS, EARLIER_CELLS.with_stem("handout_cells_1d36fb8"))
 
 
 def find_exercises(lesson: str, cells: Sequence[str]) -> dict[str, Exercise]:
@@ -34,9 +35,9 @@ def find_exercises(lesson: str, cells: Sequence[str]) -> dict[str, Exercise]:
 def find_original_cells(lesson: str, cells: Sequence[str]) -> dict[str, str]:
     """Return the code cells, by ID, of the handout that a submitted notebook has most cells in common with."""
     current = dict(code_cells(notebook(lesson)))
-    earlier: dict[str, str] = json.loads(EARLIER_CELLS.read_text("utf-8")).get(lesson, {})
+    earlier: list[dict[str, str]] = [json.loads(file.read_text("utf-8")).get(lesson, {}) for file in RELEASED_CELLS]
     submitted = {cell.strip() for cell in cells}
-    return max(current, earlier, key=lambda handout: sum(text.strip() in submitted for text in handout.values()))
+    return max(current, *earlier, key=lambda handout: sum(text.strip() in submitted for text in handout.values()))
 
 
 def choose_editions(records: Iterable[StudentRecord]) -> dict[str, int]:

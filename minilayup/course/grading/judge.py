@@ -98,7 +98,7 @@ class _NotebookRunner:
         if hardware <= {cell.strip() for cell in cells}:  # An edited one may need names from the others.
             self.cells = [cell for cell in cells if cell.strip() not in hardware]
 
-        excluded = (INSTALL_ID, HARDWARE_PREFIX, "stub", "check")
+        excluded = (INSTALL_ID, HARDWARE_PREFIX, "stub", "check", "race-")
         originals = [text for id, text in handout.items() if not id.startswith(excluded)]
         self.setup = originals[0]
         self.preamble: list[str] = []  # Runs between the setup and the student's cells.

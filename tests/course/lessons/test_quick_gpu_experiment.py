@@ -68,10 +68,12 @@ def test_notebook_runs_with_default_and_custom_model(tmp_path, forked_kernels):
                 run_cell(client, cell)
             assert "2 workers on c" in code["settings"].outputs[0].text
             plot, table = (output.data["text/html"] for output in code["results"].outputs)
-            assert f'role="img" aria-label="my model, 2,000 samples, no straggler. Test {metric} against' in plot
-            assert all(name in table for name in ("one worker", "synchronous SGD", "Hogwild!", "LayUp", metric))
+            assert (
+                f'role="img" aria-label="my model, 2,000 samples, stragglers: {{1: 3.0}}. Test {metric} against' in plot
+            )
+            assert all(name in table for name in ("DDP", "synchronous SGD", "Hogwild!", "PD-ASGD", "LayUp", metric))
             rows = list(csv.DictReader((tmp_path / "runs" / "my_race.csv").open()))
-            assert len(rows) == 4
+            assert len(rows) == 5
             assert all(float(row[metric]) >= 0 for row in rows)
             assert "LayUp(probability=1.0) on my model" in code["save"].outputs[-1].text
             code["yours"].source = CUSTOM_MODEL

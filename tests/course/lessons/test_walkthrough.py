@@ -1,0 +1,95 @@
+"""Tests that the lessons show the core's source and train with the student's code."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import re
+
+import pytest
+from torch import nn
+
+from minilayup import core, course
+from minilayup.course import curves
+from minilayup.course.grading.editions import RELEASED_CELLS, find_original_cells
+from tests.course.lessons.lessons import read_cells
+
+MAIN_EXERCISES = ["02.4", "04.4", "07.5", "09.5", "10.4"]
+
+
+def test_listing_marks_only_new_code():
+    listing = course.Listing(core.hogwild, since=core.sync_sgd)
+    new = [line[1:].strip() for line in repr(listing).splitlines() if line.startswith("+")]
+    assert new[0].startswith("def hogwild")
+    assert [line.partition("(")[0] for line in new[1:]] == [
+        "replica = run.replica",
+        "view = run.view",
+        "for batch in run.batches",
+    ]
+    assert listing._repr_html_().count("<ins") == 4
+    assert "<ins" not in course.Listing(core.hogwild, core.Run.put)._repr_html_()
+
+
+@pytest.mark.parametrize("id", [*MAIN_EXERCISES, "05.2", "07.4", "08.2", "09.4"])
+def test_listing_follows_the_exercise_that_it_gives_away(id):
+    order = list(read_cells(id[:2]))
+    assert order.index(f"check-{id.replace('.', '-')}") < order.index("listing")
+
+
+def test_lines_that_lesson_09_compares_are_in_the_source():
+    rows = [line.split("|") for line in read_cells("09")["listing-notes"].splitlines() if line.startswith("|")][2:]
+    assert len(rows) == 4
+    for row in rows:
+        for cell, method in zip(row[1:], (core.sync_sgd, core.layup)):
+            assert all(code in inspect.getsource(method) for code in re.findall("`(.*?)`", cell))
+
+
+def test_overview_uses_the_tuned_learning_rates():
+    rates = re.findall(r"\(lu\.(\w+)\(.*\), ([\d.]+)\)", read_cells("00")["overview"])
+    assert {name: float(rate) for name, rate in rates} == course.stored("lesson00")["rates"]
+
+
+def test_only_the_answer_that_passed_last_is_raced(capsys):
+    lesson = course.open("04")
+    assert not lesson.has_passed("04.1", ...)
+    assert "Make its check pass" in capsys.readouterr().out
+    answer = next(n for n in range(1, 20) if lesson.grade("04.1", n).passed)
+    assert lesson.has_passed("04.1", answer)
+    assert not lesson.has_passed("04.1", answer + 1)
+
+
+def test_every_function_gets_the_same_weights_and_batches():
+    def train(model: nn.Module, batches):
+        return core.train(model, course.small_task().loss, batches, core.hogwild, lr=0.1)
+
+    (seconds, first), (_, second) = (curves.measure_curve(train, batches=20) for _ in range(2))
+    assert first == second
+    assert first[-1] > first[0]
+    assert seconds == sorted(seconds)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("id", MAIN_EXERCISES)
+def test_race_trains_with_the_reference_solution(id, monkeypatch):
+    monkeypatch.setattr(curves.measure_curve, "__defaults__", (120,))
+    cells, shown, namespace = read_cells(id[:2]), [], {}
+    exec(cells["setup"], namespace)
+    namespace |= {"display": shown.append, "task": course.small_task()}
+    exec(namespace["lesson"].solution(id), namespace)
+    if id[:2] in ("04", "07", "09"):
+        exec(cells["library"], namespace)
+    exec(cells[f"check-{id.replace('.', '-')}"], namespace)
+    exec(cells[f"race-{id.replace('.', '-')}"], namespace)
+
+    (chart,) = shown
+    if id == "10.4":
+        assert "take 43 ms" in chart.caption
+    else:
+        assert chart.caption.startswith("yours")
+        assert all(int(score) > 40 for score in re.findall(r"(\d+)%", chart.caption))
+
+
+@pytest.mark.parametrize("file", RELEASED_CELLS, ids=lambda file: file.stem)
+def test_grader_recognizes_the_cells_of_released_handouts(file):
+    for lesson, cells in json.loads(file.read_text("utf-8")).items():
+        assert set(find_original_cells(lesson, list(cells.values())).values()) == set(cells.values())
