@@ -13,7 +13,7 @@ from .controls import WRAP, Control, Prediction
 from .saved import SavedDisplay, Snapshot
 
 # This script runs whenever the page changes and adds what ipywidgets and JupyterLab lack:
-# - A slider gets the label of its text box as its accessible name.
+# - A slider gets its label, or that of its text box, as its accessible name.
 # - A dropdown keeps the arrow keys, which JupyterLab would use to change cells.
 # - The description becomes an ARIA live region. The element must outlive its text, or screen readers stay silent.
 # - Once a plot is visible, the prediction has been submitted, so the lesson's collapsed explanation opens.
@@ -24,8 +24,11 @@ PAGE_SCRIPT = (
 if (!window.minilayupNames) {
   const name = () => {
     document.querySelectorAll('.minilayup-slider').forEach(slider => {
-      const label = slider.parentElement?.querySelector('label'), handle = slider.querySelector('[role=slider]');
-      if (label && handle) handle.setAttribute('aria-label', label.textContent + ', slider');
+      const label = slider.querySelector('label')?.textContent
+        || slider.parentElement?.querySelector('label')?.textContent;
+      slider.querySelector('[role=slider]')?.setAttribute('aria-label', label + ', slider');
+      slider.querySelector('.widget-readout')?.setAttribute('role', 'textbox');
+      slider.querySelector('.widget-readout')?.setAttribute('aria-label', label);
     });
     document.querySelectorAll('.minilayup-figure select').forEach(list => {
       list.setAttribute('data-lm-suppress-shortcuts', 'true');
@@ -54,6 +57,7 @@ NARROW_STYLE = """<style>
 }
 .minilayup-figure .widget-label { white-space: normal; height: auto; }
 .minilayup-figure .widget-inline-hbox > * { flex-basis: auto; max-width: 100%; min-width: 0; }
+.minilayup-figure .widget-inline-hbox > .slider-container { min-width: 6em; }
 .minilayup-figure .widget-html-content { overflow-wrap: anywhere; }
 </style>"""
 

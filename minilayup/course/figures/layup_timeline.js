@@ -99,7 +99,7 @@ const speedup = ({ ddp, layup }) => layup / ddp;
 
 const PREVIEW = 7; // Seconds that are shown before the prediction: DDP's first step.
 const LANE = 26, SENDER_COLORS = [GREEN, PINK];
-const WIDE = { width: 820, left: 78, right: 810, band: 66, titles: [16, 186], lanes: [28, 198], axis: 326, legend: 380 };
+const WIDE = { width: 820, left: 78, right: 810, band: 66, titles: [16, 186], lanes: [28, 198], axis: 326, legend: 378 };
 const NARROW = { width: 360, left: 8, right: 350, band: 66, titles: [16, 232], lanes: [62, 278], axis: 422, legend: 478 };
 
 const round = (value) => Math.round(10 * value) / 10;
@@ -211,7 +211,7 @@ function drawLegend({ legend }, narrow) {
   ];
   const columns = narrow ? [4, 172] : [78, 252, 464, 646];
   return entries.map(([drawSymbol, label], k) => {
-    const x = columns[k % columns.length], y = legend + 21 * Math.floor(k / columns.length);
+    const x = columns[k % columns.length], y = legend + 19 * Math.floor(k / columns.length);
     return drawSymbol(x, y) + text(x + 25, y, label, { size: 13 });
   }).join("");
 }
@@ -276,8 +276,8 @@ export default {
   },
   ends: SECONDS,
   pace: 1.4,
-  size: [WIDE.width, 429],
-  narrowSize: [NARROW.width, 569],
+  size: [WIDE.width, 422],
+  narrowSize: [NARROW.width, 561],
   draw,
   say,
 };

@@ -151,3 +151,29 @@ def test_checks_detect_injected_faults(context, lab: Lab) -> None:
         faulty.resize(320, 256)
         assert len(faulty.find_clipped_elements()) == 1
         assert any("a widget complains" in text for text in faulty.console_errors)
+
+
+TRAINING_LAB = """
+import sys
+sys.modules["anywidget"] = None  # Importing it now fails.
+import minilayup as lu
+from ipywidgets import IntSlider
+from minilayup.course import figures
+
+staleness = IntSlider(0, max=7, description="Staleness")
+figures.TrainingLab(lambda staleness: lu.Hogwild(staleness + 1), staleness=staleness, lr=0.2, samples=3200)
+"""
+
+
+def test_training_lab_follows_its_sliders_and_keeps_earlier_runs(context: Any, lab: Lab) -> None:
+    lab.write_notebook("training.ipynb", TRAINING_LAB)
+    with Notebook(context, lab, "training.ipynb") as notebook:
+        notebook.run()
+        [figure] = notebook.figures
+        figure.get_by_role("slider", name="Staleness").press("End")
+        figure.get_by_role("slider", name="Learning rate").press("ArrowLeft")
+        notebook.wait_until_idle()
+        figure.get_by_role("button", name="Train").press("Enter")
+        figure.get_by_role("status").get_by_text("staleness 7, lr 0.1: ").wait_for()
+        assert "staleness 0, lr 0.2: accuracy" in figure.locator("svg").text_content()
+        assert notebook.find_kernel_errors() == []

@@ -268,7 +268,7 @@ def test_course_site_is_small_self_contained_and_free_of_solutions(tmp_path: Pat
     pages = {page.name: page.read_text(encoding="utf-8") for page in build(site)}
     assert list(pages)[1] == "00_start_here.html"
     assert "setup cell</summary>" in pages["00_start_here.html"]
-    assert len(pages) == 1 + len(list((ROOT / "notebooks").glob("*.ipynb")))
+    assert len(pages) == 2 + len(list((ROOT / "notebooks").glob("*.ipynb")))  # With the index and the glossary.
     for name, page in pages.items():
         assert len(page.encode()) <= 300_000, f"{name} is too large"
         assert page.count("<h1") == 1
