@@ -80,7 +80,7 @@ def draw_ring():
 
 
 def draw_roots():
-    figure = Figure(figsize=(7.2, 2.7), layout="constrained")
+    figure = Figure(figsize=(7.2, 3.0), layout="constrained")
     cases = [(0.1, "converges"), (2 * np.sin(np.pi / 30), "the limit"), (0.5, "diverges")]
     for axes, (rate, outcome) in zip(figure.subplots(1, 3, sharey=True), cases):
         roots = np.roots([1, -1, *[0] * 6, rate])

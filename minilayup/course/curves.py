@@ -70,5 +70,5 @@ class Curves(Chart):
         axes.autoscale()
         axes.set(xlabel=f"Time ({unit})", ylabel="Test accuracy (%)", xlim=0, ylim=(0, 90))
         axes.spines[["top", "right"]].set_visible(False)
-        axes.legend(loc="lower right", frameon=False)
+        axes.legend(frameon=False)
         super().__init__(canvas, "Test accuracy against time.", " ".join([note, *finals]).strip())

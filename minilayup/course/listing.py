@@ -35,7 +35,7 @@ class Listing:
     def _repr_html_(self) -> str:
         lines = highlight(self._source, PythonLexer(), HtmlFormatter(nowrap=True)).splitlines()
         code = "\n".join((NEW_LINE if is_new else "  {}").format(line) for line, is_new in zip(lines, self._is_new))
-        return f'<div class="highlight"><pre style="white-space:pre">{code}</pre></div>'
+        return f'<div class="highlight"><pre style="white-space:pre-wrap;word-break:normal">{code}</pre></div>'
 
 
 def _read(item: Any) -> str:

@@ -120,7 +120,7 @@ class Timeline(Chart):
             axes.spines[["top", "right", "left"]].set_visible(False)
 
         panels[-1].set_xlabel(f"Time ({self._unit})")
-        handles = [Patch(**style) for style in STYLES.values()]
+        handles = [Patch(**style) for kind, style in STYLES.items() if kind != "slowed" or self._unit == "ms"]
         canvas.legend(handles=handles, loc="outside upper center", ncols=len(handles), frameon=False)
         return canvas
 

@@ -100,7 +100,7 @@ class TrainingLab:
 
         button, status, on_click = jupyter.create_run_button("Train", run_and_save)
         for control in self.controls.values():
-            control.style.description_width = "8em"
+            control.style.description_width = "9.5em"
             control.add_class("minilayup-slider")
         box = w.VBox(
             [w.Box([*self.controls.values(), button], layout=WRAP), status, self._plot, w.HTML(jupyter.NARROW_STYLE)]
