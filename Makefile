@@ -65,7 +65,7 @@ figures: $(VENV)/.lab ## update each lesson's static image and the measurements 
 	@$(PY) bench/diagrams.py
 	@$(PY) bench/figures.py $(ARGS)
 
-site: $(VENV)/.lab ## run the lessons and build them as interactive web pages in site/ (about 10 minutes)
+site: $(VENV)/.lab ## run the lessons and build them as interactive web pages in site/ (about 12 minutes)
 	@$(PY) -m minilayup course site site --run $(ARGS)
 
 results: $(VENV)/.lab ## repeat the measurements that the lessons quote (about an hour)
