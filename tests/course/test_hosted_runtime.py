@@ -60,7 +60,7 @@ assert "data:image/png" in export("again", ["00"])[0].read_text("utf-8"), "The w
 def repository(tmp_path):
     """Commit the working tree to a new repository and return its URL."""
     folder = tmp_path / "the course's $HOME"
-    for name in ("minilayup", "notebooks", "data"):
+    for name in ("minilayup", "notebooks", "data", "docs"):
         shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, folder)

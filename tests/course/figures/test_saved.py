@@ -122,7 +122,7 @@ def create_lab(outputs, samples):
 
     lab = figures.TrainingLab(lambda staleness: lu.Hogwild(staleness + 1), 0.2, samples, staleness=IntSlider(max=15))
     lab._ipython_display_()
-    controls, status, _ = get_widget(outputs[0]).children
+    controls, status, *_ = get_widget(outputs[0]).children
     return lab, controls.children[-1], status
 
 
