@@ -1,0 +1,1 @@
+"""Your implementation of LayUp. README.md describes each part."""
