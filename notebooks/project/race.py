@@ -132,7 +132,8 @@ def train_rank(method: str, delay: float, args: argparse.Namespace, train: Split
             break
         take_snapshots(index)
         steps.append([read_clock(device) - start])
-        time.sleep(delay)
+        if delay:
+            time.sleep(delay)
         mark()
         trainer.step(images[batches[index]], labels[batches[index]])
         mark()
@@ -152,7 +153,8 @@ def evaluate(ranks: list[Result], test: Split) -> Result:
         times, weights = zip(*snapshots)
         vector_to_parameters(torch.stack(weights).mean(dim=0).to(images.device), model.parameters())
         seconds.append(max(times))
-        accuracies.append((model(images).argmax(dim=1) == labels).float().mean().item())
+        predictions = torch.cat([model(batch).argmax(dim=1) for batch in images.split(100)])
+        accuracies.append((predictions == labels).float().mean().item())
     return {"seconds": seconds, "accuracies": accuracies, "steps": [rank["steps"] for rank in ranks]}
 
 
