@@ -222,7 +222,7 @@ def grade(
     ] = None,
     seconds: Annotated[float, typer.Option(help="Time limit in seconds for each cell that a student wrote.")] = 120.0,
     jobs: Annotated[
-        int | None, typer.Option(help="Number of students to grade in parallel. Default: the number of cores.")
+        int | None, typer.Option(help="Number of students to grade in parallel. Default: as cores and memory allow.")
     ] = None,
     again: Annotated[
         bool, typer.Option("--again", help="Regrade all submissions and replace their points, even with fewer.")
@@ -272,7 +272,7 @@ def grade(
         download = stack.enter_context(match_download(folder, book, class_list, lessons, settings.key, again, excluded))
         _echo_lines(describe_matches(download, book, class_list))
 
-        typer.echo("\nGrading takes about ten seconds per notebook. Press Ctrl-C to stop; rerun the command to resume.")
+        typer.echo("\nGrading takes 10 to 30 seconds per notebook. Press Ctrl-C to stop; rerun the command to resume.")
         try:
             records = grade_download(download, book, settings, on_graded)
         except KeyboardInterrupt:

@@ -25,6 +25,8 @@ import torch
 
 from ..runtime.engines.devices import describe_cpu_build, gpus
 from ..runtime.gpu.simulated import is_simulated
+from ..runtime.limits import count_usable_cores, read_available_memory
+from ..runtime.limits import read_cgroup_files as read_cgroup_files  # Earlier releases defined it here.
 
 __all__ = ["Finding", "findings", "report"]
 
@@ -34,7 +36,6 @@ OLDEST_LAB = {"jupyterlab": "4", "ipywidgets": "7.7"}
 BROKEN_IPYKERNEL = ("7.0.0", "7.0.1")
 
 LOW_MEMORY = 2 * 2**30  # Bytes.
-CGROUP_ROOT = Path("/sys/fs/cgroup")
 GPU_ADVICE = (
     "Pass devices= to train on a GPU, and run `minilayup doctor --gpu` to test it. The virtual clock supports only "
     "the CPU."
@@ -106,14 +107,7 @@ def check_python() -> Finding:
 def check_cores() -> Finding:
     """Check how many CPU cores this process can use."""
     total = os.cpu_count() or 1
-    allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else total
-    limits = [allowed]
-    for line in read_cgroup_files("cpu.max"):
-        # "200000 100000" grants 200,000 microseconds of CPU time per 100,000, which is two cores.
-        quota, period = line.split()
-        if quota != "max":
-            limits.append(int(quota) // int(period))
-    usable = max(1, min(limits))
+    usable = count_usable_cores()
 
     text = f"{pluralize(usable, 'core')}."
     if usable < total:
@@ -276,38 +270,10 @@ def is_bfloat16_emulated(index: int) -> bool:
     return torch.version.hip is None and torch.cuda.get_device_capability(index) < (8, 0)
 
 
-def read_available_memory() -> int | None:
-    """Return the available memory in bytes, capped by any container limit, or None if it is unknown.
-
-    Systems that do not report available memory fall back to the total.
-    """
-    limits = [int(limit) for limit in read_cgroup_files("memory.max") if limit != "max"]
-    try:
-        free = re.search(r"^MemAvailable: +(\d+) kB", Path("/proc/meminfo").read_text(), re.MULTILINE)
-        if free:
-            limits.append(int(free[1]) * 1024)
-    except OSError:  # Not Linux.
-        names = getattr(os, "sysconf_names", {})
-        if "SC_PHYS_PAGES" in names:
-            limits.append(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
-    return min(limits, default=None)
-
-
 def read_variables(*names: str) -> dict[str, str]:
     """Return the values of the named environment variables, omitting those that are unset, empty or "false"."""
     values = {name: os.environ.get(name, "") for name in names}
     return {name: value for name, value in values.items() if value.lower() not in ("", "false")}
-
-
-def read_cgroup_files(name: str) -> list[str]:
-    """Read the resource limit file ``name`` of this process's cgroup and of its ancestors."""
-    try:
-        match = re.search(r"^0::/(.*)$", Path("/proc/self/cgroup").read_text(), re.MULTILINE)
-    except OSError:  # Not Linux.
-        return []
-    group = CGROUP_ROOT / (match[1] if match else "")
-    files = [path / name for path in (group, *group.parents) if path.is_relative_to(CGROUP_ROOT)]
-    return [file.read_text().strip() for file in files if file.is_file()]
 
 
 def parse_version(version: str) -> tuple[int, ...]:

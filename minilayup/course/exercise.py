@@ -23,6 +23,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from torch import nn
+from torch.distributed import DistError
+from torch.multiprocessing.spawn import ProcessException
 
 from ..errors import ArgumentError, choose
 from ..methods import Method
@@ -32,6 +34,13 @@ _FOLDERS = (Path(__file__).parents[1], Path(torch.__file__).parents[1], sysconfi
 LIBRARY_PATHS = (*(f"{folder}{os.sep}" for folder in _FOLDERS), "<frozen ")
 MAX_DESCRIPTION_LENGTH = 400  # Characters. The repr of a model can fill a page.
 KINDS = ("predict", "repair", "design", "interpret", "write")
+
+# The grader recognizes by these hints that a verdict may be the machine's fault instead of the answer's.
+TIMEOUT_HINT = "If the machine is overloaded, run the check again."
+CHECK_FAILED_HINT = "The check itself failed on this machine, which says nothing about your answer."
+# Other errors inside a check, such as a TypeError, come from the value of the answer.
+MACHINE_ERRORS = (OSError, EOFError, MemoryError, ImportError, DistError, ProcessException)
+MACHINE_MESSAGES = ("can't start new thread", "can't allocate memory")  # Both are plain RuntimeErrors.
 
 
 @dataclass(frozen=True)
@@ -179,6 +188,8 @@ def explain_error(error: BaseException) -> Verdict:
     hint = ""
     if _is_student_code(frame):  # A line inside a check would not help the student.
         hint = f"It was raised in {_describe_line(frame)}"
+    elif isinstance(error, MACHINE_ERRORS) or any(message in description for message in MACHINE_MESSAGES):
+        hint = CHECK_FAILED_HINT
     return Verdict(False, "an answer that runs without an error", description, hint)
 
 

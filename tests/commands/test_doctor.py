@@ -22,6 +22,7 @@ if sys.version_info >= (3, 11):
     import tomllib
 else:  # pytest depends on tomli on these versions.
     import tomli as tomllib
+from minilayup.runtime import limits
 
 ROOT = Path(__file__).parents[2]
 
@@ -31,7 +32,7 @@ def machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> pytest.MonkeyPat
     """Mock a machine with four available cores, no container limit and no thread settings."""
     monkeypatch.setattr(os, "cpu_count", lambda: 4)
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0, 1, 2, 3}, raising=False)
-    monkeypatch.setattr(doctor, "CGROUP_ROOT", tmp_path / "cgroup")
+    monkeypatch.setattr(limits, "CGROUP_ROOT", tmp_path / "cgroup")
     for name in list(os.environ):
         if name.startswith(("OMP_", "MKL_", "OPENBLAS_", "GOMP_")):
             monkeypatch.delenv(name)
@@ -40,8 +41,8 @@ def machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> pytest.MonkeyPat
 
 def set_cgroup_limit(file: str, text: str) -> None:
     """Write a resource limit to the mocked cgroup."""
-    doctor.CGROUP_ROOT.mkdir(exist_ok=True)
-    (doctor.CGROUP_ROOT / file).write_text(text + "\n")
+    limits.CGROUP_ROOT.mkdir(exist_ok=True)
+    (limits.CGROUP_ROOT / file).write_text(text + "\n")
 
 
 def mock_packages(monkeypatch: pytest.MonkeyPatch, **versions: str) -> None:

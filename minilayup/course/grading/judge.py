@@ -5,7 +5,8 @@ notebook restarts without that cell. If a name from the original lesson is undef
 cells in front, because students often delete cells after running them. Unchanged cells that train on the learner's
 hardware are skipped, because no answer depends on them.
 
-A failure that the student did not cause raises `EnvironmentFailed` instead of costing points.
+A failure that the student did not cause raises `EnvironmentFailed` instead of costing points. A timeout or a
+killed kernel can have either cause, so `Judgment` reports it, and the caller decides.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from pathlib import Path
 from threading import Event
 
 from ...runtime.checkpoint.file import DISK_FULL_ERRNOS
-from ..exercise import Verdict
+from ..exercise import CHECK_FAILED_HINT, TIMEOUT_HINT, Verdict
 from ..hosted import INSTALL_ID
 from ..lesson import Numbers
 from ..notebook import HARDWARE_PREFIX, first_line
@@ -52,10 +53,14 @@ class Judgment:
     Attributes:
         verdicts: The verdict for each exercise ID.
         notes: Problems that occurred while the notebook ran.
+        is_cut_short: Whether a cell or a check reached a time limit or lost its process.
+        is_starved: Whether the kernel got little CPU time in one of those.
     """
 
     verdicts: dict[str, Verdict]
     notes: list[str] = field(default_factory=list)
+    is_cut_short: bool = False
+    is_starved: bool = False
 
 
 def judge(
@@ -77,7 +82,7 @@ def judge(
         stop: An event that cancels grading. Once it is set, `Stopped` is raised instead of running the next cell.
 
     Raises:
-        EnvironmentFailed: If the lesson's setup fails or the disk is full.
+        EnvironmentFailed: If the lesson's setup or a check itself fails, or the disk is full.
     """
     runner = _NotebookRunner(lesson, list(cells), seconds=seconds, numbers=numbers, stop=stop or Event())
     return runner.run(source_folder)
@@ -100,6 +105,7 @@ class _NotebookRunner:
 
         excluded = (INSTALL_ID, HARDWARE_PREFIX, "stub", "check", "race-")
         originals = [text for id, text in handout.items() if not id.startswith(excluded)]
+        self.originals = {text.strip() for id, text in handout.items() if text in originals or id.startswith("check")}
         self.setup = originals[0]
         self.preamble: list[str] = []  # Runs between the setup and the student's cells.
         self.fallback = originals[1:]  # Joins the preamble if the student's cells need one of its names.
@@ -107,6 +113,7 @@ class _NotebookRunner:
         self.verdicts = {id: exercise.grade(...) for id, exercise in find_exercises(lesson, cells).items()}
         self.unchecked = list(self.verdicts)
         self.skipped_notes: list[str] = []
+        self.timeouts: list[bool] = []  # For each timeout or killed kernel, whether the kernel was starved.
 
     def run(self, source_folder: Path | None) -> Judgment:
         # The loop terminates because each restart drops a cell or an exercise, or uses up the fallback.
@@ -117,7 +124,8 @@ class _NotebookRunner:
                     copy_files(source_folder, sandbox.work)
                 notes = self._run_cells(kernel)
                 if notes is not None and self._check_answers(kernel, sandbox):
-                    return Judgment(self.verdicts, [note[:MAX_TEXT_LENGTH] for note in self.skipped_notes + notes])
+                    notes = [note[:MAX_TEXT_LENGTH] for note in self.skipped_notes + notes]
+                    return Judgment(self.verdicts, notes, bool(self.timeouts), any(self.timeouts))
 
     def _set_up(self, kernel: Kernel, sandbox: Sandbox) -> None:
         """Install the answer collector and run the lesson's setup cell."""
@@ -129,18 +137,28 @@ class _NotebookRunner:
         if error is not None:
             raise SetupFailed(f"the setup of lesson {self.lesson} failed: {error}")
 
+    def _run(self, kernel: Kernel, code: str, seconds: float) -> CellError | None:
+        """Call `Kernel.run`, and record a timeout or the death of the kernel."""
+        try:
+            error = kernel.run(code, seconds)
+        except KernelDied:
+            self.timeouts.append(kernel.meter.is_starved)
+            raise
+        if error is not None and error.exception is None:
+            self.timeouts.append(kernel.meter.is_starved)
+        return error
+
     def _run_cells(self, kernel: Kernel) -> list[str] | None:
         """Run all cells and return notes on those that failed, or None if the notebook must restart."""
-        originals = {text.strip() for text in [self.setup, *self.preamble, *self.fallback]}
         for text in self.preamble:
-            _raise_if_disk_full(str(kernel.run(text, CELL_TIMEOUT)))
+            _raise_if_disk_full(str(self._run(kernel, text, CELL_TIMEOUT)))
 
         notes = []
         for cell in list(self.cells):
             if self.stop.is_set():
                 raise Stopped
             try:
-                error = kernel.run(cell, CELL_TIMEOUT if cell.strip() in originals else self.seconds)
+                error = self._run(kernel, cell, CELL_TIMEOUT if cell.strip() in self.originals else self.seconds)
             except KernelDied as reason:
                 if self.stop.is_set():
                     raise Stopped from None
@@ -175,15 +193,19 @@ class _NotebookRunner:
         while self.unchecked:
             id = self.unchecked.pop(0)
             try:
-                failure = str(kernel.run(f"{IN_KERNEL}.judge({id!r})", CHECK_TIMEOUT) or "")
+                failure = str(self._run(kernel, f"{IN_KERNEL}.judge({id!r})", CHECK_TIMEOUT) or "")
             except KernelDied as reason:
                 failure = str(reason)
 
             _raise_if_disk_full(failure)
             file = sandbox.folder / f"{id}.json"
             if file.exists():
-                self.verdicts[id] = _read_verdict(file)
-                _raise_if_disk_full(self.verdicts[id].yours)
+                verdict = self.verdicts[id] = _read_verdict(file)
+                _raise_if_disk_full(verdict.yours)
+                if CHECK_FAILED_HINT in verdict.hint:
+                    raise EnvironmentFailed(f"the check of exercise {id} could not run: {verdict.yours}")
+                if TIMEOUT_HINT in verdict.hint:  # Some checks have shorter time limits of their own.
+                    self.timeouts.append(kernel.meter.is_starved)
             else:
                 self.verdicts[id] = Verdict(
                     passed=False,

@@ -16,6 +16,7 @@ from nbclient import NotebookClient
 from nbclient.exceptions import DeadKernelError
 from traitlets.config import Config
 
+from .cpu_meter import CpuMeter
 from .sandbox import TAG_VARIABLE, Sandbox, kill_processes
 
 GRACE_SECONDS = 5.0  # Time for an interrupted cell to stop before its kernel is killed.
@@ -51,12 +52,14 @@ class Kernel:
 
     Attributes:
         is_dead: Whether the kernel process has exited.
+        meter: The measurement of the latest cell.
     """
 
     def __init__(self, client: NotebookClient, sandbox: Sandbox) -> None:
         self._client = client
         self._sandbox = sandbox
         self.is_dead = False
+        self.meter = CpuMeter(client.km.provisioner.pid)  # type: ignore[union-attr]
 
     def run(self, code: str, seconds: float) -> CellError | None:
         """Run a cell for at most ``seconds`` and return its error, or None if it succeeded.
@@ -72,7 +75,8 @@ class Kernel:
         watchdog.start()
         start = time.monotonic()
         try:
-            self._client.execute_cell(cell, 0)
+            with self.meter:
+                self._client.execute_cell(cell, 0)
         except DeadKernelError:
             self.is_dead = True
             if watchdog.finished.is_set():

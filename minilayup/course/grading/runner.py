@@ -5,29 +5,32 @@ from __future__ import annotations
 import hmac
 import os
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field, replace
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from threading import Event
+from threading import Event, Lock, Semaphore
 
 from ...errors import ArgumentError, number, positive_int
-from ...experiments.parallel import cores, iter_completed
+from ...experiments.parallel import iter_completed
+from ...runtime.limits import count_usable_cores, read_available_memory
 from ..lesson import LESSONS, Numbers
 from .contents import open_submission, open_working_folder
 from .download import Download, match_download
 from .gradebook import Gradebook
-from .judge import CELL_TIMEOUT, SetupFailed, judge
+from .judge import CELL_TIMEOUT, EnvironmentFailed, Judgment, SetupFailed, Stopped, judge
 from .migration import iter_legacy_digests
 from .notebook import SEED_VERSION, Notebook
 from .parameters import derive_parameters
-from .records import GradedNotebook, StudentRecord
+from .records import GradedNotebook, StudentRecord, list_graded_exercises
 from .sandbox import get_tag_prefix, kill_processes
 from .submissions import Submission
 from .text import to_printable
 
 MAX_SETUP_FAILURES = 3  # After this many in a row for a lesson, its other notebooks are left for the next run.
+JOB_BYTES = 1.5e9  # The memory for one notebook. Lesson 02 needs 1.15 GB.
 
 ParameterLookup = Callable[[Submission, str], Numbers]  # (submission, lesson) -> assigned exercise parameters
 OnGraded = Callable[[StudentRecord, int], None]
@@ -39,7 +42,7 @@ class Settings:
 
     Attributes:
         seconds: Time limit for each cell that a student wrote or changed.
-        jobs: Number of submissions to grade in parallel. Defaults to the number of cores.
+        jobs: Number of submissions to grade in parallel. Defaults to what the usable cores and memory allow.
         again: Whether to regrade unchanged submissions too, and replace their results even with fewer points.
         numbers: Looks up the exercise parameters to enforce.
         lessons: Lessons to grade, such as "04". Defaults to all. Other notebooks are skipped with a note.
@@ -98,9 +101,9 @@ def grade_download(download: Download, book: Gradebook, settings: Settings, on_g
     """
     history = _History(book)
     jobs = _plan_jobs(download, history, settings)
-    grader = _Grader(settings)
+    grader = _Grader(settings, settings.jobs or _count_default_jobs())
     records = []
-    with ThreadPoolExecutor(settings.jobs or len(cores())) as pool:
+    with ThreadPoolExecutor(grader.num_jobs) as pool:
         try:
             futures = [pool.submit(grader.grade, job) for job in jobs]
             for completed, future in enumerate(iter_completed(futures), start=1):
@@ -112,6 +115,12 @@ def grade_download(download: Download, book: Gradebook, settings: Settings, on_g
             kill_processes(get_tag_prefix())
             raise
     return records
+
+
+def _count_default_jobs() -> int:
+    cores = count_usable_cores()
+    memory = read_available_memory()
+    return cores if memory is None else max(1, min(cores, int(memory / JOB_BYTES)))
 
 
 @dataclass(frozen=True)
@@ -219,19 +228,23 @@ class _History:
         return saved
 
 
-@dataclass
 class _Grader:
     """The part of a run that executes in the worker threads.
 
     Attributes:
         settings: The options.
+        num_jobs: The number of notebooks that may run at once.
         stop: An event that cancels grading.
         setup_failures: The latest consecutive failures of each lesson's setup.
     """
 
-    settings: Settings
-    stop: Event = field(default_factory=Event)
-    setup_failures: defaultdict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
+    def __init__(self, settings: Settings, num_jobs: int) -> None:
+        self.settings = settings
+        self.num_jobs = num_jobs
+        self.stop = Event()
+        self.setup_failures: defaultdict[str, list[str]] = defaultdict(list)
+        self._slots = Semaphore(num_jobs)
+        self._turn = Lock()  # Keeps new notebooks from overtaking one that waits for all slots.
 
     def grade(self, job: _Job) -> StudentRecord:
         """Grade a submission. If that fails, the record keeps the finished notebooks and is retried on the next run."""
@@ -263,14 +276,7 @@ class _Grader:
         with open_working_folder(job.submission, notebook) as folder:
             for numbers in self._list_parameters(job, notebook):
                 try:
-                    judgment = judge(
-                        notebook.lesson,
-                        notebook.code,
-                        source_folder=folder,
-                        seconds=self.settings.seconds,
-                        numbers=numbers,
-                        stop=self.stop,
-                    )
+                    judgment = self._judge(notebook, folder, numbers)
                 except SetupFailed as error:
                     self.setup_failures[notebook.lesson].append(str(error))
                     raise
@@ -279,6 +285,37 @@ class _Grader:
                 results.append(GradedNotebook(notebook.lesson, file, judgment.verdicts, notes, origin=origin))
         self.setup_failures[notebook.lesson] = []  # Other threads may still be reading the old list.
         return max(results, key=lambda result: result.points)
+
+    def _judge(self, notebook: Notebook, folder: Path, numbers: Numbers | None) -> Judgment:
+        """Run a notebook. If a timeout or a killed kernel may have cost a point, run it once more, alone."""
+        for num_slots in (1, self.num_jobs):
+            with self._reserve(num_slots):
+                judgment = judge(
+                    notebook.lesson,
+                    notebook.code,
+                    source_folder=folder,
+                    seconds=self.settings.seconds,
+                    numbers=numbers,
+                    stop=self.stop,
+                )
+            failed = {id for id, verdict in judgment.verdicts.items() if not verdict.passed}
+            if not judgment.is_cut_short or failed.isdisjoint(list_graded_exercises(notebook.lesson)):
+                return judgment
+        if judgment.is_starved:
+            raise EnvironmentFailed("the notebook timed out twice while it got little CPU time. Use an idle machine")
+        return judgment
+
+    @contextmanager
+    def _reserve(self, num_slots: int) -> Iterator[None]:
+        with self._turn:
+            for _ in range(num_slots):
+                self._slots.acquire()
+        try:
+            if self.stop.is_set():
+                raise Stopped
+            yield
+        finally:
+            self._slots.release(num_slots)
 
     def _list_parameters(self, job: _Job, notebook: Notebook) -> Sequence[Numbers | None]:
         """Return the exercise parameters to try, of which the best result counts. None means the notebook's own."""

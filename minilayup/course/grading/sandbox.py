@@ -25,6 +25,7 @@ import psutil
 from .files import list_files
 
 TAG_VARIABLE = "MINILAYUP_GRADES"  # The environment variable that identifies a sandbox's processes.
+MAX_TMPDIR_BYTES = 50  # Kernels and ranks create Unix sockets in the sandbox, whose paths are limited to 104 bytes.
 
 
 @dataclass(frozen=True)
@@ -67,7 +68,8 @@ def create_sandbox(source_folder: Path | None = None) -> Iterator[Sandbox]:
     Args:
         source_folder: A folder whose files are copied into the working directory.
     """
-    with tempfile.TemporaryDirectory(prefix="graded-", ignore_cleanup_errors=True) as name:
+    parent = None if len(os.fsencode(tempfile.gettempdir())) <= MAX_TMPDIR_BYTES else "/tmp"
+    with tempfile.TemporaryDirectory(prefix="graded-", dir=parent, ignore_cleanup_errors=True) as name:
         folder = Path(name)
         home = folder / "home"
         temporary = folder / "tmp"

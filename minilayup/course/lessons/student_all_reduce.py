@@ -21,7 +21,7 @@ from torch.nn.utils import parameters_to_vector
 
 from ...errors import ArgumentError, WorkerLost
 from ...runtime.engines.process_state import seeded
-from ..exercise import Mistake, Verdict, explain_error
+from ..exercise import TIMEOUT_HINT, Mistake, Verdict, explain_error
 from .lockstep import Lockstep, PeerFailed, Violation, locate_caller
 from .ranks import call_in_ranks, serialize
 
@@ -153,7 +153,7 @@ def check_training_loop(answer: Any) -> Verdict:
     try:
         reports = [report for report, _ in call_in_ranks(_run_answer, WORLD_SIZE, payload)]
     except WorkerLost:
-        hint = "Let your function return normally, without ending its process."
+        hint = f"Let your function return normally, without ending its process. {TIMEOUT_HINT}"
         return Verdict(False, EXPECTED, "a rank's process ended before your function returned", hint)
 
     if any(report["is_stub"] for report in reports):
@@ -316,8 +316,9 @@ def _run_answer(payload: bytes) -> dict[str, Any]:
         if lockstep.is_waiting:  # The other rank is the one that is stuck, and it reports its own line.
             return
         description = f"rank {rank} is still running after {TIME_LIMIT} seconds, in {locate_caller()}"
-        raise Violation(description, "Check that every loop ends.")
+        raise Violation(description, f"Check that every loop ends. {TIMEOUT_HINT}")
 
+    torch.optim.SGD([torch.zeros(1)])  # The first optimizer imports much of PyTorch, which is not the answer's time.
     store, rank = _join_group()
     destroy_process_group = dist.destroy_process_group
     lockstep = Lockstep(store, rank)

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from ...runtime.engines.process_state import seeded
-from ..exercise import Verdict, explain_error
+from ..exercise import TIMEOUT_HINT, Verdict, explain_error
 from .thread_monitor import Aborted, Problem, ThreadMonitor, describe_place
 
 WORKERS = 3
@@ -118,7 +118,7 @@ class Cluster:
     def finish(self, thread: threading.Thread) -> None:
         """Wait for a step to end, and raise `Problem` if it is blocked."""
         if not self.monitor.block(lambda: thread not in self.monitor.running, DEADLOCK_SECONDS):
-            hint = "A LayUp worker never waits for another one, so it needs no lock, barrier or queue."
+            hint = f"A LayUp worker never waits for another one, so it needs no lock, barrier or queue. {TIMEOUT_HINT}"
             raise Problem(f"the step is blocked{describe_place(thread)}", hint)
 
 

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-from ..exercise import LIBRARY_PATHS
+from ..exercise import LIBRARY_PATHS, TIMEOUT_HINT
 from .thread_monitor import Problem, ThreadMonitor, describe_place
 
 BLOCKED_POLLS = 40  # Fewer than the monitor's default, because a thread that computes counts as progress here.
@@ -58,7 +58,8 @@ class ThreadStepper(ThreadMonitor):
                 self._gather(caller)
                 self._take_turns(caller)
             except TimeoutError:
-                self.fail(Problem(f"it still runs after {TIMEOUT_SECONDS:g} s", "Look for a loop that never ends."))
+                hint = f"Look for a loop that never ends. {TIMEOUT_HINT}"
+                self.fail(Problem(f"it still runs after {TIMEOUT_SECONDS:g} s", hint))
             finally:
                 threading.settrace(previous_trace)  # type: ignore[arg-type, unused-ignore]
 

@@ -1,0 +1,49 @@
+"""The CPU cores and the memory that this process can use, which a container may limit."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+CGROUP_ROOT = Path("/sys/fs/cgroup")
+
+
+def count_usable_cores() -> int:
+    """Return the number of cores that the CPU affinity and any CPU quota allow, and at least 1."""
+    allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    limits = [allowed]
+    for line in read_cgroup_files("cpu.max"):
+        # "200000 100000" grants 200,000 microseconds of CPU time per 100,000, which is two cores.
+        quota, period = line.split()
+        if quota != "max":
+            limits.append(int(quota) // int(period))
+    return max(1, min(limits))
+
+
+def read_available_memory() -> int | None:
+    """Return the available memory in bytes, capped by any container limit, or None if it is unknown.
+
+    Systems that do not report available memory fall back to the total.
+    """
+    limits = [int(limit) for limit in read_cgroup_files("memory.max") if limit != "max"]
+    try:
+        free = re.search(r"^MemAvailable: +(\d+) kB", Path("/proc/meminfo").read_text(), re.MULTILINE)
+        if free:
+            limits.append(int(free[1]) * 1024)
+    except OSError:  # Not Linux.
+        names = getattr(os, "sysconf_names", {})
+        if "SC_PHYS_PAGES" in names:
+            limits.append(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+    return min(limits, default=None)
+
+
+def read_cgroup_files(name: str) -> list[str]:
+    """Read the resource limit file ``name`` of this process's cgroup and of its ancestors."""
+    try:
+        match = re.search(r"^0::/(.*)$", Path("/proc/self/cgroup").read_text(), re.MULTILINE)
+    except OSError:  # Not Linux.
+        return []
+    group = CGROUP_ROOT / (match[1] if match else "")
+    files = [path / name for path in (group, *group.parents) if path.is_relative_to(CGROUP_ROOT)]
+    return [file.read_text().strip() for file in files if file.is_file()]
