@@ -61,7 +61,7 @@ def export(
     folder: Annotated[Path, typer.Argument(help="Output folder. Existing files are never overwritten.")],
     lessons: Annotated[
         list[str] | None,
-        typer.Argument(help="Lesson numbers, such as 04, or quick_gpu_experiment. Default: all lessons."),
+        typer.Argument(help="Lesson numbers, such as 04, project or quick_gpu_experiment. Default: all lessons."),
     ] = None,
     home: Home = "",
     start: Annotated[
@@ -246,7 +246,12 @@ def grade(
     from ..course.grading.results import finalize_results
     from ..course.grading.roster import load_roster
     from ..course.grading.runner import Settings, grade_download
-    from ..course.grading.summary import describe_matches, describe_open_items
+    from ..course.grading.summary import (
+        describe_matches,
+        describe_missing_options,
+        describe_open_items,
+        describe_weekly_files,
+    )
     from ..course.lesson import LESSONS
 
     def on_graded(record: StudentRecord, remaining: int) -> None:
@@ -271,6 +276,7 @@ def grade(
         excluded = [file for file in (roster, numbers) if file is not None]
         download = stack.enter_context(match_download(folder, book, class_list, lessons, settings.key, again, excluded))
         _echo_lines(describe_matches(download, book, class_list))
+        _echo_lines(describe_missing_options(download, settings))
 
         typer.echo("\nGrading takes 10 to 30 seconds per notebook. Press Ctrl-C to stop; rerun the command to resume.")
         try:
@@ -293,7 +299,9 @@ def grade(
         typer.echo(
             f"\nStudents: {num_graded} graded, {results.count_authors()} in all. Wrote {', '.join(map(str, files))}"
         )
+        _echo_lines(describe_weekly_files(download, book))
         _echo_lines(describe_open_items(download, book, results))
+        _echo_lines(describe_missing_options(download, settings))  # The first warning has scrolled away.
         if any(record.is_pending for record in records) or any(match.reason for _, match in download.matches):
             raise typer.Exit(1)
 

@@ -39,6 +39,13 @@ def notebook(lesson: str) -> Path:
     return shipped_notebooks() / f"{lesson}_{LESSONS[lesson]}.ipynb"
 
 
+def list_project_files() -> list[str]:
+    """Return the files of the programming project, relative to the notebook folder."""
+    folder = shipped_notebooks()
+    patterns = ("project/*.md", "project/*.ini", "project/*.py", "project/mylayup/*.py", "project/tests/*.py")
+    return sorted(file.relative_to(folder).as_posix() for pattern in patterns for file in folder.glob(pattern))
+
+
 def lesson_folder(chosen: Path | None = None) -> Path:
     """Return the folder in which a student works on the notebooks, copying any missing files into it.
 
@@ -59,6 +66,7 @@ def lesson_folder(chosen: Path | None = None) -> Path:
     folder = (DEFAULT_FOLDER if chosen is None else chosen).resolve()
     files = (file for file in source.rglob("*") if file.suffix in (".ipynb", ".md", ".svg", ".png"))
     paths = [f"notebooks/{file.relative_to(source).as_posix()}" for file in files]
+    paths += [f"notebooks/{file}" for file in list_project_files()]
     try:
         for path in paths:  # The list grows by the files that these link to.
             content = locate(path).read_bytes()

@@ -83,6 +83,7 @@ class Enrollment:
             "canvas", or a Moodle assignment such as "04", because Moodle renumbers the participants for each.
         assignment: The Moodle assignment that was graded last, or None.
         editions: The edition that each lesson's points were last reported for.
+        parameter_options: Those of "--key" and "--numbers" that a run has used. Their values are not stored.
         names: An index of the students' names.
         has_roster: Whether a roster has been passed.
         has_canvas_ids: Whether every student on the roster has a Canvas ID.
@@ -94,6 +95,7 @@ class Enrollment:
         self.accounts: dict[str, dict[str, str]] = {CANVAS: {}}
         self.assignment: str | None = None
         self.editions: dict[str, int] = {}
+        self.parameter_options: list[str] = []
         for entry in entries:
             student = Student(make_id(), entry.name, is_enrolled=True)
             student.update(entry)
@@ -203,6 +205,7 @@ class Enrollment:
             "accounts": self.accounts,
             "assignment": self.assignment,
             "editions": self.editions,
+            "parameter_options": self.parameter_options,
         }
         with replace_atomically(folder / FILE) as temporary:
             temporary.write_text(json.dumps(state, ensure_ascii=False), encoding="utf-8")
@@ -223,6 +226,7 @@ class Enrollment:
             enrollment.accounts = state["accounts"]
             enrollment.assignment = state["assignment"]
             enrollment.editions = state["editions"]
+            enrollment.parameter_options = state.get("parameter_options", [])
         except ArgumentError:
             raise
         except (ValueError, TypeError, KeyError) as error:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import textwrap
 from collections.abc import Collection
 
 from ..lesson import LESSONS
@@ -34,3 +36,9 @@ def format_feedback(record: StudentRecord, lessons: Collection[str]) -> str:
                 result = str(verdict) if verdict.tried else "– Not attempted."
                 lines += [f"{id} {exercise.title}{suffix}", result, ""]
     return "\n".join(lines)
+
+
+def format_feedback_notebook(text: str) -> str:
+    """Return a notebook that shows the feedback. It is indented, so that Markdown displays students' text verbatim."""
+    cell = {"cell_type": "markdown", "metadata": {}, "source": textwrap.indent(text, "    ")}
+    return json.dumps({"cells": [cell], "metadata": {}, "nbformat": 4, "nbformat_minor": 4})

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from ...errors import ArgumentError, choose
-from ..bundled import notebook, shipped_notebooks
+from ..bundled import list_project_files, notebook, shipped_notebooks
 from ..exercise import Exercise
 from ..hosted import make_standalone
 from ..lesson import LESSONS, Lesson, Numbers
@@ -24,6 +24,7 @@ from .text import read_text
 Files = dict[str, bytes]  # Relative path -> file content.
 
 EXPERIMENT = "quick_gpu_experiment"  # The notebook that is not a lesson. It is exported only on request.
+PROJECT = "project"  # So is the programming project.
 EXERCISE_CELL_ID = re.compile(r"(?P<role>exercise|check)-(?P<lesson>\d\d)-(?P<index>\d)")
 
 
@@ -38,7 +39,7 @@ def export(
 
     Args:
         folder: The output folder.
-        lessons: Lesson numbers, such as "04", or "quick_gpu_experiment". Defaults to all lessons.
+        lessons: Lesson numbers, such as "04", "project" or "quick_gpu_experiment". Defaults to all lessons.
         numbers: Overrides for exercise parameters, such as ``{"04.1": {"lr": 0.04}}``.
         home: The repository URL or `Origin` to install from and link to. Without it, the install cell asks for a URL,
             and links to files outside the handout become plain text.
@@ -124,13 +125,16 @@ def _collect_files(
 
     instructions = format_instructions(origin, list(files), is_original) if start is None else read_text(Path(start))
     files["START.md"] = instructions.encode()
+    if PROJECT in lessons:
+        files |= {file: (shipped_notebooks() / file).read_bytes() for file in list_project_files()}
     return files | origin.files
 
 
 def _list_notebooks(lessons: Sequence[str]) -> dict[str, Path]:
     """Map each selected lesson to its bundled notebook."""
     paths = {lesson: notebook(lesson) for lesson in LESSONS} | {EXPERIMENT: shipped_notebooks() / f"{EXPERIMENT}.ipynb"}
-    return {lesson: paths[choose("lesson", lesson, paths)] for lesson in lessons or LESSONS}
+    chosen = [choose("lesson", lesson, [*paths, PROJECT]) for lesson in lessons or LESSONS]
+    return {lesson: paths[lesson] for lesson in chosen if lesson != PROJECT}
 
 
 def _prepare_notebook(

@@ -1,8 +1,9 @@
 """The part of the grader that runs inside a student's kernel, where it collects and checks the answers.
 
-An exercise's answer is the last value other than the stub that its variable held after a cell. If there is none, the
-value passed to ``check`` counts. Moved cells or a leftover stub below the answer therefore cost no points. An answer is
-also copied when it is assigned or checked, so a later experiment that modifies it in place costs none either.
+An answer that passes a ``check`` call earns its point, whatever later cells do. Otherwise, it is checked after the last
+cell. The answer is then the last value other than the stub that its variable held after a cell, or else the value passed
+to ``check``, so moved cells or a leftover stub cost no points. It is also copied when it is assigned, so a later
+experiment that modifies it in place costs none either.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Any
 
 from IPython.core.getipython import get_ipython
 
-from ..exercise import is_untouched, to_builtin
+from ..exercise import Verdict, is_untouched, to_builtin
 from ..lesson import Lesson, Numbers
 from .records import MISMATCH_NOTE
 
@@ -52,11 +53,12 @@ class AnswerCollector:
         self.from_variables: dict[str, Any] = {}
         self.from_checks: dict[str, Any] = {}
         self.copies: dict[str, Any] = {}
+        self.passed: dict[str, Verdict] = {}
 
         self.shell = _get_shell()
         self.shell.run_line_magic("xmode", "Minimal")  # Full tracebacks are slow to format and are never shown.
         self.shell.events.register("post_run_cell", self.on_cell_finished)
-        Lesson.check = self.on_check  # type: ignore  # Checks are slow, so they run only once, at the end.
+        Lesson.check = self.on_check  # type: ignore
         sys.stdout = NullStream()
         sys.stderr = sys.stdout
         self.shell.ask_exit = lambda: None  # After exit(), a student would restart the kernel and continue.
@@ -67,15 +69,20 @@ class AnswerCollector:
             answer = self.shell.user_ns.get(_name_variable(id), ...)
             if not is_untouched(answer) and answer is not self.from_variables.get(id):
                 self.from_variables[id] = answer
-                if answer is not self.from_checks.get(id):  # Otherwise, `on_check` has made an earlier copy.
-                    self.copies[id] = to_builtin(answer)
+                self.copies[id] = to_builtin(answer)
 
     def on_check(self, id: str, answer: Any) -> None:
-        """Record an answer passed to `Lesson.check`, without running the check."""
-        if not is_untouched(answer):
+        """Replace `Lesson.check`: record the answer and, until one has passed, check it."""
+        if id in self.lesson.exercises and id not in self.passed and not is_untouched(answer):
             self.from_checks[id] = answer
-            if id not in self.from_variables or answer is self.shell.user_ns.get(_name_variable(id)):
-                self.copies[id] = to_builtin(answer)
+            lesson = self.lesson if self.enforce_parameters else self._find_notebook_lesson()
+            verdict = lesson.exercises[id].grade(answer)
+            if verdict.passed:
+                self.passed[id] = verdict
+
+    def _find_notebook_lesson(self) -> Lesson:
+        opened = [value for value in self.shell.user_ns.values() if isinstance(value, Lesson)]
+        return next((lesson for lesson in reversed(opened) if lesson.number == self.lesson.number), self.lesson)
 
     def resolve_parameters(self) -> None:
         """Adopt the notebook's exercise parameters, or compare them with the instructor's if those are enforced.
@@ -83,11 +90,7 @@ class AnswerCollector:
         Raises:
             ValueError: If the notebook's parameters differ from the enforced ones.
         """
-        in_notebook = self.lesson
-        for value in self.shell.user_ns.values():
-            if isinstance(value, Lesson) and value.number == self.lesson.number:
-                in_notebook = value
-
+        in_notebook = self._find_notebook_lesson()
         if not self.enforce_parameters:
             self.lesson = in_notebook
         elif any(in_notebook.exercises[id].asks != exercise.asks for id, exercise in self.lesson.exercises.items()):
@@ -97,7 +100,7 @@ class AnswerCollector:
         """Check the answer to one exercise and write the verdict to ``<id>.json``."""
         answer = self.from_variables.get(id, self.from_checks.get(id, ...))
         exercise = self.lesson.exercises[id]
-        verdict = exercise.grade(answer)
+        verdict = self.passed.get(id) or exercise.grade(answer)
         if not verdict.passed and id in self.copies and _is_modified(to_builtin(answer), self.copies[id]):
             verdict = max(verdict, exercise.grade(self.copies[id]), key=lambda verdict: verdict.passed)
         (self.folder / f"{id}.json").write_text(json.dumps(asdict(verdict)), encoding="utf-8")

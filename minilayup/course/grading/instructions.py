@@ -36,6 +36,11 @@ env/bin/python -m pip install "{requirement}"
 
 Installation takes a few minutes and is needed only once. You do not need a GPU.
 
+On Windows, lesson 02 and the project cannot start their processes. Use [WSL](https://learn.microsoft.com/windows/wsl/install)
+with the commands for Linux, or do lesson 02 on Colab.
+
+If this folder contains the programming project, continue with `project/README.md`.
+
 ## Open the notebooks
 
 * Windows: `env\\Scripts\\python -m jupyterlab`

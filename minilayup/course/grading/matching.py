@@ -103,6 +103,8 @@ class Matcher:
             system = self.participants.open_download(system, [match.record for match in matches])
             for match in matches:
                 match.record = replace(match.record, assignment=system)
+        elif not self.enrollment.has_canvas_ids:
+            self._recognize_canvas_ids([match.record for match in matches])
         numbers = self.enrollment.list_platform_ids(system)
         holders = [self._find_holder(system, match.record) for match in matches]
         are_ids_reliable = any(holder in self._find_named(match.record) for match, holder in zip(matches, holders))
@@ -129,6 +131,18 @@ class Matcher:
                 self._reject_unknown(match)
         for match in matches:
             self._remember(system, match)
+
+    def _recognize_canvas_ids(self, records: Sequence[StudentRecord]) -> None:
+        """Take the roster's numbers for Canvas IDs if half of the submissions have one student's name and number."""
+        holders = {record.number: self.enrollment.get_by_id("number", record.number) for record in records}
+        named = {record.number: self._find_named(record) for record in records}
+        fitting = [named[number] for number, holder in holders.items() if holder in named[number]]
+        # The ID of a single namesake may equal the other one's student number by chance.
+        if 2 * len(fitting) >= len(holders) and (len(fitting) > 1 or len(fitting[0]) == 1):
+            linked = set(self.enrollment.accounts[CANVAS].values())
+            for number, holder in holders.items():
+                if holder and holder.id not in linked and (holder in named[number] or not named[number]):
+                    self.enrollment.accounts[CANVAS].setdefault(number, holder.id)
 
     def _match_others(self, matches: Sequence[Match], is_only_submission: bool) -> None:
         self._named.clear()

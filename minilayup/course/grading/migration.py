@@ -6,15 +6,17 @@ Format 1 has no student identities. It stores the latest roster in roster.json a
 from __future__ import annotations
 
 import json
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import re
+import unicodedata
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from ...errors import ArgumentError
 from ..lesson import LESSONS, Numbers
 from . import enrollment as enrollment_module
-from .enrollment import Enrollment
+from .enrollment import Enrollment, Student
 from .files import hash_files
 from .gradebook import Gradebook
 from .labels import CANVAS, MOODLE
@@ -37,16 +39,19 @@ def open_enrollment(book: Gradebook) -> tuple[Enrollment, list[StudentRecord]]:
         The enrollment, and updated copies of the records that had no author.
     """
     worksheet: Mapping[str, str] = {}
+    owners: dict[str, Student] = {}
     if (book.folder / enrollment_module.FILE).exists():
         enrollment = Enrollment.load(book.folder)
     else:
         enrollment = Enrollment()
         if (book.folder / ROSTER_FILE).exists():
-            worksheet = update_roster(enrollment, _read_stored_roster(book.folder / ROSTER_FILE)).worksheet
+            entries = _read_stored_roster(book.folder / ROSTER_FILE)
+            worksheet = update_roster(enrollment, entries).worksheet
+            owners = _index_as_format_1(entries, enrollment.students.values())
 
     students = enrollment.students
     records = [record for record in book if record.status in ("graded", "failed") and record.identity not in students]
-    return enrollment, _adopt(book.folder, enrollment, _add_assignments(records), worksheet) if records else []
+    return enrollment, _adopt(book.folder, enrollment, _add_assignments(records), worksheet, owners) if records else []
 
 
 def _read_stored_roster(file: Path) -> list[Entry]:
@@ -64,6 +69,23 @@ def _read_stored_roster(file: Path) -> list[Entry]:
         return entries
 
 
+def _index_as_format_1(entries: Sequence[Entry], students: Iterable[Student]) -> dict[str, Student]:
+    """Map each label to the student whom format 1 gave its points to: any text that only one roster row has."""
+    holders: defaultdict[str, set[Student]] = defaultdict(set)
+    for entry, student in zip(entries, students):
+        last, comma, first = entry.name.partition(",")
+        if not comma:
+            first, _, last = entry.name.rpartition(" ")
+        in_canvas = re.sub(r"\W", "", last + first)
+        for text in (entry.name, entry.number, f"{entry.name} {entry.number}", in_canvas, *entry.row.values()):
+            holders[_sort_words(text)].add(student)
+    return {label: group.pop() for label, group in holders.items() if label and len(group) == 1}
+
+
+def _sort_words(text: str) -> str:
+    return " ".join(sorted(re.findall(r"\w+", unicodedata.normalize("NFKC", text).casefold())))
+
+
 def _add_assignments(records: Sequence[StudentRecord]) -> list[StudentRecord]:
     """Derive each record's assignment from its lessons. Moodle users were told to keep one grade book for each."""
     moodle = [record for record in records if record.platform == MOODLE and not record.assignment]
@@ -79,7 +101,11 @@ def _add_assignments(records: Sequence[StudentRecord]) -> list[StudentRecord]:
 
 
 def _adopt(
-    folder: Path, enrollment: Enrollment, records: Sequence[StudentRecord], worksheet: Mapping[str, str]
+    folder: Path,
+    enrollment: Enrollment,
+    records: Sequence[StudentRecord],
+    worksheet: Mapping[str, str],
+    owners: Mapping[str, Student],
 ) -> list[StudentRecord]:
     """Match stored results to students. None stays unmatched, because its points have already been reported."""
     matches = Matcher(Resolutions(folder, enrollment), [], worksheet).match(records)
@@ -89,9 +115,11 @@ def _adopt(
     adopted = []
     for match in matches:
         record = match.record
-        student = match.student
+        owner = owners.get(_sort_words(record.name))
+        # A platform's points were imported under its ID, which the matcher follows.
+        student = match.student if record.platform else owner or match.student
         if student is None:
-            student = by_number.get(record.number or record.name)  # As format 1 did.
+            student = by_number.get(record.number or record.name) or owner  # As format 1 did.
             if student is None or (student, record.platform) in taken:
                 student = enrollment.add(record.name, record.number)
             if record.platform:

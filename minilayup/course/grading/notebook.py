@@ -13,11 +13,13 @@ from pathlib import Path
 import nbformat
 
 from ..lesson import LESSONS, Numbers
+from .records import get_exercises
 from .text import decode
 
 MAX_NOTEBOOK_BYTES = 200 * 10**6  # More than the plots of a hundred lessons.
 ANSWER_ASSIGNMENT = re.compile(r"^answer_\d\d_\d(?= *= *[^=\s])", re.MULTILINE)
 NON_STUB_ASSIGNMENT = re.compile(r"^answer_\d\d_\d(?= *=)(?! *= *\.\.\.)", re.MULTILINE)
+ANSWER_DEFINITION = re.compile(r"^(?:def |class )?answer_(\d+_\d+)\b(?! *= *\.\.\.)", re.MULTILINE)
 PARAMETERS = re.compile(r"""course\.open\(["']\d\d["'](?:\)|, *numbers=(\{[^()]{0,900}\}))""")
 SEED_VERSION_KEY = "minilayup_seed_version"  # In the metadata of a handout with individual parameters.
 SEED_VERSION = 2
@@ -87,7 +89,11 @@ def read_notebook(file: Path) -> Notebook:
     )
     for name, count in assignments.items():
         if count > 1:
-            notes.append(f"{name} is assigned in {count} cells, and the last one counts")
+            notes.append(f"{name} is assigned in {count} cells, and the last one counts unless another passed")
+
+    defined = {number.replace("_", ".") for source in code for number in ANSWER_DEFINITION.findall(source)}
+    if unknown := sorted(defined - get_exercises(lesson).keys()):
+        notes.append(f"lesson {lesson} has no exercise {', '.join(unknown)[:200]}, so its answer was not graded")
 
     for cell_type, source in with_answers:
         if cell_type != "code":

@@ -8,12 +8,14 @@ from pathlib import Path
 
 from ..lesson import LESSONS, Lesson, Numbers
 from ..origin import Origin
-from .handout import EXPERIMENT, Files, write_new_files
+from .handout import EXPERIMENT, PROJECT, Files, write_new_files
 from .instructions import CPU_TORCH_INDEX, format_requirement
 
 DOCTEST = """\
+>>> import contextlib, io
 >>> from minilayup import course
->>> verdict = course.open({lesson!r}, numbers={numbers}).grade({id!r}, {answer})
+>>> with contextlib.redirect_stdout(io.StringIO()):  # Any output of the answer would fail a doctest.
+...     verdict = course.open({lesson!r}, numbers={numbers}).grade({id!r}, {answer})
 >>> assert verdict.passed, verdict
 """
 
@@ -26,7 +28,7 @@ def write_tests(
     The tests are for the instructor, so ``folder`` must be outside the handout. See `handout.export` for the arguments.
     """
     requirements = [f"--extra-index-url {CPU_TORCH_INDEX}", "torch", "torchvision", format_requirement(home)]
-    graded = [lesson for lesson in lessons or LESSONS if lesson != EXPERIMENT]
+    graded = [lesson for lesson in lessons or LESSONS if lesson not in (EXPERIMENT, PROJECT)]
     files: Files = {}
     for lesson in graded:
         files[f"{lesson}/requirements.txt"] = ("\n".join(requirements) + "\n").encode()

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import zipfile
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from ..lesson import LESSONS
 from . import tables
 from .enrollment import Enrollment
-from .feedback import format_feedback
+from .feedback import format_feedback, format_feedback_notebook
 from .gradebook import Gradebook
 from .labels import CANVAS
-from .records import split_assignment
+from .records import StudentRecord, split_assignment
 from .resolutions import make_files_key
 from .results import ClassResults, load_results
 from .statistics import render_page
@@ -40,7 +43,11 @@ def write_results(folder: Path, results: ClassResults) -> list[Path]:
     Returns:
         The files that an instructor needs first: the spreadsheet, the statistics page and the platform import files.
     """
-    _write_feedback(folder / "feedback", results)
+    _write_feedback(folder / "feedback", results.students, results.editions)
+    for lesson in LESSONS:  # Including those whose results have all been withdrawn.
+        editions = {lesson: results.editions.get(lesson, 1)}
+        notebooks = _write_feedback(folder / f"feedback-{lesson}", results.by_lesson.get(lesson, []), editions)
+        _write_canvas_feedback(folder / "canvas" / f"{lesson}.zip", notebooks)
     spreadsheet, *import_files = _write_tables(folder, results)
 
     page = folder / "class.html"
@@ -50,19 +57,35 @@ def write_results(folder: Path, results: ClassResults) -> list[Path]:
     return [spreadsheet, page, *import_files]
 
 
-def _write_feedback(folder: Path, results: ClassResults) -> None:
+def _write_feedback(folder: Path, records: Sequence[StudentRecord], editions: Mapping[str, int]) -> dict[str, str]:
+    """Write one file per student, and return the texts by the name of the student's latest notebook on Canvas."""
     # A student's folder can get a new name, such as the next Moodle participant number.
-    current = {record.student for record in results.students}
+    current = {record.student for record in records}
     for file in list(folder.glob("*/feedback.txt")):
         if file.parent.name not in current:
             file.unlink()
             if not any(file.parent.iterdir()):
                 file.parent.rmdir()
 
-    for record in results.students:
+    texts = {}
+    for record in records:
         file = folder / record.student / "feedback.txt"
         file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_text(to_printable(format_feedback(record, results.editions)), encoding="utf-8")
+        text = to_printable(format_feedback(record, editions))
+        file.write_text(text, encoding="utf-8")
+        if record.files:
+            texts[record.files[-1]] = text
+    return texts
+
+
+def _write_canvas_feedback(file: Path, texts: Mapping[str, str]) -> None:
+    """Write a zip for Canvas's "Re-upload Submissions", which finds each student by the IDs in a file's name."""
+    file.unlink(missing_ok=True)
+    if texts:
+        file.parent.mkdir(exist_ok=True)
+        with tables.replace_atomically(file) as temporary, zipfile.ZipFile(temporary, "w") as archive:
+            for name, text in texts.items():
+                archive.writestr(name, format_feedback_notebook(text))
 
 
 def _write_tables(folder: Path, results: ClassResults) -> list[Path]:
@@ -90,6 +113,15 @@ def _write_imports(folder: Path, results: ClassResults) -> list[Path]:
     if CANVAS in results.imports or (folder / "canvas.csv").exists():
         files.append(folder / "canvas.csv")
         tables.write_csv(files[-1], tables.tabulate_canvas(results.imports.get(CANVAS, []), results.editions))
+
+    for lesson in LESSONS:
+        # Canvas takes an empty cell for a deleted grade, so only students with points are listed.
+        graded = [record for record in results.imports.get(CANVAS, []) if lesson in record.best]
+        file = folder / "canvas" / f"{lesson}.csv"
+        file.unlink(missing_ok=True)
+        if graded:
+            file.parent.mkdir(exist_ok=True)
+            tables.write_csv(file, tables.tabulate_canvas(graded, {lesson: results.editions[lesson]}))
 
     for assignment, records in results.imports.items():
         if assignment == CANVAS:

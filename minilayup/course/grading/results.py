@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from .editions import apply_editions, choose_editions
 from .enrollment import Enrollment, Student
@@ -32,6 +32,8 @@ class ClassResults:
         editions: The edition of each lesson that has at least one graded notebook.
         imports: For "canvas" and for each Moodle assignment, the students' records under the platform's IDs.
         enrollment: The class.
+        by_lesson: For each lesson, the records of the students who submitted it, without the other lessons. Their
+            ``student`` is the name of the feedback folder, and their ``files`` are the notebooks that Canvas named.
     """
 
     students: list[StudentRecord]
@@ -39,6 +41,7 @@ class ClassResults:
     editions: dict[str, int]
     imports: dict[str, list[StudentRecord]]
     enrollment: Enrollment
+    by_lesson: dict[str, list[StudentRecord]] = field(default_factory=dict)
 
     def count_authors(self) -> int:
         """Return the number of students who have submitted anything."""
@@ -86,7 +89,9 @@ def collect_results(book: Gradebook, enrollment: Enrollment, adopted: Iterable[S
     listed = [student for student in enrollment.students.values() if student.is_enrolled or student.id in owned]
     numbers = {system: _list_platform_ids(system, resolutions) for system in enrollment.accounts}
     students = [_combine(student, owned[student.id], awaited[student.id], enrollment) for student in listed]
-    folders = [_name_folder(student, owned[student.id], numbers, enrollment) for student in listed]
+    folders = [
+        _name_folder(student, owned[student.id], numbers, enrollment, enrollment.assignment) for student in listed
+    ]
     students = [replace(record, student=folder) for record, folder in zip(students, make_unique(folders))]
     students.sort(key=lambda record: () if enrollment.students[record.identity].is_enrolled else _sort_key(record))
 
@@ -96,7 +101,8 @@ def collect_results(book: Gradebook, enrollment: Enrollment, adopted: Iterable[S
     students = [apply_editions(record, editions) for record in students]
     imports = {system: _select_imported(system, students, owned, numbers[system]) for system in numbers}
     imports = {system: records for system, records in imports.items() if records or system == enrollment.assignment}
-    return ClassResults(students, submissions, editions, imports, enrollment)
+    by_lesson = {lesson: _select_lesson(lesson, editions, listed, owned, numbers, enrollment) for lesson in editions}
+    return ClassResults(students, submissions, editions, imports, enrollment, by_lesson)
 
 
 def finalize_results(book: Gradebook, enrollment: Enrollment, regraded: Iterable[str] = ()) -> ClassResults:
@@ -136,6 +142,34 @@ def _combine(
     return replace(combined, status="failed") if any(record.is_pending for record in records) else combined
 
 
+def _select_lesson(
+    lesson: str,
+    editions: dict[str, int],
+    students: Sequence[Student],
+    owned: dict[str, list[StudentRecord]],
+    numbers: dict[str, dict[str, str]],
+    enrollment: Enrollment,
+) -> list[StudentRecord]:
+    """Return one entry of `ClassResults.by_lesson`."""
+    assignment = next(iter(enrollment.find_assignments(lesson)), None)
+    selected = []
+    folders = []
+    for student in students:
+        records = [own for own in owned[student.id] if lesson in own.best or lesson in split_assignment(own.assignment)]
+        if records:
+            combined = _combine(student, records, set(), enrollment)
+            books = [notebook for notebook in combined.books if notebook.lesson == lesson]
+            files = [file for record in records for file in list_canvas_notebooks(record)]
+            selected.append(apply_editions(replace(combined, books=books, files=files), editions))
+            folders.append(_name_folder(student, records, numbers, enrollment, assignment))
+    return [replace(record, student=folder) for record, folder in zip(selected, make_unique(folders))]
+
+
+def list_canvas_notebooks(record: StudentRecord) -> list[str]:
+    """Return the download names under which Canvas accepts a notebook as feedback on a submission."""
+    return [file for file in record.files if record.platform == CANVAS and ".ipynb" in file.lower()]
+
+
 def _is_resubmitted(record: StudentRecord, later: Iterable[StudentRecord]) -> bool:
     """Return whether a later submission has replaced this one, which makes the advice in its notes obsolete."""
     lessons = set(split_assignment(record.assignment))
@@ -170,13 +204,17 @@ def _select_imported(
 
 
 def _name_folder(
-    student: Student, records: Sequence[StudentRecord], numbers: dict[str, dict[str, str]], enrollment: Enrollment
+    student: Student,
+    records: Sequence[StudentRecord],
+    numbers: dict[str, dict[str, str]],
+    enrollment: Enrollment,
+    assignment: str | None,
 ) -> str:
-    """Return the name of a student's feedback folder, which follows the student's submissions where possible."""
-    if enrollment.assignment is not None and student.id in numbers[enrollment.assignment]:
+    """Return the name of a student's feedback folder for a Moodle assignment, or else after the submissions."""
+    if assignment is not None and student.id in numbers[assignment]:
         # Moodle assigns uploaded feedback files by the number after the first underscore.
         name = to_file_name(student.name, MAX_MOODLE_NAME_LENGTH).replace("_", " ")
-        return format_label(name, MOODLE, numbers[enrollment.assignment][student.id])
+        return format_label(name, MOODLE, numbers[assignment][student.id])
 
     for record in records:
         if record.platform == CANVAS and record.number == numbers[CANVAS].get(student.id):

@@ -70,6 +70,11 @@ class Settings:
         if self.jobs is not None:
             positive_int("jobs", self.jobs)
 
+    @property
+    def parameter_option(self) -> str:
+        """The command-line option that enforces the exercise parameters, or ""."""
+        return "--numbers" if self.numbers else "--key" if self.key else ""
+
 
 def grade(
     received: Path,
@@ -99,6 +104,11 @@ def grade_download(download: Download, book: Gradebook, settings: Settings, on_g
     Returns:
         The records of the submissions that this call graded or failed to grade.
     """
+    enrollment = download.resolutions.enrollment
+    if settings.parameter_option not in ("", *enrollment.parameter_options):
+        enrollment.parameter_options.append(settings.parameter_option)
+        enrollment.save(book.folder)
+
     history = _History(book)
     jobs = _plan_jobs(download, history, settings)
     grader = _Grader(settings, settings.jobs or _count_default_jobs())

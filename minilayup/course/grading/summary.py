@@ -6,9 +6,11 @@ from collections.abc import Iterable, Iterator
 
 from .download import Download
 from .gradebook import Gradebook
+from .labels import CANVAS
 from .records import split_assignment
-from .results import ClassResults
+from .results import ClassResults, list_canvas_notebooks
 from .roster import Roster
+from .runner import Settings
 
 MAX_LISTED = 20  # Names in one line. The tables have all of them.
 
@@ -72,6 +74,26 @@ def _describe_roster(download: Download, roster: Roster | None) -> Iterator[str]
         )
     if update.worksheet and not download.is_worksheet_used:
         yield "  The participant numbers are not used, because they do not belong to this assignment."
+
+
+def describe_missing_options(download: Download, settings: Settings) -> Iterator[str]:
+    """Yield a warning if earlier runs enforced the exercise parameters, but this one does not."""
+    if not settings.parameter_option and (options := download.resolutions.enrollment.parameter_options):
+        yield (
+            f"Warning: earlier runs used {' or '.join(options)}, but this one trusts the exercise parameters in each "
+            "notebook. If these handouts were exported with that option, rerun the command with it and --again."
+        )
+
+
+def describe_weekly_files(download: Download, book: Gradebook) -> Iterator[str]:
+    """Yield lines on the files to upload for each lesson of the download."""
+    records = [match.record for _, match in download.matches if match.student is not None]
+    for lesson in sorted({lesson for record in records for lesson in split_assignment(record.assignment)}):
+        patterns = (f"canvas/{lesson}.*", f"moodle/*{lesson}*.csv", f"feedback-{lesson}")
+        if files := [str(file) for pattern in patterns for file in sorted(book.folder.glob(pattern))]:
+            yield f"For lesson {lesson} alone: {', '.join(files)}"
+    others = [record.student for record in records if record.platform == CANVAS and not list_canvas_notebooks(record)]
+    yield from _list("Not in the zip for Canvas, without an .ipynb file", others, "Paste their feedback as a comment.")
 
 
 def describe_open_items(download: Download, book: Gradebook, results: ClassResults) -> Iterator[str]:

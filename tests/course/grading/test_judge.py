@@ -82,7 +82,7 @@ def test_answers_are_found_in_moved_cells_and_check_calls():
     assert list_passed(reversed_order) == ["04.1"]
     passed_to_check = judge("04", [original["setup"], 'check("04.1", 8)', original["stub-04-1"]])
     assert list_passed(passed_to_check) == ["04.1"]
-    changed_later = judge("04", ["answer_04_1 = 8", "answer_04_1 = 7", "check('04.1', 8)"])
+    changed_later = judge("04", ["answer_04_1 = 8", "answer_04_1 = 7", "check('04.1', answer_04_1)"])
     assert list_passed(changed_later) == []
     assert changed_later.verdicts["04.1"].tried
 
