@@ -1,8 +1,8 @@
 """The part of the grader that runs inside a student's kernel, where it collects and checks the answers.
 
 An answer that passes a ``check`` call earns its point, whatever later cells do. Otherwise, it is checked after the last
-cell. The answer is then the last value other than the stub that its variable held after a cell, or else the value passed
-to ``check``, so moved cells or a leftover stub cost no points. It is also copied when it is assigned, so a later
+cell. The answer is then the last value other than the stub that its variable held after a cell, or else the value
+passed to ``check``, so moved cells or a leftover stub cost no points. It is also copied when it is assigned, so a later
 experiment that modifies it in place costs none either.
 """
 

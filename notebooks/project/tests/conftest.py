@@ -25,5 +25,6 @@ def pytest_terminal_summary(terminalreporter):
         earned = points * num_passed // num_tests
         total += earned
         note = "" if num_run == num_tests else f"  ({num_tests - num_run} of {num_tests} tests not run)"
-        terminalreporter.line(f"{title:<32}{earned:>3} of {points}{note}")
+        if num_run:
+            terminalreporter.line(f"{title:<32}{earned:>3} of {points}{note}")
     terminalreporter.line(f"Total: {total} of {sum(points for _, points, _ in PARTS.values())}")

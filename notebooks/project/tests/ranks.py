@@ -20,6 +20,10 @@ TIME_LIMIT = 8  # Seconds, from when all ranks have connected. A correct trainer
 SETUP_LIMIT = 120  # Seconds for the ranks to start and connect.
 PROJECT = Path(__file__).resolve().parents[1]
 LOOPBACK = "lo0" if sys.platform == "darwin" else "lo"
+CLOSE_HINT = (
+    "Keep answering until every rank has called close() and has its replies. Then unblock and join each thread. "
+    "A thread that blocks in send cannot receive, so do not send from a thread that receives."
+)
 
 if "fork" not in multiprocessing.get_all_start_methods():
     pytest.exit("The project needs Linux or macOS. On Windows, use WSL.")
@@ -66,7 +70,9 @@ def run_ranks(schedule, world_size, expected="all ranks finish", hint="Every ran
                 process.kill()
                 process.join()
 
-    stuck = [f"rank {rank}: {line}" for rank, (kind, lines) in reports if kind == "stuck" for line in lines]
+    if all(kind != "stuck" for _, (kind, _) in reports):  # The behavior under test is not the problem.
+        expected, hint = "close() returns on every rank", CLOSE_HINT
+    stuck = [f"rank {rank}: {line}" for rank, (kind, lines) in reports if kind != "done" for line in lines]
     expect(not stuck, expected, "\n              ".join([f"no end after {TIME_LIMIT} seconds", *stuck]), hint)
     return [result for _, (_, result) in reports]
 
@@ -99,7 +105,7 @@ def _run_rank(schedule, rank, world_size, folder, sender):
 
     def watch():
         time.sleep(TIME_LIMIT)
-        report("stuck", _locate_threads())
+        report("closing" if _is_closing() else "stuck", _locate_threads())
         time.sleep(SETUP_LIMIT)
         os._exit(1)  # pytest itself was killed.
 
@@ -128,8 +134,15 @@ def _explain(error, rank):
     hint = "\n              ".join(["It was raised here:", *(lines or traceback.format_tb(error.__traceback__)[-1:])])
     if "modified by an inplace operation" in str(error):
         hint = "A weight changed between the forward and the backward pass. Write to its .data."
+    elif "Connection closed by peer" in str(error) or "Connection reset by peer" in str(error):
+        hint = f"A rank destroyed its group while a peer was still using it. {CLOSE_HINT} {hint}"
     yours = f"on rank {rank}, {type(error).__name__}: {error}"
     return f"✘ Not yet.\n  expected: code that runs without an error\n  yours:    {yours}\n  hint:     {hint}"
+
+
+def _is_closing():
+    stack = traceback.extract_stack(sys._current_frames()[threading.main_thread().ident])
+    return any(frame.line == "trainer.close()" for frame in stack)
 
 
 def _locate_threads():

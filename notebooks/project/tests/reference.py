@@ -49,6 +49,7 @@ def check_equals_pytorch(part, make_model, world_size, hint):
             "This is SGD without momentum. Keep each parameter's momentum from step to step.": train(momentum=0.0),
             "The gradients add up over the steps. Clear them after each update.": train(accumulates=True),
             "You summed the gradients. Divide by the number of ranks.": train(lr=LR * world_size),
+            "This momentum is a moving average. In PyTorch, v = momentum * v + grad.": train(lr=LR * (1 - MOMENTUM)),
             "Each rank used only its own gradients.": train_with_pytorch(make_model(seed=0), rank),
         }
         return train(), mistakes

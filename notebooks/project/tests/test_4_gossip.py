@@ -10,10 +10,12 @@ from network import HeldMessages
 from ranks import Event, expect, make_trainer, run_ranks, wait_until
 from reference import check_equals_pytorch, check_no_hook_remains, check_no_thread_remains, is_close
 
-CLOSE_HINT = (
-    "Keep answering until every rank has called close() and has its replies. Then unblock and join each thread."
+SUM_HINT = (
+    "Add a change on one rank and subtract the same change on the other, because assigning the mean overwrites "
+    "updates. Apply every reply before close() returns."
 )
-SUM_HINT = "Add a change on one rank and subtract the same change on the other. Assigning the mean overwrites updates."
+SKIP_HINT = "Start no exchange of a layer while its last one is unfinished."
+STEP_HINT = "A step must not wait for another rank."
 
 
 def make_counter(size=4):
@@ -45,7 +47,7 @@ def test_exchange_averages_both_copies():
         trainer.close()
         return flatten(model)
 
-    replicas = run_ranks(schedule, world_size=3, hint=CLOSE_HINT)
+    replicas = run_ranks(schedule, world_size=3, hint=STEP_HINT)
     for index, copies in enumerate(torch.stack(replicas).T):
         hint = "Move both copies by half of their difference, and finish the exchange before close() returns."
         if is_close(copies, torch.tensor([1.0, 0.0, 0.0])):
@@ -151,13 +153,13 @@ def test_steps_continue_during_a_network_outage():
         expected="rank 0 takes 20 steps while none of its messages gets through, and then both ranks close",
         hint="Neither send nor wait for a reply in the training thread. Put the message into an unbounded queue.",
     )
-    check_sum(replicas, 20)
+    check_sum(replicas, 20, hint=f"{SUM_HINT} {SKIP_HINT}")
     lead, index = (replicas[0] - replicas[1]).min(dim=0)
     expect(
         lead > -0.01,
         "after rank 0 alone has updated a weight from 0 to 20, averaging does not move rank 1 past rank 0",
         describe(replicas, index),
-        "Outdated copies piled up during the outage. Start no exchange of a layer while its last one is unfinished.",
+        f"Outdated copies piled up during the outage. {SKIP_HINT}",
     )
 
 
@@ -179,7 +181,7 @@ def test_crossed_exchanges_average():
         schedule,
         world_size=2,
         expected="two ranks that send to each other at the same moment both finish",
-        hint="A thread that blocks in send cannot receive. Send replies from another thread than the one that receives.",
+        hint=f"{STEP_HINT} Send with dist.send or dist.isend, in a background thread.",
     )
     check_sum(replicas, 6)
     # Depending on the order of its messages, a correct design may average only halfway.
@@ -200,7 +202,7 @@ def test_no_update_is_lost():
         trainer.close()
         return flatten(model)
 
-    replicas = run_ranks(schedule, world_size=3, expected="ranks finish after 20, 40 and 60 steps", hint=CLOSE_HINT)
+    replicas = run_ranks(schedule, world_size=3, expected="ranks finish after 20, 40 and 60 steps", hint=STEP_HINT)
     check_sum(replicas, 20 - 40 + 60, hint=f"{SUM_HINT} Hold a lock for each write, including the optimizer's.")
 
 
@@ -224,4 +226,5 @@ def test_close_leaves_nothing_behind():
             check_no_hook_remains(model)
             dist.barrier()
 
-    run_ranks(schedule, world_size=3, expected="two trainers run and close, one after the other", hint=CLOSE_HINT)
+    hint = "Every rank must create the same groups, and no message may outlast close()."
+    run_ranks(schedule, world_size=3, expected="two trainers run and close, one after the other", hint=hint)
