@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import doctest
 import json
 import re
+import runpy
 import sys
 from pathlib import Path
 from urllib.parse import unquote
@@ -13,6 +15,7 @@ from typer.testing import CliRunner
 
 from minilayup import ArgumentError, course
 from minilayup.cli import app
+from minilayup.course.bundled import shipped_notebooks
 from minilayup.course.grading.handout import export
 from minilayup.course.grading.notebook import read_notebook
 from minilayup.course.grading.otter import write_tests
@@ -150,12 +153,47 @@ def test_otter_tests_use_handout_parameters(tmp_path):
     (folder,) = write_tests(tmp_path, ["04"], {"04.1": {"lr": 0.04}}, HOME)
     assert sorted(file.name for file in folder.rglob("*.py")) == ["q04_1.py", "q04_2.py", "q04_4.py"]
     assert f"minilayup[lab] @ {HOME}/archive/HEAD.zip\n" in (folder / "requirements.txt").read_text("utf-8")
-    namespace = {}
-    exec((folder / "tests" / "q04_1.py").read_text("ascii"), namespace)
-    code = namespace["test"]["suites"][0]["cases"][0]["code"].replace(">>> ", "")
-    exec(code, {"answer_04_1": 10})
-    with pytest.raises(AssertionError, match="Not yet"):
-        exec(code, {"answer_04_1": 8})
+    assert run_otter_test(folder / "tests" / "q04_1.py", answer_04_1=10) == ""
+    assert "Not yet" in run_otter_test(folder / "tests" / "q04_1.py", answer_04_1=8)
+
+
+def test_otter_test_passes_an_answer_that_prints(tmp_path):
+    (folder,) = write_tests(tmp_path, ["04"], None, HOME)
+    solution = runpy.run_path(shipped_notebooks() / "solutions" / "lesson_04.py")["answer_04_4"]
+
+    def answer(*arguments, **options):
+        print("Training")
+        return solution(*arguments, **options)
+
+    assert run_otter_test(folder / "tests" / "q04_4.py", answer_04_4=answer) == ""
+
+
+def run_otter_test(file, **answers):
+    """Run a test as Otter does, as a doctest in the notebook's namespace, and return its failures."""
+    code = runpy.run_path(file)["test"]["suites"][0]["cases"][0]["code"]
+    failures = []
+    doctest.DocTestRunner(verbose=False).run(
+        doctest.DocTestParser().get_doctest(code, answers, file.name, None, 0), out=failures.append
+    )
+    return "".join(failures)
+
+
+def test_project_is_exported_on_request_and_without_its_solution(tmp_path):
+    export(tmp_path / "lessons")
+    assert not (tmp_path / "lessons" / "project").exists()
+
+    result = CliRunner().invoke(app, ["course", "export", str(tmp_path / "out"), "project", "02", "--otter"])
+    assert result.exit_code == 0, result.output
+    assert {file.name for file in (tmp_path / "out").iterdir()} == {"START.md", "02_data_parallel.ipynb", "project"}
+    project = tmp_path / "out" / "project"
+    assert all((project / name).exists() for name in ("README.md", "pytest.ini", "race.py", "tests/conftest.py"))
+    assert "raise NotImplementedError" in (project / "mylayup" / "gossip.py").read_text("utf-8")
+
+
+def test_lesson_02_and_instructions_send_windows_users_to_wsl(tmp_path):
+    export(tmp_path, ["02"])
+    for name in ("START.md", "02_data_parallel.ipynb"):
+        assert re.search(r"On Windows[^\n]*WSL", (tmp_path / name).read_text("utf-8")), name
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])

@@ -96,6 +96,13 @@ def test_modifying_an_answer_in_place_costs_no_point():
     assert list_passed(judge("05", correction)) == ["05.1"]
 
 
+@forked
+@pytest.mark.parametrize("later", ["def scale(tensor, factor): pass", "del scale", "answer_10_2 = None"])
+def test_passed_check_earns_the_point_whatever_follows(later):
+    helper = "solution = answer_10_2\ndef scale(ms): return ms\nanswer_10_2 = lambda *args: scale(solution(*args))"
+    assert "10.2" in list_passed(judge("10", [read_solutions("10"), helper, 'check("10.2", answer_10_2)', later]))
+
+
 def test_neither_another_kernel_nor_a_submitted_module_replaces_the_graders(tmp_path, monkeypatch):
     spec = tmp_path / "jupyter" / "kernels" / "python3" / "kernel.json"
     spec.parent.mkdir(parents=True)

@@ -394,3 +394,13 @@ def test_passing_the_export_roster_later_corrects_a_mismatch(course):
     assert "--roster match the export" in course.grade("in", "--key", KEY, roster=CANVAS_ROSTER)
     course.grade("in", "--key", KEY, roster=roster)
     assert course.canvas() == {"101": "2"}
+
+
+@pytest.mark.parametrize("header", ["Student,ID,Section", "name,number,group"])
+def test_plain_column_of_canvas_ids_separates_namesakes_and_nicknames(course, header):
+    roster = f'{header}\n"Berg, Anna",101,A\n"Smith, John",102,A\n"Smith, John",103,A\n"Roe, Robert",104,A\n'
+    for name, points in {"berganna_101": 1, "smithjohn_102": 0, "smithjohn_103": 2, "roebob_104": 1}.items():
+        course.put(f"in/{name}_9001_a.ipynb", points)
+    course.grade("in", roster=roster)
+    assert course.points() == [("Berg, Anna", "1"), ("Smith, John", "0"), ("Smith, John", "2"), ("Roe, Robert", "1")]
+    assert course.canvas() == {"101": "1", "102": "0", "103": "2", "104": "1"}

@@ -283,6 +283,20 @@ def test_format_1_keeps_namesakes_that_it_matched_by_number(course):
     assert course.canvas() == {"102": "1", "377": "2"}
 
 
+@pytest.mark.parametrize("label", ["Mai Thi Nguyen", "nguyenthimai", "7001", "7001 Thi Mai Nguyen", "tiger"])
+def test_format_1_keeps_the_owner_that_it_reported(course, label):
+    rows = [{"name": "Nguyen, Thi Mai", "number": "7001", "team": "tiger"}, {"name": "John Smith", "number": "7002"}]
+    entries = [{"name": row["name"], "number": row["number"], "row": row} for row in rows]
+    verdict = {"passed": True, "expected": "8", "yours": "8", "hint": "", "tried": True}
+    notebook = {"lesson": "04", "file": "a.ipynb", "verdicts": {"04.1": verdict}, "notes": [], "digest": "d"}
+    record = {"student": label, "name": label, "number": "", "platform": "", "digest": "d", "books": [notebook]}
+    course.put("grades/roster.json", json.dumps(entries))
+    course.put("grades/book.jsonl", json.dumps({**record, "notes": []}) + "\n")
+    course.put("week2/John Smith/a.ipynb", solve(2, "07"))
+    course.grade("week2", "--lesson", "07")
+    assert course.points() == [("Nguyen, Thi Mai", "1"), ("John Smith", "2")]
+
+
 def test_format_1_with_two_moodle_assignments_becomes_one_student(course):
     records = [("Anna Berg", "71", "moodle", "04", 2), ("Anna Berg", "81", "moodle", "05", 1)]
     write_format_1(course, [("Anna Berg", "7001"), ("Wei Li", "71")], *records)

@@ -4,6 +4,7 @@ import csv
 import os
 import re
 import sys
+from collections import Counter
 
 import pytest
 
@@ -89,7 +90,8 @@ def test_names_become_neither_paths_nor_formulas(course):
     roster = "name,number\n" + "".join(f"{name},={index}\n" for index, name in enumerate(names))
     course.grade("in", roster=roster, exit_code=1)
     files = list(course.folder.rglob("feedback.txt"))
-    assert [file.parents[1] for file in files] == [course.out / "feedback"] * len(names)
+    folders = Counter(file.parents[1] for file in files)
+    assert folders == {course.out / "feedback": len(names), course.out / "feedback-04": 2}
     assert list_formulas(course) == []
     assert course.moodle() == {"71": "1", "72": ""}
 

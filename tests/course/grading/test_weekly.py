@@ -1,0 +1,93 @@
+"""Tests for the files and warnings of one week in a grade book that covers the term."""
+
+import zipfile
+
+import nbformat
+import pytest
+
+from tests.course.grading.harness import CANVAS_ROSTER, KEY, make_notebook, solve
+
+
+def read_feedback_zip(course, lesson):
+    with zipfile.ZipFile(course.out / "canvas" / f"{lesson}.zip") as archive:
+        notebooks = {name: nbformat.reads(archive.read(name).decode(), 4) for name in archive.namelist()}
+    for notebook in notebooks.values():
+        nbformat.validate(notebook)
+    return {name: notebook.cells[0].source for name, notebook in notebooks.items()}
+
+
+def test_canvas_import_of_a_lesson_has_no_other_column_and_no_empty_cell(course):
+    course.put("week1/berganna_101_9001_a.ipynb", 1)
+    course.put("week2/smithjohn_102_9002_a.ipynb", solve(2, "07"))
+    course.put("week2/berganna_101_9003_a.pdf", "%PDF")
+    course.grade("week1", "--lesson", "04", roster=CANVAS_ROSTER)
+    output = course.grade("week2", "--lesson", "07")
+
+    _, *rows = course.read("canvas/07.csv")
+    assert [list(row.values())[1:] for row in rows] == [["102", "", "2"]]
+    assert list(rows[0]) == ["Student", "ID", "Section", "minilayup 07 pd_asgd"]
+    assert [row["ID"] for row in course.read("canvas/04.csv")] == ["", "101"]
+    assert str(course.out / "canvas" / "07.csv") in output
+    assert "04.csv" not in output
+    assert "berganna_101" in output.partition("Not in the zip")[2]
+
+
+def test_canvas_zip_returns_the_lessons_feedback_under_each_download_name(course):
+    course.put("week1/berganna_101_9001_04_hogwild.ipynb", 1)
+    course.put("week1/smithjohn_LATE_102_9002_my work (1).ipynb", 2)
+    course.put("week2/berganna_101_9003_07_pd_asgd.ipynb", solve(0, "07"))
+    course.grade("week1", "--lesson", "04", roster=CANVAS_ROSTER)
+    course.grade("week2", "--lesson", "07")
+
+    first = read_feedback_zip(course, "04")
+    assert "Berg, Anna: 1 of 2 points" in first.pop("berganna_101_9001_04_hogwild.ipynb")
+    assert "Smith, John: 2 of 2 points" in first.pop("smithjohn_LATE_102_9002_my work (1).ipynb")
+    assert not first
+    ((name, text),) = read_feedback_zip(course, "07").items()
+    assert name == "berganna_101_9003_07_pd_asgd.ipynb"
+    assert "04" not in text
+    assert all(line.startswith("    ") for line in text.splitlines() if line)  # Markdown shows it verbatim.
+
+
+def test_moodle_feedback_of_a_lesson_has_its_participant_number_points_and_remarks(course):
+    course.put("week1/Anna Berg_71_assignsubmission_file/a.pdf", "%PDF")
+    course.put("week1/Eva Novak_72_assignsubmission_file/a.ipynb", 2)
+    course.put("week2/Anna Berg_81_assignsubmission_file/a.ipynb", solve(1, "07"))
+    course.grade("week1", "--lesson", "04")
+    course.grade("week2", "--lesson", "07")
+
+    (file,) = course.out.glob("feedback-07/*/feedback.txt")
+    assert file.parent.name.startswith("Anna Berg_81_")
+    text = file.read_text("utf-8")
+    assert text.startswith("Anna Berg: 1 of 2 points")
+    assert ".pdf" not in text
+    assert "Lesson 04" not in text
+    (file,) = course.out.glob("feedback-04/Anna Berg_71_*/feedback.txt")
+    assert ".pdf" in file.read_text("utf-8")
+
+
+def test_withdrawn_result_leaves_the_lessons_files(course):
+    course.put("in/berganna_101_9001_a.ipynb", 1)
+    course.grade("in", roster=CANVAS_ROSTER)
+    course.write_matches([{"submission": "Canvas ID 101", "student": "ignore"}])
+    course.grade("in")
+    assert [*course.out.glob("canvas/*"), *course.out.glob("feedback-04/*")] == []
+
+
+@pytest.mark.parametrize("option", ["--key", "--numbers"])
+def test_option_that_enforced_the_parameters_is_missed(course, option):
+    value = KEY if option == "--key" else course.put("numbers.json", '{"04.1": {"lr": 0.04}}')
+    course.put("week1/berganna_101_9001_a.ipynb", 1)
+    course.put("week2/berganna_101_9002_a.ipynb", solve(1, "07"))
+    assert "earlier runs" not in course.grade("week1", option, value, roster=CANVAS_ROSTER)
+    assert f"earlier runs used {option}" in course.grade("week2")
+    assert "earlier runs" not in course.grade("week2", option, value, "--again")
+    assert not any(KEY.encode() in file.read_bytes() for file in course.out.rglob("*.*") if file.is_file())
+
+
+def test_answer_to_an_unknown_exercise_is_reported(course):
+    cells = ["answer_04_5 = 1", "def answer_04_6(): pass", "answer_04_7 = ...", "answer_04_1 = [1, null]"]
+    course.put("in/Anna Berg/a.ipynb", make_notebook(*cells))
+    course.grade("in")
+    (row,) = course.read("points.csv")
+    assert "lesson 04 has no exercise 04.5, 04.6, so" in row["remarks"]
