@@ -404,3 +404,9 @@ def test_plain_column_of_canvas_ids_separates_namesakes_and_nicknames(course, he
     course.grade("in", roster=roster)
     assert course.points() == [("Berg, Anna", "1"), ("Smith, John", "0"), ("Smith, John", "2"), ("Roe, Robert", "1")]
     assert course.canvas() == {"101": "1", "102": "0", "103": "2", "104": "1"}
+
+
+def test_empty_sis_column_declares_canvas_ids(course):
+    course.put("in/smithjohn_103_9001_a.ipynb", 2)
+    course.grade("in", roster="name,ID,SIS User ID\nJohn Smith,102,\nJohn Smith,103,\n")
+    assert course.points() == [("John Smith", "0"), ("John Smith", "2")]
