@@ -121,7 +121,9 @@ def export(
             paths = handout.export(folder, lessons, numbers=parameters, home=origin, start=start)
         typer.echo("\n".join(map(str, paths)))
 
-        if otter:
+        if (otter or numbers or roster) and lessons and not any(map(str.isdigit, lessons)):
+            typer.echo("\nWarning: --otter, --numbers and --roster affect only lessons, and you exported none.")
+        elif otter:
             paths = write_tests(otter_folder, lessons, numbers=parameters, home=origin)
             typer.echo("\nOtter tests (not for students). Run 'otter generate' in each folder to build autograder.zip:")
             typer.echo("\n".join(map(str, paths)))

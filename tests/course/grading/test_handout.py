@@ -190,6 +190,12 @@ def test_project_is_exported_on_request_and_without_its_solution(tmp_path):
     assert "raise NotImplementedError" in (project / "mylayup" / "gossip.py").read_text("utf-8")
 
 
+def test_options_for_lessons_warn_if_only_the_project_is_exported(tmp_path):
+    result = CliRunner().invoke(app, ["course", "export", str(tmp_path / "out"), "project", "--otter"])
+    assert result.exit_code == 0
+    assert "affect only lessons" in result.output
+
+
 def test_lesson_02_and_instructions_send_windows_users_to_wsl(tmp_path):
     export(tmp_path, ["02"])
     for name in ("START.md", "02_data_parallel.ipynb"):

@@ -1,6 +1,8 @@
 """Tests that the exported project's own test suite accepts correct solutions and explains typical mistakes."""
 
 import json
+import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -12,7 +14,8 @@ from minilayup.course.grading.handout import export
 
 pytestmark = pytest.mark.slow
 
-SOLUTION = Path(__file__).parents[3] / "notebooks" / "solutions" / "project" / "mylayup"
+ROOT = Path(__file__).parents[3]
+SOLUTION = ROOT / "notebooks" / "solutions" / "project" / "mylayup"
 REQUEST = "self.outbox.put((self.peer, REQUEST, index, parameter.data.clone()))"
 ALL_REDUCE = "self.works.append(dist.all_reduce(parameter.grad, async_op=True))"
 
@@ -86,12 +89,19 @@ def run_pytest(folder, *arguments):
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False).stdout
 
 
-def test_reference_solution_earns_all_points(solved):
-    output = run_pytest(solved, "--basetemp", solved / "temporary")
-    assert "Total: 80 of 80" in output, output
-    assert "not run" not in output
+def test_reference_solution_earns_all_points_in_the_documented_autograder(tmp_path, monkeypatch):
+    export(tmp_path / "source", ["project"])
+    shutil.copytree(SOLUTION, tmp_path / "submission" / "mylayup")
+    (tmp_path / "results").mkdir()
+    script = re.search(r"# run_autograder\n(.*?)```", (ROOT / "docs" / "teaching.md").read_text("utf-8"), re.DOTALL)[1]
+    script = script.replace("/autograder", shlex.quote(str(tmp_path))).replace("python3", shlex.quote(sys.executable))
+    monkeypatch.setenv("PYTEST_ADDOPTS", shlex.join(["--basetemp", str(tmp_path / "temporary")]))
+    subprocess.run(["bash", "-c", script], check=True)
 
-    race = next((solved / "temporary").glob("*/race.json"))
+    results = json.loads((tmp_path / "results" / "results.json").read_text())
+    assert results["score"] == 80, results["output"]
+    assert "not run" not in results["output"]
+    race = next((tmp_path / "temporary").glob("*/race.json"))
     assert race.with_suffix(".png").stat().st_size
     assert [run["method"] for run in json.loads(race.read_text())] == ["sync", "overlap", "gossip"] * 2
 
