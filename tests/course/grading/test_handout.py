@@ -170,6 +170,7 @@ def test_otter_test_passes_an_answer_that_prints(tmp_path):
 
 def run_otter_test(file, **answers):
     """Run a test as Otter does, as a doctest in the notebook's namespace, and return its failures."""
+    assert file.read_bytes().isascii()
     code = runpy.run_path(file)["test"]["suites"][0]["cases"][0]["code"]
     failures = []
     doctest.DocTestRunner(verbose=False).run(
