@@ -32,7 +32,7 @@ REMOVED_INTERNALS = {
 }
 
 
-@pytest.fixture(params=["9e1a84e", "ce1e980", "1d36fb8"])
+@pytest.fixture(params=["9e1a84e", "ce1e980", "1d36fb8", "bf91c5b"])
 def snapshot(request):
     return json.loads((SNAPSHOTS / f"{request.param}.json").read_text(encoding="utf-8"))
 

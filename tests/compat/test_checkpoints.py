@@ -1,5 +1,6 @@
 """Checkpoints of each release resume to the result that the release itself computed."""
 
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,8 @@ CHECKPOINTS = sorted(path for path in Path(__file__).parent.glob("checkpoints/*/
 
 
 def test_every_release_has_checkpoints():
-    assert [path.parent.name for path in CHECKPOINTS] == ["1d36fb8"] * 16 + ["9e1a84e"] * 9 + ["ce1e980"] * 11
+    counts = Counter(path.parent.name for path in CHECKPOINTS)
+    assert counts == {"9e1a84e": 9, "ce1e980": 11, "1d36fb8": 16, "bf91c5b": 16}
 
 
 @pytest.mark.sampled

@@ -3,20 +3,26 @@
 import shutil
 from pathlib import Path
 
+import pytest
+
 from tests.course.grading.harness import Course
 
-FORMAT_2 = Path(__file__).parent / "gradebooks" / "1d36fb8"
+GRADEBOOKS = Path(__file__).parent / "gradebooks"
 
 
-def test_grade_book_of_format_2_keeps_its_points_without_a_kernel(tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("release", "second", "totals"), [("1d36fb8", "02", ["6", "3", "1", "2"]), ("bf91c5b", "05", ["5", "1", "1", "2"])]
+)
+def test_grade_book_of_format_2_keeps_its_points_without_a_kernel(release, second, totals, tmp_path, monkeypatch):
     monkeypatch.setattr("minilayup.course.grading.runner.judge", None)
-    shutil.copytree(FORMAT_2, tmp_path, dirs_exist_ok=True)
+    shutil.copytree(GRADEBOOKS / release, tmp_path, dirs_exist_ok=True)
     course = Course(tmp_path)
-    expected = {name: course.read(name) for name in ("points.csv", "canvas.csv")}
+    weekly = [f"canvas/{path.name}" for path in course.out.glob("canvas/*.csv")]
+    expected = {name: course.read(name) for name in ("points.csv", "canvas.csv", *weekly)}
     roster = ("--roster", tmp_path / "class.csv")
 
-    for download, lesson, options in (("week1", "04", roster), ("mail", "04", ()), ("week2", "02", roster)):
+    for download, lesson, options in (("week1", "04", roster), ("mail", "04", ()), ("week2", second, roster)):
         (course.out / "canvas.csv").unlink()
         assert "0 graded, 4 in all" in course.grade(download, *options, "--key", "compat", "--lesson", lesson)
         assert {name: course.read(name) for name in expected} == expected
-    assert [points for _, points in course.points()] == ["6", "3", "1", "2"]
+    assert [points for _, points in course.points()] == totals

@@ -11,11 +11,18 @@ from pathlib import Path
 
 import pytest
 
+
+def read_code_cells(text):
+    return ["".join(cell["source"]) for cell in json.loads(text)["cells"] if cell["cell_type"] == "code"]
+
+
 FOLDER = Path(__file__).with_name("notebooks")
+CURRENT = [read_code_cells(path.read_bytes()) for path in FOLDER.parents[2].glob("notebooks/*.ipynb")]
 NOTEBOOKS = {
     f"{path.stem}-{name}": cells
     for path in sorted(FOLDER.glob("*.json"))
     for name, cells in json.loads(path.read_text(encoding="utf-8")).items()
+    if cells not in CURRENT  # tests/course runs those.
 }
 
 
@@ -51,6 +58,5 @@ if __name__ == "__main__":
     notebooks = {}
     for file in subprocess.check_output(["git", "ls-tree", "--name-only", commit, "notebooks/"], text=True).split():
         if file.endswith(".ipynb"):
-            cells = json.loads(subprocess.check_output(["git", "show", f"{commit}:{file}"]))["cells"]
-            notebooks[Path(file).stem] = ["".join(cell["source"]) for cell in cells if cell["cell_type"] == "code"]
+            notebooks[Path(file).stem] = read_code_cells(subprocess.check_output(["git", "show", f"{commit}:{file}"]))
     (FOLDER / f"{commit}.json").write_text(json.dumps(notebooks, indent=1) + "\n", encoding="utf-8")

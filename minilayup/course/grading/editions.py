@@ -15,9 +15,9 @@ from ..lesson import Lesson
 from ..notebook import code_cells
 from .records import GradedNotebook, StudentRecord
 
-# The code cells of the handouts of releases ce1e980 and 1d36fb8, as {lesson: {cell ID: source}}.
+# The code cells of the handouts of each release since ce1e980, as {lesson: {cell ID: source}}.
 EARLIER_CELLS = Path(__file__).parents[2] / "_compat" / "handout_cells.json"
-RELEASED_CELLS = (EARLIER_CELLS, EARLIER_CELLS.with_stem("handout_cells_1d36fb8"))
+RELEASED_CELLS = tuple(sorted(EARLIER_CELLS.parent.glob("handout_cells*.json")))
 
 
 def find_exercises(lesson: str, cells: Sequence[str]) -> dict[str, Exercise]:
