@@ -16,8 +16,17 @@ from torch.utils.data import DataLoader
 from .data.batches import tensors
 from .data.sampler import Stream, shards
 from .data.samples import Rows, is_tensor_data
-from .errors import ArgumentError, number
+from .errors import ArgumentError, number, warn
 from .runtime.copying import copy_model
+
+TENSOR_WARNING = (
+    "collate_fn= {} applied to the test tensor, which earlier releases have handled differently. To be explicit, pass "
+    "test=DataLoader(tensor, collate_fn=collate_fn) to apply it, or test=DataLoader(tensor) to use the tensor as it is."
+)
+TUPLE_WARNING = (
+    "With collate_fn=, each entry of the tuple is read as one sample, whereas an earlier release read it as a field. "
+    "To be explicit, pass list(samples) or TensorDataset(*fields)."
+)
 
 
 @dataclass
@@ -40,7 +49,8 @@ class Task:
         augment: Function ``(batch, seed, index)`` that returns an augmented training batch, or None. It receives the
             run's seed and the batch index and must depend on its arguments only. See `minilayup.data.augment`.
         collate_fn: Function that merges Dataset items into a batch, as in a `DataLoader`. Default:
-            `torch.utils.data.default_collate`. It does not apply to test data that are tensors or a `DataLoader`.
+            `torch.utils.data.default_collate`. It also applies to the test data, unless they are a `DataLoader` or
+            already have the form of a batch, such as ``(xs, ys)``.
         recipe: Name and arguments of a built-in task, from which `resume` rebuilds it. None for a custom task and
             for a copy made with `dataclasses.replace`.
 
@@ -72,12 +82,13 @@ class Task:
 
         if self.collate_fn is not None and isinstance(self.train, DataLoader):
             raise ArgumentError("collate_fn= does not apply to a DataLoader. Pass it to the DataLoader instead.")
-        test_collate_fn = None if _is_collated(self.test, self.collate_fn) else self.collate_fn
-        for split, collate_fn in (("train", self.collate_fn), ("test", test_collate_fn)):
-            try:
-                setattr(self, split, Rows(getattr(self, split), collate_fn))
-            except ArgumentError as error:
-                raise ArgumentError(f"{split}: {error}") from None
+        train = _read_split("train", self.train, self.collate_fn)
+        self.test, warning = _read_test(self.test, train, self.collate_fn)
+        if isinstance(self.train, tuple) and train.source is self.train and is_tensor_data(self.train):
+            warning = warning or TUPLE_WARNING
+        self.train = train
+        if warning:
+            warn(warning)
 
     def skewed(self, skew: float) -> Task:
         """Return a copy of the task with another label skew, from 0 (IID shards) to 1 (shards sorted by label)."""
@@ -163,11 +174,44 @@ class ModelMaker:
         return module if module.training else module.train()
 
 
-def _is_collated(test: Any, collate_fn: Callable[[list[Any]], Any] | None) -> bool:
-    """Return whether test data already have the form of a batch, so that a ``collate_fn`` could only augment them."""
-    if collate_fn is not None and isinstance(test, Tensor):  # It may have to split each row into inputs and targets.
-        return isinstance(collate_fn(list(test[:2])), Tensor)
-    return is_tensor_data(test)
+def _read_split(name: str, source: Any, collate_fn: Callable[[list[Any]], Any] | None = None) -> Rows:
+    try:
+        return Rows(source, collate_fn)
+    except ArgumentError as error:
+        raise ArgumentError(f"{name}: {error}") from None
+
+
+def _read_test(test: Any, train: Rows, collate_fn: Callable[[list[Any]], Any] | None) -> tuple[Rows, str]:
+    """Read test data with the ``collate_fn``, unless they have the form of a training batch only without it.
+
+    Returns:
+        The test set, and a warning if the releases disagree about these data, or else an empty string.
+    """
+    if collate_fn is None or not is_tensor_data(test):
+        return _read_split("test", test, collate_fn), ""
+
+    plain = _read_split("test", test)
+    indices = torch.arange(min(len(train), len(plain), 64))
+    if not isinstance(test, Tensor):
+        has_samples = isinstance(test, tuple) and train.is_dataset and _rate_similarity(test[0], train.source[0])[0]
+        if has_samples and not _rate_similarity(test, train.batch(indices[:2]))[0]:
+            return _read_split("test", list(test), collate_fn), TUPLE_WARNING
+        return plain, ""
+
+    before = plain.batch(indices)
+    after = collate_fn(list(before.clone()))
+    if not isinstance(after, Tensor) or (after.dtype == before.dtype and torch.equal(after.cpu(), before.cpu())):
+        return _read_split("test", test, collate_fn), ""
+    expected = train.batch(indices)
+    if _rate_similarity(before, expected) > _rate_similarity(after, expected):
+        return plain, TENSOR_WARNING.format("is not")
+    return _read_split("test", test, collate_fn), TENSOR_WARNING.format("is")
+
+
+def _rate_similarity(first: Any, second: Any) -> list[bool]:
+    """Return whether the tensors of two batches agree in their dimensions, their sizes per sample and their dtypes."""
+    properties = (Tensor.dim, lambda tensor: tensor.shape[1:], lambda tensor: tensor.dtype)
+    return [list(map(get, tensors(first))) == list(map(get, tensors(second))) for get in properties]
 
 
 def _copy_module(module: nn.Module, memo: dict[int, Any]) -> nn.Module:

@@ -21,6 +21,7 @@ from .batches import count_samples, map_leaves, map_tensors, tensors, to_device,
 from .loaders import unpack_loader
 
 LABEL_KEYS = ("label", "labels", "y")
+MAX_FIELDS = 8  # A longer tuple of training data counts as samples if the collate_fn accepts both readings.
 
 
 class Rows:
@@ -61,7 +62,7 @@ class Rows:
             source, self.loader_options = unpack_loader(source)
         if type(source) is TensorDataset and collate_fn is None:  # A subclass may transform its items.
             source = source.tensors
-        elif collate_fn is not None and not isinstance(source, Tensor) and is_tensor_data(source):
+        elif collate_fn is not None and _has_fields(source, collate_fn):
             source = StackDataset(**source) if isinstance(source, Mapping) else StackDataset(*source)
         is_container = isinstance(source, (Tensor, tuple, list, Mapping)) and not isinstance(source, Dataset)
         self.is_dataset = collate_fn is not None or not is_container or _is_list_of_samples(source)
@@ -210,6 +211,23 @@ def is_tensor_data(source: Any) -> bool:
     return (
         not isinstance(source, list) or len({(item.dtype, item.dim()) for item in source if torch.is_tensor(item)}) > 1
     )
+
+
+def _has_fields(source: Any, collate_fn: Callable[[list[Any]], Any]) -> bool:
+    """Return whether ``source`` holds fields, like ``(xs, ys)``, rather than samples, like ``tokens.split(128)``."""
+    if isinstance(source, Tensor) or not is_tensor_data(source):
+        return False
+    if not isinstance(source, tuple) or is_tensor_data(list(source)) or not _can_collate(source[0], collate_fn):
+        return True
+    return len(source) <= MAX_FIELDS and _can_collate(map_leaves(lambda field: field[0], source), collate_fn)
+
+
+def _can_collate(sample: Any, collate_fn: Callable[[list[Any]], Any]) -> bool:
+    try:
+        collate_fn([sample])
+    except Exception:  # If it rejects the other reading too, _check_dataset raises its error.
+        return False
+    return True
 
 
 def _is_list_of_samples(source: Any) -> bool:

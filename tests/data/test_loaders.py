@@ -111,7 +111,57 @@ def test_collate_fn_still_forms_the_batches_of_test_data_that_need_it():
 
     for test in (X, list(X), list(X[:2]), X.unbind(), DataLoader(X, collate_fn=split)):
         assert torch.equal(make_task(X, test, collate_fn=split).test.batch(ALL[:2])[1], X[:2, 1])
-    assert torch.equal(make_task(X, X, collate_fn=lambda items: -torch.stack(items)).test.batch(ALL), X)
+
+
+@pytest.mark.parametrize(
+    ("change", "train", "test", "expected"),
+    [
+        (lambda x: x / 255, X, X, X / 255),
+        (lambda x: x / 255, X.byte(), X.byte(), X / 255),
+        (lambda x: x.clamp(max=9), list(X), X, X.clamp(max=9)),
+        (lambda x: x.T, X, X, X.T),
+        (lambda x: x[:, None], X, X, X[:, None]),
+        (lambda x: x[:, None], X, X[:, None], X[:, None]),  # These two are already prepared.
+        (lambda x: x[:, ::2], X.repeat(1, 2), X, X),
+    ],
+)
+def test_collate_fn_prepares_a_test_tensor_and_names_the_explicit_form(change, train, test, expected):
+    with pytest.warns(UserWarning, match=r"test=DataLoader\(tensor") as warned:
+        task = make_task(train, test, collate_fn=lambda rows: change(torch.stack(rows))).to("cpu")
+    assert [warning.filename for warning in warned] == [__file__]
+    assert torch.equal(task.test.batch(ALL), expected)
+
+
+@pytest.mark.parametrize(
+    ("collate_fn", "train", "test"),
+    [(torch.stack, 30, 10), (torch.stack, 30, 2), (torch.stack, 3, 1), (torch.stack, 3, 30), (default_collate, 10, 3)],
+)
+def test_tuple_from_split_is_a_sequence_of_samples(collate_fn, train, test):
+    sequences = torch.arange(30 * 16).split(16)
+    with pytest.warns(UserWarning, match=r"list\(samples\)") as warned:
+        task = make_task(sequences[:train], sequences[:test], collate_fn=collate_fn)
+    assert len(warned) == 1
+    for rows, count in ((task.train, train), (task.test, test)):
+        assert torch.equal(rows.batch(torch.arange(len(rows))), torch.stack(sequences[:count]))
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(
+    ("train", "test", "collate_fn"),
+    [
+        (X, X, torch.stack),
+        (X, DataLoader(X), lambda rows: -torch.stack(rows)),
+        (list(X), list(X), torch.stack),
+        ((X, X), (X, X), mixup),
+        ((X,) * 6, (X,) * 6, default_collate),
+        ((X, Y) * 5, (X, Y) * 5, default_collate),
+        (X, (X, X), lambda rows: (-torch.stack(rows), torch.stack(rows))),
+    ],
+)
+def test_unambiguous_data_with_a_collate_fn_get_no_warning(train, test, collate_fn):
+    task = make_task(train, test, collate_fn=collate_fn)
+    assert len(task.train) == len(task.test) == 12
+    assert torch.equal(lu.data.batches.tensors(task.test.batch(ALL))[0], X)
 
 
 def test_collate_fn_beside_a_training_loader_is_rejected():
