@@ -9,6 +9,7 @@ ARGS   ?=
 
 VENV     := .venv
 PY       := $(VENV)/bin/python
+METADATA := pyproject.toml minilayup/_version.py
 PARALLEL := --numprocesses auto --maxprocesses 4 --dist worksteal
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # The tests start many interpreters, each of which would otherwise compile the package again.
@@ -79,19 +80,19 @@ clean: ## remove build output and caches, but not .venv
 	find . -path './$(VENV)*' -prune -o -type d -name __pycache__ -exec rm -rf {} +
 
 # One stamp file per set of packages, written after a complete installation. Each set includes the previous ones.
-$(VENV)/.run: pyproject.toml
+$(VENV)/.run: $(METADATA)
 	$(call install,.)
 	@touch $(VENV)/.run
 
-$(VENV)/.lab: pyproject.toml
+$(VENV)/.lab: $(METADATA)
 	$(call install,.[lab])
 	@touch $(VENV)/.run $(VENV)/.lab
 
-$(VENV)/.dev: pyproject.toml
+$(VENV)/.dev: $(METADATA)
 	$(call install,.[dev])
 	@touch $(VENV)/.run $(VENV)/.lab $(VENV)/.dev
 
-$(VENV)/.browser: pyproject.toml
+$(VENV)/.browser: $(METADATA)
 	$(call install,.[browser])
 	@touch $(VENV)/.run $(VENV)/.lab $(VENV)/.dev $(VENV)/.browser
 

@@ -12,6 +12,7 @@ _importer.install()  # The hook adds the names of earlier releases to each modul
 
 from . import core, methods, models, rules, tasks
 from ._compat import adapters as _adapters
+from ._version import __version__ as __version__
 from .errors import ArgumentError, WorkerLost
 from .experiments import theory
 from .experiments.calibration import calibrate as _calibrate
@@ -37,8 +38,6 @@ from .runtime.stragglers import MovingStraggler
 from .runtime.threads import Deadlock, Program, ProgramError, Stop
 from .task import Task
 from .train import train
-
-__version__ = "0.1.0"
 
 __all__ = [
     *methods.__all__,

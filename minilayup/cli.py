@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from ._version import __version__
 from .commands.common import plain_errors
 from .commands.compare import compare, exchanges
 from .commands.course import export, grade, lab, numbers, site
@@ -30,7 +31,20 @@ def bench(
         typer.echo(as_json(results) if json else main_table(results))
 
 
+def _show_version(is_requested: bool) -> None:
+    if is_requested:
+        typer.echo(f"minilayup {__version__}")
+        raise typer.Exit
+
+
+def _declare_options(
+    version: Annotated[bool, typer.Option("--version", callback=_show_version, help="Show the version.")] = False,
+) -> None:
+    """Declare the options that precede a command."""
+
+
 app = typer.Typer(
+    callback=_declare_options,
     help="Train and compare synchronous and asynchronous SGD methods, and open the lessons that explain them.",
     no_args_is_help=True,
     add_completion=False,

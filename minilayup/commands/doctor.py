@@ -22,6 +22,7 @@ from typing import Literal
 
 import torch
 
+from .._version import __version__
 from ..runtime.engines.devices import describe_cpu_build, gpus
 from ..runtime.gpu.simulated import is_simulated
 from ..runtime.limits import count_usable_cores, read_available_memory
@@ -74,8 +75,8 @@ def findings() -> list[Finding]:
 
 
 def report(findings: Sequence[Finding]) -> str:
-    """Format `Finding` objects for a terminal: one paragraph each, followed by the number of problems."""
-    paragraphs = []
+    """Format `Finding` objects for a terminal: the version, one paragraph each, and the number of problems."""
+    paragraphs = [f"minilayup {__version__}", ""]
     for finding in findings:
         margin = f"{finding.state:<9}{finding.topic:<11}"
         lines = textwrap.wrap(f"{finding.text} {finding.what_follows}", 100 - len(margin), break_on_hyphens=False)

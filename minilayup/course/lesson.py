@@ -12,6 +12,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from .._version import __version__
 from ..errors import choose
 from .exercise import Exercise, Verdict
 from .resources import stored
@@ -73,9 +74,9 @@ class Lesson:
         """Describe the lesson, package versions and hardware, which may explain why a student's results differ."""
         from importlib.metadata import version
 
-        packages = ("minilayup", "torch", "matplotlib", "ipywidgets", "ipykernel")
+        packages = ("torch", "matplotlib", "ipywidgets", "ipykernel")
         has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
-        versions = ", ".join(f"{name} {version(name)}" for name in packages)
+        versions = f"minilayup {__version__}, " + ", ".join(f"{name} {version(name)}" for name in packages)
         return "\n".join(
             [
                 f"lesson {self.number}, seed {self.seed}{', short version (MINILAYUP_FAST)' if self.fast else ''}",

@@ -7,10 +7,11 @@ import math
 import os
 import platform
 import re
-from importlib.metadata import PackageNotFoundError, version
 from typing import Any
 
 import torch
+
+from ..._version import __version__
 
 
 def replace_non_finite(value: Any) -> Any:
@@ -43,12 +44,8 @@ def format_json(data: dict[str, Any]) -> str:
 
 def machine_info() -> dict[str, Any]:
     """Return the software versions, platform and number of available CPU cores, for storing with a result."""
-    try:
-        package_version = version("minilayup")
-    except PackageNotFoundError:
-        package_version = "not installed"
     return {
-        "minilayup": package_version,
+        "minilayup": __version__,
         "python": platform.python_version(),
         "torch": torch.__version__,
         "platform": platform.platform(),

@@ -1,0 +1,21 @@
+"""The package, its metadata, the command line and stored results report one version."""
+
+from importlib.metadata import version
+
+import pytest
+from packaging.version import Version
+from typer.testing import CliRunner
+
+import minilayup as lu
+from minilayup.cli import app
+from minilayup.runtime.results.serialization import machine_info
+
+
+def test_pip_sees_a_version_above_that_of_the_first_releases():
+    assert version("minilayup") == machine_info()["minilayup"] == lu.__version__
+    assert Version(lu.__version__) > Version("0.1.0")
+
+
+@pytest.mark.parametrize("argument", ["--version", "doctor"])
+def test_command_line_shows_the_version(argument):
+    assert CliRunner().invoke(app, [argument]).output.startswith(f"minilayup {lu.__version__}\n")
