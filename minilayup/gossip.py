@@ -122,6 +122,7 @@ class Average(Exchange):
 
     This is `minilayup.core.gossip.average` in two halves, so that a transport can delay the message and the reply.
     A worker has at most one pending exchange per layer. With latency, a second one would apply the correction twice.
+    While it is pending, incoming exchanges count half, so that two crossed exchanges end at the mean.
     """
 
     conserves = "the sum of the replicas"
@@ -134,22 +135,27 @@ class Average(Exchange):
         if self._awaiting_reply[i][mine.index]:
             return None
         self._awaiting_reply[i][mine.index] = True
+        mine.gossip_scale.fill_(0.5)
         return Message(mine.flat)
 
     def receive(self, i: int, j: int, theirs: Layer, message: Message) -> Message | None:
-        return Message(merge_weights(theirs.flat, message.flat))
+        return Message(merge_weights(theirs.flat, message.flat, theirs.gossip_scale))
 
     def settle(self, i: int, j: int, mine: Layer, reply: Message) -> None:
         merge_reply(mine.flat, reply.flat)
-        self._awaiting_reply[i][mine.index] = False
+        self._end_exchange(i, mine)
 
     def average_in_chunks(self, i: int, mine: Layer, theirs: Layer) -> None:
         """Do `receive` and `settle` for two layers in the same memory, without a temporary of their size."""
         for x, y in zip(mine.flat.split(CPU_CHUNK), theirs.flat.split(CPU_CHUNK)):
-            average(x, y)
-        self._awaiting_reply[i][mine.index] = False
+            average(x, y, theirs.gossip_scale)
+        self._end_exchange(i, mine)
 
     def lost(self, i: int, j: int, mine: Layer, message: Message) -> None:
+        self._end_exchange(i, mine)
+
+    def _end_exchange(self, i: int, mine: Layer) -> None:
+        mine.gossip_scale.fill_(1)
         self._awaiting_reply[i][mine.index] = False
 
 

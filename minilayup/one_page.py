@@ -39,12 +39,16 @@ def worker(i: int, replicas: list[nn.Module], loss_of: Loss, batches: Iterator[A
         x.add_(layer.grad, alpha=-lr)  # The SGD step.
         layer.grad = None  # Free the gradient's memory.
         if peer is not None:
-            y = layers[peer][k].data  # The peer may be using this layer right now.
+            theirs = layers[peer][k]  # The peer may be using this layer right now.
+            y = theirs.data
+            layer.is_exchanging = True
+            # If two workers send each other this layer at once, two half steps would swap x and y. Take quarter steps.
+            change = (x - y) / (4 if getattr(theirs, "is_exchanging", False) else 2)
             # Applying a difference, rather than assigning the midpoint, preserves concurrent updates and
             # the sum x + y (unless two threads write the same element at the same instant, which is rare).
-            half = (x - y) / 2
-            x -= half
-            y += half
+            y += change
+            x -= change
+            layer.is_exchanging = False
 
     for k, layer in enumerate(layers[i]):
         layer.register_post_accumulate_grad_hook(partial(on_gradient, k))

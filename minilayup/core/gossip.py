@@ -2,6 +2,10 @@
 
 Gossip carries weights, not gradients. A gradient first updates the sender's layer, and the average then moves half of
 that update to the peer. The sender's thread does all the work, so the peer never waits and runs no code for it.
+
+Two exchanges *cross* if two workers send each other the same layer at once. Each exchange would move both copies half
+of the way, so 0 and 1 would become 1 and 0: a swap. One rule prevents that: **a layer whose own exchange is in flight
+halves the difference to incoming weights.** Two crossed exchanges then move each copy by two quarters, to the mean.
 """
 
 from __future__ import annotations
@@ -19,22 +23,25 @@ def draw_peer(peers: Sequence[int], rng: random.Random, probability: float) -> i
     return rng.choice(peers)
 
 
-def average(mine: Tensor, theirs: Tensor) -> None:
+def average(mine: Tensor, theirs: Tensor, scale: Tensor | None = None) -> None:
     """Move the sender's and the peer's weights to their midpoint, as in AD-PSGD (Lian et al. 2018, arXiv 1710.06952).
 
     The peer may update its weights at any moment, and assigning the midpoint would overwrite that update. Adding half
     the difference to one side and subtracting it from the other keeps the update, and the sum of the replicas. Only two
-    writes to the same element at the same instant can lose one, which is rare. If two workers exchange the same layer
-    with each other at once, both corrections apply: the weights pass the midpoint, but their sum is still kept.
+    writes to the same element at the same instant can lose one, which is rare.
+
+    ``scale`` is the peer's `Layer.gossip_scale`, which halves a crossed exchange.
     """
     # Between two GPUs, each .to() launches a transfer without blocking the thread. On one device, it does nothing.
-    difference = merge_weights(theirs, mine.to(theirs.device))
+    difference = merge_weights(theirs, mine.to(theirs.device), scale)
     merge_reply(mine, difference.to(mine.device))
 
 
-def merge_weights(theirs: Tensor, weights: Tensor) -> Tensor:
+def merge_weights(theirs: Tensor, weights: Tensor, scale: Tensor | None = None) -> Tensor:
     """Move the peer's weights halfway to the sender's ``weights``, and return the difference as the reply."""
     difference = weights - theirs
+    if scale is not None:
+        difference *= scale
     theirs.add_(difference, alpha=0.5)
     return difference
 

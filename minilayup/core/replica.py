@@ -20,6 +20,8 @@ class Layer:
         flat: One 1-D tensor that stores the values of all parameters, so that gossip sends one tensor per layer.
         shapes: Shape and stride of each parameter.
         tensors: One tensor per parameter, sharing the memory of ``flat``. Writing to either changes the weights.
+        gossip_scale: 0.5 while the layer's own exchange is in flight, and otherwise 1. It is a tensor because a thread
+            only launches GPU work, so only the GPU knows when an exchange starts and ends.
     """
 
     def __init__(self, index: int, name: str, parameters: list[nn.Parameter]) -> None:
@@ -41,6 +43,7 @@ class Layer:
 
         self.flat = self._allocate(size)
         self.tensors = self.unflatten(self.flat)
+        self.gossip_scale = self.flat.new_ones(())
         self._copy_parameters()
 
     def unflatten(self, flat: Tensor) -> list[Tensor]:

@@ -226,7 +226,9 @@ class Run:
         """Average a layer of ``worker`` with that of ``peer``. As in MPI, a *put* needs no action by the peer."""
         theirs = self.replicas[peer].layers[layer.index]
         with self._side_streams.use(worker, layer.flat.device, theirs.flat.device):
-            gossip.average(layer.flat, theirs.flat)
+            layer.gossip_scale.fill_(0.5)  # An exchange that crosses this one counts half.
+            gossip.average(layer.flat, theirs.flat, theirs.gossip_scale)
+            layer.gossip_scale.fill_(1)
 
 
 def _list_averaged_tensors(module: nn.Module) -> list[Tensor]:

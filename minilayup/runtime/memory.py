@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager
 from itertools import repeat
 from math import prod
 from types import TracebackType
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor
@@ -25,6 +25,8 @@ from .copying import address
 
 CPU_CHUNK = 2**17  # Elements of a large layer to process at a time, so that temporaries stay in the CPU cache.
 SPARSE_FROM = 128  # Number of workers from which tables with an entry per pair of workers are not stored in full.
+
+Buffer = TypeVar("Buffer")
 
 
 class SparseCounters:
@@ -72,6 +74,7 @@ class Memory:
         self.lock: AbstractContextManager[Any] = threading.Lock()
         self.optional_from: list[int] = []
         self._skipped: set[int] = set()
+        self._excluded: list[Any] = []
 
     def zeros(
         self, shape: Sequence[int], dtype: torch.dtype = torch.float32, device: str | torch.device = "cpu"
@@ -97,6 +100,12 @@ class Memory:
             return self.clone(tensor)
         self.buffers.append(tensor)
         return tensor
+
+    def exclude_from_checkpoints(self, buffer: Buffer) -> Buffer:
+        """Remove the latest allocation from ``buffers``, and return it. Processes still share it."""
+        if self.buffers and self.buffers[-1] is buffer:  # A "meta" tensor was never recorded.
+            self._excluded.append(self.buffers.pop())
+        return buffer
 
     def begin_optional(self) -> None:
         """Let checkpoints of earlier releases lack all buffers allocated from now on, which keep their values."""
@@ -135,7 +144,7 @@ class Memory:
     def sizes(self) -> dict[str, int]:
         """Return the bytes per device that `SharedMemory` needs for the same buffers."""
         total: dict[str, int] = {}
-        for buffer in self.buffers:
+        for buffer in self.buffers + self._excluded:
             device = str(buffer.device) if isinstance(buffer, Tensor) else "cpu"
             size = buffer.nbytes if isinstance(buffer, Tensor) else 8 * len(buffer)
             total[device] = total.get(device, 0) + _aligned(size)

@@ -43,6 +43,7 @@ class Layer(core.Layer):
             raise ArgumentError(*error.args) from None
         del self._memory  # It has a lock, which would prevent copying the layer.
 
+        self.gossip_scale = memory.exclude_from_checkpoints(memory.clone(self.gossip_scale))
         self.names: list[str] = []
         self.state: Any = None
         self.writes = memory.counters(writers)
