@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
@@ -168,7 +169,9 @@ def predict(
     engine = _ScaledVirtual(forward, backward, cost, jitter, scale=scale)  # type: ignore[arg-type]
     options |= {"link": _scale_links(options.get("link") or Link(), scale), "slow": options.get("slow") or {}}
     options |= {"batch_size": tiny_batch, "samples": steps * method.threads * tiny_batch, "evaluate_every": 10**12}
-    result = train(task, method, engine=engine, lr=1e-9, progress=False, **trial(task, method, **options).options)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Gossip skipped")  # The prediction reports the exchanges.
+        result = train(task, method, engine=engine, lr=1e-9, progress=False, **trial(task, method, **options).options)
 
     events = result.trace.events()
     batches = result.samples / tiny_batch

@@ -99,7 +99,9 @@ class Run:
     returned `Program` objects on its clock. With ``trace=True``, the default, it uses a subclass that also records each
     `write` and `put`.
 
-    A run has the operations of `minilayup.core.Run`, so the functions of `minilayup.core.methods` accept either.
+    The functions of `minilayup.core.methods` accept this run or a `minilayup.core.Run`. The two are not the same: here,
+    `lr` is a method instead of a number, and ``average``, ``momentum`` and ``threads`` do not exist.
+
     A typical method creates weights with `replica`, wraps them in a `view` and loops over `batches`. In the view's
     callback, it updates each layer with `write` and may send it to a peer with `put`.
 
@@ -445,6 +447,7 @@ class Run:
         The send is one-sided: it never blocks, and the peer takes no part. A send to a failed worker is skipped.
         """
         writer: int = self.clock.thread_local.program.index
+        self.transport.attempted[writer] += 1
         if self.is_lost[peer]:
             self.transport.skipped[writer] += 1
             return

@@ -9,12 +9,23 @@ from __future__ import annotations
 import random
 from functools import partial
 
+from ..errors import warn
 from ..gossip import Average, Exchange, Message
 from .links import Link as Link
 from .links import Network, as_network
 from .memory import CPU_CHUNK, Memory
 from .replica import Layer, Replica
 from .threads import Clock
+
+
+def warn_about_skipped_sends(attempted: int, sent: int) -> None:
+    """Warn if gossip has skipped most of its sends."""
+    if sent < attempted / 2:
+        warn(
+            f"Gossip skipped {1 - sent / attempted:.0%} of its sends, so the replicas mixed less often than requested. "
+            "A send is skipped while the layer's previous message is in flight, or if the peer has failed. "
+            "Use a faster link, larger batches or a lower probability."
+        )
 
 
 class Transport:
@@ -33,6 +44,8 @@ class Transport:
         merges: Messages merged per thread.
         skipped: Sends skipped per thread.
         lost: Messages dropped per thread.
+        attempted: Sends requested per thread since the last checkpoint, including skipped ones.
+        sent: Sends made per thread since the last checkpoint.
     """
 
     def __init__(self, exchange: Exchange, writers: int, memory: Memory) -> None:
@@ -41,6 +54,8 @@ class Transport:
         self.merges = memory.integers(writers)
         self.skipped = memory.integers(writers)
         self.lost = memory.integers(writers)
+        self.attempted = memory.exclude_from_checkpoints(memory.integers(writers))
+        self.sent = memory.exclude_from_checkpoints(memory.integers(writers))
 
     def put(self, mine: Replica, theirs: Replica, layer: int, writer: int, chance: random.Random) -> None:
         """Send one layer to another replica according to the exchange rule, without blocking.
@@ -56,6 +71,7 @@ class Transport:
         if message is None:
             self.skipped[writer] += 1
             return
+        self.sent[writer] += 1
         self.bytes[writer] += message.flat.nbytes
         self._deliver(mine, theirs, layer, message, writer, chance)
 

@@ -24,6 +24,7 @@ from ..results.evaluate import Evaluator
 from ..results.result import Point, Result
 from ..results.trace import Trace
 from ..run import Run
+from ..transport import warn_about_skipped_sends
 from .divergence import Health, check_health, count_non_finite_state, describe_diverged_weights
 from .group import ALONE, Group
 from .saving import Saver, get_checked_state
@@ -159,6 +160,7 @@ def run_segments(
     position = 0 if state is None else int(state["samples"])
     segment = Segment(state, until=None)
     unsaved = ""
+    sends: Counter[str] = Counter()
     health: Health | Callable[[], Health]
 
     def on_signal() -> None:
@@ -173,6 +175,7 @@ def run_segments(
             if signals.received:
                 segment.stopped = True
             run, evaluator = run_segment(segment)
+            sends.update(attempted=sum(run.transport.attempted), sent=sum(run.transport.sent))
             evaluator.on_evaluation = plan.on_evaluation
             segment.state = state = None
             segment.points = [asdict(point) for point in evaluator.points]
@@ -218,6 +221,7 @@ def run_segments(
     result.unsaved = unsaved
     # On GPUs, copy the state now, so that keeping the result does not keep the run's GPU memory allocated.
     result.state = partial(get_checked_state, partial(dict, get_state()) if on_gpu else get_state, health)
+    warn_about_skipped_sends(**sends)
     return result
 
 

@@ -24,6 +24,7 @@ from ..hooks import Grads
 from ..memory import Memory
 from ..replica import Replica
 from ..results.score import device_of
+from ..transport import warn_about_skipped_sends
 from .layerwise import layerwise
 
 WRITERS = 2  # Threads that update the replica: the training loop, and the mesh thread that merges incoming layers.
@@ -43,9 +44,9 @@ class layup(layerwise):
                 if context.global_steps >= len(loader):  # Faster ranks take more of the epoch's batches.
                     break
 
-    All ranks start from the same weights. Sends never block, and no rank waits for another until the context exits,
-    when every rank receives the averaged model. A loop that gives every rank the same number of batches therefore
-    still waits for a straggler. To validate or save the averaged model during training, use one context per epoch.
+    All ranks start from the same weights. No rank waits for another until the context exits, when every rank receives
+    the averaged model. A loop that gives every rank the same number of batches therefore still waits for a straggler.
+    To validate or save the averaged model during training, use one context per epoch.
 
     If a node fails, the other nodes continue without it. Within a node, `minilayup.launch` and torchrun terminate all
     processes when one fails.
@@ -178,6 +179,9 @@ class layup(layerwise):
             self._enable_flattening()
             self._group.mesh.close()
             super().__exit__(kind, error, where)
+        if error is None:
+            transport = self._group.transport
+            warn_about_skipped_sends(sum(transport.sent + transport.skipped), sum(transport.sent))
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`, and continue this rank's sequence of peers from that step."""

@@ -10,7 +10,7 @@ from ...errors import ArgumentError
 from ...gossip import Exchange
 from ..checkpoint.config import serialize
 from ..clocks import RealClock
-from ..gpu.streams import SideStreams
+from ..gpu.streams import SideStreams, synchronize
 from ..memory import Memory
 from ..multinode.engine import Torchrun
 from ..multinode.evaluation import combine_snapshots
@@ -79,6 +79,7 @@ class PeerGroup:
         streams = SideStreams(in_order=exchange.in_order)
         self.transport = MeshTransport(self.mesh, RealClock(), streams, exchange, writers=writers, memory=memory)
         self.transport.replica = replica
+        synchronize(replica.devices)  # Merges do not wait for the stream that has created the replica.
         self.mesh.on_lost = lambda peer, reason: self.transport.drop_peer(peer)
 
     def wait_until_ready(self) -> None:

@@ -25,6 +25,7 @@ from ...errors import WorkerLost
 from .sockets import Frame, FrameType, Listener, PeerConnection
 
 POLL_INTERVAL_MS = 20  # Longest sleep of the mesh thread between progress reports.
+COPY_POLL_INTERVAL_MS = 1  # The same while a frame waits for its copy from the GPU.
 HEARTBEATS_PER_TIMEOUT = 16
 MAX_FRAMES_PER_POLL = 16  # Keeps a burst of incoming frames from starving sends and heartbeats.
 GRACE_SECONDS = 2.0  # Time for the peers to learn that a rank has failed.
@@ -88,6 +89,7 @@ class Mesh:
         for connection in self._connections.values():
             connection.last_received += start
         self._outbox: deque[tuple[int, Frame]] = deque()
+        self._copying: deque[tuple[int, Frame]] = deque()  # Frames whose data the GPU has yet to copy, in order.
         self._wakeup_writer, self._wakeup_reader = socket.socketpair()  # Lets `send` interrupt the thread's poll.
         self._wakeup_writer.setblocking(False)
         self._wakeup_reader.setblocking(False)
@@ -282,7 +284,7 @@ class Mesh:
 
     def _poll(self, poller: zmq.Poller) -> None:
         """Wait briefly for socket activity, then receive and send messages and check each peer's heartbeat."""
-        readable = dict(poller.poll(POLL_INTERVAL_MS))
+        readable = dict(poller.poll(COPY_POLL_INTERVAL_MS if self._copying else POLL_INTERVAL_MS))
         if self._wakeup_reader.fileno() in readable:
             self._wakeup_reader.recv(4096)
         self._receive_frames()
@@ -291,8 +293,7 @@ class Mesh:
         progress = poll_progress() if poll_progress and not self._is_closing else None
         if progress is not None:
             self.send_all(Frame(FrameType.PROGRESS, data=progress))
-        while self._outbox:
-            self._write(*self._outbox.popleft())
+        self._send_frames()
 
         for peer, connection in self._connections.items():
             if peer not in self.lost:
@@ -300,6 +301,17 @@ class Mesh:
             if peer in self.lost and connection.monitor in poller:
                 poller.unregister(connection.monitor)
                 connection.close()
+
+    def _send_frames(self) -> None:
+        """Send the queued frames that have their data. Waiting for the others would delay all incoming layers."""
+        while self._copying and self._copying[0][1].has_data():
+            self._write(*self._copying.popleft())
+        while self._outbox:
+            peer, frame = self._outbox.popleft()
+            if frame.has_data():
+                self._write(peer, frame)
+            else:
+                self._copying.append((peer, frame))
 
     def _exit_if_stuck(self) -> None:
         """End the process if this rank cannot continue and has not closed the `Mesh` in time."""

@@ -62,6 +62,7 @@ class Frame(NamedTuple):
         mass: Push-sum weight sent with a layer.
         data: The payload.
         wait_for_data: Function that blocks until a pending copy from the GPU into ``data`` is complete.
+        has_data: Function that returns whether that copy is complete.
     """
 
     kind: int
@@ -69,6 +70,7 @@ class Frame(NamedTuple):
     mass: float = 0.0
     data: memoryview | bytes = b""
     wait_for_data: Callable[[], object] = lambda: None
+    has_data: Callable[[], bool] = lambda: True
 
     @property
     def has_priority(self) -> bool:

@@ -1,20 +1,27 @@
-"""One-sided sends of layers between ranks. The sender hands a copy of the layer to the `Mesh` and never waits.
+"""One-sided sends of layers between ranks. The sender hands a copy of the layer to the `Mesh` and continues.
 
 A message carries a layer and its push-sum weight. It is in flight until the receiving rank has merged it and replied.
 Only one message per peer and layer can be in flight. Further sends count as skipped, and the sender keeps their
 push-sum weight.
+
+On a GPU, the mesh thread must never wait for training. It has streams of its own, and it sends a layer only once the
+GPU has copied it.
 """
 
 from __future__ import annotations
 
 import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
 
 import torch
 from torch import Tensor
 
+from ...core.gpu import create_stream, get_current_stream
 from ...gossip import Exchange, Message
 from ..comm.gpu_transport import GPUTransport
-from ..gpu.streams import SideStreams, TensorHandoff, is_gpu, record_completion, select_device, synchronize
+from ..gpu.streams import SideStreams, TensorHandoff, is_gpu, record_completion, synchronize
 from ..memory import Memory
 from ..replica import Layer, Replica
 from ..threads import Clock
@@ -23,6 +30,7 @@ from .sockets import Frame, FrameType
 
 # Owner of the CUDA streams that merge incoming layers. On a worker's streams the mesh thread would have to wait.
 MERGE_STREAM_OWNER = -1
+_get_receive_stream = cache(create_stream)
 
 
 class MeshTransport(GPUTransport):
@@ -55,6 +63,7 @@ class MeshTransport(GPUTransport):
         self._unacknowledged: dict[tuple[int, int], Message] = {}  # Keyed by (peer, layer).
         self._send_buffers: dict[tuple[int, int], Tensor] = {}  # Reusable CPU tensors, with the same keys.
         self._finished_peers: set[int] = set()
+        self._launched: dict[int, int] = {}  # The peer of each layer that was sent since the last wait for the GPU.
 
         mesh.on[FrameType.LAYER] = self._on_layer
         mesh.on[FrameType.REPLY] = self._on_reply
@@ -64,7 +73,7 @@ class MeshTransport(GPUTransport):
         self.send(theirs.worker, layer, writer)
 
     def send(self, j: int, layer: int, writer: int) -> None:
-        """Send one layer of this rank's replica according to the exchange rule, without blocking.
+        """Send one layer of this rank's replica according to the exchange rule, without waiting for the peer.
 
         Args:
             j: The receiving rank.
@@ -72,6 +81,10 @@ class MeshTransport(GPUTransport):
             writer: Index of the calling thread's counters.
         """
         assert self.replica is not None
+        if (self._launched.get(layer), layer) in self._unacknowledged:
+            # The thread may be a whole step ahead of its GPU. It would then skip sends that the link has time for.
+            record_completion(self.replica.device)()
+            self._launched.clear()
         with self.side_streams(self.replica.worker, self.replica.device):
             self._enqueue_layer(j, self.replica.layers[layer], writer)
 
@@ -109,16 +122,19 @@ class MeshTransport(GPUTransport):
         device = layer.flat.device
         buffer = self._send_buffers.get(key)
         if buffer is None:
-            # With pinned memory, only the mesh thread waits for the copy from the GPU.
+            # With pinned memory, no thread waits for the copy from the GPU.
             buffer = torch.empty_like(message.flat, device="cpu", pin_memory=is_gpu(device))
             self._send_buffers[key] = buffer
         buffer.copy_(message.flat, non_blocking=True)  # The worker keeps updating the layer itself.
 
         self._unacknowledged[key] = message._replace(flat=buffer)
         self.bytes[writer] += buffer.nbytes
-        frame = Frame(
-            FrameType.LAYER, layer.index, message.mass, as_bytes(buffer), wait_for_data=record_completion(device)
-        )
+        self.sent[writer] += 1
+        frame = Frame(FrameType.LAYER, layer.index, message.mass, as_bytes(buffer))
+        if is_gpu(device):
+            copied = get_current_stream(device).record_event()
+            frame = frame._replace(wait_for_data=copied.synchronize, has_data=copied.query)
+            self._launched[layer.index] = peer
         self._mesh.send(peer, frame)
         if peer in self._mesh.lost:
             self.drop_peer(peer)
@@ -127,13 +143,9 @@ class MeshTransport(GPUTransport):
 
     def _on_layer(self, peer: int, frame: Frame) -> None:
         """Merge a peer's layer and acknowledge it, attaching the exchange rule's reply if there is one."""
-        layer = self._select_layer(frame)
-        incoming = TensorHandoff([as_flat(frame, layer)])
         payload: memoryview | bytes = b""
-        with self.side_streams(MERGE_STREAM_OWNER, layer.flat.device):
-            (flat,) = incoming.take(layer.flat.device)
+        with self._merging(frame) as (layer, flat):
             reply = self.exchange.receive(peer, self._mesh.rank, layer, Message(flat, frame.mass))
-            self._count_merge(layer, self._delivery_writer)
             if reply is not None:
                 self.bytes[self._delivery_writer] += reply.flat.nbytes
                 payload = as_bytes(reply.flat.cpu())
@@ -142,19 +154,22 @@ class MeshTransport(GPUTransport):
     def _on_reply(self, peer: int, frame: Frame) -> None:
         """Merge the payload of a peer's reply, if any, and allow the layer to be sent to that peer again."""
         if len(frame.data):
-            layer = self._select_layer(frame)
-            incoming = TensorHandoff([as_flat(frame, layer)])
-            with self.side_streams(MERGE_STREAM_OWNER, layer.flat.device):
-                (flat,) = incoming.take(layer.flat.device)
+            with self._merging(frame) as (layer, flat):
                 self.exchange.settle(self._mesh.rank, peer, layer, Message(flat))
-                self._count_merge(layer, self._delivery_writer)
         self._unacknowledged.pop((peer, frame.number), None)
 
-    def _select_layer(self, frame: Frame) -> Layer:
-        """Return the layer that a frame refers to, and make its GPU the current device of the `Mesh` thread."""
+    @contextmanager
+    def _merging(self, frame: Frame) -> Iterator[tuple[Layer, Tensor]]:
+        """Yield a frame's layer and its payload on that layer's device, and launch the enclosed merge."""
         assert self.replica is not None
-        select_device(self.replica.device)
-        return self.replica.layers[frame.number]
+        layer = self.replica.layers[frame.number]
+        device = layer.flat.device
+        if is_gpu(device):  # Leave the default stream, on which a custom loop trains. This also selects the GPU.
+            torch.accelerator.set_stream(_get_receive_stream(device))
+        incoming = TensorHandoff([as_flat(frame, layer)])
+        with self.side_streams(MERGE_STREAM_OWNER, device):
+            yield layer, incoming.take(device)[0]
+        self._count_merge(layer, self._delivery_writer)
 
 
 def as_bytes(flat: Tensor) -> memoryview:
