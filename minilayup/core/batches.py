@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import copy
+from collections import UserDict
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn.utils.rnn import PackedSequence
 
 
 def to_device(batch: Any, device: torch.device | str) -> Any:
@@ -21,10 +24,16 @@ def map_tensors(change: Callable[[Tensor], Tensor], batch: Any) -> Any:
 
 def map_leaves(function: Callable[[Any], Any], batch: Any) -> Any:
     """Apply a function to each leaf of nested tuples, lists and dicts, preserving the structure."""
+    if isinstance(batch, UserDict):  # Such as a tokenizer's BatchEncoding, which has attributes too.
+        batch = copy.copy(batch)
+        batch.data = map_leaves(function, dict(batch))
+        return batch
     if isinstance(batch, Mapping):
         return {key: map_leaves(function, value) for key, value in batch.items()}
     if isinstance(batch, (tuple, list)):
         items = [map_leaves(function, value) for value in batch]
+        if isinstance(batch, PackedSequence):
+            items[1] = batch.batch_sizes  # PyTorch needs these on the CPU.
         is_named_tuple = hasattr(batch, "_fields")
         return type(batch)(*items) if is_named_tuple else type(batch)(items)
     return function(batch)

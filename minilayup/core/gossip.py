@@ -23,7 +23,7 @@ def draw_peer(peers: Sequence[int], rng: random.Random, probability: float) -> i
     return rng.choice(peers)
 
 
-def average(mine: Tensor, theirs: Tensor, scale: Tensor | None = None) -> None:
+def average(mine: Tensor, theirs: Tensor, scale: Tensor | float = 1.0) -> None:
     """Move the sender's and the peer's weights to their midpoint, as in AD-PSGD (Lian et al. 2018, arXiv 1710.06952).
 
     The peer may update its weights at any moment, and assigning the midpoint would overwrite that update. Adding half
@@ -37,11 +37,10 @@ def average(mine: Tensor, theirs: Tensor, scale: Tensor | None = None) -> None:
     merge_reply(mine, difference.to(mine.device))
 
 
-def merge_weights(theirs: Tensor, weights: Tensor, scale: Tensor | None = None) -> Tensor:
+def merge_weights(theirs: Tensor, weights: Tensor, scale: Tensor | float = 1.0) -> Tensor:
     """Move the peer's weights halfway to the sender's ``weights``, and return the difference as the reply."""
     difference = weights - theirs
-    if scale is not None:
-        difference *= scale
+    difference *= scale
     theirs.add_(difference, alpha=0.5)
     return difference
 

@@ -11,7 +11,8 @@ not block the thread. Four rules order the work of a run, and everything else ma
 4. Gossip runs on the sender's `SideStreams`, after the layer's update and during the rest of the backward pass. The
    sender's next batch waits for it. The peer's streams never do, so the peer sees the new weights whenever they land.
 
-A thread itself blocks only before it takes a batch, until its own streams are done. The rules follow "CUDA streams" in
+A thread itself waits for the GPU when it takes a batch, until its own streams are done. In ``all_reduce`` and
+``Queue.get``, it waits only until other threads have launched their work. The rules follow "CUDA streams" in
 https://docs.pytorch.org/docs/stable/notes/cuda.html.
 """
 
@@ -125,13 +126,11 @@ class TensorHandoff:
     def take(self, device: torch.device | None) -> list[Any]:
         """Return the tensors on ``device``, safe to use on the caller's stream. None leaves them where they are."""
         for source, event in self._events.items():
-            get_current_stream(source).wait_event(event)  # A copy between GPUs involves the streams of both.
-            if device is not None and device != source:
-                get_current_stream(device).wait_event(event)
-        return [None if tensor is None else _borrow(tensor, device or tensor.device) for tensor in self._tensors]
+            get_current_stream(source).wait_event(event)  # A copy to another GPU makes that GPU wait too.
+        return [None if tensor is None else _borrow(tensor, device) for tensor in self._tensors]
 
 
-def _borrow(tensor: Tensor, device: torch.device) -> Tensor:
+def _borrow(tensor: Tensor, device: torch.device | None) -> Tensor:
     """Move a tensor to ``device``, and prevent reuse of its memory until the caller's stream is done with it."""
     if is_gpu(tensor.device):
         tensor.record_stream(get_current_stream(tensor.device))

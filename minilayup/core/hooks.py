@@ -56,11 +56,9 @@ class GradientHooks:
 
     def _register(self, leaf: nn.Parameter, index: int) -> RemovableHandle:
         # The garbage collector cannot see a tensor's hooks, so a strong reference would leak the module.
-        weak_self = weakref.ref(self)
+        hooks = weakref.proxy(self)
 
         def on_gradient(leaf: Tensor) -> None:
-            hooks = weak_self()
-            assert hooks is not None
             hooks._missing[index] -= 1
             if hooks._missing[index] == 0:
                 hooks._complete(index)

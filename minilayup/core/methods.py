@@ -68,8 +68,9 @@ def pd_asgd(
         weights: Weights for the backward pass, see `View`.
     """
     check_argument("workers", run.workers, run.workers == 1, "1, and use partial(pd_asgd, forward=..., backward=...)")
-    for name, count, minimum in (("forward", forward, 1), ("backward", backward, 1), ("slack", slack, 0)):
-        check_argument(name, count, count >= minimum, f"at least {minimum}")
+    check_argument("forward", forward, forward >= 1, "at least 1")
+    check_argument("backward", backward, backward >= 1, "at least 1")
+    check_argument("slack", slack, slack >= 0, "at least 0")
 
     replica = run.replica()
     free = run.queue()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate
 
 from torch import Tensor, nn
 
@@ -25,7 +26,7 @@ class Layer:
     """
 
     def __init__(self, index: int, name: str, parameters: list[nn.Parameter]) -> None:
-        dtypes = sorted({str(parameter.dtype) for parameter in parameters})
+        dtypes = {parameter.dtype for parameter in parameters}
         if len(dtypes) > 1:
             raise ValueError(f"Layer '{name}' mixes the dtypes {dtypes}. Use one dtype per layer.")
 
@@ -35,23 +36,17 @@ class Layer:
         self.shapes = [(parameter.shape, parameter.stride()) for parameter in parameters]
 
         alignment = ALIGNMENT // parameters[0].element_size()  # In elements.
-        self._offsets = []
-        size = 0
-        for parameter in parameters:
-            self._offsets.append(size)
-            size += math.ceil(parameter.numel() / alignment) * alignment
+        sizes = [math.ceil(parameter.numel() / alignment) * alignment for parameter in parameters]
+        self._offsets = list(accumulate(sizes, initial=0))
 
-        self.flat = self._allocate(size)
+        self.flat = self._allocate(sum(sizes))
         self.tensors = self.unflatten(self.flat)
         self.gossip_scale = self.flat.new_ones(())
         self._copy_parameters()
 
     def unflatten(self, flat: Tensor) -> list[Tensor]:
         """Split a tensor with the layout of ``self.flat`` into one tensor per parameter, without copying."""
-        base = flat.storage_offset()  # as_strided() counts from the start of the underlying storage.
-        return [
-            flat.as_strided(shape, stride, base + offset) for (shape, stride), offset in zip(self.shapes, self._offsets)
-        ]
+        return [flat[offset:].as_strided(shape, stride) for (shape, stride), offset in zip(self.shapes, self._offsets)]
 
     def _allocate(self, size: int) -> Tensor:
         return self.parameters[0].new_zeros(size)

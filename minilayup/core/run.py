@@ -40,10 +40,19 @@ def train(
 ) -> nn.Module:
     """Train copies of a model on threads with SGD, and return their average on the first device.
 
-    After an error in any thread, or Ctrl-C, all threads exit before the exception is raised here.
+    After an error in any thread, or Ctrl-C, all threads exit before the exception is raised here. If a thread is stuck,
+    a warning shows the exception, and Ctrl-C then ends the wait.
+
+    Five things may differ from what you expect of a training loop:
+
+    * Training runs on ``devices``, which is the CPU by default, even if the model is on a GPU.
+    * Hooks from ``parameter.register_hook`` are not copied, so they do not run.
+    * Threads share PyTorch's RNG, so activation checkpointing may recompute another dropout mask.
+    * The model's mode is kept. ``from_pretrained`` returns it in evaluation mode, so call ``model.train()`` first.
+    * A ``torch.autocast`` around this call does not reach the threads. Put it inside ``loss``.
 
     Args:
-        model: The initial model, which is not modified. Its forward pass must not move its parameters in memory.
+        model: The initial model, which is not modified. Its forward pass may change its tensors only in place.
         loss: Function ``(module, batch)`` that returns a scalar tensor.
         batches: The batches for all workers together, such as a list or a ``DataLoader``. Each is used once.
         method: A function such as `layup`. Set its options with ``functools.partial(layup, probability=0.5)``.
@@ -63,6 +72,8 @@ def train(
         raise ValueError("The method must create replicas with run.replica(), and return one function per thread.")
     used = {run.device(replica.worker) for replica in run.replicas}
     check_argument("devices", devices, used == set(run.devices), f"at most one per replica, so {len(run.replicas)}")
+    is_safe = run.device(0).type != "mps" or len(functions) == 1
+    check_argument("devices", devices, is_safe, "['cpu'], because several threads on 'mps' crash the process")
 
     if gpu.is_gpu(run.device(0)):
         functions = [gpu.bind_to_stream(f, gpu.create_stream(run.device(i))) for i, f in enumerate(functions)]
@@ -142,7 +153,7 @@ class Run:
         modules = [replica.module for replica in self.replicas]
         averaged = copy.deepcopy(modules[0])
         for mean, *tensors in zip(*map(_list_averaged_tensors, [averaged, *modules])):
-            mean.copy_(torch.stack([tensor.to(mean.device) for tensor in tensors]).mean(dim=0))
+            mean.copy_(torch.stack(to_device(tensors, mean.device)).mean(dim=0))
         return averaged
 
     # Batches
@@ -260,6 +271,8 @@ def _check_fields(run: Run) -> None:
 def _check_result(run: Run) -> None:
     if not run.started:
         raise ValueError("No batch was trained. Pass an unused iterator or a list, with at least one batch per worker.")
+    if not all(layer.flat.isfinite().all() for replica in run.replicas for layer in replica.layers):
+        warnings.warn("Training diverged: some weights are not finite. Lower lr, or check the data.", stacklevel=3)
     pairs = (pair for replica in run.replicas for pair in zip(replica.module.parameters(), run.model.parameters()))
     if run.lr and all(torch.equal(trained.cpu(), initial.cpu()) for trained, initial in pairs):
         fix = "The loss must call the module that it receives, and the method must call view.backward()."

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import threading
 import time
+import warnings
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Generic, TypeVar
@@ -18,6 +19,7 @@ import torch
 ThreadFunction = Callable[[], None]
 Item = TypeVar("Item")
 
+STUCK_SECONDS = 3.0  # Time for the threads to exit after an error, before a warning shows that error.
 DEADLOCK_MESSAGE = (
     "Every remaining thread waits for another one. "
     "Check that each queue is filled or closed, and that all workers synchronize equally often, as with run.rounds()."
@@ -48,11 +50,13 @@ class ThreadGroup:
         self._conditions: dict[object, list[threading.Condition]] = {}  # For each key, one per blocked thread.
         self._alive = 0
         self._blocked = 0
+        self._failed_at = 0.0
+        self._is_stuck = False
 
     def run(self, functions: Sequence[ThreadFunction]) -> None:
         """Call each function in a new thread and wait until all have exited. Then raise the first error, if any."""
         num_threads = torch.get_num_threads()
-        threads = [threading.Thread(target=self._run_thread, args=(function,)) for function in functions]
+        threads = [threading.Thread(target=self._run_thread, args=(function,), daemon=True) for function in functions]
         while True:  # Repeats only after Ctrl-C, to wait for the stopped threads.
             try:
                 if not self.stopped:
@@ -60,8 +64,11 @@ class ThreadGroup:
                 # Poll our own count: up to Python 3.12, Ctrl-C during join() marks a running thread as finished.
                 while self._alive > 0 or any(thread.is_alive() for thread in threads):
                     time.sleep(0.005)
+                    self._warn_if_stuck()
                 break
             except BaseException as error:  # Ctrl-C, or the system's limit on threads.
+                if self._is_stuck:  # Give up. Daemon threads do not keep Python from exiting.
+                    break
                 self._fail(error)
         torch.set_num_threads(num_threads)  # Our threads have also changed the default for future threads.
         if self.error is not None:
@@ -124,13 +131,20 @@ class ThreadGroup:
     def _remove_thread(self) -> None:
         """Count the calling thread as ended, which may leave no thread to wake the blocked threads."""
         self._alive -= 1
-        if self._blocked > 0 and self._blocked == self._alive:
+        if 0 < self._blocked == self._alive:
             self._fail(Deadlock(f"A thread has ended. {DEADLOCK_MESSAGE}"))
 
     def _fail(self, error: BaseException) -> None:
         if self.error is None:
+            self._failed_at = time.monotonic()
             self.error = error
         self.stop()
+
+    def _warn_if_stuck(self) -> None:
+        """Show the error once if a thread does not exit, for example because it waits in a ``threading.Barrier``."""
+        if self.error and not self._is_stuck and time.monotonic() > self._failed_at + STUCK_SECONDS:
+            self._is_stuck = True
+            warnings.warn(f"A thread is still running after {self.error!r}. Ctrl-C stops waiting for it.", stacklevel=1)
 
 
 class Queue(Generic[Item]):

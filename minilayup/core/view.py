@@ -8,6 +8,8 @@ as ``Tensor.view`` returns a new tensor on the same memory.
 from __future__ import annotations
 
 import copy
+import warnings
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -54,11 +56,20 @@ class View:
         self.module = self._copy_module(replacements)
         self._hooks = self._register_hooks(update)
 
+        self._locations = []  # Where each tensor must stay. For a trainable one, that includes its memory address.
+        for module in self.module.modules():
+            for name, tensor in (*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)):
+                self._locations.append((module, name, tensor, tensor.data_ptr() if tensor.requires_grad else None))
+            if isinstance(module, nn.RNNBase):  # With cuDNN, this method would move the weights out of the replica.
+                module.flatten_parameters = lambda: None  # type: ignore[method-assign]
+
     def forward(self, batch: Any) -> Tensor:
         """Run the forward pass of a batch, and return the loss to pass to `backward`."""
         self._hooks.rewind()
         self._copy_to_stash()
-        return self._loss(self.module, batch)
+        loss = self._loss(self.module, batch)
+        self._check_locations()
+        return loss
 
     def backward(self, loss: Tensor) -> None:
         """Run the backward pass, and call ``on_layer`` for each layer that has gradients."""
@@ -79,7 +90,9 @@ class View:
         return copy.deepcopy(self.replica.module, memo=replacements)
 
     def _register_hooks(self, update: str) -> GradientHooks:
-        return GradientHooks(self.leaves, [layer.name for layer in self.layers], self._on_gradients, update)
+        get_callback: Any = weakref.WeakMethod(self._on_gradients)  # A reference cycle would keep the replica alive.
+        names = [layer.name for layer in self.layers]
+        return GradientHooks(self.leaves, names, lambda index, grads: get_callback()(index, grads), update)
 
     def _copy_to_stash(self) -> None:
         for stash, layer in zip(self._stash, self.layers):
@@ -87,3 +100,15 @@ class View:
 
     def _on_gradients(self, index: int, grads: Grads) -> None:
         self._on_layer(self, self.layers[index], grads)
+
+    def _check_locations(self) -> None:
+        """Check that the forward pass has left the module's tensors in the replica, where the updates go."""
+        for module, name, tensor, address in self._locations:
+            if getattr(module, name) is not tensor or (address and tensor.data_ptr() != address):
+                message = (
+                    f"The forward pass moved {type(module).__name__}.{name} out of the replica's memory, so its new "
+                    "values are lost. Change it in place, with .data.copy_(), instead of assigning to it."
+                )
+                if address:
+                    raise RuntimeError(message)
+                warnings.warn(message, stacklevel=1)  # Only a warning, because a buffer may be just a cache.

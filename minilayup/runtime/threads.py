@@ -199,8 +199,8 @@ class Clock(ThreadGroup):
     def run(self, programs: list[Program], tick: Callable[[], None] = lambda: None) -> None:  # type: ignore[override]
         """Run each `Program` in a new thread and wait until all have ended.
 
-        No thread outlives this call, even after an exception or Ctrl-C. PyTorch's intra-op thread count and RNG state
-        are restored.
+        No thread outlives this call, even after an exception or Ctrl-C, unless Ctrl-C follows the warning about a
+        stuck thread. PyTorch's intra-op thread count and RNG state are restored.
 
         Args:
             programs: Programs to run, at least one.
@@ -217,7 +217,7 @@ class Clock(ThreadGroup):
         for program in programs:
             program.baton.acquire()  # Keeps the thread suspended until all threads have started.
             name = f"minilayup-{program.group}-{program.index}"
-            threads.append(threading.Thread(target=self._run_program, args=(program,), name=name))
+            threads.append(threading.Thread(target=self._run_program, args=(program,), name=name, daemon=True))
 
         try:
             for thread in threads:
@@ -235,9 +235,11 @@ class Clock(ThreadGroup):
         try:
             self._start_programs(programs)
             self._supervise(tick)
-        except BaseException:  # Ctrl-C, or an exception in a callback.
-            self.stop()
-            raise
+        except BaseException as error:  # Ctrl-C, or an exception in a callback.
+            if not self._is_stuck:
+                self._fail(error, "the calling thread")
+                raise
+            threads.clear()  # Give up on them, and raise the first error.
         finally:
             self._join(threads)
             self._on_run_end()
@@ -250,6 +252,7 @@ class Clock(ThreadGroup):
         while not self._done.is_set():
             self._attention.wait(next_tick - time.monotonic())
             self._attention.clear()
+            self._warn_if_stuck()
             if self.is_paused and not self.stopped:
                 self.on_pause()
             if time.monotonic() >= next_tick and not self._done.is_set():
@@ -267,7 +270,7 @@ class Clock(ThreadGroup):
         """Clean up after all threads have ended."""
 
     def _join(self, threads: list[threading.Thread]) -> None:
-        """Wait until all threads have exited, even if a second Ctrl-C arrives.
+        """Wait until all threads have exited, even if a second Ctrl-C arrives before they count as stuck.
 
         Up to Python 3.12, Ctrl-C during ``Thread.join`` marks a running thread as finished. So first wait for the
         programs to signal completion, and only then join. A joined thread may still be freeing PyTorch's thread-local
@@ -277,8 +280,8 @@ class Clock(ThreadGroup):
         proc_paths = [f"/proc/self/task/{thread.native_id}" for thread in threads if thread.native_id]
         while threads or any(map(os.path.exists, proc_paths)):
             try:
-                if not self._aborted:
-                    self._done.wait()
+                while not self._aborted and not self._done.wait(TICK_SECONDS):
+                    self._warn_if_stuck()
                 if not threads:
                     time.sleep(0.001)
                     continue
@@ -286,6 +289,8 @@ class Clock(ThreadGroup):
                     threads[-1].join()
                 threads.pop()
             except KeyboardInterrupt:
+                if self._is_stuck:
+                    return
                 self.stop()
 
     def _fail(self, error: BaseException, location: str | None = None) -> None:

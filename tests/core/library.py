@@ -1,5 +1,6 @@
 """Models, methods and a fixed schedule for testing `minilayup.core`, alone and against `minilayup.train`."""
 
+from collections import UserDict
 from dataclasses import dataclass
 from functools import partial
 
@@ -41,6 +42,32 @@ def make_model():
 
 def loss(model, batch):
     return F.cross_entropy(model(batch[0]), batch[1])
+
+
+SEQUENCES = list(make_data(1)[0].split([3, 6, 2, 5]))
+
+
+class Encoding(UserDict):
+    """A mapping that also has its entries as attributes, like a tokenizer's ``BatchEncoding``."""
+
+    packed = property(lambda self: self["packed"])
+
+
+def encode(sequences):
+    return Encoding(packed=nn.utils.rnn.pack_sequence(sequences, enforce_sorted=False))
+
+
+class Recurrent(nn.LSTM):
+    def __init__(self):
+        super().__init__(8, 4)
+
+    def forward(self, packed):
+        self.flatten_parameters()
+        return super().forward(packed)[0].data
+
+
+def sequence_loss(model, batch):
+    return (model(batch.packed) - 1).square().mean()
 
 
 def local_sgd(run, steps=3):

@@ -1,6 +1,7 @@
 """`minilayup.core` on GPUs, alone and as the code that `minilayup.train` executes."""
 
 import ast
+import re
 import sys
 import threading
 from collections import defaultdict
@@ -13,7 +14,19 @@ from gpus import ONE_GPU, TWO_GPUS, gpu, placements, simulated_only, small_task,
 import minilayup as lu
 from minilayup import core
 from minilayup.core import gossip
-from tests.core.library import METHODS, OPTIONS, local_sgd, loss, make_data, make_model, train_with_both_drivers
+from tests.core.library import (
+    METHODS,
+    OPTIONS,
+    SEQUENCES,
+    Recurrent,
+    encode,
+    local_sgd,
+    loss,
+    make_data,
+    make_model,
+    sequence_loss,
+    train_with_both_drivers,
+)
 
 
 @placements
@@ -47,7 +60,7 @@ def test_methods_learn_and_race_only_on_weights(name, source, devices, races):
         functions = function(run)
         for replica in run.replicas:
             for layer in replica.layers:
-                for tensor in (layer.flat, run._momentum_buffers[layer][0]):
+                for tensor in (layer.flat, layer.gossip_scale, run._momentum_buffers[layer][0]):
                     gpu.tag(tensor, "weights")
         return functions
 
@@ -73,7 +86,7 @@ def test_gossip_runs_on_side_streams_of_both_gpus(monkeypatch):
         pass_streams.add(gpu.current_stream())
         return loss(model, batch)
 
-    def average(mine, theirs):
+    def average(mine, theirs, scale):
         assert {str(mine.device), str(theirs.device)} == set(TWO_GPUS)
         gossip_streams.update(map(gpu.current_stream, TWO_GPUS))
 
@@ -87,6 +100,24 @@ def test_gossip_runs_on_side_streams_of_both_gpus(monkeypatch):
 def test_unused_device_is_rejected():
     with pytest.raises(ValueError, match="at most one per replica, so 1"):
         core.train(make_model(), loss, shuffle_on("cpu"), core.hogwild, workers=2, devices=TWO_GPUS)
+
+
+@two_gpus
+def test_readme_example_runs_with_the_devices_in_its_comment(capsys):
+    readme = (Path(__file__).parents[2] / "README.md").read_text("utf-8")
+    example = re.search(r"```python\n(.*?)```", readme, re.DOTALL)[1]
+    example, count = re.subn(r"\)  # on GPUs: .*", f", devices={TWO_GPUS})", example)
+    exec(example, {})
+    assert count == 1
+    assert int(re.search(r"(\d+)%", capsys.readouterr().out)[1]) > 70
+
+
+def test_encoded_and_packed_batches_train_as_on_the_cpu(no_tf32):
+    batch = encode(SEQUENCES)
+    model = Recurrent()
+    on_gpu, on_cpu = (core.train(model, sequence_loss, [batch] * 3, core.layup, devices=d) for d in (ONE_GPU, ["cpu"]))
+    torch.testing.assert_close(on_gpu.cpu().state_dict(), on_cpu.state_dict(), rtol=1e-4, atol=1e-5)
+    assert batch.packed.data.is_cpu
 
 
 def test_runtime_executes_most_of_the_core(note):
@@ -104,6 +135,10 @@ def test_runtime_executes_most_of_the_core(note):
     try:
         for _, _, method in METHODS.values():
             lu.train(small_task(), method, samples=512, devices=ONE_GPU, progress=False)
+        task = lu.Task(Recurrent, SEQUENCES, SEQUENCES, sequence_loss, collate_fn=encode)
+        lu.train(task, lu.SGD(), samples=8, batch_size=4, devices=ONE_GPU, progress=False)
+        with pytest.raises(lu.Diverged):
+            lu.train(small_task(), lu.PDASGD(), samples=5120, lr=1e30, devices=ONE_GPU, progress=False)
     finally:
         sys.settrace(previous[0])
         threading.settrace(previous[1])

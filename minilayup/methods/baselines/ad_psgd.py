@@ -30,6 +30,7 @@ class ADPSGD(Method):
 
     The authors' code averages whole models in a second thread, as often as the network allows. This implementation
     averages once per batch, layer by layer. It does not lock workers, so unlike theirs it needs no bipartite graph.
+    Instead, exchanges that cross count half, see `minilayup.core.gossip`.
 
     Args:
         workers: Number of workers, each with its own replica.

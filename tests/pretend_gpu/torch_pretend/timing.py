@@ -180,10 +180,18 @@ def timed(new_scheduler=None):
 
         return read
 
+    def to(tensor, *args, move=torch.Tensor.to, **kwargs):
+        moved = move(tensor, *args, **kwargs)
+        if tensor.device.type == moved.device.type == "pretend" and tensor.device != moved.device:
+            source, target = gpu.current_stream(tensor.device), gpu.current_stream(moved.device)
+            source.wait_stream(target)  # As in PyTorch's Copy.cu.
+            target.wait_stream(source)
+        return moved
+
     streams = {name: returning_timed(getattr(gpu, name)) for name in ("Stream", "current_stream", "default_stream")}
     reads = {name: blocking(getattr(torch.Tensor, name)) for name in ("item", "cpu", "__bool__", "__float__")}
     with ExitStack() as stack:
         stack.enter_context(mock.patch(f"{__name__}.scheduler", new_scheduler or Scheduler()))
         stack.enter_context(mock.patch.multiple(gpu, Event=Event, synchronize=synchronize, **streams))
-        stack.enter_context(mock.patch.multiple(torch.Tensor, **reads))
+        stack.enter_context(mock.patch.multiple(torch.Tensor, to=to, **reads))
         yield scheduler
