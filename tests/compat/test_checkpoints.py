@@ -6,6 +6,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from minilayup import gossip
+from minilayup.core.gossip import merge_weights
 from tests.compat.make_checkpoints import resume_copy
 
 CHECKPOINTS = sorted(path for path in Path(__file__).parent.glob("checkpoints/*/*.pt") if path.stem != "expected")
@@ -18,9 +20,13 @@ def test_every_release_has_checkpoints():
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("path", CHECKPOINTS, ids=lambda path: f"{path.parent.name}-{path.stem}")
-def test_old_checkpoint_resumes_to_same_result(path):
+def test_old_checkpoint_resumes_to_same_result(path, monkeypatch):
     expected = torch.load(path.with_name("expected.pt"))[path.stem]
     actual = resume_copy(path)
+    if path.stem == "layup_link":  # These releases did not halve crossed exchanges. That must be the only difference.
+        assert 2e-5 < (actual["weights"] - expected["weights"]).abs().max() < 1e-3
+        monkeypatch.setattr(gossip, "merge_weights", lambda theirs, weights, scale: merge_weights(theirs, weights))
+        actual = resume_copy(path)
     assert actual["samples"] == expected["samples"]
     assert actual["updates"] == expected["updates"]
     assert actual["seconds"] == pytest.approx(expected["seconds"], rel=1e-12)

@@ -124,8 +124,9 @@ def test_state_is_stored_round_robin(monkeypatch):
     linear = partial(nn.Linear, bias=False)
     model = nn.Sequential(linear(4, 8), linear(8, 32), nn.BatchNorm1d(32, affine=False), linear(32, 4))
     train(lu.BLL(3, feedback="direct"), TWO_GPUS, make_task(model))
-    # BatchNorm statistics; label vectors, the feedback network and its momentum; the weight and its momentum.
-    assert sorted(sizes[TWO_GPUS[1]]) == [1, 32, 32, 128, 128, 128, 256, 256]
+    # BatchNorm statistics; label vectors, the feedback network and its momentum; the weight and its momentum. Each
+    # of the two layers also has its gossip scale.
+    assert sorted(sizes[TWO_GPUS[1]]) == [1, 1, 1, 32, 32, 128, 128, 128, 256, 256]
     assert 256 not in sizes[TWO_GPUS[0]]
 
 
