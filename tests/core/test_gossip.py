@@ -59,6 +59,7 @@ def test_average_conserves_sum_including_messages_in_flight(link):
     gossip.check_sum()
     assert sum(gossip.transport.merges) > 100
     assert gossip.exchange._awaiting_reply == [[False] * gossip.layers] * gossip.workers
+    assert all(layer.gossip_scale == 1 for replica in gossip.replicas for layer in replica.layers)
 
 
 GRAPHS = {**{name: name for name in TOPOLOGIES}, "a path": nx.path_graph(5), "a wheel": nx.wheel_graph(5)}

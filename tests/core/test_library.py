@@ -186,6 +186,55 @@ def test_layup_sends_each_layer_after_its_update_in_every_backward_pass(options,
     assert events == (step if puts else step[::2]) * 24
 
 
+@pytest.mark.parametrize(("method", "expected"), [(core.layup, True), (core.pd_asgd, True), (core.hogwild, False)])
+def test_last_layer_is_updated_before_the_backward_pass_reaches_the_first(method, expected):
+    is_updated = []
+
+    def observing_loss(model, batch):
+        before = model[2].weight.clone()
+        hidden = model[0](batch[0])
+        hidden.register_hook(lambda grad: is_updated.append(not torch.equal(model[2].weight, before)))
+        return loss(model[1:], (hidden, batch[1]))
+
+    core.train(make_model(), observing_loss, make_batches(1), method)
+    assert is_updated == [expected]
+
+
+def test_forward_thread_fills_all_views_while_the_backward_threads_are_busy():
+    calls = itertools.count(1)
+    is_full = threading.Event()
+
+    def wait_for_forward_passes(grad):
+        assert is_full.wait(20)
+
+    def slow_loss(model, batch):
+        if next(calls) == 4:
+            is_full.set()
+        value = loss(model, batch)
+        value.register_hook(wait_for_forward_passes)
+        return value
+
+    core.train(make_model(), slow_loss, make_batches(4), core.pd_asgd)
+    assert is_full.is_set()
+
+
+@pytest.mark.parametrize("method", [core.hogwild, core.pd_asgd])
+@pytest.mark.parametrize("weights", ["live", "stashed"])
+def test_only_a_live_backward_pass_reads_an_update_after_the_forward_pass(weights, method):
+    runs = []
+
+    def overtaken_loss(model, batch):
+        value = loss(model, batch)
+        runs[0].replicas[0].layers[1].flat.zero_()  # No gradient passes through zero weights.
+        return value
+
+    method = partial(method, weights=weights)
+    trained = core.train(
+        make_model(), overtaken_loss, make_batches(1), method, on_batch=lambda _, run: runs.append(run)
+    )
+    assert torch.equal(trained[0].weight, make_model()[0].weight) is (weights == "live")
+
+
 def test_average_keeps_an_update_between_its_two_halves():
     mine, theirs = torch.tensor([8.0]), torch.tensor([2.0])
     difference = gossip.merge_weights(theirs, mine.clone())

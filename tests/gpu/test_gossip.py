@@ -50,8 +50,11 @@ class BusyRank:
         self.contexts = mixing.enter_contexts(self.models)
         self.groups = [context._group for context in self.contexts]
         self._marker = []
-        scheduler.enqueue(gpu.default_stream(1), "wait", self._marker)
+        self.hold(gpu.default_stream(1))
         self.step(1)
+
+    def hold(self, stream):
+        self.scheduler.enqueue(stream, "wait", self._marker)
 
     def step(self, rank):
         mixing.loss(self.models[rank], self.inputs[rank]).backward()
@@ -83,3 +86,11 @@ def test_thread_that_is_a_step_ahead_waits_for_its_gpu_instead_of_skipping(ranks
     ranks.scheduler.sleep = lambda seconds: (ranks.release(), transport.flush())  # Time passes only if it waits.
     ranks.step(1)
     assert (sum(transport.sent), sum(transport.skipped)) == (2, 0)
+
+
+def test_next_forward_pass_of_a_custom_loop_waits_for_its_sends(ranks):
+    ranks.step(0)
+    ranks.hold(*ranks.groups[0].transport.side_streams.of(0))
+    assert gpu.default_stream(0).record_event().query()
+    ranks.models[0](ranks.inputs[0])
+    assert not gpu.default_stream(0).record_event().query()
