@@ -444,7 +444,7 @@ class Run:
     def put(self, worker: int, peer: int, layer: Layer) -> None:
         """Send a layer from ``worker`` to ``peer`` and merge it according to the method's exchange rule.
 
-        The send is one-sided: it never blocks, and the peer takes no part. A send to a failed worker is skipped.
+        The send is one-sided: it never waits for the peer, which takes no part. A send to a failed worker is skipped.
         """
         writer: int = self.clock.thread_local.program.index
         self.transport.attempted[writer] += 1

@@ -4,6 +4,7 @@ import copy
 import gc
 import itertools
 import os
+import pickle
 import signal
 import threading
 import warnings
@@ -91,6 +92,19 @@ def test_lstm_that_flattens_its_parameters_trains_on_encoded_batches(monkeypatch
     monkeypatch.setattr(nn.RNNBase, "flatten_parameters", flatten_as_cudnn_does)
     trained = assert_matches_plain_sgd(Recurrent(), sequence_loss, [encode(SEQUENCES)] * 4)
     assert trained.flatten_parameters.__func__ is flatten_as_cudnn_does
+
+
+def test_lstm_that_is_saved_during_lu_train_can_flatten_its_parameters_again():
+    saved = []
+
+    def saving_loss(model, batch):
+        if threading.current_thread().name.startswith("minilayup"):  # Not in a trial batch or an evaluation.
+            saved.append(pickle.dumps(model))
+        return sequence_loss(model, batch)
+
+    task = lu.Task(Recurrent, SEQUENCES, SEQUENCES, saving_loss, collate_fn=encode)
+    lu.train(task, lu.SGD(), samples=4, batch_size=4, trace=False, progress=False)
+    assert {pickle.loads(model).flatten_parameters.__func__ for model in saved} == {nn.RNNBase.flatten_parameters}
 
 
 @every_method

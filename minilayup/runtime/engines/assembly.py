@@ -32,7 +32,7 @@ from ..transport import LinkTransport, Transport
 from ..view import Observer, View
 from .custom_state import StateMonitor, adopt_tensors, find_storages, is_builtin
 from .preflight import check_slow
-from .reassignment import ReassignmentGuard
+from .reassignment import ReassignmentGuard, disable_flattening
 from .warm_up import add_warm_ups
 
 MakeObserver = Callable[[Run, Evaluator, Slowdowns], Observer]
@@ -201,5 +201,6 @@ def _make_view(plan: Plan, gpu_state: GPUState, replica: Replica, loss: Loss, *a
     loss = apply_formats(loss, replica.device, plan.autocast, plan.channels_last)
     view_class = partial(GPUView, gpu_state) if is_gpu(replica.device) else View
     view = view_class(replica, ReassignmentGuard(loss, plan.traits.reassigned), *args, **kwargs)
+    disable_flattening(view.module)  # Unlike the core's replacement, this one can be pickled.
     gpu_state.views[view] = None
     return view
