@@ -61,7 +61,7 @@ class View:
             for name, tensor in (*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)):
                 self._locations.append((module, name, tensor, tensor.data_ptr() if tensor.requires_grad else None))
             if isinstance(module, nn.RNNBase):  # With cuDNN, this method would move the weights out of the replica.
-                module.flatten_parameters = lambda: None  # type: ignore[method-assign]
+                module.flatten_parameters = _noop  # type: ignore[method-assign]
 
     def forward(self, batch: Any) -> Tensor:
         """Run the forward pass of a batch, and return the loss to pass to `backward`."""
@@ -112,3 +112,7 @@ class View:
                 if address:
                     raise RuntimeError(message)
                 warnings.warn(message, stacklevel=1)  # Only a warning, because a buffer may be just a cache.
+
+
+def _noop() -> None:
+    """Do nothing. Unlike a lambda, this function can be saved with a module."""

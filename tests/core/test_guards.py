@@ -94,6 +94,14 @@ def test_lstm_that_flattens_its_parameters_trains_on_encoded_batches(monkeypatch
     assert trained.flatten_parameters.__func__ is flatten_as_cudnn_does
 
 
+def test_lstm_can_be_saved_during_core_train():
+    def saving_loss(model, batch):
+        torch.testing.assert_close(pickle.loads(pickle.dumps(model)).state_dict(), model.state_dict())
+        return sequence_loss(model, batch)
+
+    assert_matches_plain_sgd(Recurrent(), saving_loss, [encode(SEQUENCES)])
+
+
 def test_lstm_that_is_saved_during_lu_train_can_flatten_its_parameters_again():
     saved = []
 

@@ -201,6 +201,6 @@ def _make_view(plan: Plan, gpu_state: GPUState, replica: Replica, loss: Loss, *a
     loss = apply_formats(loss, replica.device, plan.autocast, plan.channels_last)
     view_class = partial(GPUView, gpu_state) if is_gpu(replica.device) else View
     view = view_class(replica, ReassignmentGuard(loss, plan.traits.reassigned), *args, **kwargs)
-    disable_flattening(view.module)  # Unlike the core's replacement, this one can be pickled.
+    disable_flattening(view.module)  # Unlike in the core, a copy of the module gets the real method again.
     gpu_state.views[view] = None
     return view
