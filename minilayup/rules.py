@@ -239,7 +239,7 @@ class SGD(Rule):
             if self.momentum:
                 buffers.append(slot.momentum)
 
-        if first.is_complex():
+        if first.dtype.is_complex:  # Tensor.is_complex() would release the GIL.
             tensors, dense, buffers = map(_view_as_real, (tensors, dense, buffers))
         torch._fused_sgd_(
             tensors,
@@ -321,7 +321,7 @@ def _get_device_steps(state: list[AdamWState], device: torch.device) -> list[Ten
     Counting on the GPU would launch a second kernel for each layer. The scalars are instead views of a read-only table
     of consecutive counts. Each stream creates its own table, so neither reading nor freeing it needs synchronization.
     """
-    stream = torch.accelerator.current_stream(device).stream_id
+    stream = torch.accelerator.current_stream(device.index).stream_id
     counts = [int(slot.step) for slot in state]
     scalars = {}
     for count, slot in dict(zip(counts, state)).items():
@@ -390,7 +390,7 @@ class AdamW(Rule):
         if not tensors[0].is_cpu:
             steps = _get_device_steps(state, tensors[0].device)
         grads = list(map(match_layout, tensors, grads))
-        if tensors[0].is_complex():
+        if tensors[0].dtype.is_complex:
             tensors, grads, exp_avgs, exp_avg_sqs = map(_view_as_real, (tensors, grads, exp_avgs, exp_avg_sqs))
         torch._fused_adamw_(tensors, grads, exp_avgs, exp_avg_sqs, [], steps, **options)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import reduce
 
 import torch
 from torch import Tensor
@@ -49,7 +50,7 @@ class AllReduce:
         means: list[Tensor | None] = []
         for tensors in zip(*inputs, strict=True):
             present = [tensor for tensor in tensors if tensor is not None]
-            means.append(sum(present[1:], start=present[0]) / self._workers if present else None)
+            means.append(reduce(torch.add, present) / self._workers if present else None)
         return means
 
 

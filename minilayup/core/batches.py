@@ -34,6 +34,5 @@ def map_leaves(function: Callable[[Any], Any], batch: Any) -> Any:
         items = [map_leaves(function, value) for value in batch]
         if isinstance(batch, PackedSequence):
             items[1] = batch.batch_sizes  # PyTorch needs these on the CPU.
-        is_named_tuple = hasattr(batch, "_fields")
-        return type(batch)(*items) if is_named_tuple else type(batch)(items)
+        return type(batch)(*items) if hasattr(batch, "_fields") else type(batch)(items)  # Named tuples have _fields.
     return function(batch)

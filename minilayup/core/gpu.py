@@ -20,17 +20,19 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cache
 from typing import Any
 
 import torch
-from torch import Stream, Tensor
+from torch import Stream, Tensor, accelerator
 
 from .batches import map_tensors
 from .threads import ThreadFunction
 from .view import View
 
 
+@cache
 def is_gpu(device: torch.device) -> bool:
     """Return whether a device runs its work on streams, as CUDA does. Apple's "mps" does not count."""
     return device.type not in ("cpu", "mps", "meta")
@@ -43,8 +45,7 @@ def select_gpus(devices: Iterable[torch.device]) -> Iterator[torch.device]:
 
 def create_stream(device: torch.device) -> Stream:
     """Create a stream on a GPU. The device module of a CUDA device is ``torch.cuda``."""
-    stream: Stream = torch.get_device_module(device).Stream(device)
-    return stream
+    return torch.get_device_module(device).Stream(device)  # type: ignore[no-any-return]
 
 
 def get_current_stream(device: torch.device) -> Any:
@@ -52,11 +53,22 @@ def get_current_stream(device: torch.device) -> Any:
     return torch.get_device_module(device).current_stream(device)
 
 
-def use_stream(stream: Stream) -> AbstractContextManager[None]:
-    """Return a context that launches work on ``stream``, after the work that is now on the GPU's current stream."""
-    stream.wait_stream(get_current_stream(stream.device))
-    context: AbstractContextManager[None] = torch.get_device_module(stream.device).stream(stream)
-    return context
+@contextmanager
+def use_stream(stream: Stream, *others: Stream) -> Iterator[None]:
+    """Launch the enclosed work on the given streams, each after the work that is now on its GPU's current stream."""
+    # Gossip does this for every layer. The same calls in torch.cuda are slower, and release the GIL.
+    earlier = []
+    with accelerator.device_index(stream.device_index):  # Restores the current GPU, which set_stream() changes.
+        try:
+            for new in (stream, *others):
+                previous = accelerator.current_stream(new.device_index)
+                earlier.append(previous)
+                accelerator.set_stream(new)
+                accelerator.current_stream(new.device_index).wait_stream(previous)
+            yield
+        finally:
+            while earlier:
+                accelerator.set_stream(earlier.pop())
 
 
 def synchronize(devices: Iterable[torch.device]) -> None:
@@ -67,13 +79,7 @@ def synchronize(devices: Iterable[torch.device]) -> None:
 
 def bind_to_stream(function: ThreadFunction, stream: Stream) -> ThreadFunction:
     """Wrap a thread's function so that it launches its GPU work on ``stream`` (rule 1)."""
-
-    def run_on_stream() -> None:
-        torch.get_device_module(stream.device).set_device(stream.device)  # A new thread starts on GPU 0.
-        with use_stream(stream):
-            function()
-
-    return run_on_stream
+    return use_stream(stream)(function)  # A context manager from contextlib is also a decorator.
 
 
 class GPUView(View):
@@ -107,9 +113,7 @@ class GPUView(View):
         return map_tensors(self._to_device, batch)
 
     def _to_device(self, tensor: Tensor) -> Tensor:
-        tensor = tensor.to(self.device)
-        tensor.record_stream(self.stream)  # PyTorch must not reuse the memory until this stream is done with it.
-        return tensor
+        return _borrow(tensor.to(self.device), None)
 
 
 class TensorHandoff:
@@ -147,8 +151,7 @@ class SideStreams:
         """Return a worker's side streams by GPU."""
         return self._by_worker[worker]
 
-    @contextmanager
-    def use(self, worker: int, *devices: torch.device) -> Iterator[None]:
+    def use(self, worker: int, *devices: torch.device) -> AbstractContextManager[None]:
         """Launch the enclosed work for ``devices`` on a worker's side streams, after the caller's earlier work.
 
         On the peer's GPU, the caller has launched no such work, so that side stream is not held up by the peer.
@@ -156,12 +159,12 @@ class SideStreams:
         the peer's GPU runs after the copy that it reads, and the reply is copied after that kernel.
         """
         streams = self.get(worker)
-        with ExitStack() as stack:
-            for device in select_gpus(devices):
-                if device not in streams:
-                    streams[device] = self._create_stream(device)
-                stack.enter_context(use_stream(streams[device]))
-            yield
+        selected = []
+        for device in select_gpus(devices):
+            if device not in streams:
+                streams[device] = self._create_stream(device)
+            selected.append(streams[device])
+        return use_stream(*selected) if selected else nullcontext()
 
     def _create_stream(self, device: torch.device) -> Stream:
         return create_stream(device)

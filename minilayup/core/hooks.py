@@ -68,8 +68,7 @@ class GradientHooks:
                     "Pass use_reentrant=False to activation checkpointing, and call backward() once per forward pass."
                 )
 
-        handle: RemovableHandle = leaf.register_post_accumulate_grad_hook(on_gradient)
-        return handle
+        return leaf.register_post_accumulate_grad_hook(on_gradient)  # type: ignore[no-any-return]
 
     def _complete(self, index: int) -> None:
         """Handle a layer whose last missing gradient has just been computed."""

@@ -284,11 +284,10 @@ def _is_between(value: object, low: float, high: float) -> bool:
 
 
 def _parse_devices(devices: Sequence[str | torch.device]) -> list[torch.device]:
-    is_list = isinstance(devices, (list, tuple)) and len(devices) > 0
-    check_argument("devices", devices, is_list, "a list, such as ['cuda:0', 'cuda:1']")
+    check_argument("devices", devices, isinstance(devices, (list, tuple)), "a list, such as ['cuda:0', 'cuda:1']")
     try:
         parsed = [torch.empty(0, device=device).device for device in devices]  # Also turns "cuda" into "cuda:0".
     except (AssertionError, ImportError, RuntimeError, TypeError) as error:
         raise ValueError(f"devices={devices!r} is not available: {error}") from error
-    check_argument("devices", devices, len({device.type for device in parsed}) == 1, "devices of one type")
+    check_argument("devices", devices, len({device.type for device in parsed}) == 1, "a list of devices of one type")
     return parsed

@@ -90,9 +90,9 @@ class View:
         return copy.deepcopy(self.replica.module, memo=replacements)
 
     def _register_hooks(self, update: str) -> GradientHooks:
-        get_callback: Any = weakref.WeakMethod(self._on_gradients)  # A reference cycle would keep the replica alive.
+        view = weakref.proxy(self)  # A reference cycle would keep the replica alive.
         names = [layer.name for layer in self.layers]
-        return GradientHooks(self.leaves, names, lambda index, grads: get_callback()(index, grads), update)
+        return GradientHooks(self.leaves, names, lambda index, grads: view._on_gradients(index, grads), update)
 
     def _copy_to_stash(self) -> None:
         for stash, layer in zip(self._stash, self.layers):

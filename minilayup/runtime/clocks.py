@@ -75,7 +75,7 @@ class RealClock(Clock):
         self._poll_seconds = 0.001  # Another process cannot notify a waiting thread.
 
     def count_paused_time(self) -> None:
-        if self.is_paused:
+        if self._paused_at[0] != math.inf:
             self._counted_until[0] = time.perf_counter() - self._start + self._offset - self._excluded[0]
 
     def resume(self) -> None:

@@ -167,6 +167,7 @@ class Replica(core.Replica):
         is_placed: Whether each tensor stays on the device that it is on. ``device`` then only receives the input.
 
     Attributes:
+        device: The device of the weights, or "meta" for a replica on a remote rank. See also `devices`.
         layer_spec: The ``layers`` argument.
         loss_scale: The loss scale for float16 training, or None.
     """
@@ -186,7 +187,6 @@ class Replica(core.Replica):
     ) -> None:
         memory = Memory() if memory is None else memory
         module = model if is_placed else model.to(device)
-        self._input_device = torch.device(device) if is_placed else None
         self.layer_spec = layers
         self.loss_scale: LossScale | None = None
         self._batches = memory.integers(1)
@@ -197,6 +197,7 @@ class Replica(core.Replica):
             for index, (name, _, parameters) in enumerate(trainable(model, layers))
         )
         super().__init__(module, worker, new_layers)
+        self.device = torch.device(device) if is_placed or not self.layers else self.layers[0].flat.device
         for layer in self.layers:
             layer.names = [names[parameter] for parameter in layer.parameters]
 
@@ -222,11 +223,6 @@ class Replica(core.Replica):
         return [layer.flat for layer in self.layers]
 
     @property
-    def device(self) -> torch.device:
-        """The device of the weights, or "meta" for a replica on a remote rank. See also `devices`."""
-        return self._input_device or self.layers[0].flat.device
-
-    @property
     def devices(self) -> list[torch.device]:
         """The devices of all layers. Only a model split into blocks has several, and `device` is its first block's."""
         return list(dict.fromkeys(layer.flat.device for layer in self.layers))
@@ -240,7 +236,7 @@ class Replica(core.Replica):
         """Return an alias of the replica that trains only the given layers, which must be on one device."""
         alias = copy.copy(self)
         alias.layers = self.layers[layers.start : layers.stop]
-        alias._input_device = None
+        alias.device = self.layers[layers.start].flat.device
         return alias
 
     def buffers(self) -> list[Tensor]:

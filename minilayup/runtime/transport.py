@@ -81,7 +81,7 @@ class Transport:
         """Deliver a gossip message to the receiver, and its reply, if any, to the sender."""
         source = mine.layers[layer]
         target = theirs.layers[layer]
-        is_large = source.flat.numel() > 4 * CPU_CHUNK and source.flat.is_cpu and target.flat.is_cpu
+        is_large = source.flat.is_cpu and target.flat.is_cpu and source.flat.numel() > 4 * CPU_CHUNK
         if is_large and type(self.exchange) is Average:  # Only faster: the result is the same as below.
             self.exchange.average_in_chunks(mine.worker, source, target)
             self._count_merge(target, writer)
@@ -95,6 +95,8 @@ class Transport:
 
     def _receive(self, mine: Replica, theirs: Replica, layer: int, message: Message, writer: int) -> Message | None:
         """Merge a gossip message into the receiving replica and return the reply, if any."""
+        if message.flat.device != theirs.device:
+            message = Message(message.flat.to(theirs.device), message.mass)
         reply = self.exchange.receive(mine.worker, theirs.worker, theirs.layers[layer], message)
         self._count_merge(theirs.layers[layer], writer)
         if reply is not None:
@@ -103,6 +105,8 @@ class Transport:
 
     def _settle(self, mine: Replica, theirs: Replica, layer: int, reply: Message, writer: int) -> None:
         """Merge the reply to a gossip message into the sending replica."""
+        if reply.flat.device != mine.device:
+            reply = Message(reply.flat.to(mine.device), reply.mass)
         self.exchange.settle(mine.worker, theirs.worker, mine.layers[layer], reply)
         self._count_merge(mine.layers[layer], writer)
 

@@ -35,15 +35,13 @@ def test_without_wait_stream_a_pass_races_with_its_batch(races, monkeypatch):
         def wait_stream(self, other):
             pass
 
-    new_stream = streams.Streams.new
-
-    def new_non_waiting_stream(self, device):
-        stream = new_stream(self, device)
+    def get_non_waiting_stream(device):
+        stream = gpu.current_stream(device)
         return NonWaitingStream(
             stream_id=stream.stream_id, device_index=stream.device_index, device_type=stream.device_type
         )
 
-    monkeypatch.setattr(streams.Streams, "new", new_non_waiting_stream)
+    monkeypatch.setattr(torch.accelerator, "current_stream", get_non_waiting_stream)
     lu.train(small_task(), lu.Hogwild(2), devices=ONE_GPU, **OPTIONS)
     assert count_races(races, "temporary | written and read") > 0
 

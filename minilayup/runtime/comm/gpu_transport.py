@@ -45,12 +45,6 @@ class GPUTransport(LinkTransport):
         with self.side_streams(mine.worker, mine.device):
             super().take(mine, writer)
 
-    def _receive(self, mine: Replica, theirs: Replica, layer: int, message: Message, writer: int) -> Message | None:
-        return super()._receive(mine, theirs, layer, _move_to(theirs, message), writer)
-
-    def _settle(self, mine: Replica, theirs: Replica, layer: int, reply: Message, writer: int) -> None:
-        super()._settle(mine, theirs, layer, _move_to(mine, reply), writer)
-
     def _arrive(self, mine: Replica, theirs: Replica, layer: int, message: Message) -> None:
         # Use the sender's streams, because the GPU may not have finished copying the message yet.
         with self.side_streams(mine.worker, mine.device, theirs.device):
@@ -63,11 +57,3 @@ class GPUTransport(LinkTransport):
     def _lose(self, mine: Replica, theirs: Replica, layer: int, message: Message) -> None:
         with self.side_streams(mine.worker, mine.device):
             super()._lose(mine, theirs, layer, message)
-
-
-def _move_to(replica: Replica, message: Message) -> Message:
-    """Return a gossip message with its tensor on the device of the replica that will merge it."""
-    device = replica.device
-    if message.flat.device == device:
-        return message
-    return message._replace(flat=message.flat.to(device))

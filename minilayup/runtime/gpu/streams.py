@@ -6,6 +6,7 @@ import gc
 import itertools
 import math
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
@@ -61,13 +62,14 @@ class Streams:
     """An allocator of CUDA streams for one run. Each stream belongs to its caller until the next run reuses it."""
 
     def __init__(self) -> None:
-        self._indices = itertools.count()
+        # PyTorch has 32 streams per device and then repeats them, so successive runs must ask for the same indices.
+        self._indices: dict[torch.device, Iterator[int]] = defaultdict(itertools.count)
         self._reserved: dict[tuple[int, torch.device], torch.Stream] = {}
 
     def new(self, device: torch.device) -> torch.Stream:
         """Return a CUDA stream on ``device`` that this run has not used yet."""
         reserved = self._reserved.pop((threading.get_ident(), device), None)
-        return _get_cached_stream(device, next(self._indices)) if reserved is None else reserved
+        return _get_cached_stream(device, next(self._indices[device])) if reserved is None else reserved
 
     def peek(self, device: torch.device) -> torch.Stream:
         """Return the CUDA stream that the calling thread's next call of `new` will return."""
@@ -137,12 +139,16 @@ def wait_for(streams: Iterable[torch.Stream], device: torch.device) -> None:
         get_current_stream(device).wait_stream(stream)
 
 
+def create_blocking_event(device: torch.device) -> Any:
+    """Create an event that sleeps while it waits. A default one spins, which takes a core from the other threads."""
+    return get_device_module(device).Event(**{} if device.type == "xpu" else {"blocking": True})  # XPU has no option.
+
+
 def record_completion(device: torch.device) -> Callable[[], object]:
     """Return a function that blocks until the work now queued on the device's current CUDA stream has completed."""
     if not is_gpu(device):
         return lambda: None
-    # A default CUDA event spins while it waits, which would take a core from the other threads. XPU has no such option.
-    event = get_device_module(device).Event(**{} if device.type == "xpu" else {"blocking": True})
+    event = create_blocking_event(device)
     event.record(get_current_stream(device))
     return event.synchronize  # type: ignore[no-any-return]
 

@@ -18,7 +18,7 @@ from typing import Any
 
 from ..budget import Batch
 from ..copying import is_compiled
-from ..gpu.streams import record_completion
+from ..gpu.streams import create_blocking_event, record_completion
 from ..gpu.view import GPUView
 from ..hooks import Grads
 from ..replica import Layer, trainable
@@ -87,7 +87,8 @@ class PassState:
         beside: Number of auxiliary computations, such as local losses, started for this batch.
         halved: Whether the backward pass is split into an input-gradient pass and a weight-gradient pass.
         is_paced: Whether each layer is followed by a wait, for virtual time or for the GPU.
-        wait_for_layer: Function that blocks until the GPU has executed the latest layer.
+        wait_for_layer: Function that blocks until the GPU has reached ``event``.
+        event: The CUDA event that a paced view records again after each layer.
     """
 
     read: list[int]
@@ -99,6 +100,7 @@ class PassState:
     halved: bool = False
     is_paced: bool = True
     wait_for_layer: Callable[[], object] = bool
+    event: Any = None
 
 
 class Recorder(Observer):
@@ -282,16 +284,23 @@ class RealObserver(Recorder):
 
     def on_view_created(self, view: View) -> Callable[[int], None] | None:
         on_computed = super().on_view_created(view)
-        view.observer_state.is_paced = self.by_layer and isinstance(view, GPUView)
+        state: PassState = view.observer_state
+        state.is_paced = self.by_layer and isinstance(view, GPUView)
+        if state.is_paced:
+            state.event = create_blocking_event(view.replica.device)
+            state.wait_for_layer = state.event.synchronize
         return on_computed
 
-    def advance_clock(self, view: View, kind: str, layer: int) -> None:
+    def advance_clock(self, view: Any, kind: str, layer: int) -> None:
         state: PassState = view.observer_state
         if state.is_paced:
-            wait_for_previous = state.wait_for_layer
-            state.wait_for_layer = record_completion(view.replica.device)
-            is_last = kind != "forward" and layer == view.layers[0].index
-            (wait_for_previous if self.runs_ahead and not is_last else state.wait_for_layer)()
+            stays_ahead = self.runs_ahead and (kind == "forward" or layer != view.layers[0].index)
+            if not stays_ahead:
+                state.event.record(view.stream)
+            if not state.event.query():  # A short layer is done already, and waiting would release the GIL.
+                state.wait_for_layer()
+            if stays_ahead:
+                state.event.record(view.stream)
             # A forward pass continues during a pause, because the loss may hold a lock that the evaluation needs.
             self.clock.count_paused_time()
 

@@ -193,5 +193,6 @@ def timed(new_scheduler=None):
     with ExitStack() as stack:
         stack.enter_context(mock.patch(f"{__name__}.scheduler", new_scheduler or Scheduler()))
         stack.enter_context(mock.patch.multiple(gpu, Event=Event, synchronize=synchronize, **streams))
+        stack.enter_context(mock.patch("torch.accelerator.current_stream", streams["current_stream"]))
         stack.enter_context(mock.patch.multiple(torch.Tensor, to=to, **reads))
         yield scheduler
