@@ -15,7 +15,7 @@ from torch.utils.data import (
     SubsetRandomSampler,
 )
 
-from ..errors import ArgumentError
+from ..errors import ArgumentError, warn
 
 
 def unpack_loader(loader: DataLoader[Any]) -> tuple[Any, dict[str, Any]]:
@@ -43,5 +43,11 @@ def unpack_loader(loader: DataLoader[Any]) -> tuple[Any, dict[str, Any]]:
                 f"The DataLoader's sampler, {kind.__name__}, is not supported, because an epoch visits each sample "
                 "once. Pass the samples as a Subset, whose indices may repeat, or keep your loop and use lu.layup."
             )
+    if loader.num_workers:
+        warn(
+            "A Task does not use the DataLoader's num_workers. Each process loads one sample at a time, which may "
+            "limit the speed of every method. To load in parallel, keep your loop with lu.layup or lu.layerwise, or "
+            "pass the loader to core.train. To avoid the loading, give the Task tensors and augment=."
+        )
     shuffle = getattr(sampler, "shuffle", kind is not SequentialSampler)
     return dataset, {"batch_size": batches.batch_size, "shuffle": shuffle}

@@ -19,6 +19,7 @@ from torch.utils.hooks import RemovableHandle
 from ..runtime.engines.children import wait_for_parent_exit
 from ..runtime.engines.shared_payload import PayloadPickler, PayloadUnpickler
 from ..runtime.engines.spawning import get_context, hide_main_module
+from ..runtime.engines.torch_settings import get_torch_settings, set_torch_settings
 
 
 def cores() -> list[int]:
@@ -67,17 +68,19 @@ def save_for_pool(value: Any, path: Path) -> None:
     pickled = io.BytesIO()
     pickler = PayloadPickler(pickled)
     with hide_main_module(True):  # Pool processes do not import the script, so its code has to be copied.
-        pickler.dump(value)
+        pickler.dump((value, get_torch_settings()))
     data = {key: torch.empty(0, dtype=torch.uint8).set_(storage) for key, storage in pickler.storages.items()}
     torch.save((pickled.getvalue(), data, pickler.gpu_tensors, RemovableHandle.next_id), path)
 
 
 def load_in_pool(path: Path) -> Any:
-    """Read an object that `save_for_pool` wrote."""
+    """Read an object that `save_for_pool` wrote, and adopt the PyTorch settings of the process that wrote it."""
     pickled, data, gpu_tensors, next_hook_id = torch.load(path, weights_only=False)
     RemovableHandle.next_id = max(RemovableHandle.next_id, next_hook_id)  # New hooks must not replace loaded ones.
     by_key = {key: tensor.untyped_storage() for key, tensor in data.items()} | gpu_tensors
-    return PayloadUnpickler(io.BytesIO(pickled), by_key.__getitem__).load()
+    value, settings = PayloadUnpickler(io.BytesIO(pickled), by_key.__getitem__).load()
+    set_torch_settings(settings)
+    return value
 
 
 def iter_completed(futures: Iterable[Future[Any]]) -> Iterator[Future[Any]]:

@@ -167,3 +167,14 @@ def test_unambiguous_data_with_a_collate_fn_get_no_warning(train, test, collate_
 def test_collate_fn_beside_a_training_loader_is_rejected():
     with pytest.raises(lu.ArgumentError, match="collate_fn="):
         make_task(DataLoader(PAIRS), collate_fn=mixup)
+
+
+@pytest.mark.parametrize("split", ["train", "test"])
+def test_unused_num_workers_warns_and_names_the_alternatives(split, recwarn):
+    make_task(DataLoader(PAIRS), DataLoader(PAIRS))
+    assert not recwarn
+    task = make_task(**{"train": PAIRS, split: DataLoader(PAIRS, num_workers=1)})
+    task.skewed(0.5).to("cpu")  # A copy does not warn again.
+    (warning,) = recwarn
+    assert all(word in str(warning.message) for word in ("num_workers", "lu.layup", "core.train", "augment="))
+    assert warning.filename == __file__

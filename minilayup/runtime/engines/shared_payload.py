@@ -26,6 +26,7 @@ from torch.utils.hooks import RemovableHandle
 from ...errors import SetupError
 from ..memory import ALIGNMENT
 from .code_pickler import CodePickler
+from .torch_settings import get_torch_settings, set_torch_settings
 
 MAX_SEPARATE_STORAGES = 100  # these are shared individually, without a copy into the packed buffer
 MARKER = list(range(1, ALIGNMENT + 1))  # known bytes at the end of each block of a run's memory
@@ -67,6 +68,7 @@ class SharedPayload:
         self._pickled = file.getvalue()
         self._gpu_tensors = pickler.gpu_tensors
         self._next_hook_id = RemovableHandle.next_id
+        self._settings = get_torch_settings()
 
         storages = pickler.storages
         shareable = [key for key in storages if move_weights or key not in pickler.weights or storages[key].is_shared()]
@@ -85,10 +87,12 @@ class SharedPayload:
             self._packed[span] = _as_bytes(storages[key])
 
     def open(self) -> Any:
-        """Unpickle the object. Its tensors share memory across all processes that open the payload."""
+        """Unpickle the object, and adopt the sender's PyTorch settings. All receivers share the tensors' memory."""
         # Modules store their hooks by ID, so a hook that this process registers could replace one of the sender's.
         RemovableHandle.next_id = max(RemovableHandle.next_id, self._next_hook_id)
-        return PayloadUnpickler(io.BytesIO(self._pickled), cache(self._look_up)).load()
+        obj = PayloadUnpickler(io.BytesIO(self._pickled), cache(self._look_up)).load()
+        set_torch_settings(self._settings)
+        return obj
 
     def _look_up(self, key: int) -> Any:
         if key in self._gpu_tensors:
