@@ -1,0 +1,31 @@
+"""The only test of the real ``torch.cuda`` code. Its kernels do nothing, so it checks no values and no speed."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from . import build
+
+MAX_CALLS = {"core": 2_500, "default": 4_500, "fast": 1_800}  # Python calls per ResNet-18 step.
+
+
+@pytest.mark.slow
+def test_both_drivers_and_a_custom_loop_run_on_cuda(tmp_path):
+    if obstacle := build.find_obstacle():
+        pytest.skip(obstacle)
+    environment = {
+        **os.environ,
+        "LD_PRELOAD": str(build.build(tmp_path)),
+        "TORCH_DEVICE_BACKEND_AUTOLOAD": "0",  # The simulated GPUs would replace CUDA as the accelerator.
+    }
+    command = [sys.executable, "-m", "tests.null_cuda.smoke"]
+    report = json.loads(subprocess.check_output(command, env=environment, cwd=Path(__file__).parents[2]))
+
+    assert report["contexts"] == [False, True]  # Training on the second GPU takes no memory on the first.
+    assert report["merges"] == [6, 6]
+    for name, limit in MAX_CALLS.items():
+        assert 1_000 < report["calls"][name] <= limit, name
