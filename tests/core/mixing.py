@@ -191,3 +191,20 @@ def mix_in_custom_loops(workers, rule, devices=("cpu",)):
             context._group.transport.flush()
     exit_contexts(contexts)
     return get_remaining_variance([model.weight for model in models]), workers * ROUNDS
+
+
+def assert_large_layer_is_averaged(dtype, devices=("cpu", "cpu")):
+    """Exchange a layer whose message and reply each take several frames, twice, and check every element."""
+    models = [nn.Linear(1501, 1501, bias=False, dtype=dtype, device=device) for device in devices]
+    contexts = enter_contexts(models, schedule=lambda samples: 0.0, batch_size=1)
+    try:
+        for seed in range(2):  # The second exchange reuses the buffers of the first.
+            weights = torch.randint(32, (2, 1501, 1501), generator=torch.Generator().manual_seed(seed)).to(dtype)
+            for model, weight in zip(models, weights):
+                model.weight.data.copy_(weight)
+            models[0](weights[0, 0].to(devices[0])).sum().backward()
+            contexts[0]._group.transport.flush()
+            core.gpu.synchronize(map(torch.device, devices))
+            assert all(torch.equal(model.weight.cpu(), weights.mean(0)) for model in models)
+    finally:
+        exit_contexts(contexts)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import networkx as nx
 import pytest
+import torch
 from ranks import TIMEOUT, map_in_threads
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -155,3 +156,8 @@ def test_context_warns_once_if_most_sends_are_skipped():
     with pytest.warns(UserWarning, match="Gossip skipped 90%") as warned:
         mixing.exit_contexts(contexts)
     assert len(warned) == 1
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_layer_in_several_frames_is_averaged(dtype):
+    mixing.assert_large_layer_is_averaged(dtype)

@@ -1,6 +1,7 @@
 """Gossip between simulated GPUs mixes the replicas, and does not wait for queued training."""
 
 import pytest
+import torch
 from gpus import FORKSERVER, TWO_GPUS, gpu, placements
 from ranks import TIMEOUT
 
@@ -38,6 +39,11 @@ def test_link_mixes():
 @pytest.mark.parametrize("rule", ["average", "push-sum"])
 def test_sockets_mix(rule):
     assert_mixes(mix_in_custom_loops(2, rule, TWO_GPUS), 2, rule)
+
+
+def test_layer_in_several_frames_is_averaged(races):
+    mixing.assert_large_layer_is_averaged(torch.float32, TWO_GPUS)
+    assert [race for race in races() if not race.startswith("weights")] == []
 
 
 class BusyRank:

@@ -51,6 +51,7 @@ class Mesh:
     Attributes:
         ranks: Number of ranks, including lost ones.
         on: Handler for each frame type, called as ``handler(peer, frame)``. The payload is valid only during the call.
+        in_parts: The frame types whose handlers read `Frame.parts`, which saves a copy of a large payload.
         on_lost: Called as ``on_lost(peer, reason)`` when a peer fails, disconnects unexpectedly or is evicted.
         poll_progress: If set, called every few milliseconds. Any result other than None is sent to every peer.
         poll_failure: Called every few milliseconds. Returns why this rank cannot continue, or None.
@@ -69,6 +70,7 @@ class Mesh:
         self.ranks = len(peers) + 1
         self.silence = silence
         self.on: dict[int, Callable[[int, Frame], None]] = {}
+        self.in_parts: tuple[int, ...] = ()
         self.on_lost: Callable[[int, str], None] = lambda peer, reason: None
         self.poll_progress: Callable[[], bytes | None] | None = None
         self.poll_failure: Callable[[], str | None] = lambda: None
@@ -129,7 +131,7 @@ class Mesh:
     def send(self, peer: int, frame: Frame) -> None:
         """Queue a message for a peer rank without blocking.
 
-        ``frame.data`` must not change until it is sent. Frames for a lost peer are discarded.
+        ``frame.data`` is not copied, so it must not change until it has arrived. Frames for a lost peer are discarded.
         """
         self._outbox.append((peer, frame))
         try:
@@ -401,7 +403,7 @@ class Mesh:
                 return False
             peer, frame = received
             if peer in self._connections and peer not in self.lost:
-                if (complete := self._connections[peer].accept(frame)) is not None:
+                if (complete := self._connections[peer].accept(frame, frame.kind not in self.in_parts)) is not None:
                     self._dispatch(peer, complete)
         return True
 

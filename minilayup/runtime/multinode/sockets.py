@@ -10,7 +10,7 @@ from __future__ import annotations
 import struct
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -63,6 +63,7 @@ class Frame(NamedTuple):
         data: The payload.
         wait_for_data: Function that blocks until a pending copy from the GPU into ``data`` is complete.
         has_data: Function that returns whether that copy is complete.
+        parts: The leading parts of a received payload that was not joined. ``data`` is then its last part.
     """
 
     kind: int
@@ -71,6 +72,7 @@ class Frame(NamedTuple):
     data: memoryview | bytes = b""
     wait_for_data: Callable[[], object] = lambda: None
     has_data: Callable[[], bool] = lambda: True
+    parts: Sequence[memoryview | bytes] = ()
 
     @property
     def has_priority(self) -> bool:
@@ -171,7 +173,7 @@ class PeerConnection:
         self._bytes_in_transit = 0
         self._window = MIN_WINDOW_BYTES  # The minimum plus the bytes in `_receipts`.
         self._receipts: deque[tuple[float, int]] = deque()  # Time and bytes, for the last `max_delay` seconds.
-        self._parts: dict[int, bytearray] = {}  # Incomplete payloads by frame type.
+        self._parts: dict[int, list[memoryview | bytes]] = {}  # Incomplete payloads by frame type.
         self._unconfirmed_bytes = 0
 
     @property
@@ -213,8 +215,11 @@ class PeerConnection:
                 return False
         return True
 
-    def accept(self, frame: Frame) -> Frame | None:
-        """Record a frame from the peer. Return it with its whole payload, or None if there is nothing to handle yet."""
+    def accept(self, frame: Frame, join: bool = True) -> Frame | None:
+        """Record a frame from the peer. Return it with its whole payload, or None if there is nothing to handle yet.
+
+        Without ``join``, the leading parts of the payload are in `Frame.parts`.
+        """
         self.last_received = time.monotonic()
         self.has_responded = True
         if frame.kind == FrameType.RECEIPT:
@@ -227,12 +232,13 @@ class PeerConnection:
 
         self._unconfirmed_bytes += len(frame.data)
         if frame.kind == FrameType.PART:
-            self._parts.setdefault(frame.number, bytearray()).extend(frame.data)
+            self._parts.setdefault(frame.number, []).append(frame.data)
             return None
-        if (data := self._parts.pop(frame.kind, None)) is None:
+        if (parts := self._parts.pop(frame.kind, None)) is None:
             return frame
-        data.extend(frame.data)
-        return frame._replace(data=memoryview(data))
+        if not join:
+            return frame._replace(parts=parts)
+        return frame._replace(data=memoryview(bytearray().join([*parts, frame.data])))
 
     def close(self) -> None:
         """Close both sockets. Queued priority messages get time to be delivered, and bulk data is discarded."""
@@ -246,7 +252,7 @@ class PeerConnection:
 def _send(socket: zmq.Socket[bytes], token: bytes, sender: int, frame: Frame) -> bool:
     header = HEADER.pack(token, sender, frame.kind, frame.number, frame.mass)
     try:
-        socket.send_multipart([header, frame.data], zmq.NOBLOCK)
+        socket.send_multipart([header, frame.data], zmq.NOBLOCK, copy=False)
     except zmq.Again:
         return False
     return True

@@ -65,6 +65,7 @@ class MeshTransport(GPUTransport):
         self._finished_peers: set[int] = set()
         self._launched: dict[int, int] = {}  # The peer of each layer that was sent since the last wait for the GPU.
 
+        mesh.in_parts = (FrameType.LAYER, FrameType.REPLY)
         mesh.on[FrameType.LAYER] = self._on_layer
         mesh.on[FrameType.REPLY] = self._on_reply
         mesh.on[FrameType.FINISHED] = lambda peer, frame: self._finished_peers.add(peer)
@@ -148,7 +149,10 @@ class MeshTransport(GPUTransport):
             reply = self.exchange.receive(peer, self._mesh.rank, layer, Message(flat, frame.mass))
             if reply is not None:
                 self.bytes[self._delivery_writer] += reply.flat.nbytes
-                payload = as_bytes(reply.flat.cpu())
+                flat = reply.flat
+                if not flat.is_cpu:  # PyTorch reuses pinned memory, and CUDA needs no further copy to reach it.
+                    flat = torch.empty_like(flat, device="cpu", pin_memory=True).copy_(flat)
+                payload = as_bytes(flat)
         self._mesh.send(peer, Frame(FrameType.REPLY, frame.number, data=payload))
 
     def _on_reply(self, peer: int, frame: Frame) -> None:
@@ -178,5 +182,6 @@ def as_bytes(flat: Tensor) -> memoryview:
 
 
 def as_flat(frame: Frame, layer: Layer) -> Tensor:
-    """Return a `Frame`'s payload as a flat tensor on the layer's device. On the CPU it shares the frame's memory."""
-    return torch.frombuffer(frame.data, dtype=layer.flat.dtype).to(layer.flat.device)
+    """Return a `Frame`'s payload as a flat tensor on the layer's device. It may share the frame's memory."""
+    parts = [torch.frombuffer(part, dtype=torch.uint8).to(layer.flat.device) for part in (*frame.parts, frame.data)]
+    return (torch.cat(parts) if frame.parts else parts[0]).view(layer.flat.dtype)
