@@ -34,6 +34,7 @@ MAX_IN_FLIGHT = 20
 ACTIVATION_BYTES = {"vision": 3.7e6, "language": 10.3e6}
 STREAM_BYTES = 80e6
 MEMORY_FACTOR = 1.4
+HOST_LIMIT = 0.7  # Share of a run in which an interpreter is busy. A thread that waits for its GPU takes no CPU time.
 LEARNING_RATE = 0.01  # Small, because stale gradients lower the stability limit.
 # The arguments of `train` that the simulation needs, because they change timing or communication.
 TIMING_OPTIONS = ("slow", "link", "layers", "micro_batches")
@@ -92,7 +93,6 @@ class Hardware:
     fast: bool = False
     _workloads: dict[str, Workload] = field(default_factory=dict, init=False, repr=False)
     _step_times: dict[str, StepTime] = field(default_factory=dict, init=False, repr=False)
-    _launch_seconds: dict[str, float] = field(default_factory=dict, init=False, repr=False)
 
     def __str__(self) -> str:
         names = [f"{gpu} ({get_device_name(gpu)})" for gpu in self.gpus]
@@ -130,8 +130,7 @@ class Hardware:
         if workload not in self._step_times:
             alone()
             task, batch_size, seconds = self.workload(workload)
-            times = _time_passes(task, batch_size, torch.device(self.device), repeats=3 if self.fast else 9)
-            forward, backward, self._launch_seconds[workload] = times
+            forward, backward = _time_passes(task, batch_size, torch.device(self.device), repeats=3 if self.fast else 9)
             result = _train(task, SGD(), batch_size=batch_size, seconds=seconds / 2, devices=[self.device])
             total = batch_size / result.samples_per_second
             scale = min(1.0, total / (forward + backward))  # In a run, consecutive passes can overlap on a GPU.
@@ -180,7 +179,8 @@ class Hardware:
         seconds = result.seconds - result.points[-1].averaging_seconds
         traffic = result.bytes_put * batch_size / result.samples
         interpreters = method.workers if result.settings["engine"].startswith("Processes") else 1
-        launching = self._launch_seconds.get(workload, 0) * result.samples / batch_size / interpreters
+        cpu_seconds = [program.cpu_seconds for program in result.trace.programs]
+        busiest = max(*cpu_seconds, sum(cpu_seconds) / interpreters)  # A straggler's process may be mostly idle.
         return Measurement(
             label=str(method) if label is None else label,
             where=f"{self.cores} CPU {'core' if self.cores == 1 else 'cores'}" if is_cpu else ", ".join(devices),
@@ -189,7 +189,7 @@ class Hardware:
             predicted=predicted._replace(throughput=min(predicted.throughput, limit)),
             is_limited=predicted.throughput > 1.02 * limit,  # Smaller differences come from the simulated jitter.
             result=result,
-            is_host_limited=not is_cpu and launching > seconds / 2,  # Hooks and updates add to the launches.
+            is_host_limited=busiest > HOST_LIMIT * seconds,
         )
 
     def report(self, runs: Sequence[Measurement], *quantities: str) -> Report:
@@ -238,7 +238,7 @@ def _train(task: Task, method: Method, **options: Any) -> Result:
 
 
 def _time_passes(task: Task, batch_size: int, device: torch.device, repeats: int) -> list[float]:
-    """Return the median seconds of the forward pass, the backward pass and launching both, with one intra-op thread."""
+    """Return the median seconds of the forward pass and the backward pass, with one intra-op thread."""
 
     def now() -> float:
         synchronize([device])
@@ -256,11 +256,9 @@ def _time_passes(task: Task, batch_size: int, device: torch.device, repeats: int
             model.zero_grad()
             start = now()
             loss = task.loss(model, batch)
-            launching = time.perf_counter() - start
             middle = now()
             loss.backward()
-            launching += time.perf_counter() - middle
-            times.append((middle - start, now() - middle, launching))
+            times.append((middle - start, now() - middle))
     finally:
         torch.set_num_threads(num_threads)
 

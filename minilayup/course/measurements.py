@@ -51,7 +51,7 @@ class Measurement:
         predicted: The statistics on the virtual clock.
         is_limited: Whether the predicted throughput is limited by the number of GPUs or CPU cores.
         result: The real run, including its trace. Its score comes from too few test samples to be meaningful.
-        is_host_limited: Whether a Python interpreter spent most of the run launching GPU kernels.
+        is_host_limited: Whether a Python interpreter was busy for most of a run on GPUs, by its CPU time.
     """
 
     label: str
@@ -105,8 +105,9 @@ class Report(Chart):
             notes.append(f"The number of processors limits the predicted throughput of: {'; '.join(limited)}.")
         if by_host := [run.label for run in self.runs if run.is_host_limited]:
             notes.append(
-                f"The host, not the GPU, limits: {'; '.join(by_host)}. Launching the kernels takes most of the time, "
-                "and threads share one Python interpreter. A larger model would show what the GPU can do."
+                f"The host, not the GPU, limits: {'; '.join(by_host)}. Python was busy for most of the run, and "
+                "threads share one interpreter. A larger model would show what the GPU can do, and "
+                "layers='block' with trace=False takes the least host time."
             )
         if "throughput" in self.quantities:
             notes.append("Predictions scale with the measured speed of one worker. On a busy machine, compare ratios.")

@@ -55,6 +55,7 @@ class Program:
         baton: Lock that the thread waits on before it starts, and for its turn on the virtual clock.
         warm_up: Function that the thread runs before the clock starts, or None. Threads warm up one at a time.
         pass_seconds: How long a "forward" and a "backward" pass took alone on the GPU, if the warm-up measured it.
+        cpu_seconds: CPU time that a thread on a GPU has spent in ``body``, once it has ended.
     """
 
     worker: int
@@ -67,6 +68,7 @@ class Program:
     baton: threading.Lock = field(default_factory=threading.Lock, repr=False)
     warm_up: Callable[[], None] | None = field(default=None, repr=False)
     pass_seconds: dict[str, float] = field(default_factory=dict, init=False, repr=False)
+    cpu_seconds: float = field(default=0.0, init=False, repr=False)
 
     def __post_init__(self, stream: Any) -> None:
         self.rng_state = stream

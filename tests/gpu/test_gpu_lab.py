@@ -48,5 +48,6 @@ def test_stream_model_agrees_with_the_race_detector(device, races, mistake):
 def test_timeline_has_every_pass(method, engine, devices):
     result = lu.train(small_task(), method, samples=320, batch_size=16, engine=engine, devices=devices, progress=False)
     passes = [span for lane in timeline.extract_spans(result) for span in lane]
+    assert all(program.cpu_seconds > 0 for program in result.trace.programs)  # For the "host limits" notice.
     assert len(passes) == 2 * 20
     assert all(span.end > span.start for span in passes)

@@ -98,3 +98,9 @@ def test_12_a_pipeline_without_micro_batches_is_no_faster(hardware):
 def test_report_says_when_the_host_is_the_limit(hardware):
     WORLD.host_seconds = STEP / 8
     assert "The host, not the GPU, limits: SGD()" in repr(hardware.report([hardware.run(lu.SGD())]))
+
+
+def test_host_limit_comes_from_the_run_and_not_from_a_plain_loop(hardware):
+    assert not hardware.run(lu.LayUp(2)).is_host_limited
+    WORLD.host_seconds = STEP / 8  # One worker's step has already been measured.
+    assert hardware.run(lu.LayUp(2)).is_host_limited

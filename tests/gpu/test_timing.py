@@ -7,13 +7,14 @@ import pytest
 from gpus import ONE_GPU, TWO_GPUS
 
 pytest.importorskip("torch_pretend", reason="needs the simulated GPU's scheduler: make test-gpu")
-from timed import OPTIONS, TimedSGD, controlled, get_executed_staleness, get_idle_share, make_task
+from timed import OPTIONS, WORLD, TimedSGD, controlled, get_executed_staleness, get_idle_share, make_task
 
 import minilayup as lu
 from minilayup.course import timeline
 
 STEP = 0.15
 SHARES = {"equal": (1,) * 8, "two layers": (1, 1), "heavy input": (8, 1, 1, 1), "heavy output": (1, 1, 1, 8)}
+SHARES["short layers"] = (1, 0.001) * 4  # As BatchNorm after a convolution. A thread need not wait for these.
 shapes = pytest.mark.parametrize("shares", SHARES.values(), ids=SHARES)
 
 
@@ -50,6 +51,20 @@ def test_pacing_keeps_the_gpu_busy_and_reports_no_waiting(scheduler, method):
     training = scheduler.log[-24 * (8 * 7) :]  # Six kernels and an update per layer. The warm-up comes before.
     assert get_idle_share(training) < 0.02
     assert max(result.waiting) < 0.05
+
+
+def test_pacing_does_not_wait_for_a_layer_that_is_done(monkeypatch):
+    from torch_pretend.timing import Event
+
+    def synchronize(event, wait=Event.synchronize):
+        waits.append(event._is_blocking)  # The other events stand for synchronizing a device.
+        wait(event)
+
+    waits = []
+    monkeypatch.setattr(Event, "synchronize", synchronize)
+    WORLD.host_seconds = STEP
+    train(lu.SGD("layer"))
+    assert 0 < sum(waits) < 24 * 8  # A few per batch, instead of two for each of its eight layers.
 
 
 def test_only_a_trace_or_a_link_paces_and_its_events_do_not_spin(scheduler):

@@ -1,6 +1,7 @@
 """Training on simulated GPUs whose kernels take time, on a controlled clock that makes every run reproducible."""
 
 import random
+import threading
 import types
 from collections import defaultdict
 from contextlib import contextmanager
@@ -30,6 +31,7 @@ class World:
         self.time = 0.0
         self.clock = None  # The `ControlledClock` whose threads are running.
         self.host_seconds = 1e-4  # For launching one layer's part of a pass.
+        self.cpu_seconds = defaultdict(float)  # By thread.
 
     def sleep(self, seconds):
         if self.clock is None:
@@ -92,7 +94,7 @@ def controlled():
     try:
         with (
             mock.patch.object(clocks, "time", types.SimpleNamespace(perf_counter=lambda: WORLD.time)),
-            mock.patch("time.thread_time", lambda: 0.0),
+            mock.patch("time.thread_time", lambda: WORLD.cpu_seconds[threading.current_thread()]),
             mock.patch.object(in_process, "RealClock", ControlledClock),
             timing.timed(timing.Scheduler(lambda: WORLD.time, WORLD.sleep)) as scheduler,
         ):
@@ -104,6 +106,7 @@ def controlled():
 def launch(device, seconds, count, note):
     """Launch one layer's part of a pass as ``count`` kernels, the first of which has the note."""
     if seconds:
+        WORLD.cpu_seconds[threading.current_thread()] += WORLD.host_seconds
         WORLD.sleep(WORLD.host_seconds)
         for index in range(count):
             timing.launch(device, seconds / count * JITTER.uniform(0.9, 1.1), None if index else note)

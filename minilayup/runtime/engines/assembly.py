@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
@@ -135,7 +136,7 @@ class Assembly:
             program.index = index
             program.seed = 1_000_003 * run.seed + index
             if is_gpu(run.device(program.worker)):
-                program.body = partial(self._run_and_report_losses, program.body, index)
+                program.body = partial(self._run_and_report_losses, program.body, program)
                 self._bind_to_streams(program)
         if isinstance(run.clock, RealClock):
             add_warm_ups(plan, run, programs, self._gpu_state)
@@ -190,10 +191,12 @@ class Assembly:
             return partial(LinkTransport, clock, self._network)
         return Transport
 
-    def _run_and_report_losses(self, body: Callable[[], None], thread_index: int) -> None:
-        """Run a thread's function, then report the losses that it has not yet read from the GPU."""
+    def _run_and_report_losses(self, body: Callable[[], None], program: Program) -> None:
+        """Run and time a thread's function, then report the losses that it has not yet read from the GPU."""
+        start = time.thread_time()
         body()
-        self._gpu_state.launches.finish(thread_index)
+        program.cpu_seconds = time.thread_time() - start
+        self._gpu_state.launches.finish(program.index)
 
 
 def _make_view(plan: Plan, gpu_state: GPUState, replica: Replica, loss: Loss, *args: Any, **kwargs: Any) -> View:

@@ -104,6 +104,7 @@ class Finished:
         device_rng_states: The same for the worker's GPUs.
         peer_rng_state: The final state of the RNG that selects the worker's peers.
         warnings: Messages for the parent to issue as warnings.
+        cpu_seconds: `Program.cpu_seconds` of each thread in ``traces``.
     """
 
     seconds: float
@@ -113,6 +114,7 @@ class Finished:
     library_rng_states: list[Any]
     device_rng_states: DeviceRNGStates
     peer_rng_state: tuple[Any, ...]
+    cpu_seconds: tuple[float, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -228,6 +230,7 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection) -> Finished:
         library_rng_states=get_library_rng_states(),
         device_rng_states=get_device_rng_states(devices),
         peer_rng_state=run.random(rank).getstate(),
+        cpu_seconds=tuple(program.cpu_seconds for program in programs),
     )
 
 

@@ -185,6 +185,8 @@ class WorkerPool:
         self.active.discard(rank)
         for thread_index, trace in report.traces.items():
             run.trace.absorb(thread_index, trace)
+        for thread_index, seconds in zip(report.traces, report.cpu_seconds):
+            run.trace.programs[thread_index].cpu_seconds = seconds
         for warning in report.warnings:
             warn(warning)
         run.clock.ended = max(run.clock.ended, report.seconds)
