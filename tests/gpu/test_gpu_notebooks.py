@@ -39,6 +39,7 @@ def test_quick_experiment_runs_on_the_available_gpus(count, tmp_path):
     (texts,) = run_groups([sources], count, tmp_path)
     printed = "".join(texts)
     assert "2 workers on " in printed
+    assert "staleness: mean" not in printed  # The fast configuration has no trace.
     assert f"{DEVICE_TYPE}:{count - 1}" in printed
     assert f"{DEVICE_TYPE}:{count}" not in printed
 
@@ -54,6 +55,9 @@ def test_lessons_train_on_the_available_gpus(count, tmp_path):
         used = 1 if lesson in ONE_GPU_LESSONS else count
         printed = "".join(results)
         assert "simulated" in printed.lower(), lesson
+        if lesson == "10":
+            assert "LayUp, threads" in printed
+            assert ("LayUp, processes" in printed) == (count == 2)
         printed = printed.replace(setup.splitlines()[-1], "")  # The list of all devices, which a result may repeat.
         assert f"{DEVICE_TYPE}:{used - 1}" in printed, lesson
         assert f"{DEVICE_TYPE}:{used}" not in printed, lesson

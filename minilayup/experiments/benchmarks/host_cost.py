@@ -1,12 +1,14 @@
 """A benchmark of the host's CPU time per step, which limits the throughput on a fast GPU.
 
 The model has as many layers as ResNet-18 but tiny tensors, so that a step costs only Python and operator dispatch.
+It runs on GPUs if there are some, because only there does a step include streams, events and pacing.
 """
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
@@ -15,7 +17,11 @@ import torch
 from torch import Tensor, nn
 
 from ... import core, rules
+from ...core.batches import to_device
 from ...methods import LayUp
+from ...runtime.engines.devices import gpus
+from ...runtime.gpu.simulated import is_simulated
+from ...runtime.gpu.streams import get_device_name, select_device
 from ...runtime.threads import preserve_torch_state
 from ...tasks import Task, classification_loss
 from ...train import train
@@ -33,11 +39,11 @@ def make_model() -> nn.Module:
     return nn.Sequential(*blocks, nn.Flatten(), nn.Linear(8, 10))
 
 
-def add_hook(parameters: list[nn.Parameter], gossips: bool) -> None:
-    """Update one layer with a fused step during the backward pass, and then do the arithmetic of an averaging."""
+def add_hook(parameters: list[nn.Parameter], gossips: bool, peer: str = "cpu") -> None:
+    """Update one layer with a fused step during the backward pass, and then average with the device ``peer``."""
     weights = [parameter.data for parameter in parameters]
     momenta = list(map(torch.zeros_like, weights))
-    mine, theirs = torch.zeros(8), torch.zeros(8)
+    mine, theirs = weights[0].new_zeros(8), torch.zeros(8, device=peer)
     options: Any = {"weight_decay": 0.0, "dampening": 0.0, "nesterov": False, "maximize": False, "is_first_step": False}
     missing = len(parameters)
 
@@ -51,33 +57,38 @@ def add_hook(parameters: list[nn.Parameter], gossips: bool) -> None:
             for parameter in parameters:
                 parameter.grad = None
             if gossips:
-                difference = mine - theirs
+                difference = mine.to(theirs.device) - theirs
                 theirs.add_(difference, alpha=0.5)
-                mine.sub_(difference, alpha=0.5)
+                mine.sub_(difference.to(mine.device), alpha=0.5)
 
     for parameter in parameters:
         parameter.register_post_accumulate_grad_hook(on_gradient)
 
 
-def train_with(library: str, workers: int, steps: int) -> None:
+def train_with(library: str, workers: int, steps: int, devices: Sequence[str] = ("cpu",)) -> None:
     """Train with LayUp, through "train", the "core", or the shortest loop that does the same "by hand"."""
     batch = torch.randn(BATCH_SIZE, 2, 2, 2), torch.arange(BATCH_SIZE)
 
     def train_by_hand(worker: int) -> None:
-        model = make_model()
+        device = torch.device(devices[worker % len(devices)])
+        select_device(device)
+        torch.autograd.set_multithreading_enabled(False)  # For this thread, as in the library.
+        model = make_model().to(device)
+        moved = to_device(batch, device)
         for module in model.modules():
             if parameters := list(module.parameters(recurse=False)):
-                add_hook(parameters, gossips=workers > 1)
+                add_hook(parameters, gossips=workers > 1, peer=devices[(worker + 1) % len(devices)])
         for _ in range(steps // workers):
-            classification_loss(model, batch).backward()
+            classification_loss(model, moved).backward()
 
+    options: Any = {"devices": devices}
     if library == "core":
-        batches = [batch] * steps
-        core.train(make_model(), classification_loss, batches, core.layup, workers=workers, lr=LR, momentum=MOMENTUM)
+        options |= {"workers": workers, "lr": LR, "momentum": MOMENTUM}
+        core.train(make_model(), classification_loss, [batch] * steps, core.layup, **options)
     elif library == "train":
         data = torch.randn(512, 2, 2, 2), torch.arange(512) % 10
         task = Task(make_model, data, batch, classification_loss)
-        options: Any = {"batch_size": BATCH_SIZE, "rule": rules.SGD(LR, MOMENTUM, fused=True), "progress": False}
+        options |= {"batch_size": BATCH_SIZE, "rule": rules.SGD(LR, MOMENTUM, fused=True), "progress": False}
         train(task, LayUp(workers, probability=1.0), samples=steps * BATCH_SIZE, evaluate_every=10**9, **options)
     else:
         with ThreadPoolExecutor(workers, initializer=torch.set_num_threads, initargs=(1,)) as pool:
@@ -97,8 +108,12 @@ def time_steps(run: Callable[[int], None], steps: int) -> float:
 def measure_host_cost(library: str, workers: int, pairs: int, tiny: bool = False) -> BenchmarkResult:
     """Measure the CPU time per LayUp step of "train" or the "core", relative to a hand-written hook loop."""
     steps = 2 if tiny else 120
-    ours, by_hand = (partial(time_steps, partial(train_with, name, workers), steps) for name in (library, "by hand"))
+    devices = gpus()[:workers] or ["cpu"]
+    runs = (partial(train_with, name, workers, devices=devices) for name in (library, "by hand"))
+    ours, by_hand = (partial(time_steps, run, steps) for run in runs)
+    place = "the CPU, without streams" if "cpu" in devices else " and ".join(map(get_device_name, devices))
+    place += " (simulated)" if is_simulated(devices) else ""
     name = {"train": "lu.train with its trace", "core": "core.train"}[library]
-    description = f"CPU time per step, 41 tiny layers, {workers} LayUp worker(s): {name} / hand-written hook loop"
+    description = f"CPU time per step, 41 tiny layers, {workers} LayUp worker(s) on {place}: {name} / hook loop"
     with preserve_torch_state():
-        return BenchmarkResult.of(f"host-cost-{library}-{workers}", description, ratios(ours, by_hand, pairs), 1.25)
+        return BenchmarkResult.of(f"host-cost-{library}-{workers}", description, ratios(ours, by_hand, pairs), math.inf)

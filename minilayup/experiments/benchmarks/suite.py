@@ -9,6 +9,7 @@ Every benchmark takes ``pairs``, the number of paired timings, and ``tiny``, whi
 from __future__ import annotations
 
 import json
+import math
 import subprocess
 import sys
 import time
@@ -259,6 +260,8 @@ def main_table(results: list[BenchmarkResult]) -> str:
         spec = ",.0f" if result.bound >= 1000 else ".3f"
         bound = f"{result.direction} {result.bound:{spec}}"
         met = "yes" if result.met else "NO"
+        if math.isinf(result.bound):
+            spec, bound, met = ".3f", "none", ""
         numbers = f"{result.median:>9{spec}} {result.spread:>9{spec}} {bound:>11}"
         lines.append(f"{result.name:<{width}} {numbers}  {met:<3}  {result.what}")
 

@@ -41,7 +41,7 @@ class BenchmarkResult:
         what: Description of the measured quantity.
         median: Median of the measurements, which are usually ratios of paired timings.
         spread: Interquartile range of the measurements.
-        bound: Limit for the median.
+        bound: Limit for the median, or infinity if there is none.
         direction: "<=" for an upper bound or ">=" for a lower bound.
     """
 

@@ -201,8 +201,10 @@ def _render_details(race: Sweep, comparisons: Iterable[Comparison]) -> str:
     ]
     for comparison in comparisons:
         timelines = plot_timelines({name: runs[0] for name, runs in comparison.completed.items()})
+        parts.append(_render_table(comparison.table()))
+        if not any(runs[0].trace.on for runs in comparison.completed.values()):
+            continue
         parts += [
-            _render_table(comparison.table()),
             _render_figure(timelines, "Thread activity in the middle of each method's first run. Gaps are idle time."),
             _render_figure(plot_staleness(comparison), "Staleness in each method's first run, over all layers."),
         ]

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from multiprocessing import get_all_start_methods
 from typing import Any
 
+from ...core.gpu import is_gpu
 from ...data.datasets import shipped_folder
 from ...errors import ArgumentError, choose, positive_int
 from ...methods import PDASGD, SGD, Hogwild, LayUp, Method, SyncSGD
@@ -124,7 +125,14 @@ def run_race(
         }
 
     runs = len(methods) * len(conditions) * positive_int("seeds", seeds)
-    check_devices(devices, virtual=engine == "virtual" or isinstance(engine, Virtual), threads=workers)
+    resolved = check_devices(devices, virtual=engine == "virtual" or isinstance(engine, Virtual), threads=workers)
+    options: dict[str, Any] = {}
+    if is_gpu(resolved[0]):
+        options = {"layers": "block", "trace": False}
+        race.notes.append(
+            "On GPUs, all methods run with layers='block' and trace=False, which takes the least host time. "
+            "Staleness, waiting and timelines are therefore not recorded."
+        )
 
     first()
     say(
@@ -145,6 +153,7 @@ def run_race(
         devices=devices,
         done=make_run_logger(runs, say),
         progress=sys.stderr.isatty(),  # In a log file, one line per run is enough.
+        **options,
     )
 
 
