@@ -18,7 +18,7 @@ from typing import Any
 
 from ..budget import Batch
 from ..copying import is_compiled
-from ..gpu.streams import create_blocking_event, record_completion
+from ..gpu.streams import create_blocking_event, is_gpu, record_completion
 from ..gpu.view import GPUView
 from ..hooks import Grads
 from ..replica import Layer, trainable
@@ -285,7 +285,7 @@ class RealObserver(Recorder):
     def on_view_created(self, view: View) -> Callable[[int], None] | None:
         on_computed = super().on_view_created(view)
         state: PassState = view.observer_state
-        state.is_paced = self.by_layer and isinstance(view, GPUView)
+        state.is_paced = self.by_layer and isinstance(view, GPUView) and is_gpu(view.replica.device)
         if state.is_paced:
             state.event = create_blocking_event(view.replica.device)
             state.wait_for_layer = state.event.synchronize
