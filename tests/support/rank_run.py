@@ -32,6 +32,7 @@ from pathlib import Path
 
 import fault_task
 import torch
+from zmq.utils import garbage
 
 import minilayup as lu
 from minilayup.gossip import EXCHANGES
@@ -190,7 +191,9 @@ def summarize(result, rank):
 
 def find_leaks():
     """Return the threads and listening sockets that remain in this process. Sockets are found only on Linux."""
-    leaks = [thread.name for thread in threading.enumerate() if thread is not threading.main_thread()]
+    # pyzmq keeps one daemon thread per process, which releases the payloads that it has sent without a copy.
+    permanent = (threading.main_thread(), garbage.gc.thread)
+    leaks = [thread.name for thread in threading.enumerate() if thread not in permanent]
     open_files = [os.readlink(file) for file in glob.glob("/proc/self/fd/*") if os.path.islink(file)]
     for table in Path("/proc/self/net").glob("tcp*"):
         for line in table.read_text().splitlines():
