@@ -39,6 +39,18 @@ def lazy_clone(tensor: Tensor) -> Tensor:
         return tensor.clone()
 
 
+def with_own_storage(tensor: Tensor) -> Tensor:
+    """Return an alias of a dense tensor, with a storage object that covers exactly its memory.
+
+    safetensors and Accelerate take tensors in one storage for tied weights, and save at most one of them.
+    """
+    if tensor.is_mps:  # Its storages are handles instead of addresses, and cannot be sliced.
+        return tensor
+    start = int(tensor.storage_offset()) * tensor.element_size()
+    storage = tensor.untyped_storage()[start : start + tensor.nbytes]
+    return tensor.new_empty(0).set_(storage, 0, tensor.shape, tensor.stride())
+
+
 def address(tensor: Tensor) -> int:
     """Return ``tensor.data_ptr()`` without making a private copy of copy-on-write memory."""
     start: int = torch._C._data_address(tensor)  # type: ignore[attr-defined]

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from ..copying import with_own_storage
 from ..replica import Replica
 
 
@@ -55,6 +56,7 @@ class ParameterBindings:
         for parameters, layer in zip(leaves, replica.layers):
             for parameter, slot in zip(parameters, layer.tensors):
                 self._bindings[id(parameter)] = Binding(names[id(parameter)], parameter, slot)
+                parameter.data = with_own_storage(slot)
         self._addresses = {key: binding.slot.data_ptr() for key, binding in self._bindings.items()}
 
     @property
@@ -86,7 +88,7 @@ class ParameterBindings:
         values = [binding.parameter.detach().clone() for binding in reassigned]
         for binding, value in zip(reassigned, values):
             binding.slot.copy_(value)
-            binding.parameter.data = binding.slot
+            binding.parameter.data = with_own_storage(binding.slot)
 
     def update_converted(self) -> None:
         """Copy the replica's weights into the parameters that were converted to another dtype or device."""

@@ -18,6 +18,7 @@ from ...optimizers import capture_optimizers, create_optimizers, create_schedule
 from ...optimizers.describe import fingerprint
 from ...optimizers.torch_rule import TorchRule
 from ...rules import Rule
+from ..copying import with_own_storage
 from ..memory import Memory
 from ..replica import Layer
 
@@ -102,7 +103,7 @@ class TorchOptimizers(Rule):
         for parameter, slot in slots.items():
             parameter.grad = None
             if parameter.data_ptr() != slot.data_ptr():  # The optimizer has assigned `parameter.data`.
-                parameter.data = slot.copy_(parameter)
+                parameter.data = with_own_storage(slot.copy_(parameter))
 
     def end_step(self) -> None:
         """Advance the schedulers that ``scheduler=`` has created."""

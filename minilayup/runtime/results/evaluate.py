@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from ...errors import Diverged, is_bool
 from ...methods.base import Method
 from ..budget import Batch
-from ..copying import copy_model, has_same_values, lazy_clone
+from ..copying import copy_model, has_same_values, lazy_clone, with_own_storage
 from ..engines.process_state import preserve_global_state
 from ..gpu.streams import is_gpu, synchronize
 from ..replica import Layer, Replica, non_trainable_tensors
@@ -217,7 +217,7 @@ class Evaluator:
             waiting=run.trace.waiting(run.clock.ended) if run.trace.on else [],
             masses=self._masses(),
             settings=settings,
-            model=self._average(final)[0],
+            model=_separate_weights(self._average(final)[0]),
             trace=run.trace,
             lost_workers=dict(run.failures),
             unscored=self.unscored,
@@ -264,7 +264,7 @@ class Evaluator:
         if self.on_evaluation is not None:
             self._reported = point
             with preserve_global_state(self.run.devices):
-                should_stop = self.on_evaluation(point, model)
+                should_stop = self.on_evaluation(point, _separate_weights(model))
             if is_bool(should_stop) and should_stop:  # A logger such as file.write() returns other true values.
                 self.stop_early()
 
@@ -409,6 +409,15 @@ class Evaluator:
             if run.budget.target is not None:
                 run.budget.close()  # Without scores, the run cannot detect that it has reached the target.
             return math.nan
+
+
+def _separate_weights(model: nn.Module) -> nn.Module:
+    """Give each trained parameter its own storage, so that any tool can save the model. Return the model."""
+    for parameter in model.parameters():
+        if parameter.requires_grad:
+            # CUDA cannot share a sliced storage with other processes. Each flat layer is freed once it is copied.
+            parameter.data = with_own_storage(parameter.data) if parameter.is_cpu else parameter.data.clone()
+    return model
 
 
 def _are_replicas_equal(snapshot: Snapshot) -> bool:
