@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import math
+from collections.abc import Callable, Iterable, Sequence
 
 import torch
 from torch import Tensor
 
-from ..errors import Diverged
+from ..errors import Diverged, warn
 from .hooks import Grads
 from .memory import Memory
 
@@ -66,6 +67,7 @@ class GradientTransform:
         loss_scale: The replica's loss scale for float16, or None.
         max_norm: Limit on the L2 norm of all gradients in one call, or None.
         max_layer_norm: Limit on the L2 norm of each layer's gradients, or None. It is applied first.
+        on_skip: Receiver of a warning when an update is skipped because the norm for ``max_norm`` is not finite.
 
     Attributes:
         scale: Factor by which the current batch's loss is multiplied.
@@ -74,8 +76,13 @@ class GradientTransform:
     """
 
     def __init__(
-        self, loss_scale: LossScale | None = None, max_norm: float | None = None, max_layer_norm: float | None = None
+        self,
+        loss_scale: LossScale | None = None,
+        max_norm: float | None = None,
+        max_layer_norm: float | None = None,
+        on_skip: Callable[[str], object] = warn,
     ) -> None:
+        self._on_skip = on_skip
         self.loss_scale = loss_scale
         self.max_norm = max_norm
         self.max_layer_norm = max_layer_norm
@@ -108,15 +115,24 @@ class GradientTransform:
             self.overflowed = True
             self.loss_scale.on_overflow(self.scale)
         if self.overflowed:
-            for grads in layers:
-                grads[:] = [None] * len(grads)
+            _discard(layers)
             return
 
         if self.max_layer_norm is not None:
             for tensors in by_layer:
                 clip_(tensors, self.max_layer_norm)
-        if self.max_norm is not None:
-            clip_(values, self.max_norm)
+        # Reading the norm waits for the GPU, which would be too slow for each layer's.
+        if self.max_norm is not None and not math.isfinite(clip_(values, self.max_norm)):
+            _discard(layers)
+            self._on_skip(
+                "The gradient norm is not finite, so max_grad_norm= skipped an update. It may skip further ones "
+                "without a warning. Check the loss and the data, or lower the learning rate."
+            )
+
+
+def _discard(layers: Sequence[Grads]) -> None:
+    for grads in layers:
+        grads[:] = [None] * len(grads)
 
 
 def dense_values(grads: Grads) -> list[Tensor]:
@@ -135,13 +151,13 @@ def unscale_(grads: Iterable[Tensor], scale: float) -> bool:
     return bool(torch.nn.utils.get_total_norm(real).isfinite())
 
 
-def clip_(grads: list[Tensor], max_norm: float) -> None:
-    """Scale gradients in place as `torch.nn.utils.clip_grad_norm_` does."""
-    if grads:
-        norm = torch.nn.utils.get_total_norm(grads)
-        factor = (max_norm / (norm + 1e-6)).clamp(max=1.0)
-        for group in _group_by_device(grads):
-            torch._foreach_mul_(group, factor.to(group[0].device))
+def clip_(grads: list[Tensor], max_norm: float) -> Tensor:
+    """Scale gradients in place and return their former norm, as `torch.nn.utils.clip_grad_norm_` does."""
+    norm = torch.nn.utils.get_total_norm(grads)
+    factor = (max_norm / (norm + 1e-6)).clamp(max=1.0)
+    for group in _group_by_device(grads):
+        torch._foreach_mul_(group, factor.to(group[0].device))
+    return norm
 
 
 def _group_by_device(tensors: list[Tensor]) -> Iterable[list[Tensor]]:

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from functools import cache
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 import torch
@@ -99,8 +100,7 @@ class Run:
     returned `Program` objects on its clock. With ``trace=True``, the default, it uses a subclass that also records each
     `write` and `put`.
 
-    The functions of `minilayup.core.methods` accept this run or a `minilayup.core.Run`. The two are not the same: here,
-    `lr` is a method instead of a number, and ``average``, ``momentum`` and ``threads`` do not exist.
+    For a function written for `minilayup.core.Run`, whose operations differ slightly, use `minilayup.FromCore`.
 
     A typical method creates weights with `replica`, wraps them in a `view` and loops over `batches`. In the view's
     callback, it updates each layer with `write` and may send it to a peer with `put`.
@@ -182,6 +182,7 @@ class Run:
         self.host_costs: HostCosts | None = None
         self.observer = Observer()
         self.on_progress: Callable[[], None] = _noop
+        self._on_warning: Callable[[str], object] = cache(warn)  # A worker process passes them to its parent instead.
         self._rngs = [make_worker_rng(worker, self.seed) for worker in range(self.workers)]
         self._samplers = plan.task.streams(self.workers, budget.batch_size, self.seed, plan.shuffle)
 
@@ -208,12 +209,12 @@ class Run:
         if not 0 <= worker < self.workers:
             raise ArgumentError(
                 f"run.replica({worker}) needs a worker index from 0 to {self.workers - 1}. "
-                "For weights that no worker trains, such as a center variable, use run.copy_of(replica)."
+                "For weights that no worker trains, clone each layer.flat, or use run.copy_of(replica) in a Method."
             )
         if len(self.replicas) == self.workers:
             warn(
                 f"{self.plan.method.name} has more replicas than workers, and the averaged model includes them all. "
-                "For weights that no worker trains, such as a center variable, use run.copy_of(replica)."
+                "For weights that no worker trains, clone each layer.flat, or use run.copy_of(replica) in a Method."
             )
 
         device = self.device(worker)
@@ -287,7 +288,9 @@ class Run:
             weights,
             self.plan.micro_batches,
         )
-        view.transform = GradientTransform(replica.loss_scale, self.plan.max_grad_norm, self.plan.max_layer_grad_norm)
+        view.transform = GradientTransform(
+            replica.loss_scale, self.plan.max_grad_norm, self.plan.max_layer_grad_norm, self._on_warning
+        )
         view.pass_lock = self.pass_lock
         if on_all_layers is None and update == "block" and on_layer == self.write:
             on_all_layers = self.step

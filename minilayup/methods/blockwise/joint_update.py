@@ -22,7 +22,9 @@ class JointUpdate:
 
     def __init__(self, run: Run, chain: Chain) -> None:
         plan = run.plan
-        self.transform = GradientTransform(chain.replica.loss_scale, plan.max_grad_norm, plan.max_layer_grad_norm)
+        self.transform = GradientTransform(
+            chain.replica.loss_scale, plan.max_grad_norm, plan.max_layer_grad_norm, run._on_warning
+        )
         self._run = run
         self._layers = chain.replica.layers
         self._blocks = len(chain.blocks)

@@ -180,6 +180,8 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection) -> Finished:
 
     assembly = Assembly(plan, clock, memory, config.until, meeting=collectives)
     run = assembly.run
+    messages: set[str] = set()
+    run._on_warning = messages.add
     run.trace.load(config.trace_counts)
     clock.share_pauses(config.pause_state)
     programs = [program for program in assembly.programs() if program.worker % run.workers == rank]
@@ -224,7 +226,7 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection) -> Finished:
     assert clock.rng_state is not None
     return Finished(
         seconds=clock.ended,
-        warnings=[str(warning.message) for warning in caught],
+        warnings=[*messages, *(str(warning.message) for warning in caught)],
         traces={program.index: run.trace.export(program.index) for program in programs},
         torch_rng_state=clock.rng_state.numpy().tobytes(),
         library_rng_states=get_library_rng_states(),

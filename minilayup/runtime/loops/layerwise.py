@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import cache
 from types import TracebackType
 from typing import Any
 
@@ -77,7 +78,8 @@ class layerwise:
             the context advances after each step.
         total_steps: The value of ``steps`` for ``scheduler``.
         update: When to update the layers: "layer" during the backward pass, or "block" at its end.
-        max_grad_norm: Limit on the L2 norm of all gradients. Requires ``update="block"``.
+        max_grad_norm: Limit on the L2 norm of all gradients. Requires ``update="block"``. If the norm is not finite,
+            the update is skipped, with a warning.
         max_layer_grad_norm: Limit on the L2 norm of each layer's gradients.
         scaler: The ``GradScaler`` with which you call ``scaler.scale(loss).backward()``. The context unscales the
             gradients and updates the scaler. An overflow skips all layers that the step has not yet updated.
@@ -121,7 +123,7 @@ class layerwise:
         self.rule = self._create_rule(rule, optimizer, scheduler, total_steps).for_sparse(_find_sparse(model))
         self._loss_scale = _adapt_scaler(scaler, model)
         _check_clipping(max_grad_norm, max_layer_grad_norm, update)
-        self._transform = GradientTransform(self._loss_scale, max_grad_norm, max_layer_grad_norm)
+        self._transform = GradientTransform(self._loss_scale, max_grad_norm, max_layer_grad_norm, cache(warn))
         self._checks = LoopChecks(model, self.optimizers, micro_batches, max_grad_norm, self._loss_scale is not None)
 
         self.steps = 0
@@ -202,7 +204,7 @@ class layerwise:
         self._gradients.clear()
         self._remove_grad_hooks()
         for parameter in self._bindings.parameters:
-            parameter.data = parameter.data.clone()  # Give each parameter its own storage again.
+            parameter.data = parameter.data.clone()  # Give each parameter its own memory again.
         if self._micro_batch and error is None:
             self._checks.on_unfinished_step(self._micro_batch)
 
