@@ -1,5 +1,6 @@
 """Schedulers follow ``scheduler_every=``, and only a schedule that does not fit its run gets a warning."""
 
+import math
 from functools import partial
 
 import pytest
@@ -64,6 +65,12 @@ PER_EPOCH = {
     "ImageNet example": partial(lrs.StepLR, step_size=30),
     "milestones": partial(lrs.MultiStepLR, milestones=[50, 75]),
     "exponential": partial(lrs.ExponentialLR, gamma=0.95),
+    **{f"cosine over {length}": partial(lrs.CosineAnnealingLR, T_max=length) for length in (4, 100)},
+    "cosine with a floor": partial(lrs.CosineAnnealingLR, T_max=200, eta_min=0.01),
+    "cosine by hand": partial(lrs.LambdaLR, lr_lambda=lambda step: 0.55 + 0.45 * math.cos(math.pi * step / 100)),
+    "warm-up and cosine": lambda optimizer: lrs.SequentialLR(
+        optimizer, [lrs.LinearLR(optimizer), lrs.CosineAnnealingLR(optimizer, 95)], [5]
+    ),
     "cubic": partial(lrs.PolynomialLR, total_iters=100, power=3),
     "warm-up and decay": lambda optimizer: lrs.LambdaLR(optimizer, lambda step: max(0, min(step / 5, 1 - step / 100))),
 }
@@ -86,11 +93,23 @@ def test_scheduler_for_epochs_warns_unless_it_steps_per_epoch(name):
         {"scheduler": partial(lrs.LambdaLR, lr_lambda=lambda step: 1e-3 * min(step / 90, (step + 1) ** -0.5)), "lr": 1},
         {"schedule": lu.rules.WarmUp(640, lu.rules.Cosine(5760))},
         {"schedule": lu.rules.Cosine(64), "seconds": 100},
+        {"scheduler": partial(lrs.CosineAnnealingWarmRestarts, T_0=2), "scheduler_every": "epoch"},
+        {"scheduler": partial(lrs.CosineAnnealingWarmRestarts, T_0=3, T_mult=2)},
+        {"scheduler": partial(lrs.CyclicLR, base_lr=0.01, max_lr=0.1, step_size_up=16)},
+        {"scheduler": partial(lrs.CosineAnnealingLR, T_max=780)},
         {"lr": 0},
     ],
 )
 def test_correct_schedule_is_quiet(options):
     assert plan_only(**options).samples == 0
+
+
+@pytest.mark.parametrize("method", [lu.SyncSGD(2), lu.LayUp(2), lu.PDASGD()], ids=str)
+@pytest.mark.parametrize("epochs", [1, 2, 3, 90])
+def test_cosine_over_the_epochs_warns_for_any_length(method, epochs):
+    with pytest.warns(UserWarning, match="scheduler_every='epoch'"):
+        plan_only(method=method, epochs=epochs, scheduler=partial(lrs.CosineAnnealingLR, T_max=epochs))
+    plan_only(method=method, epochs=epochs, scheduler=lrs.CosineAnnealingLR)
 
 
 @pytest.mark.parametrize("budget", [{"epochs": 4}, {"seconds": 100}, {"epochs": 4, "target": 1.0}])
