@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from torch import Tensor, nn
+from torch.distributed.constants import default_pg_timeout
 
 from ...errors import ArgumentError
 from ...gossip import Exchange
@@ -12,18 +13,20 @@ from ..checkpoint.config import serialize
 from ..clocks import RealClock
 from ..gpu.streams import SideStreams, synchronize
 from ..memory import Memory
-from ..multinode.engine import Torchrun
 from ..multinode.evaluation import combine_snapshots
 from ..multinode.mesh import Mesh
-from ..multinode.rendezvous import Ranks, connect_ranks
+from ..multinode.rendezvous import Ranks, connect_ranks, find_local_address
 from ..multinode.serialization import find_differences, hash_tensors, list_weights, pack, unpack
 from ..multinode.sockets import Frame, FrameType
 from ..multinode.startup import synchronize_ranks
 from ..multinode.transport import MeshTransport
 from ..replica import Replica
 from ..results.snapshot import Snapshot, mean_buffers, mean_layers
+from .liveness import Liveness
 
-START_TIMEOUT = Torchrun().start
+START_TIMEOUT = default_pg_timeout.total_seconds()  # One rank may validate or save while the others wait.
+
+_LIVENESS: dict[Ranks, Liveness] = {}  # From the latest context.
 
 
 class PeerGroup:
@@ -49,7 +52,8 @@ class PeerGroup:
         except ArgumentError:
             raise ArgumentError(
                 "lu.layup needs a launcher, but this process has no rank. Put the training loop in a function in a "
-                "file and call lu.launch(my_loop.loop, 2), or run 'torchrun --nproc-per-node 2 my_loop.py'."
+                "file and call lu.launch(my_loop.loop, 2), or run 'torchrun --nproc-per-node 2 my_loop.py'. "
+                "With mp.spawn, set the environment variables RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT."
             ) from None
         self.rank = self._environment.rank
         self.world_size = self._environment.ranks
@@ -57,7 +61,8 @@ class PeerGroup:
 
     def connect(self, silence: float) -> None:
         """Connect to all other ranks, with a heartbeat timeout of ``silence`` seconds."""
-        _, self.mesh = connect_ranks(self._environment, START_TIMEOUT, silence)
+        previous = _LIVENESS.get(self._environment)
+        _, self.mesh = connect_ranks(self._environment, START_TIMEOUT, silence, previous.check if previous else None)
         self.mesh.on[FrameType.PROGRESS] = self._on_progress
 
     def announce_steps(self, steps: int) -> None:
@@ -69,6 +74,7 @@ class PeerGroup:
 
     def synchronize(self, model: nn.Module, settings: Mapping[str, object]) -> None:
         """Check that all ranks have the same model and settings, and give them the same initial weights."""
+        _LIVENESS[self._environment] = Liveness(self.mesh, find_local_address(self._environment))
         descriptions = {name: repr(serialize(value)) for name, value in settings.items()}
         synchronize_ranks(self.mesh, descriptions, list_weights(model), START_TIMEOUT)
 

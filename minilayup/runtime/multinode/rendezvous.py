@@ -16,7 +16,8 @@ import secrets
 import socket
 import threading
 import time
-from concurrent.futures import Future
+from collections.abc import Callable
+from concurrent.futures import Future, wait
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -29,6 +30,8 @@ from .sockets import Listener
 
 TOKEN_BYTES = 16  # Length of the random token that names a run's namespace and identifies its frames.
 RETRY_SECONDS = 0.02
+CHECK_SECONDS = 0.5
+CONNECT_SECONDS = 120.0  # Time to reach ranks that have already joined. Only a blocked port takes that long.
 START_HINT = "Check that they were started, and look for errors in their output."
 RESTART_HINT = (
     "This node was restarted by torchrun, and the other nodes may be continuing without it. "
@@ -126,13 +129,16 @@ class Deadline:
         self._end = 0.0
 
 
-def connect_ranks(ranks: Ranks, limit: float, silence: float) -> tuple[Store, Mesh]:
+def connect_ranks(
+    ranks: Ranks, limit: float, silence: float, check: Callable[[], None] | None = None
+) -> tuple[Store, Mesh]:
     """Open the rendezvous store and connect this rank to all other ranks.
 
     Args:
         ranks: This process's torchrun environment.
         limit: Seconds to wait for all ranks to join.
         silence: Heartbeat timeout of the mesh in seconds.
+        check: Function that is called while waiting, and raises an exception if a rank cannot come.
 
     Returns:
         The run's namespace in the store, and the connected mesh.
@@ -153,7 +159,10 @@ def connect_ranks(ranks: Ranks, limit: float, silence: float) -> tuple[Store, Me
     thread = threading.Thread(target=connect, name="minilayup-rendezvous", daemon=True)
     thread.start()
     try:
-        thread.join(limit + GRACE_SECONDS)
+        patience = Deadline(limit + GRACE_SECONDS)
+        while not wait([outcome], CHECK_SECONDS).done and not patience.is_expired:
+            if check is not None:
+                check()
     finally:  # Stop the thread after Ctrl-C as well.
         deadline.expire()
         thread.join(GRACE_SECONDS)
@@ -219,13 +228,14 @@ def connect_through_store(ranks: Ranks, store: Store, deadline: Deadline, silenc
         raise
 
     peers = {peer: addresses for peer, (*addresses, _) in enumerate(registrations) if peer != ranks.rank}
+    connecting = Deadline(min(deadline.limit, max(CONNECT_SECONDS, silence)))
     mesh = Mesh(ranks.rank, listener, peers, token=bytes.fromhex(token), silence=silence, start=deadline.remaining)
-    while not mesh.wait(lambda: not mesh.pending_peers, deadline.remaining):
-        if deadline.is_expired:
+    while not mesh.wait(lambda: not mesh.pending_peers, min(deadline.remaining, connecting.remaining)):
+        if deadline.is_expired or connecting.is_expired:
             missing = ", ".join(f"rank {peer} at {peers[peer][0]}" for peer in mesh.pending_peers)
             mesh.close("could not connect to all ranks")
             raise WorkerLost(
-                f"Rank {ranks.rank} received no heartbeat from {missing} within {deadline.limit:g} s. "
+                f"Rank {ranks.rank} received no heartbeat from {missing} within {connecting.limit:g} s. "
                 "Check that the nodes can reach each other on any TCP port."
             )
     return PrefixStore(token, store), mesh
