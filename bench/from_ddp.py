@@ -35,18 +35,20 @@ class SlowDataset(Subset):
 def train_with_ddp(dataset, epochs):
     script = import_module("script")
     torch.distributed.init_process_group("gloo")
+    torch.manual_seed(0)
     model = torch.nn.parallel.DistributedDataParallel(script.make_model())
     sampler = DistributedSampler(dataset)
+    loader = DataLoader(dataset, batch_size=32, sampler=sampler)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=1, gamma=0.7)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, epochs * len(loader))
     for epoch in range(epochs):
         sampler.set_epoch(epoch)
-        for batch in DataLoader(dataset, batch_size=32, sampler=sampler):
+        for batch in loader:
             script.compute_loss(model, batch).backward()
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
             optimizer.zero_grad()
-        scheduler.step()
+            scheduler.step()
     return model.module
 
 

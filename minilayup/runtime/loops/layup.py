@@ -35,18 +35,18 @@ class layup(layerwise):
 
     Example::
 
-        torch.manual_seed(int(os.environ["RANK"]))  # Each rank shuffles the whole dataset differently.
-        loader = DataLoader(dataset, batch_size=64, shuffle=True)
+        loader = DataLoader(dataset, batch_size=64, sampler=DistributedSampler(dataset))
         with lu.layup(model, optimizer) as context:
-            for x, y in loader:
+            for x, y in chain.from_iterable(repeat(loader)):  # A faster rank repeats its shard.
                 F.cross_entropy(model(x), y).backward()
                 optimizer.step()
-                if context.global_steps >= len(loader):  # Faster ranks take more of the epoch's batches.
+                if context.global_steps >= context.ranks * len(loader):
                     break
 
     All ranks start from the same weights. No rank waits for another until the context exits, when every rank receives
     the averaged model. A loop that gives every rank the same number of batches therefore still waits for a straggler.
-    To validate or save the averaged model during training, use one context per epoch.
+    To validate or save the averaged model during training, use one context per epoch. Ranks wait 30 minutes for each
+    other to enter it. Use no collective inside the context, because the ranks make different numbers of steps.
 
     If a node fails, the other nodes continue without it. Within a node, `minilayup.launch` and torchrun terminate all
     processes when one fails.
