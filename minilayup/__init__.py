@@ -26,6 +26,7 @@ from .runtime.clocks import RealClock, VirtualClock
 from .runtime.engines.devices import gpus
 from .runtime.engines.in_process import Threads, Virtual
 from .runtime.engines.processes import Processes
+from .runtime.from_core import FromCore
 from .runtime.links import Link
 from .runtime.loops.launch import launch
 from .runtime.loops.layerwise import layerwise
@@ -45,6 +46,7 @@ __all__ = [
     "Comparison",
     "Deadlock",
     "Diverged",
+    "FromCore",
     "Link",
     "MovingStraggler",
     "Point",

@@ -19,6 +19,7 @@ from .runtime.checkpoint.config import deserialize, deserialize_plan, make_task,
 from .runtime.checkpoint.restart import is_budget_spent, read_run
 from .runtime.engines.devices import select_devices
 from .runtime.engines.watch import Watch
+from .runtime.from_core import resolve_method
 from .runtime.gpu.formats import backward_weights, model_to_channels_last
 from .runtime.multinode.engine import report_startup_errors
 from .runtime.results.evaluate import EvaluationCallback
@@ -103,7 +104,7 @@ def resume(
         task = make_task(config["task"], config["task_name"])
     check_type("task", task, Task, "the Task that the checkpoint was trained on")
     engine = parse_engine(config["engine"])
-    method = method or deserialize(config["method"], "method")
+    method = resolve_method(method or deserialize(config["method"], "method"), task)
     torch_devices, requested_devices = _resolve_devices(devices, config["devices"], method, engine)
 
     model = initialize_model(task, config["seed"], torch_devices)

@@ -25,6 +25,7 @@ from .runtime.checkpoint.restart import (
     prepare_restart,
 )
 from .runtime.copying import alias_on, copy_model
+from .runtime.engines.custom_state import is_builtin
 from .runtime.engines.devices import select_devices
 from .runtime.engines.in_process import Threads, Virtual, run_in_threads
 from .runtime.engines.preflight import check_formats, check_model, warn_about_evaluation_mode
@@ -33,6 +34,7 @@ from .runtime.engines.processes import Processes, run_in_processes
 from .runtime.engines.schedule_check import check_learning_rates
 from .runtime.engines.segments import run_segments
 from .runtime.engines.watch import Watch
+from .runtime.from_core import resolve_method
 from .runtime.gpu.formats import backward_weights, model_to_channels_last
 from .runtime.gpu.streams import release_gpu_memory
 from .runtime.links import Link, Links, find_worst_link
@@ -166,6 +168,7 @@ def train(
     """
     # Validate the arguments and fill in defaults.
     validation.check_types(task=task, method=method)
+    method = resolve_method(method, task)
     validation.check_cluster(link, slow, method.threads)
     validation.check_callback(on_evaluation)
     samples = validation.resolve_samples(task, epochs=epochs, samples=samples)
@@ -338,7 +341,8 @@ def run_plan(
 
 def _warn_about_link(link: Link, method: Method, result: Result) -> None:
     """Warn if a simulated network had no effect on a run, or made its result unattainable."""
-    if result.is_link_unused and link != Link():
+    is_bypassed = not result.bytes_put and not is_builtin(method)  # Its replicas may read each other directly.
+    if (result.is_link_unused or is_bypassed) and link != Link():
         warn(
             f"link= had no effect, because {method} sent no messages. Shared memory is not simulated; "
             "a custom method can declare its traffic with run.transfer()."

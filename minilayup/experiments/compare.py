@@ -15,6 +15,7 @@ from ..rules import Rule, Schedule
 from ..runtime.engines.devices import check_devices
 from ..runtime.engines.preflight import check_seeds, check_slow
 from ..runtime.engines.progress import progress_bar
+from ..runtime.from_core import METHOD_HINT, resolve_method
 from ..runtime.links import Links
 from ..runtime.run import Diverged
 from ..runtime.stragglers import MovingStraggler, Slow
@@ -171,6 +172,7 @@ class Experiment:
             raise ArgumentError(f"hold={hold} needs a score to hold. Pass target=.")
 
         check_types(task=task, method=next(iter(self.methods.values())))
+        self.methods = {name: resolve_method(method, task) for name, method in self.methods.items()}
         slow = options["slow"] or {}
         link = options.get("link") if has_worker_keys(options.get("link")) else None  # Each run checks other forms.
         options["slow"] = resolve_stragglers(self.methods.values(), link, slow)
@@ -373,13 +375,13 @@ def name_methods(methods: Any) -> dict[str, Method]:
             f"methods={methods!s} is a single method. Pass a list, [{methods!s}], or use minilayup.train."
         )
 
+    if callable(methods):
+        methods = [methods]  # The check below names the wrapper for a function.
     pairs = methods.items() if isinstance(methods, Mapping) else [(str(method), method) for method in methods]
     by_name = {}
     for name, method in pairs:
         if not isinstance(method, Method):
-            raise ArgumentError(
-                f"methods: {method!r} is not a Method. Pass objects such as minilayup.LayUp(workers=2)."
-            )
+            raise ArgumentError(f"methods: {method!r} is not a Method. Pass {METHOD_HINT}.")
         if name in by_name:
             raise ArgumentError(f"methods: {name} appears twice. Pass {{name: method}} to give each a distinct name.")
         by_name[name] = method

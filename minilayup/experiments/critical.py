@@ -16,6 +16,7 @@ from ..methods.base import Method
 from ..rules import SGD, Rule, Schedule
 from ..runtime.engines.in_process import Virtual
 from ..runtime.engines.preflight import check_seeds
+from ..runtime.from_core import resolve_method
 from ..runtime.results.score import is_target_met
 from ..runtime.run import Diverged
 from ..task import Task
@@ -128,7 +129,7 @@ def critical_rate(
         ArgumentError: If an argument is invalid, ``low`` misses the target or ``high`` reaches it.
     """
     check_type("task", task, Task, "a task, such as minilayup.tasks.fashion_mnist()")
-    check_type("method", method, Method, "a method, such as minilayup.Hogwild(workers=2)")
+    method = resolve_method(method, task)
     target = number("target", target, 0, 1 if task.accuracy else float("inf"), open_low=True)
     low = number("low", low, 0, open_low=True)
     high = number("high", high, low, open_low=True)

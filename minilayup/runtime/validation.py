@@ -32,6 +32,7 @@ from .engines.custom_state import check_rule_state, is_builtin
 from .engines.eval_batch import enlarge_eval_batch
 from .engines.preflight import check_data, check_schedule, check_score
 from .engines.probe import probe_model
+from .from_core import METHOD_HINT
 from .links import Links, check_links
 from .plan import Plan
 from .results.score import eval_batch_size
@@ -67,7 +68,7 @@ def check_types(*, task: object, method: object) -> None:
         Task,
         "a task, such as minilayup.tasks.fashion_mnist() or minilayup.Task(model, train, test, loss)",
     )
-    check_type("method", method, Method, "a training method, such as minilayup.LayUp(workers=2)")
+    check_type("method", method, Method, METHOD_HINT)
 
 
 def check_cluster(link: object, slow: object, workers: int) -> None:

@@ -24,7 +24,7 @@ DEPENDENCY_ORDER = """
     rules optimizers topology gossip runtime.links runtime.transport runtime.stragglers runtime.view runtime.run
     runtime.gpu runtime.comm methods runtime.plan
     runtime.engines.process_state runtime.checkpoint runtime.results runtime.engines runtime.multinode
-    runtime.validation train resume runtime
+    runtime.from_core runtime.validation train resume runtime
     experiments course course.grading experiments.benchmarks commands cli
     _compat one_page one_page_pd_asgd one_page_pd_asgd_gpus one_page_bll __init__ __main__
 """.split()

@@ -168,16 +168,16 @@ class Assembly:
         states = [layer.state for replica in run.replicas for layer in replica.layers]
         roots = [states, exchange, [program.body for program in programs], plan.rule.at(0)]
         adopt_tensors(roots, existing, run.memory)
-        self._custom_state = StateMonitor(roots, run.memory)
+        self._custom_state = StateMonitor(roots, run.memory, plan.method)
         return programs
 
     def warn_about_replaced_state(self) -> None:
         """Warn after training if user-defined code has kept state that the run neither checkpoints nor shares."""
         if self._custom_state is not None and self._custom_state.has_changed():
             warn(
-                f"{self._plan.method.name} or its optimizer stored a new tensor or changed a NumPy array during "
-                "training. It is outside the run's memory, so checkpoints and other processes do not see it. If "
-                "training depends on it, create it as a tensor in programs() or begin(). Update it in place."
+                f"{self._plan.method.name} or its optimizer stored a new tensor or changed a NumPy array or a Python "
+                "number during training. It is outside the run's memory, so checkpoints and other processes do not see "
+                "it. If training depends on it, create it as a tensor before the threads start. Update it in place."
             )
 
     def _choose_transport(self, clock: Clock, custom: Callable[..., Transport] | None) -> Callable[..., Transport]:

@@ -31,8 +31,12 @@ Storages = dict[int, list[Tensor]]  # Tensors, grouped by the identity of their 
 
 
 def is_builtin(value: object) -> bool:
-    """Return whether an object's class is defined in minilayup."""
-    return type(value).__module__.startswith("minilayup.")
+    """Return whether an object's class is defined in minilayup, and does not wrap a user's function."""
+    return type(value).__module__.startswith("minilayup.") and not _wraps_function(value)
+
+
+def _wraps_function(value: object) -> bool:
+    return hasattr(type(value), "_wraps_function")
 
 
 def walk(roots: Iterable[Any], skip: Iterable[Any] = ()) -> Iterator[Any]:
@@ -41,7 +45,7 @@ def walk(roots: Iterable[Any], skip: Iterable[Any] = ()) -> Iterator[Any]:
     pending = deque(roots)
     while pending:
         value = pending.popleft()
-        if id(value) in seen:
+        if id(value) in seen and type(value) is not int:  # Equal small integers are one object.
             continue
         seen[id(value)] = value
         yield value
@@ -88,20 +92,24 @@ def adopt_tensors(roots: Iterable[Any], existing: Storages, memory: Memory) -> N
 
 
 class StateMonitor:
-    """A check for state that appears during training, too late for `adopt_tensors`, or that lives in NumPy arrays."""
+    """A check for state that appears during training, too late for `adopt_tensors`, or that is not in tensors."""
 
-    def __init__(self, roots: list[Any], memory: Memory) -> None:
+    def __init__(self, roots: list[Any], memory: Memory, method: Method | None = None) -> None:
+        # In the core, threads share Python numbers. A `Method` has the run's memory for that.
+        self._types = (np.ndarray, int, float) if _wraps_function(method) else np.ndarray
+        self._scalars = [buffer for buffer in memory.buffers if not isinstance(buffer, Tensor)]
         self._roots = roots
         found = find_storages([roots, memory.buffers])
         self._storages = {key: tensors[0].untyped_storage() for key, tensors in found.items()}  # Keeps the keys unique.
-        self._arrays = self._hash_arrays()
+        self._values = self._hash_values()
 
     def has_changed(self) -> bool:
-        """Return whether the roots reach a new tensor storage or different array values."""
-        return not find_storages(self._roots).keys() <= self._storages.keys() or self._hash_arrays() != self._arrays
+        """Return whether the roots reach a new tensor storage or different values."""
+        return not find_storages(self._roots).keys() <= self._storages.keys() or self._hash_values() != self._values
 
-    def _hash_arrays(self) -> list[int]:
-        return [hash(value.tobytes()) for value in walk(self._roots) if isinstance(value, np.ndarray)]
+    def _hash_values(self) -> list[int]:
+        values = walk(self._roots, skip=self._scalars)
+        return [hash(np.asarray(value).tobytes()) for value in values if isinstance(value, self._types)]
 
 
 def check_rule_state(plan: Plan) -> None:

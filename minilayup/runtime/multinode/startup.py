@@ -28,7 +28,7 @@ def check_method(method: Method, world_size: int) -> None:
             "Start one process per worker."
         )
     if method.common_memory:
-        raise _make_shared_memory_error(method, "its workers read each other's step counts")
+        raise _make_shared_memory_error(method, "its workers may read each other's state")
 
 
 def check_replica_count(method: Method, replicas: int) -> None:
