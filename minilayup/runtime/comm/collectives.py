@@ -36,7 +36,11 @@ from .push import Push
 
 STEPS_PER_BROADCAST = 16  # steps that ranks agree on in advance, which delays a request to stop
 POLL_INTERVAL = 1e-3  # seconds between checks of a condition in shared memory
-DTYPES = (None, torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128)
+DTYPES = (
+    None,
+    *(torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128),
+    *(torch.bool, torch.uint8, torch.int8, torch.int32, torch.int64),
+)
 MAX_DIMS = 10  # the length to which tensor shapes are padded for sending
 
 MaybeTensor = TypeVar("MaybeTensor", bound="Tensor | None")
@@ -249,23 +253,24 @@ def _fill_missing_with_zeros(tensors: Sequence[Any]) -> list[Any]:
     """Replace None with zeros wherever another rank has a tensor. All ranks must call this together."""
     metadata = torch.tensor([_encode_metadata(tensor) for tensor in tensors])
     dist.all_reduce(metadata, op=dist.ReduceOp.MAX)
-    device = next(tensor.device for tensor in tensors if tensor is not None)
+    gpus = (tensor.device for tensor in tensors if tensor is not None and not tensor.is_cpu)
+    gpu = next(gpus, torch.accelerator.current_accelerator())
 
     filled = []
-    for tensor, (dtype_index, ndim, *shape) in zip(tensors, metadata.tolist()):
+    for tensor, (dtype_index, is_cpu, ndim, *shape) in zip(tensors, metadata.tolist()):
         dtype = DTYPES[dtype_index]
         if tensor is None and dtype is not None:
-            tensor = torch.zeros(shape[:ndim], dtype=dtype, device=device)
+            tensor = torch.zeros(shape[:ndim], dtype=dtype, device="cpu" if is_cpu else gpu)
         filled.append(tensor)
     return filled
 
 
 def _encode_metadata(tensor: Tensor | None) -> list[int]:
-    """Encode a tensor's dtype and shape as ``[index in DTYPES, ndim, *shape]``, zero-padded. None is all zeros."""
+    """Describe a tensor as ``[index in DTYPES, is_cpu, ndim, *shape]``, zero-padded. None is all zeros."""
     if tensor is None:
-        return [0] * (2 + MAX_DIMS)
+        return [0] * (3 + MAX_DIMS)
     padding = [0] * (MAX_DIMS - tensor.dim())
-    return [DTYPES.index(tensor.dtype), tensor.dim(), *tensor.shape, *padding]
+    return [DTYPES.index(tensor.dtype), tensor.is_cpu, tensor.dim(), *tensor.shape, *padding]
 
 
 class MultiNodeCollectives(ProcessGroupCollectives):

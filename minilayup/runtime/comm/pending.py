@@ -162,9 +162,9 @@ class GroupReduction:
 
         chunks = {}
         for dtype, bucket in self._buckets.items():
-            bucket /= self._workers
             tensors = [tensor for tensor in self._tensors if tensor.dtype == dtype]
-            mean = bucket.to(tensors[0].device, dtype)
+            mean_dtype = torch.result_type(tensors[0], 1.0)  # The mean of integers has another dtype.
+            mean = bucket.to(_get_sum_dtype(mean_dtype)).div_(self._workers).to(tensors[0].device, mean_dtype)
             chunks[dtype] = iter(mean.split([tensor.numel() for tensor in tensors]))
         return [next(chunks[tensor.dtype]).view(tensor.shape) for tensor in self._tensors]
 
