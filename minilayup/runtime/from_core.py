@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from .. import core, rules
 from ..core.all_reduce import Bucket
 from ..core.threads import ThreadFunction
+from ..core.view import Loss
 from ..errors import ArgumentError, SetupError, check_type, choose, number, positive_int
 from ..methods.base import Method
 from ..task import Task
@@ -42,7 +43,7 @@ _REPLACEMENTS = {
 
 
 class _Structure(NamedTuple):
-    """What an engine must know about a function before it creates a run."""
+    """The threads and replicas of a function, which an engine needs before it creates a run."""
 
     groups: list[str]  # `Program.group` of each thread.
     replicas: int
@@ -115,10 +116,12 @@ class FromCore(Method):
 
     @cached_property
     def _structure(self) -> _Structure:
-        return self._inspect(nn.Sequential(*(nn.PReLU() for _ in range(4))))  # Until `resolve_method` has the model.
+        # Placeholders, until `resolve_method` has the task.
+        return self._inspect(nn.Sequential(*(nn.PReLU() for _ in range(4))), lambda module, batch: torch.ones(()))
 
-    def _inspect(self, model: nn.Module) -> _Structure:
-        run = _InspectionRun(model, print, [], self.workers, [torch.device("cpu")], 0.05, 0.0, 0, None)  # type: ignore[arg-type]
+    def _inspect(self, model: nn.Module, loss: Loss) -> _Structure:
+        run = _InspectionRun(model, loss, [], self.workers, [torch.device("cpu")], 0.05, 0.0, 0, None)
+        del run.data
         bodies = self.function(run)
         if not (isinstance(bodies, Sequence) and bodies and all(map(callable, bodies)) and run.replicas):
             raise ArgumentError(f"{self} must create replicas with run.replica(), and return one function per thread.")
@@ -137,7 +140,7 @@ def resolve_method(method: Method, task: Task) -> Method:
         with RNG_LOCK, seeded(0):
             model = task.model()
             check_model(model)
-            method._structure = method._inspect(model)
+            method._structure = method._inspect(model, task.loss)
     return method
 
 
@@ -154,6 +157,10 @@ def _get_name(function: Any) -> str:
 
 class _InspectionRun(core.Run):
     """A run that never trains, so that all its replicas can be one."""
+
+    def __getattr__(self, name: str) -> Any:
+        fix = _REPLACEMENTS.get(name, "Use operations that core.Run lacks only inside a thread, or subclass lu.Method.")
+        raise AttributeError(f"run.{name} is not available before the threads start. {fix}")
 
     def replica(self, worker: int = 0) -> Any:
         if not self.replicas:

@@ -7,7 +7,7 @@ from gpus import ONE_GPU, OPTIONS, TWO_GPUS, two_gpus
 import minilayup as lu
 from tests.experiments.helpers import toy_task
 from tests.runtime.loops.common import assert_same_weights, make_batches, make_twins, train
-from tests.runtime.test_from_core import local_sgd
+from tests.runtime.test_from_core import local_sgd, reduce_integers_and_none
 from tests.runtime.test_saving_models import assert_saves_whole, make_tied
 
 
@@ -17,6 +17,12 @@ def test_core_function_matches_the_cpu(function):
     method = lu.FromCore(function, 2)
     on_gpus, on_cpu = (lu.train(toy_task(), method, devices=devices, **OPTIONS) for devices in (TWO_GPUS, ["cpu"]))
     assert_same_weights(on_gpus.model.cpu(), on_cpu.model, atol=1e-3)
+
+
+@two_gpus
+def test_process_without_tensors_receives_the_means_on_its_gpu():
+    method = lu.FromCore(reduce_integers_and_none, 2)  # It asserts the values and their device.
+    assert lu.train(toy_task(), method, devices=TWO_GPUS, **OPTIONS | {"engine": "processes"}).bytes_put > 0
 
 
 @two_gpus

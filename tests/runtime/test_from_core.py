@@ -1,6 +1,7 @@
 """A function of the core means the same in `lu.FromCore` as in `core.train`, or fails with the replacement."""
 
 from functools import partial
+from pathlib import Path
 
 import pytest
 import torch
@@ -109,6 +110,20 @@ def local_sgd(run):
     return [partial(worker, i) for i in range(run.workers)]
 
 
+def reduce_integers_and_none(run):
+    replicas = [run.replica(i) for i in range(run.workers)]
+
+    def worker(i):
+        view = run.view(replicas[i], run.write)
+        for batch in run.rounds(i):
+            step(run, view, batch)
+            ones = torch.ones(1, device=run.device(i))
+            count, unused, half = run.all_reduce(i, [3 * ones.long(), None, ones] if i else [None] * 3)
+            assert (count.item(), unused, half.item(), half.device) == (1.5, None, 0.5, ones.device)
+
+    return [partial(worker, i) for i in range(run.workers)]
+
+
 def with_loader_thread(run):
     view = run.view(run.replica(), run.write)
     queue = run.queue()
@@ -130,6 +145,7 @@ def with_loader_thread(run):
         (partial(each_batch, action=read_the_run), 1),
         (with_loader_thread, 1),
         (local_sgd, 2),
+        (reduce_integers_and_none, 2),
         (lambda run: core.sync_sgd(run), 2),
     ],
 )
@@ -182,6 +198,25 @@ def test_unused_optimizer_gets_a_warning(engine):
     train(lu.FromCore(core.layup, 2), **options)
     with pytest.warns(UserWarning, match="optimizer= was not applied"):
         train(lu.FromCore(partial(each_batch, action=step, on_layer=sign_update), 2), **options)
+
+
+def test_setup_has_the_loss_and_names_replacements():
+    losses = set()
+    batch = toy_task().train.batch(torch.arange(8))
+    train(lu.FromCore(lambda run: losses.add(run.loss(run.model, batch).item()) or core.hogwild(run)))
+    assert len(losses) == 1
+    with pytest.raises(AttributeError, match=r"run\.batches"):
+        train(lu.FromCore(lambda run: 1 / len(run.data)))
+    with pytest.raises(AttributeError, match="inside a thread"):
+        train(lu.FromCore(lambda run: run.memory))
+
+
+def test_example_of_the_manual_averages_across_checkpoints(tmp_path):
+    page = (Path(__file__).parents[2] / "docs/writing-a-method.md").read_text("utf-8")
+    namespace = {}
+    exec(page.partition("```python")[2].partition("task = ")[0], namespace)
+    method = lu.FromCore(namespace["local_sgd"], 2)
+    assert train(method, save=tmp_path / "run.pt", save_every=48).bytes_put == train(method).bytes_put > 0
 
 
 def test_learning_rate_follows_the_schedule():
