@@ -7,9 +7,11 @@ the same offset. Changing the order of allocations breaks existing checkpoints.
 
 from __future__ import annotations
 
+import ctypes
 import os
+import sys
 import threading
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import AbstractContextManager
 from itertools import repeat
 from math import prod
@@ -266,3 +268,14 @@ class FileLock:
 
     def __del__(self) -> None:
         os.close(self._file)
+
+
+def find_function(library: str | None, name: str) -> Callable[..., object]:
+    """Return a C function that only saves memory, or a no-op where it does not exist."""
+    function = getattr(ctypes.CDLL(library), name, None) if sys.platform == "linux" else None
+    return function or (lambda *arguments: None)
+
+
+def trim_heap() -> None:
+    """Return freed memory to the system. glibc otherwise keeps it for the thread that allocated it."""
+    find_function(None, "malloc_trim")(0)

@@ -1,6 +1,9 @@
 """Every model that a user receives has one storage per tensor, which safetensors and Accelerate need."""
 
 import io
+import platform
+import subprocess
+import sys
 
 import pytest
 import torch
@@ -42,6 +45,19 @@ def test_results_callbacks_and_resumed_runs(method, engine, tmp_path):
     for model in models:
         assert_saves_whole(model)
     assert not torch.equal(models[0][0].weight, models[-1][0].weight)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="measures glibc's allocator")
+@pytest.mark.parametrize("callback", ["None", "lambda point, model: None"])
+def test_copy_for_the_user_reuses_the_memory_of_the_gradients(callback):
+    script = f"""
+from functools import partial
+from minilayup.experiments.benchmarks import call_cost
+call_cost.train = partial(call_cost.train, on_evaluation={callback})
+print(call_cost.measure_here("sgd", "100 MB")["memory"])
+"""
+    assert float(subprocess.check_output([sys.executable, "-c", script])) < 4  # Weights, momentum and one more model.
 
 
 class AssigningSGD(torch.optim.SGD):

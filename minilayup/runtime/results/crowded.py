@@ -7,15 +7,13 @@ Each thread also keeps scratch memory for matrix products, and freed gradients f
 
 from __future__ import annotations
 
-import ctypes
-import sys
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from ..memory import find_function, trim_heap
 from ..replica import trainable
 from ..view import View
 from .observers import VirtualObserver
@@ -36,8 +34,7 @@ class CrowdedObserver(VirtualObserver):
         super().__init__(*args, **kwargs)
         self._computed: dict[View, set[int]] = {}  # The layers that each view's backward pass has been charged for.
         self._passes = 0
-        self._trim_heap = _find_function(None, "malloc_trim")  # Only glibc has it.
-        self._free_scratch = _find_function(torch._C.__file__, "mkl_serv_thread_free_buffers")  # Only builds with MKL.
+        self._free_scratch = find_function(torch._C.__file__, "mkl_serv_thread_free_buffers")  # Only builds with MKL.
 
     def on_view_created(self, view: View) -> Any:
         self._computed[view] = set()
@@ -58,7 +55,7 @@ class CrowdedObserver(VirtualObserver):
         self._computed[view].clear()
         self._passes += 1
         if self._passes % TRIM_EVERY == 0:
-            self._trim_heap(0)
+            trim_heap()
         super().on_pass_start(view, kind)
 
     def on_layer_computed(self, view: View, kind: str, index: int) -> None:
@@ -71,9 +68,3 @@ class CrowdedObserver(VirtualObserver):
     def advance_clock(self, view: View, kind: str, layer: int) -> None:
         self._free_scratch()
         super().advance_clock(view, kind, layer)
-
-
-def _find_function(library: str | None, name: str) -> Callable[..., object]:
-    """Return a C function that only saves memory, or a no-op where it does not exist."""
-    function = getattr(ctypes.CDLL(library), name, None) if sys.platform == "linux" else None
-    return function or (lambda *arguments: None)

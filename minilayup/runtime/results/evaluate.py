@@ -23,6 +23,7 @@ from ..budget import Batch
 from ..copying import copy_model, has_same_values, lazy_clone, with_own_storage
 from ..engines.process_state import preserve_global_state
 from ..gpu.streams import is_gpu, synchronize
+from ..memory import trim_heap
 from ..replica import Layer, Replica, non_trainable_tensors
 from ..run import Run
 from ..view import View
@@ -32,6 +33,7 @@ from .score import eval_batch_size, is_target_met, score
 from .snapshot import Snapshot, average_into, mean_buffers, normalize_weights
 
 EvaluationCallback = Callable[[Point, nn.Module], object]
+TRIM_ABOVE_BYTES = 2**25  # For smaller models, trimming the heap saves too little to be worth its time.
 
 
 class Evaluator:
@@ -144,6 +146,8 @@ class Evaluator:
         snapshot = self._snapshot()
         self.start_interval(snapshot.samples)
         self.keep(snapshot if self.keep == self.evaluate else copy.deepcopy(snapshot))
+        if self.on_evaluation is not None:
+            self._trim_heap()
 
     def evaluate(self, snapshot: Snapshot) -> None:
         """Score a snapshot, add it to `points`, and stop the run if the target or the callback says so."""
@@ -197,6 +201,7 @@ class Evaluator:
                     "Try a smaller learning rate."
                 )
         final = self._finish_evaluations()
+        self._trim_heap()
 
         return Result(
             method=str(method),
@@ -263,10 +268,16 @@ class Evaluator:
         """Pass an evaluation to the user's callback, which may keep or modify the model."""
         if self.on_evaluation is not None:
             self._reported = point
+            self._trim_heap()
             with preserve_global_state(self.run.devices):
                 should_stop = self.on_evaluation(point, _separate_weights(model))
             if is_bool(should_stop) and should_stop:  # A logger such as file.write() returns other true values.
                 self.stop_early()
+
+    def _trim_heap(self) -> None:
+        """Where `_separate_weights` ends copy-on-write, let that copy and the gradients use the same memory in turn."""
+        if self._can_share and sum(flat.nbytes for flat in self._local_replicas()[0].flats) > TRIM_ABOVE_BYTES:
+            trim_heap()
 
     def _has_reached_target(self, point: Any) -> bool:
         """Return whether the run has a target score and the evaluation meets it."""
@@ -360,13 +371,16 @@ class Evaluator:
     def _device(self) -> torch.device:
         return self._local_replicas()[0].device
 
+    @property
+    def _can_share(self) -> bool:
+        """Whether copy-on-write is safe, because a single thread, and no CUDA stream, writes to the only replica."""
+        return len(self.run.trace.programs) == 1 and self.run.workers == 1 and self._device.type == "cpu"
+
     def _average(self, snapshot: Snapshot, reuse: bool = False) -> tuple[nn.Module, float, tuple[float, ...]]:
         """Return the averaged model, its drift and each layer's drift. ``reuse`` lets the next call overwrite it."""
         first = snapshot.layers[0]
         if len(snapshot.layers) == 1:
-            # Copy-on-write is safe only if a single thread, and no CUDA stream, writes to the replica.
-            can_share = len(self.run.trace.programs) == 1 and self.run.workers == 1 and self._device.type == "cpu"
-            flats = [lazy_clone(flat) if can_share else flat.to(self._device, copy=True) for flat in first]
+            flats = [lazy_clone(flat) if self._can_share else flat.to(self._device, copy=True) for flat in first]
             return self._build_model(flats, snapshot.buffers[0]), 0.0, (0.0,) * len(flats)
 
         flats = self._take_layers(snapshot)
