@@ -8,7 +8,6 @@ from contextlib import ExitStack
 
 from ...errors import WorkerLost
 from ..multinode.mesh import Mesh
-from ..multinode.serialization import pack, unpack
 
 PROBES = 5  # Unanswered keepalive probes after which a host counts as lost.
 
@@ -29,14 +28,12 @@ class Liveness:
         weakref.finalize(self, sockets.close)
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         server = sockets.enter_context(socket.create_server((host, 0), family=family, backlog=mesh.ranks))
-        addresses = mesh.decide(
-            pack(server.getsockname()), lambda reports: pack({rank: unpack(reports[rank]) for rank in reports}), None
-        )
+        addresses = mesh.all_gather(server.getsockname())
 
         interval = int(min(max(mesh.silence / (PROBES + 1), 1), 3600))
         options = {"KEEPIDLE": interval, "KEEPALIVE": interval, "KEEPINTVL": interval, "KEEPCNT": PROBES}
         self._connections = {}
-        for rank, address in unpack(addresses).items():
+        for rank, address in addresses.items():
             connection = self._connections[rank] = sockets.enter_context(socket.socket(family))
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, True)
             for name, value in options.items():

@@ -16,12 +16,13 @@ import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import torch
 import zmq
 
 from ...errors import WorkerLost
+from .serialization import pack, unpack
 from .sockets import Frame, FrameType, Listener, PeerConnection
 
 POLL_INTERVAL_MS = 20  # Longest sleep of the mesh thread between progress reports.
@@ -214,6 +215,14 @@ class Mesh:
         decision = by(reports)
         self.send_all(Frame(FrameType.DECISION, sequence, data=decision))
         return decision
+
+    def all_gather(self, value: Any) -> dict[int, Any]:
+        """Return the plain value that each live rank passes, keyed by rank and in rank order. This has no timeout."""
+
+        def combine(payloads: dict[int, bytes]) -> bytes:
+            return pack({rank: unpack(payloads[rank]) for rank in sorted(payloads)})
+
+        return dict(unpack(self.decide(pack(value), combine, limit=None)))
 
     def barrier(self, timeout: float | None) -> None:
         """Block until every live rank has called this method, or raise `WorkerLost` after ``timeout`` seconds."""

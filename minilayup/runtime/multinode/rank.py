@@ -193,11 +193,7 @@ class RankRunner(Group):
 
     def all_gather(self, value: Any) -> list[Any]:
         """Return the plain values that all live ranks pass, in rank order. A slow disk may delay one for any time."""
-
-        def combine(payloads: dict[int, bytes]) -> bytes:
-            return pack([unpack(payloads[rank]) for rank in sorted(payloads)])
-
-        return list(unpack(self.mesh.decide(pack(value), combine, limit=None)))
+        return list(self.mesh.all_gather(value).values())
 
     def gather_again(self) -> None:
         """Send the state of all live ranks to the successor of a lost leader."""
