@@ -13,6 +13,7 @@ import sys
 import threading
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import AbstractContextManager
+from functools import cache
 from itertools import repeat
 from math import prod
 from types import TracebackType
@@ -270,6 +271,7 @@ class FileLock:
         os.close(self._file)
 
 
+@cache
 def find_function(library: str | None, name: str) -> Callable[..., object]:
     """Return a C function that only saves memory, or a no-op where it does not exist."""
     function = getattr(ctypes.CDLL(library), name, None) if sys.platform == "linux" else None
