@@ -46,7 +46,9 @@ def test_stream_model_agrees_with_the_race_detector(device, races, mistake):
     ids=["threads", "processes"],
 )
 def test_timeline_has_every_pass(method, engine, devices):
-    result = lu.train(small_task(), method, samples=320, batch_size=16, engine=engine, devices=devices, progress=False)
+    # An evaluation stops the clock, so a forward pass that ran during one would have no duration.
+    options = {"samples": 320, "evaluate_every": 320, "batch_size": 16, "progress": False}
+    result = lu.train(small_task(), method, engine=engine, devices=devices, **options)
     passes = [span for lane in timeline.extract_spans(result) for span in lane]
     assert all(program.cpu_seconds > 0 for program in result.trace.programs)  # For the "host limits" notice.
     assert len(passes) == 2 * 20
