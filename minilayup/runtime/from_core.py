@@ -82,7 +82,7 @@ class FromCore(Method):
 
     def __repr__(self) -> str:
         options = {"workers": self.workers, **getattr(self.function, "keywords", {})}
-        # A checkpoint recognizes its method by this text, so omit lists, which may be logs, and addresses.
+        # This text labels results, so it must be stable. Omit addresses, and lists and dicts, which may be logs.
         text = ", ".join(f"{key}={value!r}" for key, value in options.items() if not isinstance(value, (list, dict)))
         return f"{self.name}({re.sub(r' at 0x[0-9a-fA-F]+', '', text)})"
 
@@ -156,7 +156,7 @@ def _get_name(function: Any) -> str:
 
 
 class _InspectionRun(core.Run):
-    """A run that never trains, so that all its replicas can be one."""
+    """A run for counting a function's threads and replicas. It never trains, so its replicas share their weights."""
 
     def __getattr__(self, name: str) -> Any:
         fix = _REPLACEMENTS.get(name, "Use operations that core.Run lacks only inside a thread, or subclass lu.Method.")
@@ -178,7 +178,7 @@ class _CoreRun:
     def __init__(self, run: Run) -> None:
         self._run = run
         self._latest: dict[int | None, Batch] = {}  # The batch that each thread took last. None stands for any thread.
-        self._uncounted: list[None] = []  # One entry per batch that has had no backward pass yet.
+        self._uncounted: list[None] = []  # One entry per batch that has had no backward pass yet. pop() is atomic.
         self._uses_optimizer = run.memory.integers(1)  # A flag that all processes share.
         vars(self).update(loss=run.task.loss, devices=list(run.plan.devices))  # type: ignore[attr-defined]
 
@@ -245,8 +245,8 @@ class _CoreRun:
         body()
         run = self._run
         rule = run.rule.at(0)
-        is_readable = isinstance(rule, rules.SGD) and rule == rules.SGD(rule.lr, rule.momentum)
-        if not is_readable and not self._uses_optimizer[0] and run.updates > run.plan.method.threads:
+        is_core_optimizer = isinstance(rule, rules.SGD) and rule == rules.SGD(rule.lr, rule.momentum)
+        if not is_core_optimizer and not self._uses_optimizer[0] and run.updates > run.plan.method.threads:
             run._on_warning(
                 f"optimizer= was not applied, because {run.plan.method} never called run.write or run.step."
             )

@@ -275,7 +275,7 @@ class Evaluator:
                 self.stop_early()
 
     def _trim_heap(self) -> None:
-        """Where `_separate_weights` ends copy-on-write, let that copy and the gradients use the same memory in turn."""
+        """Release freed memory, so that the gradients and the copy made by `_separate_weights` do not add up."""
         if self._can_share and sum(flat.nbytes for flat in self._local_replicas()[0].flats) > TRIM_ABOVE_BYTES:
             trim_heap()
 
