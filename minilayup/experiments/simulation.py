@@ -11,13 +11,13 @@ from typing import Any
 
 import torch
 
-from ..errors import ArgumentError, positive_int
+from ..errors import ArgumentError, positive_int, warn
 from ..gossip import Exchange
 from ..methods.base import Method
 from ..methods.blockwise.base import BlockwiseMethod
 from ..runtime.engines.costs import BUCKET_BYTES, HostCosts
 from ..runtime.engines.in_process import Virtual
-from ..runtime.links import Link, Links
+from ..runtime.links import Link, Links, find_worst_link
 from ..runtime.results.table import Table
 from ..runtime.results.trace import Event, Trace
 from ..runtime.run import Run
@@ -30,9 +30,12 @@ from .stand_in import Model, make_profile, make_stand_in, merge_layers, narrow_r
 
 LAYER_STEPS = 512  # Layers times steps per worker. A longer run merges more layers, so that it takes no longer.
 MIN_LAYERS = 4
+TRANSFERS = 10  # Gossip runs for this many transfer times of the model, because the unfinished last one is not counted.
+MAX_BATCHES = 8192  # The limit on lengthening a run for that purpose, over all workers.
 PASSES = ("forward", "backward", INPUT_GRADIENTS, AUXILIARY)
 NOTES = [
     "In a step, the workers together train one batch each. Exchanges count whole models per worker and step.",
+    "Times are a best case: measured GPU clusters were usually slower, some of them by almost a factor of two.",
     "This is no time to accuracy: a stand-in does not learn, and a method that exchanges less can need more steps.",
     "Measure that with lu.compare. Each worker has its own link, so nodes with several GPUs are not modeled.",
 ]
@@ -48,7 +51,7 @@ class Prediction:
         exchanges: Exchanges of the whole model that a worker completes per step. An all-reduce counts as one, and so
             does a gossip message together with its reply.
         staleness: Mean staleness of the updates.
-        bytes_sent: Bytes sent per batch.
+        bytes_sent: Bytes that the network carries per batch, without those that are still queued at the end.
     """
 
     step_time: float
@@ -86,7 +89,7 @@ def simulate(
     slow: Slow | None = None,
     steps: int = 8,
 ) -> Simulation:
-    """Predict each method's step time, waiting and exchanges on a cluster, without training the model.
+    """Predict each method's best-case step time, waiting and exchanges on a cluster, without training the model.
 
     The methods train a small stand-in with the model's layer sizes on the virtual clock. It does not learn, so the
     result says nothing about the time to an accuracy. ``docs/simulator.md`` compares predictions with physical GPUs.
@@ -101,6 +104,7 @@ def simulate(
         link: The network in seconds and bytes per second, as one `Link` or as ``{worker: Link}``.
         slow: Stragglers, as in `minilayup.compare`.
         steps: Steps per worker to measure, after as many to warm up. They are rounded up to a method's whole rounds.
+            Gossip on a slow link gets more, so that its messages arrive. A warning says if that would take too long.
 
     Raises:
         ArgumentError: If an argument is invalid.
@@ -150,9 +154,11 @@ def predict(
     steps = 2 * round_length * math.ceil(positive_int("steps", steps) / round_length)
     tiny_batch = 2 * options.get("micro_batches", 1)
 
+    link = options.get("link") or Link()
+    training = {**options, "slow": options.get("slow") or {}, "batch_size": tiny_batch, "evaluate_every": 10**12}
     cost: Any = "flops"
     if not isinstance(method, BlockwiseMethod):
-        profile = make_profile(model, forward, backward, options.pop("layers", "module"))
+        profile = make_profile(model, forward, backward, training.pop("layers", "module"))
         profile = merge_layers(profile, max(MIN_LAYERS, LAYER_STEPS // steps))
         task, scale = make_stand_in(profile)
         cost = profile[:, 1:3]
@@ -167,26 +173,38 @@ def predict(
         raise ArgumentError(f"{method} sends activations, which a stand-in lacks. Use lu.train with engine='virtual'.")
 
     engine = _ScaledVirtual(forward, backward, cost, jitter, scale=scale)  # type: ignore[arg-type]
-    options |= {"link": _scale_links(options.get("link") or Link(), scale), "slow": options.get("slow") or {}}
-    options |= {"batch_size": tiny_batch, "samples": steps * method.threads * tiny_batch, "evaluate_every": 10**12}
+    training |= {"link": _scale_links(link, scale), "samples": steps * method.threads * tiny_batch}
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Gossip skipped")  # The prediction reports the exchanges.
-        result = train(task, method, engine=engine, lr=1e-9, progress=False, **trial(task, method, **options).options)
+        result = train(task, method, engine=engine, lr=1e-9, progress=False, **trial(task, method, **training).options)
 
     events = result.trace.events()
     batches = result.samples / tiny_batch
     throughput, waiting = _measure_steady_state(events)
-    end = max(event.end for event in events)
-    # A synchronous method waits for every transfer sooner or later, whereas gossip can fall behind.
-    delivered = sum(size for arrival, size in engine.transfers if arrival <= end or method.synchronous)
+    trainers = {event.program for event in events if event.kind in PASSES}  # A thread that only averages can end later.
+    end = max(event.end for event in events if event.program in trainers)
+    # A synchronous method waits for every transfer sooner or later, whereas gossip and such a thread can fall behind.
+    is_blocking = method.synchronous and len(trainers) == method.threads
+    delivered = sum(size for arrival, size in engine.transfers if arrival <= end or is_blocking)
+    sent = sum(size for _, size in engine.transfers)
+    model_bytes = sum(parameter.nbytes for parameter in result.model.parameters())
+    if delivered < sent and not isinstance(method, BlockwiseMethod):
+        worst = find_worst_link(training["link"])
+        needed = round(steps / 2 * TRANSFERS * (model_bytes / worst.bandwidth + worst.latency) / end)
+        longer = min(needed, MAX_BATCHES // (2 * method.threads))
+        if longer > 0.6 * steps:  # `steps` includes the warm-up, so this is at least a fifth longer.
+            return predict(model, method, forward, backward, longer, jitter, **options)
+        if needed > 0.6 * steps:
+            warn(f"The link is so slow that the exchanges of {method} are undercounted. Pass steps={needed}.")
+
     has_replies = result.merges and type(method.exchange_rule()).settle is not Exchange.settle
-    exchange_bytes = (2 if has_replies else 1) * sum(parameter.nbytes for parameter in result.model.parameters())
+    merged = delivered * (1 - result.lost / max(len(engine.transfers), 1))
     return Prediction(
         step_time=method.workers / throughput,
         waiting=waiting,
-        exchanges=delivered / exchange_bytes / batches,
+        exchanges=merged / (2 if has_replies else 1) / model_bytes / batches,
         staleness=result.trace.mean_staleness(),
-        bytes_sent=scale * result.bytes_put / batches,
+        bytes_sent=scale * result.bytes_put * (delivered / sent if sent else 1) / batches,
     )
 
 

@@ -55,6 +55,44 @@ def test_gossip_completes_no_more_than_the_link_can_carry(exchange, models):
     assert 0.6 * limit < prediction.exchanges <= limit
 
 
+@pytest.mark.parametrize(
+    "method, models",
+    [
+        (lu.LayUp(2, probability=1.0), 2),
+        (lu.LayUp(3, exchange="push-sum", probability=1.0), 1),
+        (lu.ADPSGD(2), 2),
+        (lu.GoSGD(2, probability=0.5), 1),
+        (lu.LAPSGD(2, trainers=1, steps=1), 1),
+    ],
+    ids=str,
+)
+def test_gossip_fills_a_link_that_is_slower_than_the_requested_steps(method, models):
+    prediction = simulate(method, link=lu.Link(bandwidth=2e8), steps=1)
+    capacity = 0.06 * 2e8
+    assert 0.7 < prediction.bytes_sent / capacity <= 1
+    assert 0.7 < prediction.exchanges * models * 100e6 / capacity <= 1
+
+
+@pytest.mark.parametrize("link", [lu.Link(latency=0.29), {1: lu.Link(latency=0.29)}])
+def test_latency_allows_one_exchange_per_round_trip(link):
+    assert simulate(lu.LayUp(2, probability=1.0), link=link, steps=1).exchanges == pytest.approx(0.1, rel=0.12)
+
+
+@pytest.mark.parametrize("exchange", ["average", "push-sum"])
+def test_lost_messages_are_no_exchanges(exchange):
+    prediction = simulate(lu.LayUp(2, exchange=exchange, probability=1.0), link=lu.Link(loss=0.5))
+    assert prediction.exchanges == pytest.approx(0.5, abs=0.08)
+
+
+@pytest.mark.filterwarnings("error:The link is so slow")
+def test_run_that_would_be_too_long_names_the_steps_it_needs(monkeypatch):
+    monkeypatch.setattr("minilayup.experiments.simulation.MAX_BATCHES", 16)
+    method, link = lu.LayUp(2, probability=1.0), lu.Link(bandwidth=2e8)
+    with pytest.warns(UserWarning, match=r"undercounted\. Pass steps=42\."):
+        simulate(method, link=link)
+    assert simulate(method, link=link, steps=42).exchanges == pytest.approx(0.06, rel=0.1)
+
+
 def test_task_gives_the_step_time_of_a_full_run():
     task, link = make_tiny_task(), lu.Link(0.1, bandwidth=200.0)
     engine = lu.Virtual(cost="flops", jitter=0, buckets="torch")
