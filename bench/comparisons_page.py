@@ -72,11 +72,11 @@ def render_wall_clock() -> str:
 
 def render_clusters() -> str:
     """Tabulate the errors of the predicted step times of GPU clusters."""
-    rows = [
-        [name, str(row["settings"]), f"{row['median_absolute']:.0%}", f"{row['lowest']:+.0%} to {row['highest']:+.0%}"]
-        for name, row in load("gpu_clusters").items()
-    ]
-    return render_markdown(["cluster and method", "settings", "median absolute error", "range"], rows)
+    rows = []
+    for name, row in load("gpu_clusters").items():
+        errors = [f"{row['median_absolute']:.0%}", f"{row['lowest']:+.0%} to {row['highest']:+.0%}"]
+        rows.append([name, str(row["settings"]), str(row["optimistic"]), *errors])
+    return render_markdown(["cluster", "settings", "predicted too fast", "median absolute error", "range"], rows)
 
 
 def fill(page: str) -> str:

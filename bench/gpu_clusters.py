@@ -5,22 +5,22 @@
 FOLDER has the measurements, whose sources docs/simulator.md lists:
 
 * l40s_step_times.csv: method, local_steps, mbit_per_s, step_ms, compute_ms
-* transformer_step_times.csv: gpus, node_gbit_per_s, all_reduce_ms, sgp_ms and the other methods' times, in *_ms
+* transformer_step_times.csv: gpu, gpus, gpus_per_node, node_gbit_per_s, all_reduce_ms, sgp_ms and other times in *_ms
 """
 
 import argparse
 import csv
-import json
 from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import matplotlib
 from matplotlib.figure import Figure
 
 import minilayup as lu
 from minilayup.runtime.results import plotting
+from minilayup.runtime.results.serialization import format_json, round_floats
 
 # The Llama "debugmodel" of torchtitan at commit 624c312, with GPT-2's vocabulary, in float32.
 WIDTH, VOCABULARY, BLOCKS = 256, 50_257, 6
@@ -62,17 +62,16 @@ def read(path: Path) -> list[dict[str, str]]:
         return list(csv.DictReader(file))
 
 
-def check_l40s(path: Path, buffer_bytes: int = ROTARY_BYTES) -> Iterator[Setting]:
+def check_l40s(path: Path) -> Iterator[Setting]:
     for row in read(path):
         steps = int(row["local_steps"])
         method = {"ddp": lu.DDP(4), "diloco": lu.DiLoCo(4, steps), "localsgd": lu.LocalSGD(4, steps)}[row["method"]]
-        layers = make_llama_layers(buffer_bytes)
-        predicted = predict(layers, method, float(row["compute_ms"]), 1e6 * float(row["mbit_per_s"]))
-        group = "4 L40S: DDP" if row["method"] == "ddp" else "4 L40S: LocalSGD and DiLoCo"
+        predicted = predict(make_llama_layers(), method, float(row["compute_ms"]), 1e6 * float(row["mbit_per_s"]))
+        group = f"L40S, 1 per node, {'50 Mbit/s' if row['mbit_per_s'] == '50' else '0.2 to 5 Gbit/s'}"
         yield Setting(group, f"{method}, {row['mbit_per_s']} Mbit/s", float(row["step_ms"]), predicted)
 
 
-def check_four_per_node(path: Path) -> Iterator[Setting]:
+def check_several_per_node(path: Path) -> Iterator[Setting]:
     layers = [(4 * BASE_TRANSFORMER_PARAMETERS / 14, 1, 1)] * 14
     for row in read(path):
         gpus = int(row["gpus"])
@@ -80,13 +79,14 @@ def check_four_per_node(path: Path) -> Iterator[Setting]:
         for column, method in (("all_reduce_ms", lu.DDP(gpus)), ("sgp_ms", lu.SGP(gpus, late=1))):
             predicted = predict(layers, method, compute_ms, 1e9 * float(row["node_gbit_per_s"]))
             label = f"{method}, {row['gpu']}, {row['node_gbit_per_s']} Gbit/s"
-            yield Setting(f"4 GPUs per node: {type(method).__name__}", label, float(row[column]), predicted)
+            yield Setting(f"{row['gpu']}, {row['gpus_per_node']} per node", label, float(row[column]), predicted)
 
 
-def summarize(settings: list[Setting]) -> dict[str, float]:
+def summarize(settings: list[Setting]) -> dict[str, Any]:
     errors = [setting.error for setting in settings]
     summary = {"median_absolute": median(map(abs, errors)), "lowest": min(errors), "highest": max(errors)}
-    return {"settings": len(errors), **{name: round(value, 3) for name, value in summary.items()}}
+    counts = {"settings": len(errors), "optimistic": sum(error < 0 for error in errors)}
+    return {**counts, **{name: round(value, 3) for name, value in summary.items()}}
 
 
 def plot(groups: dict[str, list[Setting]]) -> Figure:
@@ -112,23 +112,22 @@ def main() -> None:
     parser.add_argument("folder", type=Path)
     parser.add_argument("--out", type=Path, default=Path("runs/gpu_clusters"))
     arguments = parser.parse_args()
-    l40s, four_per_node = (arguments.folder / f"{name}_step_times.csv" for name in ("l40s", "transformer"))
-    if missing := [path.name for path in (l40s, four_per_node) if not path.is_file()]:
+    l40s, several_per_node = (arguments.folder / f"{name}_step_times.csv" for name in ("l40s", "transformer"))
+    if missing := [path.name for path in (l40s, several_per_node) if not path.is_file()]:
         parser.error(f"{arguments.folder} does not have {' or '.join(missing)}.")
 
-    settings = [*check_l40s(l40s), *check_four_per_node(four_per_node)]
+    settings = [*check_l40s(l40s), *check_several_per_node(several_per_node)]
     groups: dict[str, list[Setting]] = {}
     for setting in settings:
         groups.setdefault(setting.group, []).append(setting)
         print(f"{setting.label:<55}{setting.measured:>10,.1f} ms{setting.predicted:>10,.1f} ms{setting.error:>+6.0%}")
 
-    without_buffers = [setting for setting in check_l40s(l40s, buffer_bytes=0) if setting.group.endswith("DDP")]
     summaries = {name: summarize(members) for name, members in {**groups, "All": settings}.items()}
-    summaries["4 L40S: DDP, if its buffers are left out"] = summarize(without_buffers)
-    print(text := json.dumps(summaries, indent=1))
+    for name, members in groups.items():
+        summaries[name]["measured_and_predicted_ms"] = {each.label: [each.measured, each.predicted] for each in members}
 
     arguments.out.mkdir(parents=True, exist_ok=True)
-    (arguments.out / "gpu_clusters.json").write_text(f"{text}\n", encoding="utf-8")
+    (arguments.out / "gpu_clusters.json").write_text(format_json(round_floats(summaries)), encoding="utf-8")
     with matplotlib.rc_context(plotting.STYLE):
         svg = plotting.render(plot(groups), "Predicted against measured step times of GPU clusters")
     (arguments.out / "gpu_clusters.svg").write_text(plotting.to_standalone(svg), encoding="utf-8")
