@@ -26,7 +26,7 @@ HOLD = 2  # A configuration that touches the target and falls back is too close 
 def tune(model: str, methods: Mapping[str, lu.Method], **options: Any) -> dict[str, Any]:
     """Return each method's best hyperparameters without and with a straggler, in the format that the race reads."""
     task = lu.tasks.fashion_mnist(model)
-    workers = max(method.threads for method in methods.values())
+    workers = methods["SyncSGD"].workers
     options |= {"engine": "virtual", "target": runner.TARGET, "hold": HOLD, "schedule": lu.rules.WarmUp(runner.WARM_UP)}
 
     found: dict[str, Any] = {}

@@ -273,8 +273,9 @@ MOVED_NAMES = {
         "at_a_glance": "describe_comparison",
         "describe_straggler_winner": "describe_comparison",
         "findings": "list_findings",
-        "longer": "time_ratio",
+        "longer": "_compat.verdicts:time_ratio",
         "summary": "tabulate_race",
+        "time_ratio": "_compat.verdicts:time_ratio",
         "told": "describe_race",
     },
     "experiments.flops": {

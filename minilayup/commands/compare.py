@@ -108,7 +108,7 @@ def compare(
         )
 
         typer.echo("\n".join(comparison._describe_methods()))
-        _print_comparison(comparison)
+        print_table(comparison._tabulate())
         csv_path = comparison.to_csv(out / "runs.csv")
         json_path = comparison.to_json(out / "results.json")
         typer.echo(f"Wrote {csv_path}, {json_path}")

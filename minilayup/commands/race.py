@@ -1,9 +1,8 @@
-"""The command ``minilayup race``: a time-to-accuracy comparison of methods, with a preview and an HTML report."""
+"""The command ``minilayup race``: a timed comparison of methods, with a preview and an HTML report."""
 
 from __future__ import annotations
 
 import textwrap
-from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -36,7 +35,7 @@ def race(
     ] = True,
     out: Annotated[Path, typer.Option(help="Folder to write report.html and results.json to.")] = Path("runs/race"),
 ) -> None:
-    """Time five methods to 80% test accuracy on Fashion-MNIST, with and without a straggler (a slow worker).
+    """Time five methods on equal samples of Fashion-MNIST, with and without a straggler (a slow worker).
 
     The methods are single-worker SGD, synchronous SGD, Hogwild!, PD-ASGD and LayUp.
     """
@@ -74,8 +73,6 @@ def race(
             finished = full_race.finished or preview_race.finished or ["none"]
             typer.echo("\nInterrupted. Finished runs:\n  " + "\n  ".join(finished))
 
-        if preview_race.finished and full_race.finished:
-            full_race.notes.append(_explain_difference(full_race))
         full_race.to_json(out / "results.json")
         if preview_race.finished:
             preview_race.to_json(out / "opening.json")
@@ -84,8 +81,7 @@ def race(
         )
 
         print_results(full_race)
-        typer.echo(f"\nReport with plots and full tables: {out / 'report.html'}")
-        typer.echo(f"Raw results: {out / 'results.json'}")
+        typer.echo(f"\nPlots and full tables: {out / 'report.html'} (raw results: {out / 'results.json'})")
         if interrupted:
             raise typer.Exit(130)
 
@@ -101,29 +97,15 @@ def _run_preview(preview_race: Sweep) -> None:
 
 
 def _announce(full_race: Sweep) -> None:
-    """Print the heading of the main `minilayup race` comparison, and warn if this machine cannot time it reliably."""
+    """Print the heading of the main `minilayup race` comparison and its notes, such as a busy machine."""
     typer.echo(format_title(full_race))
     typer.echo("Press Ctrl-C to stop early and get a report on the finished runs.")
     if full_race.arguments["engine"] != "virtual":
         warning = check_cpu_headroom(full_race.arguments["workers"])
         if warning:
             full_race.notes.append(warning)
-            typer.echo(warning)
-
-
-def _explain_difference(full_race: Sweep) -> str:
-    """Return the reasons why the full race can rank the methods differently from the preview."""
-    arguments = full_race.arguments
-    text = (
-        f"The preview simulated {preview.WORKERS} workers on the {preview.MODEL} model, each with a processor of its "
-        f"own and free communication. The full race has {arguments['workers']} on the {arguments['model']} model"
-    )
-    if arguments["engine"] == "virtual":
-        return f"{text}."
-    return (
-        f"{text}. They share this machine and pay for communication, so a single worker is harder to beat. The target "
-        "also comes early in a run, so the time for all samples is the steadier measure."
-    )
+    for note in full_race.notes:
+        typer.echo(textwrap.fill(note, 100))
 
 
 def format_title(full_race: Sweep) -> str:
@@ -144,8 +126,9 @@ def render_preview(preview_race: Sweep) -> str:
     parts = [
         f"<h1>Simulated preview</h1><h2>{format_headline(preview.TARGET, preview.WORKERS)}</h2>",
         f"<p>A straggler is a slow worker, here {SLOWDOWN:g} times slower than the others. "
-        "This preview uses a virtual clock: compute time is simulated. The replay shows only the first seed, so its "
-        "order can differ from the findings below it, which use all seeds.</p>",
+        "This preview uses a virtual clock: each worker has a simulated processor of its own, and communication is "
+        "free. Real workers share this machine, so a single worker is harder to beat. The replay shows only the first "
+        "seed, so its order can differ from the findings below it, which use all seeds.</p>",
         Replay(data=encode_race(preview_race)).page(),
         render_paragraphs(describe_race(preview_race)),
     ]
@@ -156,10 +139,9 @@ def print_results(*races: Sweep) -> None:
     """Print the summary table and the findings of each `minilayup race` comparison that has finished runs."""
     for sweep in races:
         if sweep.finished:
-            table = tabulate_race(sweep)
-            print_table(replace(table, notes=[*table.notes, *sweep.notes]))
+            print_table(tabulate_race(sweep))
             _print_findings(sweep)
 
 
 def _print_findings(sweep: Sweep) -> None:
-    typer.echo("".join(f"\n{textwrap.fill(text, 100)}\n" for text in describe_race(sweep)), nl=False)
+    typer.echo("\n".join(["", *describe_race(sweep)]))

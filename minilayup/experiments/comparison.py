@@ -7,7 +7,7 @@ import html
 import json
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import fmean, mode, stdev
 from typing import TYPE_CHECKING, Any
@@ -31,6 +31,10 @@ COLUMN_LEGEND = (
     "relative squared distance of the replicas from the averaged model, averaged over time. 'MB put' is the data sent "
     "between replicas. '(2 of 3)' means that two of three runs reached the target."
 )
+VERDICT_NOTE = (
+    " Each method is tested against the best, paired by seed and corrected for the number of methods; 'unclear' means "
+    f"not significant (p >= {SIGNIFICANCE_LEVEL})."
+)
 DISPLAY_WIDTH = 120
 
 
@@ -38,7 +42,8 @@ DISPLAY_WIDTH = 120
 class Comparison:
     """The training runs of several methods on one task.
 
-    Printed or displayed, it shows how each method compares with the first one, and then its `table`.
+    Printed or displayed, it shows how each method compares with the first one, and then the measurements.
+    `table` has a different test, against the best method.
 
     Attributes:
         title: Description of the task and the conditions.
@@ -62,10 +67,11 @@ class Comparison:
     hold: int = 1
 
     def __repr__(self) -> str:
-        return "\n".join([*self._describe_methods(), "", self.table().fitted(DISPLAY_WIDTH)])
+        return "\n".join([*self._describe_methods(), "", self._tabulate().fitted(DISPLAY_WIDTH)])
 
     def _repr_html_(self) -> str:
-        return "".join(f"<p>{html.escape(text)}</p>" for text in self._describe_methods()) + self.table()._repr_html_()
+        sentences = "".join(f"<p>{html.escape(text)}</p>" for text in self._describe_methods())
+        return sentences + self._tabulate()._repr_html_()
 
     @property
     def completed(self) -> dict[str, list[Result]]:
@@ -174,12 +180,18 @@ class Comparison:
 
     def _describe_speed(self, name: str, baseline: str) -> str:
         """State a method's speed relative to the baseline, as the geometric mean of the ratios for equal seeds."""
+        if self.diverged.keys() & {name, baseline}:
+            return f"against {baseline} is inconclusive, because some runs diverged"
+        if self.target is not None and not (self.has_reached_target(name) and self.has_reached_target(baseline)):
+            per_sample = replace(self, target=None)._describe_speed(name, baseline)
+            return f"{per_sample}, but some runs missed {self.format_target()}"
+
         goal = "per sample" if self.target is None else f"to {self.format_target()}"
         ours = self._get_log_times(name)
         logs = [time - ours[seed] for seed, time in self._get_log_times(baseline).items() if seed in ours]
         inconclusive = f"against {baseline} is inconclusive"
-        if not logs or not all(map(math.isfinite, logs)) or self.diverged.keys() & {name, baseline}:
-            return f"{inconclusive}, because some runs have no time {goal}"
+        if not logs:
+            return f"{inconclusive}, because they share no seed"
         if len(logs) == 1:
             return f"{inconclusive} with one seed: {math.exp(logs[0]):.2f} times as fast {goal}"
 
@@ -196,23 +208,28 @@ class Comparison:
         return {run.settings["seed"]: log_time(time) for run, time in zip(runs, times)}
 
     def table(self) -> Table:
-        """Return a table with one row per method, showing mean ± standard deviation over seeds."""
+        """Return a table with one row per method: mean ± standard deviation over seeds, and its entry of `verdicts`."""
+        return self._tabulate(has_verdicts=True)
+
+    def _tabulate(self, has_verdicts: bool = False) -> Table:
+        """Tabulate the runs. Beside `_describe_methods`, verdicts would be a second test that can disagree with it."""
         if not self.completed:
             return Table(f"{self.title}: no run finished", columns=["method"], rows=[])
 
         to_target = [] if self.target is None else [self.aim("seconds"), self.aim("samples")]
-        outcome = [*to_target, "against the best", f"final {self.first_run.metric}"]
+        outcome = [*to_target, *["against the best"] * has_verdicts, f"final {self.first_run.metric}"]
         diagnostics = [f"samples/{self.first_run.unit_label}", "waiting", "staleness", "max", "drift", "MB put"]
-        verdicts = self.verdicts()
+        verdicts = self.verdicts() if has_verdicts else {}
+        statistics = self._describe_statistics() + (VERDICT_NOTE if verdicts else "")
         return Table(
             self.title,
             columns=["method", "threads", "lr", *outcome, *diagnostics],
-            rows=[self._format_row(name, verdicts.get(name, "–")) for name in self.completed],
-            notes=[*self.notes, *self._describe_hardware(), self._describe_statistics(), *self._list_caveats()],
-            brief=["method", *outcome],
+            rows=[self._format_row(name, [verdicts.get(name, "–")] * has_verdicts) for name in self.completed],
+            notes=[*self.notes, *self._describe_hardware(), statistics, *self._list_caveats()],
+            brief=["method", *outcome, diagnostics[0]],
         )
 
-    def _format_row(self, name: str, verdict: str) -> list[str]:
+    def _format_row(self, name: str, verdict: list[str]) -> list[str]:
         runs = self.results[name]
         first = runs[0]
         row = [name, str(first.threads), f"{first.settings['lr']:g}"]
@@ -220,7 +237,7 @@ class Comparison:
             row += [self.reached(name, "seconds"), self.reached(name, "samples")]
 
         throughput = fmean(run.samples_per_second for run in runs)
-        row += [verdict, self.final(name), f"{throughput:,.0f}"]
+        row += [*verdict, self.final(name), f"{throughput:,.0f}"]
 
         if first.trace.on:
             waiting = fmean(fmean(run.waiting) for run in runs)
@@ -248,15 +265,12 @@ class Comparison:
         return list(dict.fromkeys(notes))
 
     def _describe_statistics(self) -> str:
-        """Return the table note that states the number of seeds, the time unit and the significance test."""
+        """Return the table note that states the number of seeds and the time unit."""
         seed_counts = sorted({len(runs) for runs in self.completed.values()})
         unit = self.first_run.unit_label
         if seed_counts == [1]:
             return f"One seed; times in {unit}."
-        return (
-            f"Mean ± standard deviation over {' or '.join(map(str, seed_counts))} seeds; times in {unit}. Each method "
-            f"is tested against the best, paired by seed; 'unclear' means not significant (p >= {SIGNIFICANCE_LEVEL})."
-        )
+        return f"Mean ± standard deviation over {' or '.join(map(str, seed_counts))} seeds; times in {unit}."
 
     def describe_unused_link(self) -> list[str]:
         """Return a table note that names the methods to which ``link=`` does not apply, if there are any."""

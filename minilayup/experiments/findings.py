@@ -1,18 +1,15 @@
-"""Plain-language summaries of comparisons and races, computed from their runs and significance tests.
+"""Plain-language summaries of comparisons and races. Their only test is the one that a `Comparison` displays.
 
 A race is a `Sweep` with two conditions: "equal" (no straggler) and "slowed" (one straggler).
 """
 
 from __future__ import annotations
 
-import math
-from statistics import fmean
+from dataclasses import replace
+from statistics import geometric_mean
 
-from ..runtime.results.result import Result
 from ..runtime.results.table import Table
-from .comparison import Comparison, log_time
-from .paper.ratios import UNDECIDED, Ratio, Sample
-from .significance import SIGNIFICANCE_LEVEL, compare_with_best, estimate_mean
+from .comparison import Comparison, format_times
 from .sweep import Sweep
 
 SLOWDOWN = 4.0  # The straggler of a race, its last worker, computes this many times slower.
@@ -27,7 +24,7 @@ def label_method(name: str) -> str:
 
 
 def format_headline(target: float, workers: int) -> str:
-    """Return the heading that states what `minilayup race` measures."""
+    """Return the heading that states what the preview of `minilayup race` measures."""
     return f"Time to {target:.0%} test accuracy on Fashion-MNIST, {workers} workers"
 
 
@@ -37,158 +34,60 @@ def describe_race(race: Sweep) -> list[str]:
 
 
 def list_findings(race: Sweep) -> list[str]:
-    """Return the ranking under each condition of a race, and then LayUp against synchronous SGD under each."""
-    return [
-        f"{opening}, {text}"
-        for describe in (_describe_ranking, _describe_layup)
-        for condition, opening in (("equal", "Without a straggler"), ("slowed", "With the straggler"))
-        if condition in race.comparisons and (text := describe(race.comparisons[condition]))
-    ]
-
-
-def _describe_ranking(comparison: Comparison) -> str:
-    """Name the best method and all that tie with it, then the others. Return "" if there are too few seeds."""
-    if not (verdicts := comparison.rank()):
-        return ""
-    best = next(iter(verdicts))
-    *others, last = (label_method(name) for name, verdict in verdicts.items() if not verdict.is_behind)
-    text = f"{', '.join(others)} and {last} tie for" if others else f"{last} has"
-    if verdicts[best].by_time:
-        text += f" the shortest time to {_describe_target(comparison)}."
-    else:
-        text += f" the best final {comparison.first_run.metric}."
-
-    behind = []
-    for name in comparison.results:
-        if name not in verdicts:
-            behind.append(f"{label_method(name)} (not every run finished or reached the target)")
-        elif verdicts[name].is_behind:
-            ratio = time_ratio(comparison, name, comparison, best)
-            behind.append(label_method(name) + (f" ({ratio:.1f} times as long)" if ratio > 1 else ""))
-    return f"{text} Behind: {', '.join(behind)}." if behind else text
-
-
-def _describe_layup(comparison: Comparison) -> str:
-    """Compare LayUp with synchronous SGD in time for equal samples and in accuracy, or return "" if runs are missing.
-
-    Runs that stop at the target, as in the preview, train unequal samples and are not compared.
-    """
-    ours, rival = (comparison.results.get(name, []) for name in ("LayUp", "SyncSGD"))
-    seeds = [[run.settings["seed"] for run in runs] for runs in (ours, rival)]
-    if len(ours) < 2 or seeds[0] != seeds[1] or ours[0].settings.get("target") is not None:
-        return ""
-    times = [Sample(tuple(run.seconds for run in runs)) for runs in (ours, rival)]
-    ratio = Ratio.of(times[1], times[0])
-    speed = ratio.judge(better="LayUp is faster", worse="LayUp is slower")
-    _, low, high = estimate_mean([mine.score - theirs.score for mine, theirs in zip(ours, rival)])
-    accuracy = "LayUp is higher" if low > 0 else "LayUp is lower" if high < 0 else UNDECIDED
-    return (
-        f"{ours[0].method} trains {ours[0].samples:,} samples in {times[0].mean:.1f} {ours[0].unit_label} and "
-        f"synchronous SGD in {times[1].mean:.1f}, a speedup of {ratio:.1f}: {speed}. Their final accuracies are "
-        f"{fmean(run.score for run in ours):.1%} and {fmean(run.score for run in rival):.1%}: {accuracy}."
-    )
-
-
-def time_ratio(comparison: Comparison, name: str, baseline: Comparison, reference: str) -> float:
-    """Divide the time to target score of method ``name`` in ``comparison`` by that of ``reference`` in ``baseline``.
-
-    Returns:
-        The geometric mean of the ratio over seeds. NaN if the difference is not significant, if the runs cannot be
-        paired by seed, or if any run missed the target.
-    """
-    seeds = [run.settings["seed"] for run in comparison.results.get(name, [])]
-    reference_seeds = [run.settings["seed"] for run in baseline.results.get(reference, [])]
-    if len(seeds) < 2 or seeds != reference_seeds:
-        return math.nan
-    if not (comparison.has_reached_target(name) and baseline.has_reached_target(reference)):
-        return math.nan
-
-    log_times = list(map(log_time, comparison.to_target(name)))
-    reference_log_times = list(map(log_time, baseline.to_target(reference)))
-    _, p_values = compare_with_best({"method": log_times, "reference": reference_log_times}, least=True)
-    if min(p_values.values()) >= SIGNIFICANCE_LEVEL:
-        return math.nan
-    return math.exp(fmean(log_times) - fmean(reference_log_times))
+    """Return one sentence per condition of a race, on LayUp against synchronous SGD. It needs two seeds of both."""
+    findings = []
+    for condition, comparison in race.comparisons.items():
+        label = CONDITION_LABELS.get(condition, condition).partition(" (")[0]
+        pair = [comparison.results.get(name) for name in ("LayUp", "SyncSGD")]
+        if None in pair:  # A race between the user's own methods.
+            findings.append(f"{label}: {describe_comparison(comparison, caveats=False)}")
+        elif all(runs and len(runs) > 1 for runs in pair):
+            # The preview's runs stop at the target. The others train equal samples, which is the steadier measure.
+            timed = replace(comparison, target=comparison.first_run.settings.get("target"))
+            speed = timed._describe_speed("LayUp", "SyncSGD").replace("SyncSGD", label_method("SyncSGD"))
+            findings.append(f"{label}: LayUp {speed}.")
+    return findings
 
 
 def tabulate_race(race: Sweep) -> Table:
-    """Tabulate each method's time to target score with and without the straggler, and its final score."""
+    """Tabulate each method's time for equal samples and its final score, without and with the straggler."""
     equal = race.comparisons.get("equal")
-    slowed = race.comparisons.get("slowed")
     if equal is None or not equal.completed:
         return Table("No run finished.", columns=["method"], rows=[])
 
-    rows = []
-    thread_notes = []
-    for name in equal.completed:
-        straggler_time = "not run"
-        ratio = math.nan
-        if slowed is not None and name in slowed.completed:
-            straggler_time = slowed.reached(name)
-            if slow_thread := _find_slow_thread(slowed.results[name][0]):
-                group, count = slow_thread
-                straggler_time += f" ({group} thread)"
-                which = (
-                    f"its only {group} thread, which every batch needs"
-                    if count == 1
-                    else f"one of its {count} {group} threads"
-                )
-                thread_notes.append(f"In {name}, the straggler is {which}.")
-            if name != "SGD":  # A single worker is never slowed down.
-                ratio = time_ratio(slowed, name, equal, name)
-        slowdown = "–" if math.isnan(ratio) else f"{ratio:.1f}"
-        rows.append([name, equal.reached(name), straggler_time, slowdown, equal.final(name)])
+    first = equal.first_run
+    slowed = race.comparisons.get("slowed", Comparison("", {}))
 
-    run = equal.first_run
-    final = f"final {run.metric}"
-    columns = ["method", "without straggler", "with straggler", "slowdown", final]
-    notes = [
-        "Mean ± standard deviation over seeds. 'never' or '(1 of 3)': no run or only some runs reached the target.",
-        f"Slowdown is the ratio of the two times, shown if significant. The {final} is without a straggler.",
-        "SGD has one worker and never a straggler. F and B count the forward and backward threads of PD-ASGD.",
-        "LayUp exchanges in every batch (probability=1.0).",
-        *thread_notes,
-    ]
-    title = f"{run.task}: time to {_describe_target(equal)} ({run.unit_label})"
-    return Table(title, columns=columns, rows=rows, notes=notes)
+    def format_cells(comparison: Comparison, name: str) -> list[str]:
+        if name in comparison.diverged:
+            return [f"{len(comparison.diverged[name])} diverged", "–"]
+        if name not in comparison.completed:
+            return ["not run", "–"]
+        # Whole rounds can exceed the samples. The ratio of two geometric means is the speedup of `list_findings`.
+        times = [run.seconds * first.samples / run.samples for run in comparison.results[name]]
+        mean, low, high = (format_times([select(times)]) for select in (geometric_mean, min, max))
+        return [f"{mean} ({low}–{high})" if len(times) > 1 else mean, comparison.final(name)]
 
-
-def _find_slow_thread(run: Result) -> tuple[str, int] | None:
-    """Return the role of a run's straggler and how many threads have it, or None if all threads have the same role."""
-    roles = [program.group for program in run.trace.programs]
-    for program in run.trace.programs:
-        if str(program.worker) in run.settings["slow"] and len(set(roles)) > 1:
-            return program.group, roles.count(program.group)
-    return None
+    return Table(
+        f"{first.task}: time for {first.samples:,} samples ({first.unit_label}), and final {first.metric}",
+        columns=["method", "time", first.metric, "time with straggler", f"{first.metric} with straggler"],
+        rows=[[name, *format_cells(equal, name), *format_cells(slowed, name)] for name in equal.results],
+        notes=["Times are geometric means over the seeds, with their range. ± is a standard deviation."],
+    )
 
 
 def describe_comparison(comparison: Comparison, *, caveats: bool = True) -> str:
-    """Summarize a comparison in one paragraph: the best method, those that tie with it, and those behind it.
+    """Summarize a comparison in one paragraph: each method's speed relative to the first, and its final score.
 
     Args:
         comparison: The runs to summarize.
-        caveats: Whether to append `list_caveats`. A report on several comparisons states those only once.
+        caveats: Whether to append `list_caveats`.
     """
     if not comparison.completed:
         return "No run finished."
-    sentences = [_describe_ranking(comparison)]
-    if caveats:
-        sentences += list_caveats(comparison)
-    return " ".join(sentences).strip()
+    return " ".join(comparison._describe_methods() + (list_caveats(comparison) if caveats else []))
 
 
 def list_caveats(comparison: Comparison) -> list[str]:
-    """Return advice for a comparison that is inconclusive because of too few seeds or timing noise."""
-    verdicts = comparison.rank()
-    caveats = []
-    if not verdicts and len(comparison.completed) > 1:
-        caveats.append(TOO_FEW_SEEDS)
-
-    is_conclusive = bool(verdicts) and all(verdict.is_best or verdict.is_behind for verdict in verdicts.values())
-    if comparison.first_run.unit == "s" and not is_conclusive:
-        caveats.append("To exclude this machine's timing noise, run: minilayup race --engine virtual")
-    return caveats
-
-
-def _describe_target(comparison: Comparison) -> str:
-    return f"{comparison.format_target()} test {comparison.first_run.metric}"
+    """Return advice for a comparison that is inconclusive because of too few seeds."""
+    return [TOO_FEW_SEEDS] if any(len(runs) < 2 for runs in comparison.results.values()) else []

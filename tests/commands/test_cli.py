@@ -27,7 +27,7 @@ from tests.experiments.helpers import race_with_times
 from tests.experiments.tiny_task import make_tiny_task
 
 COMMANDS = [command.name or command.callback.__name__ for command in app.registered_commands if command.callback]
-METHODS = ["SGD", "SyncSGD", "Hogwild!", "PD-ASGD 1F:1B", "LayUp"]
+METHODS = ["SGD", "SyncSGD", "Hogwild!", "PD-ASGD 1F:2B", "LayUp"]
 
 
 @pytest.fixture
@@ -352,6 +352,7 @@ def test_race_ends_with_one_small_table_and_its_findings(small_race: tuple[Path,
     assert all(end.count(f"\n{method}  ") == 1 for method in METHODS)
     assert len(re.findall(r"--+", end)) <= 6
     assert str(out / "report.html") in end
+    assert "at least three" in text.replace("\n", " ")  # The notes precede the runs.
     assert sorted(path.name for path in out.iterdir()) == ["opening.json", "report.html", "results.json"]
 
 
@@ -384,11 +385,13 @@ def test_race_reports_each_finding_once(
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
     for race in [preview_race] if interrupt_preview else [preview_race, full_race]:
         findings = list_findings(race)
-        assert len(findings) == 4
+        assert len(findings) == 2
         for finding in findings[1::2]:  # Without a straggler, the two races are equal.
             assert " ".join(result.stdout.split()).count(finding) == 1
             assert page.count(escape(finding)) == 1
-    assert ("The preview simulated 4 workers" in result.stdout) != interrupt_preview
+    if not interrupt_preview:
+        ending = result.stdout[result.stdout.index("toy: time for 1,000 samples") :].splitlines()
+        assert len([line for line in ending if line and "  " not in line]) == 5  # All but the table's rows.
     assert page.count("Time to 80% test accuracy on Fashion-MNIST, 4 workers") == 1
     assert "main job" not in result.stdout + page
 
@@ -412,14 +415,15 @@ def test_report_is_self_contained_and_accessible(small_race: tuple[Path, str]) -
     order = [
         body.index(marker)
         for marker in (
+            TOO_FEW_SEEDS,
+            "time for 640 samples",
             'role="img" aria-label="Fash',
-            "Findings",
             'class="minilayup-living"',
             "<details>",
             ">drift</th>",
         )
     ]
-    assert order == sorted(order)  # The curves, the findings, the replay, then the collapsed full tables.
+    assert order == sorted(order)  # The answer, its table, the curves, the replay, then the collapsed full tables.
     assert all(a["role"] == "img" and len(a["aria-label"]) > 20 for a in plots)
     identifiers = [attributes["id"] for tag, attributes in page.tags if tag == "svg" and "id" in attributes]
     assert len(identifiers) == len(set(identifiers))

@@ -159,7 +159,10 @@ def test_table_fits_the_terminal(width: int) -> None:
         ([8.0, 9.0, 10.0], "is 0.45 times as fast as a to 50% (95% interval 0.34–0.59)"),
         ([2.0, 4.0, 8.0], "against a is inconclusive: 1.00 times as fast to 50% (95% interval 0.18–5.59)"),
         ([2.0], "against a is inconclusive with one seed: 2.00 times as fast to 50%"),
-        ([2.0, 2.0, float("inf")], "against a is inconclusive, because some runs have no time to 50%"),
+        (
+            [float("inf")] * 3,
+            "is 0.40 times as fast as a per sample (95% interval 0.40–0.40), but some runs missed 50%",
+        ),
     ],
 )
 def test_display_starts_with_each_ratio_to_the_first_method(times, answer) -> None:
@@ -170,6 +173,19 @@ def test_display_starts_with_each_ratio_to_the_first_method(times, answer) -> No
     assert baseline == "a is the baseline; its final accuracy is 100.0% ± 0.0."
     assert sentence.startswith(f"<b> {answer}; its final accuracy is")
     assert comparison._repr_html_().startswith(f"<p>{baseline}</p><p>&lt;b&gt; ")
+
+
+def test_display_has_one_test_although_the_table_has_another() -> None:
+    times = {"DDP": (44, 60, 83), "PD-ASGD": (105, 22, 50), "LayUp": (24, 35, 53)}
+    comparison = lu.Comparison("title", {name: runs_with_times(*each) for name, each in times.items()}, target=0.5)
+    assert comparison.verdicts()["DDP"].startswith("unclear")  # Tukey's test pools the noise of PD-ASGD.
+    assert comparison.verdicts()["DDP"] in str(comparison.table())
+    for text in (str(comparison), comparison._repr_html_()):
+        assert "LayUp is 1.70 times as fast as DDP" in text
+        assert "unclear" not in text
+        assert "the best" not in text
+    comparison.diverged["LayUp"] = ["seed 3: far"]
+    assert "LayUp against DDP is inconclusive, because some runs diverged" in str(comparison)
 
 
 def test_display_without_a_target_compares_throughput_and_states_the_step_time() -> None:

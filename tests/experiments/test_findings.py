@@ -1,6 +1,7 @@
 """Tests for the plain-language summaries of comparisons and races."""
 
 import math
+import random
 import re
 from dataclasses import replace
 
@@ -15,31 +16,9 @@ from minilayup.experiments.findings import (
     tabulate_race,
     time_ratio,
 )
+from minilayup.experiments.race import report, runner
 from minilayup.experiments.significance import Verdict
 from tests.experiments.helpers import race_with_times, runs_with_scores, runs_with_times
-
-
-def test_summary_separates_significant_differences_from_noise() -> None:
-    race = lu.Comparison(
-        "race",
-        {"A": runs_with_times(1.0, 1.1, 1.0), "B": runs_with_times(4.0, 4.4, 4.1), "C": runs_with_times(1.0, 1.2, 1.0)},
-        0.5,
-    )
-    text = describe_comparison(race)
-    assert text.startswith("A and C tie for the shortest time to 50% test accuracy. Behind: B (4.0 times as long).")
-    assert "minilayup race --engine virtual" in text
-
-
-def test_summary_names_methods_that_missed_the_target() -> None:
-    race = lu.Comparison(
-        "race",
-        {"A": runs_with_times(1.0, 1.1), "B": runs_with_times(4.0, 4.4), "C": runs_with_times(1.0, 1.2)},
-        0.5,
-        diverged={"C": ["seed 2: far"]},
-    )
-    assert "C (not every run finished or reached the target)" in describe_comparison(race)
-    race.target = 1.5
-    assert "tie for the best final accuracy" in describe_comparison(race)
 
 
 def test_summary_explains_missing_seeds_and_runs() -> None:
@@ -50,59 +29,71 @@ def test_summary_explains_missing_seeds_and_runs() -> None:
     assert describe_comparison(lu.Comparison("race", {"A": []}, 0.5)) == "No run finished."
 
 
-def test_race_findings_include_only_significant_differences() -> None:
-    race = race_with_times(
-        SGD=([9.0, 9.1, 9.2], [9.0, 9.1, 9.2]),
-        SyncSGD=([4.0, 4.1, 4.2], [16.0, 16.1, 16.5]),
-        LayUp=([4.0, 4.1, 4.2], [4.8, 5.0, 5.1]),
-        Hogwild=([4.0, 4.1, 4.2], [3.0, 9.0, 4.3]),
-    )
-    findings = list_findings(race)
-    assert "synchronous SGD and LayUp tie for the shortest time" in findings[1]
-    assert findings[-2:] == [
-        "Without a straggler, SGD() trains 1,000 samples in 8.2 s and synchronous SGD in 8.2, a speedup of "
-        "1.0 (1.0–1.0): no clear difference. Their final accuracies are 100.0% and 100.0%: no clear difference.",
-        "With the straggler, SGD() trains 1,000 samples in 9.9 s and synchronous SGD in 32.4, a speedup of "
-        "3.3 (3.1–3.4): LayUp is faster. Their final accuracies are 100.0% and 100.0%: no clear difference.",
-    ]  # All made-up runs are copies of a run of SGD().
-    assert math.isnan(time_ratio(race.comparisons["slowed"], "Hogwild", race.comparisons["equal"], "Hogwild"))
-    table = tabulate_race(race)
-    for comparison in race.comparisons.values():
-        del comparison.results["Hogwild"]  # Its noise inflates the pooled variance of Tukey's test.
-    assert list_findings(race)[1] == (
-        "With the straggler, LayUp has the shortest time to 50% test accuracy. "
-        "Behind: single-worker SGD (1.8 times as long), synchronous SGD (3.3 times as long)."
-    )
-    assert len(table.columns) <= 6
-    assert [row[3] for row in table.rows] == ["–", "4.0", "1.2", "–"]
-
-
-def test_race_without_findings_gives_the_reason() -> None:
-    noise = race_with_times(SyncSGD=([4.0, 9.0], [9.0, 4.1]), LayUp=([9.0, 4.0], [4.1, 9.0]))
-    assert all("tie for" in text or "no clear difference. Their" in text for text in describe_race(noise))
-    assert describe_race(race_with_times(SyncSGD=([4.0], [9.0]))) == [TOO_FEW_SEEDS]
+def test_too_few_seeds_to_tell_is_no_tie() -> None:
+    race = race_with_times(SyncSGD=([4.0, 9.0], [16.0, 16.1]), LayUp=([9.0, 4.0], [4.0, 4.1]))
+    assert list_findings(race) == [
+        "No straggler: LayUp against synchronous SGD is inconclusive: 1.00 times as fast per sample "
+        "(95% interval 0.00–29847.17).",
+        "One straggler: LayUp is 3.96 times as fast as synchronous SGD per sample (95% interval 3.52–4.46).",
+    ]
+    assert describe_race(race_with_times(SyncSGD=([4.0], [9.0]), LayUp=([4.0], [9.0]))) == [TOO_FEW_SEEDS]
     assert list_findings(lu.Sweep("race")) == []
     assert tabulate_race(lu.Sweep("race")).rows == []
 
 
-def test_race_without_findings_names_methods_that_missed_the_target() -> None:
-    race = race_with_times(A=([4.0, 9.0], [9.0, 4.1]), B=([9.0, 4.0], [4.1, 9.0]))
-    race.comparisons["slowed"].results["C"] = runs_with_scores([0.1], [0.2])
-    assert re.fullmatch(r"With the straggler, .* Behind: C \(not every run .* target\)\.", describe_race(race)[-1])
+@pytest.mark.parametrize("seed", range(5))
+def test_each_speedup_is_the_ratio_of_two_times_in_the_table(seed) -> None:
+    draw = random.Random(seed).uniform
+    race = race_with_times(**{name: [[draw(1, 9) for _ in range(3)] for _ in "ab"] for name in ("SyncSGD", "LayUp")})
+    race.comparisons["slowed"].results["LayUp"][0].samples += 500
+    rival, ours = tabulate_race(race).rows
+    for sentence, column in zip(list_findings(race), (1, 3), strict=True):
+        ratio = float(rival[column].split()[0]) / float(ours[column].split()[0])
+        assert float(re.search(r"([\d.]+) times", sentence)[1]) == pytest.approx(ratio, abs=0.015)
 
 
-def test_race_says_when_layup_loses() -> None:
-    race = race_with_times(SyncSGD=([4.0, 4.1, 4.2],) * 2, LayUp=([8.0, 8.1, 8.5],) * 2)
-    for run, score in zip(race.comparisons["slowed"].results["LayUp"], (0.8, 0.81, 0.82)):
-        run.points[-1] = replace(run.points[-1], score=score)
-    assert re.search(r"0\.5 .*LayUp is slower.* 81\.0% and 100\.0%: LayUp is lower\.$", describe_race(race)[-1])
+def test_runs_that_stop_at_the_target_are_compared_by_their_time_to_it() -> None:
+    race = race_with_times(SyncSGD=([4.0, 4.0],) * 2, LayUp=([8.0, 8.0],) * 2)
+    race.comparisons["equal"].first_run.settings["target"] = 0.5
+    assert "0.50 times as fast as synchronous SGD to 50%" in list_findings(race)[0]
 
 
-def test_race_is_ranked_by_final_score_if_the_target_is_missed() -> None:
-    results = {"A": runs_with_scores([0.6], [0.7]), "B": runs_with_scores([0.3], [0.4])}
-    comparison = lu.Comparison("race", results, target=0.9)
-    race = lu.Sweep("race", {"equal": comparison, "slowed": comparison})
-    assert list_findings(race)[-1] == "With the straggler, A has the best final accuracy. Behind: B."
+def test_table_shows_diverged_and_missing_runs() -> None:
+    race = race_with_times(SyncSGD=([1.0, 4.0], []), LayUp=([1.0, 1.0], []))
+    race.comparisons["equal"].diverged["LayUp"] = ["seed 2: far"]
+    assert tabulate_race(race).rows == [
+        ["SyncSGD", "4.00 (2.00–8.00)", "100.0% ± 0.0", "not run", "–"],
+        ["LayUp", "1 diverged", "–", "not run", "–"],
+    ]
+    assert "some runs diverged" in list_findings(race)[0]
+
+
+def test_other_methods_are_compared_with_the_first() -> None:
+    race = race_with_times(A=([4.0, 9.0], [16.0, 36.1]), B=([9.0, 4.0], [4.0, 9.0]))
+    assert "B is 4.01 times as fast as A" in list_findings(race)[1]
+    equal, slowed = race.comparisons.values()
+    assert time_ratio(slowed, "A", equal, "A") == pytest.approx(4.0, rel=0.01)
+    assert math.isnan(time_ratio(slowed, "B", equal, "B"))
+    assert math.isnan(time_ratio(slowed, "C", equal, "B"))
+
+
+@pytest.mark.parametrize("workers", [2, 3, 4, 8])
+def test_straggler_of_pd_asgd_is_one_of_several_backward_threads(workers) -> None:
+    (method,) = (each for each in runner.contestants(workers).values() if isinstance(each, lu.PDASGD))
+    assert method.backward > method.forward
+    assert method.forward <= workers - 1 < method.threads
+
+
+def test_curves_emphasize_layup_and_leave_out_the_untrained_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    (low,), (high,) = (runs_with_scores([0.1, *[score] * 10]) for score in (0.8, 0.85))
+    monkeypatch.setattr(report.plotting, "render", lambda figure, description: figure)
+    figure = report.curves(lu.Comparison("title", {"SGD": [low], "mine": [replace(high, method="LayUp()")]}))
+    for axes in figure.axes:
+        layup, other = axes.lines
+        assert layup.get_label() == "mine"
+        assert layup.get_linewidth() > other.get_linewidth()
+        assert layup.get_zorder() > other.get_zorder()
+        assert axes.get_ylim() == pytest.approx((0.8, 0.85), abs=0.01)
 
 
 def test_summaries_do_not_depend_on_display_text(monkeypatch: pytest.MonkeyPatch) -> None:

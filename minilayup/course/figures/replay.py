@@ -1,4 +1,4 @@
-"""The animated replay of training runs at the top of the HTML report of ``minilayup race``."""
+"""The animated replay of training runs in the HTML report of ``minilayup race``."""
 
 from __future__ import annotations
 

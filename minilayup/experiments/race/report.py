@@ -1,8 +1,9 @@
-"""The `minilayup race` report: one HTML page with learning curves, findings, tables, timelines and staleness."""
+"""The `minilayup race` report: one HTML page with the results, learning curves, timelines and staleness."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from html import escape
 from pathlib import Path
 from statistics import fmean
@@ -10,20 +11,14 @@ from statistics import fmean
 import matplotlib
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.ticker import MaxNLocator
+from matplotlib.ticker import MaxNLocator, PercentFormatter
 
 from ...runtime.results import plotting
 from ...runtime.results.result import Result
 from ...runtime.results.table import Table
 from ...runtime.results.trace import Event
 from ..comparison import COLUMN_LEGEND, Comparison
-from ..findings import (
-    CONDITION_LABELS,
-    describe_comparison,
-    describe_race,
-    list_caveats,
-    tabulate_race,
-)
+from ..findings import CONDITION_LABELS, describe_race, tabulate_race
 from ..sweep import Sweep
 
 WIDTH = 10.4  # Inches.
@@ -48,35 +43,58 @@ th, td { padding: .25rem .5rem; border-bottom: 1px solid var(--line); text-align
 td, tbody th { white-space: nowrap; }
 th:first-child { text-align: left; }
 h1 { font-size: 1.6rem; margin-top: 2.5rem; }
+.answer { font-weight: 600; }
 summary { cursor: pointer; font-weight: 600; }
 .minilayup-living .line { display: none; } /* Only lessons need the State line of a figure. */
 """
 
 
 def curves(comparison: Comparison) -> str:
-    """Plot each method's test score against samples and against time, and return the plot as inline SVG.
+    """Plot each method's test score against time and against samples, and return the plot as inline SVG.
 
+    LayUp is the thick line. The score axis fits the last 80% of each run, where the methods are close together.
     In a notebook, display it with ``IPython.display.HTML(curves(comparison))``.
     """
+    comparison = _order_for_plots(comparison)
+    metric = comparison.first_run.metric
     with matplotlib.rc_context(plotting.STYLE):
         figure = Figure(figsize=(WIDTH, 3.8), layout="constrained")
-        left, right = figure.subplots(1, 2)
-        for axes, x in ((left, "samples"), (right, "seconds")):
+        left, right = figure.subplots(1, 2, sharey=True, width_ratios=(3, 2))
+        for axes, x in ((left, "seconds"), (right, "samples")):
             comparison.plot(x, axes)
             axes.legend().remove()  # The panels share one legend.
+            axes.ignore_existing_data_limits = True
+            for line, runs in zip(axes.lines, comparison.completed.values()):
+                axes.update_datalim(line.get_path().vertices[2:])
+                if _is_layup(runs):
+                    line.set(linewidth=3, markersize=6, zorder=3)
+        for axes in (left, right):
+            axes.set_xlim(left=0)
+            axes.locator_params(nbins=6, steps=[1, 2, 5])
+        if metric == "accuracy":
+            left.yaxis.set_major_formatter(PercentFormatter(1))
         right.set_ylabel("")
         figure.legend(*left.get_legend_handles_labels(), loc="outside upper left", ncols=5)
 
-    metric = comparison.first_run.metric
     spec = ".1%" if metric == "accuracy" else ".4g"
     scores = [f"{name} {fmean(run.score for run in runs):{spec}}" for name, runs in comparison.completed.items()]
     description = f"{comparison.title}. Test {metric} against samples and time. Final {metric}: {', '.join(scores)}"
     return plotting.render(figure, description)
 
 
+def _is_layup(runs: list[Result]) -> bool:
+    return runs[0].method.startswith("LayUp")
+
+
+def _order_for_plots(comparison: Comparison) -> Comparison:
+    """Give LayUp the first style, a solid blue line, and single-worker SGD the last."""
+    items = sorted(comparison.completed.items(), key=lambda item: (not _is_layup(item[1]), item[1][0].threads == 1))
+    return replace(comparison, results=dict(items))
+
+
 def plot_staleness(comparison: Comparison) -> str:
     """Plot the staleness distribution of each method's first run, and return the plot as inline SVG."""
-    first_runs = {name: runs[0] for name, runs in comparison.completed.items() if runs[0].trace.on}
+    first_runs = {name: runs[0] for name, runs in _order_for_plots(comparison).results.items() if runs[0].trace.on}
     figure = Figure(figsize=(0.6 * WIDTH, 3.2), layout="constrained")
     axes = figure.subplots()
     for index, (name, run) in enumerate(first_runs.items()):
@@ -167,27 +185,19 @@ def render_page(race: Sweep, opening: str = "", title: str = DEFAULT_TITLE) -> s
 
     Args:
         race: The runs of the full race.
-        opening: HTML about the preview, which follows the findings of the full race.
+        opening: HTML about the preview, which follows the curves of the full race.
         title: Heading of the section on the full race.
     """
     comparisons = {condition: comparison for condition, comparison in race.comparisons.items() if comparison.completed}
-    parts = [f"<h1>{escape(title)}</h1>"]
+    parts = [f"<h1>{escape(title)}</h1>", f'<div class="answer">{render_paragraphs(describe_race(race))}</div>']
+    if "equal" in comparisons and comparisons.keys() <= CONDITION_LABELS.keys():
+        parts.append(_render_table(tabulate_race(race)))
+    parts.append(render_paragraphs(race.notes))
     for condition, comparison in comparisons.items():
         parts.append(f"<h2>{escape(CONDITION_LABELS.get(condition, condition))}</h2>")
         parts.append(_render_figure(curves(comparison), "Lines show the mean over seeds, and bands show the range."))
 
-    parts += ["<h2>Findings</h2>", render_paragraphs(race.notes)]
-    if "equal" in comparisons and comparisons.keys() <= CONDITION_LABELS.keys():
-        parts.append(_render_table(tabulate_race(race)))
-        sentences = describe_race(race)
-    else:
-        rankings = {name: describe_comparison(each, caveats=False) for name, each in comparisons.items()}
-        sentences = [f"{name}: {text}" for name, text in rankings.items() if text]  # One seed gives no ranking.
-    for comparison in comparisons.values():
-        sentences += list_caveats(comparison)
-    parts += [render_paragraphs(dict.fromkeys(sentences)), opening]
-
-    body = "\n".join([*parts, _render_details(race, comparisons.values())])
+    body = "\n".join([*parts, opening, _render_details(race, comparisons.values())])
     head = '<meta charset="utf-8"><meta name="viewport" content="width=device-width"><title>minilayup race</title>'
     return f'<!doctype html>\n<html lang="en"><head>{head}<style>{STYLE}</style></head><body>\n{body}\n</body></html>\n'
 
@@ -201,7 +211,7 @@ def _render_details(race: Sweep, comparisons: Iterable[Comparison]) -> str:
     ]
     for comparison in comparisons:
         timelines = plot_timelines({name: runs[0] for name, runs in comparison.completed.items()})
-        parts.append(_render_table(comparison.table()))
+        parts.append(_render_table(comparison._tabulate()))
         if not any(runs[0].trace.on for runs in comparison.completed.values()):
             continue
         parts += [

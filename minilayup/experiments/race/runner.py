@@ -34,6 +34,10 @@ from .tuned import read_tuned
 TARGET = 0.80
 WARM_UP = 2_000  # Samples, for all methods. Stale gradients do the most harm right after initialization.
 RATES = "results/race_rates.json"
+METHODS_NOTE = (
+    "SGD has one worker and never a straggler. LayUp averages two-way in every batch (probability=1.0). F and B count "
+    "the forward and backward threads of PD-ASGD, which has at least three. Its straggler is a backward thread."
+)
 
 
 def default_workers() -> int:
@@ -52,14 +56,18 @@ def default_engine(model: str, device: str = "cpu") -> str:
 
 
 def contestants(workers: int) -> dict[str, Method]:
-    """Return the five methods of `minilayup race` by name, untuned. All but SGD use ``workers`` threads."""
+    """Return the five methods of `minilayup race` by name, untuned.
+
+    All but SGD use ``workers`` threads. PD-ASGD uses at least three, to have more backward than forward threads.
+    """
     if positive_int("workers", workers) < 2:
         raise ArgumentError(f"workers={workers} makes every method in the race plain SGD. Use at least 2 workers.")
+    backward = max(2, workers - 1)
     return {
         "SGD": SGD(),
         "SyncSGD": SyncSGD(workers),
         "Hogwild!": Hogwild(workers),
-        f"PD-ASGD 1F:{workers - 1}B": PDASGD(forward=1, backward=workers - 1, slack=0),
+        f"PD-ASGD 1F:{backward}B": PDASGD(forward=1, backward=backward, slack=0),
         "LayUp": LayUp(workers, probability=1.0),
     }
 
@@ -126,6 +134,7 @@ def run_race(
 
     runs = len(methods) * len(conditions) * positive_int("seeds", seeds)
     resolved = check_devices(devices, virtual=engine == "virtual" or isinstance(engine, Virtual), threads=workers)
+    race.notes.append(METHODS_NOTE)
     options: dict[str, Any] = {}
     if is_gpu(resolved[0]):
         options = {"layers": "block", "trace": False}
