@@ -18,6 +18,7 @@ from ..runtime.results.serialization import format_json, machine_info, round_flo
 from ..tasks import fashion_mnist
 from .compare import record_outcome
 from .comparison import Comparison
+from .options import expect_skipped_sends
 from .paper import protocol
 from .sweep import Sweep
 
@@ -68,6 +69,7 @@ def rules(workers: int) -> dict[str, Method]:
     }
 
 
+@expect_skipped_sends()
 def compare_exchanges(
     workers: int = 4,
     samples: int = 12_800,

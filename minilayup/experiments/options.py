@@ -130,3 +130,11 @@ def show_warnings_once() -> Iterator[None]:
         yield
     finally:
         warnings.showwarning = show
+
+
+@contextmanager
+def expect_skipped_sends() -> Iterator[None]:
+    """Hide the warning about skipped gossip in an experiment whose subject is a slow link. It is also a decorator."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Gossip skipped")
+        yield

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
@@ -26,6 +25,7 @@ from ..runtime.view import AUXILIARY, INPUT_GRADIENTS
 from ..task import Task
 from ..train import initialize_model, train
 from .compare import name_methods, resolve_stragglers, trial
+from .options import expect_skipped_sends
 from .stand_in import Model, make_profile, make_stand_in, merge_layers, narrow_resnet
 
 LAYER_STEPS = 512  # Layers times steps per worker. A longer run merges more layers, so that it takes no longer.
@@ -174,8 +174,7 @@ def predict(
 
     engine = _ScaledVirtual(forward, backward, cost, jitter, scale=scale)  # type: ignore[arg-type]
     training |= {"link": _scale_links(link, scale), "samples": steps * method.threads * tiny_batch}
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "Gossip skipped")  # The prediction reports the exchanges.
+    with expect_skipped_sends():  # The prediction reports the exchanges.
         result = train(task, method, engine=engine, lr=1e-9, progress=False, **trial(task, method, **training).options)
 
     events = result.trace.events()

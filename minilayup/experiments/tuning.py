@@ -51,6 +51,8 @@ class Axis:
 RATE_FACTORS = Axis("lr", tuple(2.0**k for k in range(-5, 7)), start=1.0)
 MOMENTUM = Axis("momentum", (0.0, 0.5, 0.8, 0.9, 0.95), start=0.0, limits=(0.0,))
 STEPS = Axis("steps", (1, 2, 4, 8, 16, 32, 64), start=2, limits=(1,))
+# With one step per round, SlowMo and DiLoCo are synchronous SGD with an optimizer that no other method may try.
+LOCAL_STEPS = Axis("steps", STEPS.values[1:], start=2, limits=(2,))
 PROBABILITY = Axis("probability", (0.0625, 0.125, 0.25, 0.5, 1.0), start=0.5, limits=(1.0,))
 OUTER_MOMENTA = (0.0, 0.3, 0.5, 0.7, 0.8, 0.9, 0.95)
 
@@ -63,8 +65,8 @@ PARAMETERS: dict[type[Method], tuple[Axis, ...]] = {
     methods.LocalSGD: (STEPS,),
     methods.LAPSGD: (STEPS,),
     methods.LPPSGD: (STEPS,),
-    methods.SlowMo: (STEPS, Axis("beta", OUTER_MOMENTA, start=0.7, limits=(0.0,))),
-    methods.DiLoCo: (STEPS, Axis("outer_momentum", OUTER_MOMENTA, start=0.8, limits=(0.0,))),
+    methods.SlowMo: (LOCAL_STEPS, Axis("beta", OUTER_MOMENTA, start=0.7, limits=(0.0,))),
+    methods.DiLoCo: (LOCAL_STEPS, Axis("outer_momentum", OUTER_MOMENTA, start=0.8, limits=(0.0,))),
     methods.StreamingDiLoCo: (Axis("outer_momentum", OUTER_MOMENTA, start=0.8, limits=(0.0,)),),
     methods.CO2: (STEPS, Axis("alpha", (0.125, 0.25, 0.5, 1.0, 2.0), start=0.5)),
 }

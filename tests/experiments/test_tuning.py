@@ -117,3 +117,13 @@ def test_worker_0_need_not_be_scored():
     assert one.curve() == both.curve()
     assert math.isnan(one.points[-1].score_worker0)
     assert "worker 0" not in one.summary()
+
+
+@pytest.mark.parametrize("method", [lu.SlowMo(2), lu.DiLoCo(2)], ids=str)
+def test_search_never_turns_local_steps_into_synchronous_sgd(method):
+    search = Search(lu.tasks.quadratic(), method, {}, budget=30, seeds=[0])
+    while proposal := search.propose():
+        position, (trial,) = proposal
+        search.costs[position] = (0, trial.method.steps)  # On a free network, fewer local steps are better.
+    assert search.best.method.steps == 2
+    assert "steps" not in search.best.edges

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from ..options import expect_skipped_sends
 from .protocol import Study
 from .ratios import Ratio
 from .setting import BACKUP, EFFICIENT, LAYUP, ONE_WAY, OVERLAPPED, make_condition
@@ -23,6 +24,7 @@ FAMILIES = {
 }
 
 
+@expect_skipped_sends()
 def measure_regimes(study: Study) -> list[dict[str, Any]]:
     """Return, for each slowdown and all-reduce time, the fastest method and those not significantly slower."""
     conditions = {

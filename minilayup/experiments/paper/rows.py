@@ -5,18 +5,21 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from statistics import fmean
 from typing import Any
 
 import torch
 
 from ...errors import Diverged
-from ...methods import ADPSGD, DDP, LPPSGD, PDASGD, SGD, GoSGD, Hogwild, LayUp, LocalSGD, Method
+from ...gossip import Exchange, PushSum
+from ...methods import DDP, LPPSGD, PDASGD, SGD, GoSGD, Hogwild, LayUp, LocalSGD
 from ...rules import Cosine
 from ...runtime.links import Link
 from ...runtime.results.result import Result
 from ...task import Task
 from ...tasks import classification_loss
 from ..footprint import footprint
+from ..options import expect_skipped_sends
 from ..simulation import predict
 from ..stand_in import Profile, make_profile
 from ..trials import Outcome, Trial
@@ -35,6 +38,13 @@ PROTOCOL = Protocol(
 SLOWDOWN = 4.0
 ACCURACY_TOLERANCE = 0.01
 PD_ASGD = Contestant("PD-ASGD 2F:4B", PDASGD(2, 4))
+
+
+class _UnbufferedGoSGD(GoSGD):
+    """GoSGD that merges on arrival. It differs from one-way LayUp only in updating and sending the whole model."""
+
+    def exchange_rule(self) -> Exchange:
+        return PushSum()
 
 
 def make_row(
@@ -81,6 +91,7 @@ def collect(outcomes: Sequence[Outcome], measure: Callable[[Result], float]) -> 
     return Sample(tuple(math.nan if isinstance(outcome, Diverged) else measure(outcome) for outcome in outcomes))
 
 
+@expect_skipped_sends()
 def make_time_rows(study: Study) -> list[Row]:
     """Test the claims about the time to the target. PD-ASGD and its rivals have six threads."""
     free, iid, slow_link = make_condition(), make_condition(skew=0), make_condition(all_reduce=2)
@@ -88,19 +99,21 @@ def make_time_rows(study: Study) -> list[Row]:
     # In PD-ASGD, thread 5 is a backward thread.
     mild, severe = (Condition(f"IID, one {k}× slower thread", iid.task, {"slow": {5: k}}, iid) for k in (4, 16))
     six_synchronous = [Contestant("DDP(6)", DDP(6))]
+    whole_model = Contestant("GoSGD without its queue", _UnbufferedGoSGD(WORKERS, probability=1.0), FIXED)
 
     tests: dict[str, tuple[str, Condition, Contestant, Sequence[Contestant]]] = {
         "ddp_free": ("synchronous", free, LAYUP, [OVERLAPPED]),
-        "ddp_iid": ("synchronous", iid, LAYUP, [OVERLAPPED]),
-        "ddp_slow_link": ("synchronous", slow_link, LAYUP, [OVERLAPPED]),
-        "ddp_default": ("synchronous", free, Contestant("default LayUp", LayUp(WORKERS), FIXED), [OVERLAPPED]),
         "ddp_one_way": ("synchronous", free, ONE_WAY, [OVERLAPPED]),
+        "ddp_default": ("synchronous", free, Contestant("default LayUp", LayUp(WORKERS), FIXED), [OVERLAPPED]),
+        "ddp_slow_link": ("synchronous", slow_link, LAYUP, [OVERLAPPED]),
+        "slow_link_one_way": ("synchronous", slow_link, ONE_WAY, [OVERLAPPED]),
         "efficient_free": ("efficient", free, LAYUP, EFFICIENT),
         "efficient_slow_link": ("efficient", slow_link, LAYUP, EFFICIENT),
         "delay": ("delay", make_condition(delay=1), LAYUP, [OVERLAPPED]),
         "straggler_ddp": ("straggler", straggler, LAYUP, [OVERLAPPED]),
+        "straggler_one_way": ("straggler", straggler, ONE_WAY, [OVERLAPPED]),
         "straggler_tolerant": ("straggler", straggler, LAYUP, [BACKUP, EFFICIENT[-1]]),
-        "gosgd": ("layer-wise", iid, ONE_WAY, [Contestant("GoSGD", GoSGD(WORKERS))]),
+        "gosgd": ("layer-wise", free, ONE_WAY, [whole_model]),
         "d_asgd": ("layer-wise", iid, PD_ASGD, [Contestant("D-ASGD 2F:4B", PDASGD(2, 4, update="block"))]),
         "lppsgd": ("lppsgd", iid, PD_ASGD, [Contestant("LPPSGD 3×2", LPPSGD(3, trainers=2))]),
         "hogwild": ("asynchronous", iid, PD_ASGD, [Contestant("layer-wise Hogwild!", Hogwild(6, update="layer"))]),
@@ -127,13 +140,15 @@ def make_utilization_rows(study: Study) -> Iterator[Row]:
     profile: Any = profile_resnet50()
     link = Link(bandwidth=Link(bandwidth=1.0).all_reduce_time(profile[:, 0].sum(), WORKERS) / 1.5)
 
-    def measure(method: Method, seed: int) -> float:
-        return 1 - predict(profile, method, 1.0, 2.0, jitter=0.1, link=link, seed=seed).waiting
-
     seeds = study.protocol.measured_seeds
-    mine, rival = (Sample(tuple(measure(each.method, seed) for seed in seeds)) for each in (LAYUP, OVERLAPPED))
+    runs = [
+        [predict(profile, each.method, 1.0, 2.0, jitter=0.1, link=link, seed=seed) for seed in seeds]
+        for each in (LAYUP, OVERLAPPED)
+    ]
+    mine, rival = (Sample(tuple(1 - run.waiting for run in each)) for each in runs)
+    sent = [fmean(run.bytes_sent for run in each) / 1e6 for each in runs]  # Sending less would also avoid waiting.
     text = f"ResNet-50's layers, all-reduce 0.5 steps: LayUp (p = 1) computes {mine.mean:.0%}, DDP {rival.mean:.0%}"
-    yield make_row(study, "utilization", "busy", f"{text} of the time", mine, rival, ("higher", "lower"))
+    yield make_row(study, "utilization", "busy", f"{text} of the time", mine, rival, ("higher", "lower"), sent)
 
 
 def _run_seeds(study: Study, title: str, trial: Trial) -> list[Outcome]:
@@ -144,59 +159,56 @@ def _run_seeds(study: Study, title: str, trial: Trial) -> list[Outcome]:
 
 
 def make_drift_rows(study: Study) -> Iterator[Row]:
-    """Compare the time average of drift with periodic averaging and whole-model gossip, at equal bytes.
+    """Compare the time average of drift with that of periodic averaging, at equal bytes.
 
     Per step, local SGD sends 2(n - 1) / (n H) models, and pairwise averaging 2p.
     """
     options = {"samples": study.protocol.samples // 4, "lr": 0.1}
-    for key, probability, name, method in (
-        ("drift_periodic", (WORKERS - 1) / WORKERS / 2, "LocalSGD with 2 local steps", LocalSGD(WORKERS, 2)),
-        ("drift_gossip", 1.0, "ADPSGD", ADPSGD(WORKERS)),
-    ):
-        methods = (LayUp(WORKERS, probability=probability), method)
-        runs = [_run_seeds(study, "Drift", Trial(get_task(SKEW), each, options)) for each in methods]
-        mine, rival = (collect(each, lambda run: run.mean_drift) for each in runs)
-        sent = [collect(each, lambda run: run.bytes_put / 1e6).mean for each in runs]
-        text = f"equal bytes, lr 0.1: LayUp (p = {probability:g}) against {name}"
-        yield make_row(study, key, "drift", text, rival, mine, ("less drift", "more drift"), sent)
+    probability = (WORKERS - 1) / WORKERS / 2
+    methods = (LayUp(WORKERS, probability=probability), LocalSGD(WORKERS, 2))
+    runs = [_run_seeds(study, "Drift", Trial(get_task(SKEW), each, options)) for each in methods]
+    mine, rival = (collect(each, lambda run: run.mean_drift) for each in runs)
+    sent = [collect(each, lambda run: run.bytes_put / 1e6).mean for each in runs]
+    text = f"equal bytes, lr 0.1: LayUp (p = {probability:g}) against LocalSGD with 2 local steps"
+    yield make_row(study, "drift_periodic", "drift", text, rival, mine, ("less drift", "more drift"), sent)
 
 
 def make_memory_rows(study: Study) -> Iterator[Row]:
-    """Compare the peak memory of activations and gradients with that of Hogwild! on as many threads."""
+    """Compare the peak memory of activations and gradients with that of Hogwild! with as many batches in flight."""
     options: dict[str, Any] = {"samples": 1024, "batch_size": 32, "evaluate_every": 10**9, "lr": 0.01}
     seeds = study.protocol.measured_seeds
     mine, rival = (
         Sample(tuple(footprint(get_task(), method, seed=seed, **options).together for seed in seeds))
-        for method in (PD_ASGD.method, Hogwild(6, update="layer"))
+        for method in (PDASGD(2, 4, slack=0), Hogwild(6, update="layer"))
     )
-    text = f"activations and gradients: {PD_ASGD.name} (slack {PDASGD.slack}) against layer-wise Hogwild!"
+    text = f"activations and gradients of 6 batches: {PD_ASGD.name} against layer-wise Hogwild!"
     yield make_row(study, "memory", "memory", text, rival, mine, ("less memory", "more memory"))
 
 
 def make_accuracy_rows(study: Study) -> Iterator[Row]:
-    """Compare the accuracy after a long run with cosine decay with that of single-worker SGD."""
-    iid = make_condition(skew=0)
-    cells = [(iid, Contestant("SGD", SGD())), (make_condition(), LAYUP), (iid, PD_ASGD)]
-    study.measure("Tuning SGD", cells)
-
+    """Compare the accuracy after a long run with that of synchronous training with as many replicas and shards."""
     samples = round(study.protocol.samples * 100_000 / 25_600)  # Ten epochs with the default protocol.
-    scores = []
-    for cell in cells:
-        best = study[cell].configuration
-        options = {"samples": samples, "rule": best.rule, "schedule": Cosine(samples), "trace": False}
-        runs = _run_seeds(study, "Accuracy", Trial(cell[0].task, best.method, options))
-        scores.append(collect(runs, lambda run: run.score))
 
-    reference = scores[0]
-    threshold = 1 - ACCURACY_TOLERANCE / reference.mean
-    for key, cell, mine in zip(("accuracy_layup", "accuracy_pd_asgd"), cells[1:], scores[1:]):
-        name = _label(cell[1].name, study[cell])
-        text = f"{cell[0].name}, {samples / len(iid.task.train):.3g} epochs: {name} {mine.mean:.1%}"
-        row = make_row(study, key, "accuracy", f"{text}, SGD {reference.mean:.1%}", mine, reference)
+    def measure(condition: Condition, contestant: Contestant) -> Sample:
+        study.measure(contestant.name, [(condition, contestant)])
+        best = study[condition, contestant].configuration
+        options = {"samples": samples, "rule": best.rule, "schedule": Cosine(samples), "trace": False}
+        runs = _run_seeds(study, "Accuracy", Trial(condition.task, best.method, options))
+        return collect(runs, lambda run: run.score)
+
+    for key, condition, ours, rival in (
+        ("accuracy_layup", make_condition(), LAYUP, OVERLAPPED),
+        ("accuracy_pd_asgd", make_condition(skew=0), PD_ASGD, Contestant("SGD", SGD())),
+    ):
+        mine, reference = measure(condition, ours), measure(condition, rival)
+        name = _label(ours.name, study[condition, ours])
+        text = f"{condition.name}, {samples / len(condition.task.train):.3g} epochs: {name} {mine.mean:.1%}"
+        row = make_row(study, key, "accuracy", f"{text}, {rival.name} {reference.mean:.1%}", mine, reference)
         ratio = Ratio.of(mine, reference, study.protocol.seed_sets)
-        verdict = "over one point below SGD" if ratio.is_below(threshold) else UNCONFIRMED
-        verdict = "within one point of SGD" if ratio.is_above(threshold) else verdict
-        yield replace(row, ratio=f"{ratio:.3f}", verdict=verdict)
+        threshold = 1 - ACCURACY_TOLERANCE / reference.mean
+        verdict = f"over one point below {rival.name}" if ratio.is_below(threshold) else UNCONFIRMED
+        verdict = f"within one point of {rival.name}" if ratio.is_above(threshold) else verdict
+        yield replace(row, ratio=f"{ratio:.3f}", verdict=verdict, rival=rival.name)
 
 
 def make_simulated_rows(study: Study) -> list[Row]:

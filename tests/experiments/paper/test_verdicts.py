@@ -6,8 +6,11 @@ import pytest
 from scipy import stats
 
 import minilayup as lu
+from minilayup.course.resources import stored
 from minilayup.experiments.paper.protocol import Condition, Contestant, Protocol, Study
 from minilayup.experiments.paper.ratios import Ratio, Sample
+from minilayup.experiments.paper.rows import _UnbufferedGoSGD
+from minilayup.experiments.paper.setting import ONE_WAY
 from minilayup.experiments.tuning import Search
 
 NOISE = (0.9, 1.0, 1.1, 0.95, 1.05)
@@ -106,3 +109,21 @@ def test_configuration_names_a_fixed_probability():
 
 def test_measured_seeds_never_include_tuning_seeds():
     assert Protocol(seeds=4, tuning_seeds=(1, 2), final_seeds=(4,)).measured_seeds == [0, 3, 5, 6]
+
+
+def test_whole_model_control_equals_one_way_layup_if_the_model_has_one_layer():
+    """Its row can then credit only the layers. GoSGD itself also differs in its queue."""
+    options = {"samples": 64, "batch_size": 1, "lr": 0.05, "engine": "virtual", "progress": False}
+    layup, control, gosgd = (
+        lu.train(lu.tasks.quadratic(), method, **options).score
+        for method in (ONE_WAY.method, _UnbufferedGoSGD(4, probability=1.0), lu.GoSGD(4, probability=1.0))
+    )
+    assert layup == control != gosgd
+
+
+def test_stored_table_has_no_rival_that_is_ddp_with_another_optimizer():
+    part = stored("claims")["simulated"]
+    assert len(part["rows"]) == 22
+    periodic = [each["configuration"] for each in part["measurements"] if each["method"] in ("DiLoCo", "SlowMo")]
+    assert periodic
+    assert not any("steps 1," in configuration for configuration in periodic)
