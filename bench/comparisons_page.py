@@ -1,4 +1,4 @@
-"""Copy the stored results in data/results into the tables of the manual.
+"""Copy the stored results in data/results into the tables of the README and the manual.
 
     python bench/comparisons_page.py
 
@@ -13,9 +13,10 @@ from typing import Any
 
 from minilayup.experiments.paper.ratios import Ratio, Sample
 from minilayup.experiments.paper.report import LEGEND, render_claims, render_markdown
+from minilayup.experiments.significance import estimate_mean
 
 ROOT = Path(__file__).parents[1]
-PAGES = [ROOT / "docs" / f"{name}.md" for name in ("comparisons", "simulator", "benchmarks")]
+PAGES = [ROOT / f"{name}.md" for name in ("README", "docs/comparisons", "docs/simulator", "docs/benchmarks")]
 DEFAULT_RULE = "average, p 0.5"
 TOLERANCE = 0.15
 
@@ -54,20 +55,58 @@ def render_calibration() -> str:
     return render_markdown(["real run", "method", "straggler", "predicted", "measured", "median error", "range"], rows)
 
 
+def format_points(estimate: Any) -> str:
+    """Format a difference of accuracies and its interval in percentage points."""
+    return "{} ({} to {})".format(*(f"{100 * value:+.1f}".replace("-", "−") for value in estimate))
+
+
 def render_wall_clock() -> str:
-    """Tabulate the times and accuracies of DDP and LayUp in real processes."""
+    """Tabulate the times and accuracies of LayUp and both synchronous baselines on one host."""
     rows = []
     for title, workload in load("wall_clock")["workloads"].items():
         for condition, result in workload["conditions"].items():
-            methods = result["methods"].values()
+            layup, ddp, _ = methods = result["methods"].values()
             seconds = " / ".join(f"{geometric_mean(each['seconds']):.1f}" for each in methods)
-            accuracies = " / ".join(f"{fmean(each['accuracy']):.1%}" for each in methods)
-            gain, low, high = (f"{100 * value:+.1f}".replace("-", "−") for value in result["accuracy_gain"])
-            to_target = f"{result['speedup_to_target']} to {workload['target']:.0%}"
-            cells = [seconds, result["speedup"], to_target, accuracies, f"{gain} ({low} to {high})"]
-            rows.append([f"{title}, {condition}", *cells])
-    columns = ["seconds, DDP / LayUp", "speedup for equal samples", "speedup to the target"]
-    return render_markdown(["", *columns, "final accuracy, DDP / LayUp", "LayUp's gain in points"], rows)
+            accuracies = " / ".join(f"{fmean(each['accuracy']):.1%}" for each in (layup, ddp))
+            speedups = [result[key] for key in ("speedup", "speedup_over_shared", "speedup_to_target")]
+            rows.append([f"{title}, {condition}", seconds, *speedups, accuracies, format_points(result["accuracy_gain"])])
+    columns = ["seconds: LayUp / DDP / shared memory", "speedup over DDP", "over shared memory", "over DDP, to 85%"]
+    return render_markdown(["", *columns, "final accuracy: LayUp / DDP", "LayUp's gain in points"], rows)
+
+
+def render_slow_link() -> str:
+    """Tabulate the runs over a real slow link, with each method's differences from DDP."""
+    methods = load("wall_clock")["slow_link"]["methods"]
+    ddp = methods["DDP"]
+    rows = []
+    for name, each in methods.items():
+        speedup = str(Ratio.of(Sample(ddp["seconds"]), Sample(each["seconds"])))
+        gain = format_points(estimate_mean([ours - rival for ours, rival in zip(each["accuracy"], ddp["accuracy"])]))
+        if each is ddp:
+            speedup = gain = "–"
+        seconds, accuracy = f"{geometric_mean(each['seconds']):.1f}", f"{fmean(each['accuracy']):.1%}"
+        rows.append([name, seconds, speedup, accuracy, gain, f"{fmean(each['exchanges']):.2f}"])
+    columns = ["Seconds", "Speedup", "Final accuracy", "Points against DDP", "Completed exchanges per step"]
+    return render_markdown(["", *columns], rows)
+
+
+def render_readings() -> str:
+    """Tabulate the rows of the claims table that compare both readings of LayUp with DDP."""
+    cells = {row["key"]: f"{row['ratio']}, {row['verdict'].split(';')[0]}" for row in load("claims")["simulated"]["rows"]}
+    rows = [
+        ["One 4× straggler", cells["straggler_ddp"], cells["straggler_one_way"]],
+        ["A slow network", cells["ddp_slow_link"], cells["slow_link_one_way"]],
+        ["Equal workers and a free network", cells["ddp_free"], cells["ddp_one_way"]],
+    ]
+    return render_markdown(["Speedup over DDP", "Two-way averaging", "One-way push-sum"], rows)
+
+
+def render_straggler() -> str:
+    """Tabulate the wall-clock speedups with a straggler."""
+    results = {title: each["conditions"]["4× straggler"] for title, each in load("wall_clock")["workloads"].items()}
+    baselines = {"PyTorch's DDP, over sockets": "speedup", "Synchronous SGD in shared memory": "speedup_over_shared"}
+    rows = [[name, *(result[key] for result in results.values())] for name, key in baselines.items()]
+    return render_markdown(["Speedup of two-way LayUp over", *results], rows)
 
 
 def render_clusters() -> str:
@@ -84,6 +123,9 @@ def fill(page: str) -> str:
     tables = {
         "claims": f"{render_claims(load('claims'))}\n\n{LEGEND}",
         "wall_clock": render_wall_clock(),
+        "slow_link": render_slow_link(),
+        "readings": render_readings(),
+        "straggler": render_straggler(),
         "clusters": render_clusters(),
         "exchanges": render_exchanges(),
         "calibration": render_calibration(),

@@ -112,19 +112,17 @@ def test_readme_quotes_layup_and_lists_the_files_of_the_core():
     assert sorted(listed) == sorted(path.name for path in ROOT.glob("minilayup/core/[a-z]*.py"))
 
 
-def test_readme_results_are_stored_ones():
-    quoted = re.findall(r"(?:≥ )?\d\.\d\d \([\d.]+–[\d.]+\)", read("README.md"))
-    ratios = {row["key"]: row["ratio"] for row in comparisons_page.load("claims")["simulated"]["rows"]}
-    workloads = comparisons_page.load("wall_clock")["workloads"].values()
-    real = [each["conditions"][name]["speedup"] for name in ("4× straggler", "no straggler") for each in workloads]
-    keys = ["straggler_ddp", "straggler_tolerant", "ddp_slow_link", "ddp_free", "ddp_default", "ddp_one_way"]
-    assert quoted == real + [ratios[key] for key in keys]
-
-
-def test_manual_shows_the_stored_results():
+def test_readme_and_manual_show_the_stored_results():
     pages = [path.read_text(encoding="utf-8") for path in comparisons_page.PAGES]
     assert list(map(comparisons_page.fill, pages)) == pages
-    assert "".join(pages).count("<!-- end -->") == 5
+    assert "".join(pages).count("<!-- end -->") == 9
+
+
+def test_control_of_the_slow_link_loses_with_every_seed():
+    methods = comparisons_page.load("wall_clock")["slow_link"]["methods"]
+    control = methods.pop("No gossip")
+    assert control["exchanges"] == [0] * 5
+    assert max(control["accuracy"]) < min(min(each["accuracy"]) for each in methods.values())
 
 
 def test_lessons_cite_claims_by_key():
