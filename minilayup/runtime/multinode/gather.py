@@ -161,6 +161,7 @@ def materialize_replica(replica: Replica, module: nn.Module, flats: list[Tensor]
         buffers: The buffers and frozen parameters, with None for each that still has its initial value.
     """
     replica.module = module
+    replica.device = flats[0].device  # A replica on the meta device is left out of the averaged model.
     for layer, flat, (_, _, parameters) in zip(
         replica.layers, flats, trainable(module, replica.layer_spec), strict=True
     ):

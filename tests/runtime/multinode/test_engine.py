@@ -44,7 +44,15 @@ def test_every_gradient_is_counted_once_and_all_ranks_agree(exchange):
     assert result["drift"] < 1.0
     for layer_masses in zip(*result["masses"]):
         assert sum(layer_masses) == pytest.approx(1.0)
-        assert min(layer_masses) >= 0
+        assert min(layer_masses) > 0
+
+
+def test_final_model_is_the_mean_of_all_ranks():
+    reports = outcome(2, "increment", samples=800)
+    result = check_agreement(reports)
+    assert result["masses"] == [[0.5] * 3] * 2
+    mean = torch.tensor([report["local_head"] for report in reports]).mean(0)
+    torch.testing.assert_close(torch.tensor(result["head"]), mean, rtol=0, atol=1e-6)
 
 
 @pytest.mark.parametrize("method", ["sync-sgd", pytest.param("ddp", marks=pytest.mark.slow)])

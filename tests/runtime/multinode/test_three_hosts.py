@@ -134,6 +134,7 @@ def test_layup_survives_a_lost_host(network, exchange, victim, fault, expected_r
     assert "its push-sum weight" in reason
     assert "per layer, is written off" in reason
     assert leader["masses"][victim] == [0.0] * 3
+    assert min(leader["masses"][follower["rank"]]) > 0
     assert follower["masses"] == leader["masses"]
     assert follower["head"] == leader["head"]
 
