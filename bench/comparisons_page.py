@@ -69,7 +69,9 @@ def render_wall_clock() -> str:
             seconds = " / ".join(f"{geometric_mean(each['seconds']):.1f}" for each in methods)
             accuracies = " / ".join(f"{fmean(each['accuracy']):.1%}" for each in (layup, ddp))
             speedups = [result[key] for key in ("speedup", "speedup_over_shared", "speedup_to_target")]
-            rows.append([f"{title}, {condition}", seconds, *speedups, accuracies, format_points(result["accuracy_gain"])])
+            rows.append(
+                [f"{title}, {condition}", seconds, *speedups, accuracies, format_points(result["accuracy_gain"])]
+            )
     columns = ["seconds: LayUp / DDP / shared memory", "speedup over DDP", "over shared memory", "over DDP, to 85%"]
     return render_markdown(["", *columns, "final accuracy: LayUp / DDP", "LayUp's gain in points"], rows)
 
@@ -92,7 +94,9 @@ def render_slow_link() -> str:
 
 def render_readings() -> str:
     """Tabulate the rows of the claims table that compare both readings of LayUp with DDP."""
-    cells = {row["key"]: f"{row['ratio']}, {row['verdict'].split(';')[0]}" for row in load("claims")["simulated"]["rows"]}
+    cells = {
+        row["key"]: f"{row['ratio']}, {row['verdict'].split(';')[0]}" for row in load("claims")["simulated"]["rows"]
+    }
     rows = [
         ["One 4× straggler", cells["straggler_ddp"], cells["straggler_one_way"]],
         ["A slow network", cells["ddp_slow_link"], cells["slow_link_one_way"]],

@@ -54,7 +54,7 @@ TUNING_SEEDS = (100, 101)
 SEEDS = range(5)
 HELD_OUT = 2_000
 
-MBITS = 20  # An all-reduce of the CNN then takes about as long as five steps.
+MBITS = 20  # An all-reduce of the CNN then takes about as long as four or five steps.
 LINK = lu.Link(bandwidth=MBITS * 1e6 / 8 * 1448 / 1514)  # The TCP payload of a full Ethernet frame.
 SKEW = 0.75  # On IID shards, the workers hardly need to communicate.
 LINK_METHODS = {
