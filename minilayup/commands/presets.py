@@ -108,7 +108,7 @@ def _run_scale(out: Path, cache: Path, workers: int = max(scaling.WORKERS), **ch
             (out / name).write_text(plotting.to_standalone(plotting.render(figure, description)), encoding="utf-8")
 
     for cell in cells:
-        ties = f", tied with {', '.join(cell['ties'])}" if cell["ties"] else ""
+        ties = f", with no clear lead over {', '.join(cell['ties'])}" if cell["ties"] else ""
         typer.echo(
             f"Slowdown {cell['slowdown']:g}, all-reduce {cell['all_reduce_steps']:g} steps: {cell['fastest']}{ties}"
         )

@@ -72,7 +72,7 @@ def tabulate_race(race: Sweep) -> Table:
         f"{first.task}: time for {first.samples:,} samples ({first.unit_label}), and final {first.metric}",
         columns=["method", "time", first.metric, "time with straggler", f"{first.metric} with straggler"],
         rows=[[name, *format_cells(equal, name), *format_cells(slowed, name)] for name in equal.results],
-        notes=["Times are geometric means over the seeds, with their range. ± is a standard deviation."],
+        notes=["Over the seeds: geometric mean time (range), mean score ± standard deviation."],
     )
 
 

@@ -47,7 +47,7 @@ def measure_regimes(study: Study) -> list[dict[str, Any]]:
 
 
 def plot_regimes(cells: list[dict[str, Any]]) -> Figure:
-    """Draw the result of `measure_regimes` as a grid. A cell is hatched if methods of different families tie."""
+    """Draw the result of `measure_regimes` as a grid. A cell is hatched if no family has a clear lead."""
     from matplotlib.figure import Figure
     from matplotlib.patches import Patch, Rectangle
 
@@ -73,13 +73,13 @@ def plot_regimes(cells: list[dict[str, Any]]) -> Figure:
         time = f"{'≥ ' * bool(cell['misses'])}{cell['seconds']:.0f} s"
         axes.text(x, y + 0.4, f"{cell['fastest']}, {time}", ha="center", va="top", weight="bold")
         ties = "\n".join(", ".join(cell["ties"][k : k + 2]) for k in range(0, len(cell["ties"]), 2))
-        axes.text(x, y + 0.2, f"tied with\n{ties}" if ties else "no tie", ha="center", va="top", size=9)
+        axes.text(x, y + 0.2, f"no clear lead over\n{ties}" if ties else "a clear lead", ha="center", va="top", size=9)
 
     axes.set_xticks(range(len(all_reduce_steps)), [f"{steps:g}" for steps in all_reduce_steps])
     axes.set_yticks(range(len(slowdowns)), ["none" if factor == 1 else f"{factor:g}×" for factor in slowdowns])
     axes.set(xlim=(-0.5, len(all_reduce_steps) - 0.5), ylim=(-0.5, len(slowdowns) - 0.5))
     axes.set(xlabel="communication cost: time of one all-reduce, in steps", ylabel="slowdown of one worker in four")
     handles = [Patch(facecolor=color, alpha=0.3, label=family) for family, color in colors.items()]
-    handles.append(Patch(fill=False, edgecolor=COLORS[4], hatch="//", label="families tie"))
+    handles.append(Patch(fill=False, edgecolor=COLORS[4], hatch="//", label="no family leads"))
     figure.legend(handles=handles, loc="outside upper left", ncols=4, columnspacing=1.2)
     return figure
