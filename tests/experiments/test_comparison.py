@@ -160,6 +160,11 @@ def test_table_fits_the_terminal(width: int) -> None:
         ([2.0, 4.0, 8.0], "against a is inconclusive: 1.00 times as fast to 50% (95% interval 0.18–5.59)"),
         ([2.0], "against a is inconclusive with one seed: 2.00 times as fast to 50%"),
         (
+            [2.0, 2.0, float("inf")],
+            "against a is inconclusive: 1.17 times as fast per sample (95% interval 0.12–11.76), "
+            "but some runs missed 50%",
+        ),
+        (
             [float("inf")] * 3,
             "is 0.40 times as fast as a per sample (95% interval 0.40–0.40), but some runs missed 50%",
         ),
