@@ -6,10 +6,12 @@ import doctest
 import json
 import re
 import runpy
+import shutil
 import sys
 from pathlib import Path
 from urllib.parse import unquote
 
+import nbformat
 import pytest
 from typer.testing import CliRunner
 
@@ -70,6 +72,45 @@ def test_all_links_resolve(tmp_path, lessons, home):
                     assert (Path(__file__).parents[3] / unquote(path)).exists()
                 elif not link.startswith(("https://", "http://", "#", "data:image/png;")):
                     assert (file.parent / unquote(link)).is_file(), f"{file.name}: {link}"
+
+
+def store_outputs(file, text):
+    """Give each code cell of a notebook an output and an execution count."""
+    document = nbformat.read(file, 4)
+    for cell in document.cells:
+        if cell.cell_type == "code":
+            cell.update(outputs=[nbformat.v4.new_output("stream", text=text)], execution_count=1)
+    nbformat.write(document, file)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [[], ["--otter"], ["--numbers", "numbers.json"], ["--roster", "class.txt", "--key", KEY]],
+    ids=["plain", "otter", "numbers", "keyed"],
+)
+def test_handout_has_no_outputs(tmp_path, monkeypatch, options):
+    monkeypatch.chdir(tmp_path)
+    Path("numbers.json").write_text('{"04.1": {"lr": 0.04}}')
+    Path("class.txt").write_text("Anna Berg\n")
+    originals = {"04": tmp_path / "04_hogwild.ipynb", "quick_gpu_experiment": tmp_path / "quick_gpu_experiment.ipynb"}
+    for file in originals.values():
+        store_outputs(shutil.copy(shipped_notebooks() / file.name, file), "A stored result")
+    Path("figures").symlink_to(shipped_notebooks() / "figures")
+    monkeypatch.setattr("minilayup.course.grading.handout._list_notebooks", lambda lessons: originals)
+
+    assert run_command("export", "out", *originals, *options).exit_code == 0
+    documents = [nbformat.read(file, 4) for file in Path("out").rglob("*.ipynb")]
+    assert len(documents) == 2
+    for document in documents:
+        nbformat.validate(document)
+        assert not any(cell.get("outputs") or cell.get("execution_count") for cell in document.cells)
+
+
+def test_grader_reads_no_stored_output(tmp_path):
+    file, _ = export(tmp_path, ["04"])
+    without_outputs = read_notebook(file)
+    store_outputs(file, '04.1 ✔ Passed.\ncourse.open("04", numbers={"04.1": {"lr": 1}})\n' + "answer_07_1 = 8\n" * 9)
+    assert read_notebook(file) == without_outputs
 
 
 def test_link_outside_handout_becomes_plain_text(tmp_path):
