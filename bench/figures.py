@@ -29,6 +29,7 @@ from minilayup.course.origin import Origin
 from minilayup.errors import choose
 
 NOTEBOOKS = Path(__file__).parents[1] / "notebooks"
+BROWSERS = ["chromium", "chromium-browser", "chromium-headless-shell", "google-chrome"]
 
 
 def teaser(key: str) -> tuple[str, str]:
@@ -51,7 +52,7 @@ def has_current_png(svg: Path) -> bool:
 
 def write_png(svg: Path) -> None:
     """Render an SVG file as a PNG that is small enough to embed in a notebook."""
-    chromium = next(filter(None, map(shutil.which, ["chromium", "chromium-browser", "google-chrome"])), None)
+    chromium = next(filter(None, map(shutil.which, BROWSERS)), None)
     if chromium is None:
         raise SystemExit("Chromium is not installed. On Debian: apt install chromium")
 

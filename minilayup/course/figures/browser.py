@@ -134,7 +134,7 @@ class Living:
         return self.snapshot().description
 
     def snapshot(self) -> Snapshot:
-        """Return the preview, which shows the figure before the prediction, regardless of `state`."""
+        """Return the preview, which ignores `state` and does not reveal the prediction's answer."""
         summary = (type(self).__doc__ or type(self).__name__).partition("\n")[0]
         return Snapshot(_read_preview(self.module), vars(type(self)).get("placeholder", summary), PREVIEW_WIDTH)
 
@@ -210,7 +210,7 @@ class Vote(Living):
 class WriteAtOnce(Living):
     """The browser figure of lesson 05: the staleness of layer-wise and whole-model updates in Hogwild!."""
 
-    placeholder = "Lesson 05: a timeline of two Hogwild! threads with layer-wise or whole-model updates."
+    placeholder = "Lesson 05: two Hogwild! threads train a shared network, with the staleness of each layer."
     module = "write_at_once"
 
 

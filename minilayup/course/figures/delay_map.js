@@ -218,6 +218,10 @@ function touch(m, { x, y, on, phase }, view) {
   return { bet: clamp(snap(rate, 0.05), 0.05, 2), settings };
 }
 
+// Beyond three workers, the preview shows only learning rates outside the range of the prediction's slider.
+const PREVIEW_TRIALS = range(MOST).flatMap((k) =>
+  (k < 3 ? [0.025, 0.04, 0.07, 0.12, 0.2, 0.34, 0.9, 1.4, 2.1] : [0.025, 0.04, 2.1]).map((rate) => ({ workers: k + 1, rate })));
+
 export default {
   name: "DelayMap",
   title: "Gradient descent with stale gradients",
@@ -233,6 +237,11 @@ export default {
       + "each gradient is 7 updates old. What is the largest learning rate that still converges?",
     label: "Your prediction", low: 0.05, high: 2, step: 0.05, value: 1, unit: "", at: { workers: 8 }, sets: "rate",
     runs: ENDS, outcome: () => largest(8),
+  },
+  preview: {
+    at: [...PREVIEW_TRIALS, { workers: 3, rate: 0.58 }], seconds: 5.2,
+    caption: ["Example: with three workers, stale gradients make the weight oscillate.",
+      "The map marks learning rates that converge or diverge. The limit for eight workers lies in the blank area."],
   },
   start: startBall,
   advance,

@@ -144,6 +144,11 @@ export default {
     label: "Your prediction", low: 1, high: 3, step: 0.1, value: 2, unit: "×",
     at: { workers: 2, loading: 1.5, gpus: 1 }, runs: DURATION, outcome: speedup,
   },
+  preview: {
+    at: { workers: 3, loading: 7.5 }, seconds: 34.5,
+    caption: ["Example: three workers with very slow data loading, 7.5 ms per batch.",
+      "One worker alone leaves the GPU mostly idle. In the lower timeline, one computes while the others load."],
+  },
   start,
   advance(model, ms) {
     model.time += ms;

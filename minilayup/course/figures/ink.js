@@ -205,6 +205,11 @@ export default {
     label: "Your prediction", low: 0, high: 100, step: 1, value: 50, unit: "%",
     at: { rule: "one-sided push", graph: "star", draw: 1 }, runs: RUNS, outcome,
   },
+  preview: {
+    at: { rule: "pair average", graph: "complete", draw: 2 }, seconds: 5.56,
+    caption: ["Example: the first few exchanges among eight workers that average in pairs.",
+      "Worker 0 started at 100% and the others at 0%. Two messages are in flight between workers 0 and 5."],
+  },
   start,
   advance,
   pace: 1,

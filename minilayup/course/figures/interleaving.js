@@ -241,6 +241,11 @@ export default {
     at: { write: "add", order: "alternating" }, runs: SLOTS,
     outcome: () => summarize(execute(ORDERS.alternating, "add")).lost,
   },
+  preview: {
+    at: { order: "sequential" }, seconds: 14,
+    caption: ["For comparison: two threads whose updates do not overlap.",
+      "Each thread reads the shared weight, computes a step and writes it before the other thread starts."],
+  },
   start: ({ write, order }, data, before) => ({ write, order, custom: before?.custom ?? "", time: 0 }),
   advance: (m, seconds) => {
     m.time = Math.min(m.time + seconds, SLOTS);

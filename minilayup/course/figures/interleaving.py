@@ -16,7 +16,7 @@ WRITES = ("add in place", "store a copy")
 class Interleaving(Living):
     """The browser figure of lesson 03: how two threads interleave their reads and writes."""
 
-    placeholder = "Lesson 03: two threads read and write one shared weight, in an order that you choose."
+    placeholder = "Lesson 03: a timeline of two threads that read and write one shared weight."
     module = "interleaving"
 
 

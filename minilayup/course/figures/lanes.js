@@ -100,6 +100,11 @@ export default {
     at: { workers: 8, jitter: 0.3, factor: 1, stumble: 0 }, runs: SECONDS,
     outcome: (settings) => percent(advance(start(settings), SECONDS)),
   },
+  preview: {
+    at: { workers: 6, jitter: 0, factor: 2 }, seconds: SECONDS,
+    caption: ["For comparison: one 2× straggler among six workers.",
+      "The timeline shows the other five waiting for worker 0 after every batch."],
+  },
   start,
   advance,
   ends: SECONDS,

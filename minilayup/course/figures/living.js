@@ -13,6 +13,10 @@
 //   bet        The prediction: the fields of a control, plus `question`, `at` (the settings it is about), `runs` (model
 //              seconds until the answer is revealed) and `outcome(settings, data)`. The optional `sets` names a control
 //              that receives the predicted value.
+//   preview    Optional. The case in the static image, as {at, seconds, caption}. It must not reveal the prediction's
+//              answer. `at` overrides the initial settings, and the model runs for `seconds`. If `at` is an array, its
+//              settings run one after another. `caption` holds two lines, which name the case and describe the plot.
+//              They are drawn above it and form its alt text. Without `preview`, the image shows time 0.
 //   ends       The model time at which playback stops. Without it, playback continues until it is paused.
 //   lively     Whether changing a setting starts playback.
 //   pace       Model seconds per wall-clock second.
@@ -20,7 +24,7 @@
 //   narrowSize [360, height] of the plot on a narrow screen, where `view.narrow` is true and panels are stacked.
 //
 // And these methods, where `view` is {settings, data, guess, bet, told, outcome, narrow}. `guess` is the value being
-// entered, `bet` the submitted prediction, and `told` is true once the answer is revealed.
+// entered (null in the preview), `bet` the submitted prediction, and `told` is true once the answer is revealed.
 //
 //   start(settings, data, before)  Return a model at time 0. `before` is the previous model, except after Reset.
 //   advance(model, seconds)        Simulate event by event, so that the result does not depend on the step size.
@@ -125,12 +129,26 @@ function allowed({ name, options, low, high }, value) {
 
 // -- Static rendering -------------------------------------------------------------------------------------------------
 
-/** Render the figure's initial state as a standalone SVG document. */
+const CAPTION_HEIGHT = 64;
+
+/** Render the figure's preview as a standalone SVG document. */
 export function still(figure, data) {
-  const settings = openingOf(figure), [width, height] = figure.size;
-  const view = { settings, bet: null, guess: null, told: false, outcome: null, narrow: false, data };
-  const model = figure.start(settings, data);
+  const { at = {}, seconds = 0, caption } = figure.preview ?? {};
+  const view = { bet: null, guess: null, told: false, outcome: null, narrow: false, data };
+  let model;
+  for (const overrides of [at].flat()) {
+    view.settings = { ...openingOf(figure), ...overrides };
+    model = figure.start(view.settings, data, model);
+    figure.advance(model, seconds);
+  }
+
+  const width = figure.size[0], height = figure.size[1] + (caption ? CAPTION_HEIGHT : 0), plot = figure.draw(model, view);
+  const content = !caption ? plot
+    : text(2, 19, caption[0], { size: 15, weight: 650 }) + text(2, 40, caption[1])
+      + tag("rect", { y: 51, width, height: 1, fill: GREY })
+      + tag("g", { transform: `translate(0 ${CAPTION_HEIGHT})` }, plot);
+  const description = caption?.join(" ") ?? figure.say(model, view);
   const about = { xmlns: "http://www.w3.org/2000/svg", viewBox: `0 0 ${width} ${height}`, role: "img", color: "#1b1b1b",
-    "aria-label": escape(titled(figure, figure.say(model, view))), "font-family": "system-ui, sans-serif" };
-  return tag("svg", about, tag("rect", { width, height, fill: "#ffffff" }) + figure.draw(model, view)) + "\n";
+    "aria-label": escape(titled(figure, description)), "font-family": "system-ui, sans-serif" };
+  return tag("svg", about, tag("rect", { width, height, fill: "#ffffff" }) + content) + "\n";
 }

@@ -202,6 +202,11 @@ export default {
     at: { forward: "closed", update: "closed", backward: "closed", transport: "closed", beside: "sgd" },
     outcome: (settings, data) => done(scheduleOf(data, "sync_pipeline"), SECONDS) / done(scheduleOf(data, "sgd"), SECONDS),
   },
+  preview: {
+    at: { forward: "open", beside: "bll" }, seconds: SECONDS,
+    caption: ["Example: two alternatives to ordinary backpropagation, PipeDream and block-local learning.",
+      "Each timeline shows the forward and backward passes of four stages, with one core per stage."],
+  },
   start,
   advance(m, seconds) {
     m.time += seconds;

@@ -175,6 +175,7 @@ const CONTROLS = {
  * @param pair Maps the settings to the `machine` arguments of the main simulation and the reference.
  * @param names Maps the settings to the labels of both simulations.
  * @param bet The prediction. Its `shown(guess, machines)` returns the `predicted` argument of `drawBars`.
+ * @param preview See living.js. Add `isAlone: true` to its settings to omit the reference if it reveals the answer.
  */
 export const createFigure = ({ start, pair, names, pace, bet, ...others }) => ({
   ...others,
@@ -184,21 +185,22 @@ export const createFigure = ({ start, pair, names, pace, bet, ...others }) => ({
   controls: Object.entries(start).map(([name, value]) => ({ name, ...CONTROLS[name], value })),
   size: [820, 388],
   narrowSize: [360, 730],
-  start: (settings) => ({ time: 0, machines: pair(settings).map(machine) }),
+  start: (settings) => ({ time: 0, machines: pair(settings).slice(0, settings.isAlone ? 1 : 2).map(machine) }),
   advance(model, seconds) {
     model.time += seconds;
     model.machines.forEach((m) => runTo(m, model.time));
   },
   draw(model, view) {
     const [m] = model.machines, at = arrange(m, view.narrow);
-    const showsPrediction = model.time && (view.bet !== null || !view.told)
+    const showsPrediction = model.time && view.guess !== null && (view.bet !== null || !view.told)
       && Object.entries(start).every(([name, value]) => view.settings[name] === value);
     const predicted = showsPrediction ? bet.shown(view.guess, model.machines) : [null, null];
     return text(2, 13, "A circle is a batch. Its number is its staleness.", SMALL)
       + text(at.left, at.top - 7, "input", SMALL) + text(at.right, at.top - 7, "loss", RIGHT)
       + m.threads.map((thread) => drawLane(m, thread, at, "update" in start)).join("") + drawLayers(m, at, pace)
       + (m.hogwild ? "" : drawQueue(m, at.queue, pace, "slack" in start))
-      + drawPlot(model, at.plot, Math.ceil(bet.runs)) + drawLegend(names(view.settings), at.legend)
+      + drawPlot(model, at.plot, Math.ceil(bet.runs))
+      + drawLegend(names(view.settings).slice(0, model.machines.length), at.legend)
       + drawBars(model, at, predicted, view.narrow);
   },
   say(model, { settings }) {
@@ -236,5 +238,10 @@ export default createFigure({
     shown: (guess, [, other]) => [(other.done * guess) / 100, null],
     outcome: (settings) =>
       (100 * countSteadyBatches(configure(settings, false))) / countSteadyBatches(configure(settings, true)),
+  },
+  preview: {
+    at: { forward: 3, backward: 3, rate: 0.2 }, seconds: 22.7,
+    caption: ["Example: six threads split evenly, three forward and three backward.",
+      "With this split, the queue fills up and the forward threads are idle half of the time."],
   },
 });

@@ -23,4 +23,9 @@ export default createFigure({
       return 100 * (withSlack / baseline - 1);
     },
   },
+  preview: {
+    at: { slack: 4, rate: 0.2, isAlone: true }, seconds: 35.6,
+    caption: ["Example: one forward thread, one backward thread and a queue for five batches.",
+      "Batches move through four layers to the loss, wait in the queue, and return in the backward pass."],
+  },
 });

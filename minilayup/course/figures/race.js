@@ -134,6 +134,11 @@ export default {
       + "for each other after every batch. What percentage of their usual work do they complete?",
     label: "Your prediction", low: 0, high: 100, step: 5, value: 50, unit: "%", at: { slow: 4 }, runs: SECONDS, outcome,
   },
+  preview: {
+    at: { slow: 2 }, seconds: 28.9,
+    caption: ["Example: partway through a run in which one worker, the straggler, is twice as slow.",
+      "Each lap is one batch. Three synchronous workers wait at the barrier. The asynchronous ones keep going."],
+  },
   start: startRace,
   advance,
   ends: SECONDS,

@@ -198,6 +198,11 @@ export default {
     label: "Your prediction", ...GUESS, value: 4, unit: "×", at: QUESTION, runs: UPDATES,
     outcome: () => exactVariance(QUESTION) / freshVariance(QUESTION),
   },
+  preview: {
+    at: { tau: 4 }, seconds: UPDATES,
+    caption: ["Example: 200 runs of SGD with a small staleness, τ = 4, and learning rate 0.1.",
+      "A histogram shows how the weights spread around the minimum, and a curve tracks their variance."],
+  },
   start,
   advance,
   ends: UPDATES,

@@ -161,6 +161,11 @@ export default {
     label: "Your prediction", low: 0, high: 100, step: 1, value: 50, unit: "%", at: { slow: 4, rule: AVERAGE },
     runs: RUNS, outcome,
   },
+  preview: {
+    at: { slow: 1 }, seconds: 4.4,
+    caption: ["For comparison: four equally fast workers each contribute a quarter of the averaged model.",
+      "Each small pie chart shows whose updates one worker’s replica contains."],
+  },
   start,
   advance,
   pace: 1,

@@ -26,4 +26,9 @@ export default createFigure({
     shown: (guess) => [null, guess],
     outcome: (settings) => staleness(runTo(machine(pair(settings)[0]), 60)),
   },
+  preview: {
+    at: { update: "block", rate: 0.7, isAlone: true }, seconds: 17.2,
+    caption: ["For comparison: two threads that update the whole model after each backward pass.",
+      "Finished gradients (squares) wait until the pass ends, and each update has staleness 1."],
+  },
 });

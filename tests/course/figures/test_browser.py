@@ -7,10 +7,12 @@ from xml.etree import ElementTree
 
 import node
 import pytest
+from figures import NOTEBOOKS, has_current_png, teaser
 
 import minilayup as lu
 from minilayup._compat.figures import straggler_bench
 from minilayup.course.figures import LIVING
+from minilayup.course.figures.browser import PREVIEWS
 
 pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
 MODULES = sorted(figure.module for figure in LIVING.values())
@@ -97,6 +99,60 @@ def test_wide_and_narrow_layouts_are_valid_and_legible(module):
             assert not re.search("undefined|NaN|Infinity|null", svg)
             root = ElementTree.fromstring(f"<svg>{svg}</svg>")
             assert min(float(label.attrib["font-size"]) for label in root.iter("text")) >= 13
+
+
+def round_numbers(svg):
+    """Drop the last digits of coordinates, which may depend on the version of Node.js."""
+    return re.sub(r"\d+(\.\d+)?", lambda number: f"{float(number[0]):.6f}", svg)
+
+
+@pytest.mark.parametrize("key", LIVING)
+def test_preview_is_current_and_its_alt_text_gives_no_instructions(key):
+    svg, alt_text = teaser(key)
+    path = NOTEBOOKS / "figures" / f"{PREVIEWS[LIVING[key].module]}.svg"
+    assert round_numbers(path.read_text("utf-8")) == round_numbers(svg), "Run `make figures`."
+    assert has_current_png(path)
+    assert not re.search("undefined|NaN|Infinity|null|prediction", svg)
+    assert not re.search(r"\b(click|drag|press|type|you)\b", alt_text, re.IGNORECASE)
+
+
+SHOW_DATA_AT_TIME_ZERO = {"step_profile", "layup_timeline", "traffic_tradeoff", "claim_sweep"}
+
+
+def inspect_preview(module, expression):
+    """Evaluate a JavaScript expression in which ``model`` and ``view`` are those that the preview draws."""
+    spy = f"{{...figure, draw: (model, view) => {{ result = {expression}; }}}}"
+    return node.node(module, f"(() => {{ let result; still({spy}, data); return result; }})()")
+
+
+@pytest.mark.parametrize("module", sorted(set(MODULES) - SHOW_DATA_AT_TIME_ZERO))
+def test_preview_runs_and_names_a_case_other_than_the_predicted_one(module):
+    drawings = "[model, figure.start(view.settings, data)].map(m => figure.draw(m, view))"
+    shown, initial, view, asked = inspect_preview(module, f"[...{drawings}, view, figure.bet.at]")
+    assert shown != initial
+    assert not view["told"]
+    assert any(view["settings"][name] != value for name, value in asked.items())
+
+    root = ElementTree.fromstring(node.node(module, "still(figure, data)"))
+    case, description = (label.text for label in root.findall("{*}text"))
+    assert root.get("aria-label").endswith(f"{case} {description}")
+
+
+@pytest.mark.parametrize("module", ["race", "lanes", "write_at_once", "machine", "ink", "vote", "gpu_sharing"])
+def test_outcome_of_previewed_case_is_not_the_answer(module):
+    shown, answer = inspect_preview(module, "[view.settings, figure.bet.at].map(at => figure.bet.outcome(at, data))")
+    assert shown != pytest.approx(answer, rel=0.2)
+
+
+@pytest.mark.parametrize("module", ["write_at_once", "pool"])
+def test_preview_omits_a_comparison_that_reveals_the_answer(module):
+    assert inspect_preview(module, "model.machines.length") == 1
+
+
+def test_previewed_map_has_no_trial_near_the_answer():
+    trials, bet = inspect_preview("delay_map", "[model.tries, figure.bet]")
+    assert {trial["fate"] for trial in trials} == {"converges", "diverges"}
+    assert not [trial for trial in trials if trial["workers"] > 3 and bet["low"] <= trial["rate"] <= bet["high"]]
 
 
 def get_batch_spans(events, worker):
