@@ -26,6 +26,7 @@ HEADERS = {
         etunimi first имя
     """,
     "middle name": "middlename middlenames",
+    "canvas": "canvasid canvasuserid canvasstudentid idcanvas",
     "number": """
         identifier id number studentnumber studentid idnumber matriculationnumber matrikelnummer sisuserid studentno
         matrikelnr matrnr idnummer nummer numero numeroetudiant numerodetudiant numerodidentification numerodeid
@@ -69,7 +70,7 @@ def parse_participant(cell: str) -> str:
 def find_columns(header: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[str, list[int]]:
     """Map each role to the indices of the columns that have it, in order of precedence.
 
-    In addition to the roles in `HEADERS`, "canvas" and "participant" are the IDs of Canvas and Moodle.
+    In addition to the roles in `HEADERS`, "participant" is Moodle's ID, and "gradebook" is the ID in Canvas's own export.
 
     Args:
         header: The table's header.
@@ -83,6 +84,7 @@ def find_columns(header: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[s
     has_sis_column = any(name.startswith("sis") and name in ROLES for name in headers)
     is_canvas = has_sis_column or any(row[0].strip() == "Points Possible" for row in rows[:3])
     if is_canvas and "id" in indices:
+        columns["gradebook"] = [indices["id"]]
         columns["canvas"] = [indices.pop("id")]
     elif len(header) > 1 and 2 * sum(bool(parse_participant(row[0])) for row in rows) > len(rows):
         columns["participant"] = [0]

@@ -14,7 +14,7 @@ TEMPLATE = """# Start here
 
 ## Install
 
-To work in a browser instead, skip to "Colab and Kaggle".
+To run the notebooks in a browser instead, skip to "Colab and Kaggle".
 
 You need Python 3.10 or newer. Open a terminal in this folder and run these commands, one at a time.
 
@@ -39,7 +39,8 @@ Installation takes a few minutes and is needed only once. You do not need a GPU.
 On Windows, lesson 02 and the project cannot start their processes. Use [WSL](https://learn.microsoft.com/windows/wsl/install)
 with the commands for Linux, or do lesson 02 on Colab.
 
-If this folder contains the programming project, continue with `project/README.md`.
+For the programming project, if this folder has it, run `source env/bin/activate` in each new terminal. Then continue with
+`project/README.md`, which also says what to submit. **The rest of this page applies only to notebooks.**
 
 ## Open the notebooks
 
@@ -62,7 +63,7 @@ Each notebook also runs by itself on these services. Its first cell installs min
 * The next cell checks your answer. "✔ Passed." means that it earns the point.
 * You can try as often as you like.
 
-## Submit
+## Submit a notebook
 
 1. Choose *Kernel → Restart Kernel and Run All Cells…* and confirm that the checks still pass.
 2. Save the notebook with Ctrl+S (Cmd+S on a Mac).

@@ -167,7 +167,7 @@ def _select_lesson(
 
 def list_canvas_notebooks(record: StudentRecord) -> list[str]:
     """Return the download names under which Canvas accepts a notebook as feedback on a submission."""
-    return [file for file in record.files if record.platform == CANVAS and ".ipynb" in file.lower()]
+    return [file for file in record.files if record.platform == CANVAS and file.lower().endswith(".ipynb")]
 
 
 def _is_resubmitted(record: StudentRecord, later: Iterable[StudentRecord]) -> bool:

@@ -39,7 +39,7 @@ class Entry:
         name: The student's name.
         number: The ID to show next to the name, or "". It is text, which preserves leading zeros.
         row: The complete roster row as ``{column: text}``.
-        ids: The student's ID in each of the `ID_SYSTEMS` that the roster has.
+        ids: The student's ID in each of the `ID_SYSTEMS` that the roster has, in that order.
         participant: Moodle's participant number, which is valid for one assignment only, or "".
         aliases: Other names for the student: the name with the middle name, and user names from further columns.
     """
@@ -55,7 +55,8 @@ class Entry:
     def seed(self) -> str:
         """The text that determines the student's exercise parameters: the most reliable ID, or else the name."""
         number = "" if self.participant else self.number
-        return number or next((self.ids[system] for system in ID_SYSTEMS if system in self.ids), self.name)
+        # Earlier releases ignored a column named "Canvas ID", and their handouts must keep their parameters.
+        return number or next((id for system, id in self.ids.items() if system != "canvas"), self.name)
 
 
 @dataclass(frozen=True)
@@ -106,7 +107,7 @@ def parse_roster(source: str, table: Sequence[Row]) -> Roster:
     for row in rows:
         entry = _parse_row(header, row.cells, columns)
         first_cell = next((_unquote(cell) for cell in row.cells if cell.strip()), "")
-        if "canvas" in columns and (not entry.ids or entry.name == "Student, Test"):
+        if "gradebook" in columns and (not entry.ids or entry.name == "Student, Test"):
             continue
         if _is_student(entry, first_cell, columns) and [cell.strip() for cell in row.cells] != header:
             entries[row.line] = entry
@@ -167,7 +168,7 @@ def _parse_row(header: Sequence[str], cells: Sequence[str], columns: dict[str, l
 
     ids = {system: re.sub(r"^(\d+)\.0$", r"\1", pick(system)) for system in ID_SYSTEMS if pick(system)}
     participant = parse_participant(pick("participant"))
-    number = participant or ids.get("canvas") or ids.get("number", "")
+    number = participant or ids.get("canvas" if pick("gradebook") else "number", "")
     name = name or pick("participant") or next(iter(ids.values()), "")
     return Entry(name, number, dict(zip(header, cells)), ids, participant, aliases)
 
@@ -176,7 +177,7 @@ def _is_student(entry: Entry, first_cell: str, columns: dict[str, list[int]]) ->
     """Return whether a row describes a student rather than a total or a footer."""
     if not split_words(entry.name) and not entry.ids:
         return False
-    if entry.participant or "canvas" in entry.ids or "email" in entry.ids:
+    if entry.participant or entry.ids.get("canvas") == entry.number or "email" in entry.ids:
         return True
     if re.search(r"\d{4}", entry.number) and not TOTAL.match(first_cell):  # "Sum" and "Mean" are also names.
         return True
@@ -203,7 +204,7 @@ def _check_entries(source: str, entries: dict[int, Entry], columns: dict[str, li
                 f"{where} has the number {entry.number!r}, which a spreadsheet has rounded. Export the roster again."
             )
         is_shifted = number.istitle() and number.replace(" ", "").isalpha()
-        if is_shifted and (has_digits or len(split_words(entry.name)) == 1) and "canvas" not in columns:
+        if is_shifted and (has_digits or len(split_words(entry.name)) == 1) and "gradebook" not in columns:
             raise ArgumentError(
                 f'{where} has the number {number!r}. Put names that contain a comma in quotes, as in "Berg, Anna".'
             )
@@ -214,7 +215,7 @@ def _drop_duplicates(source: str, entries: dict[int, Entry]) -> list[Entry]:
     first_lines: dict[tuple[str, str], int] = {}
     kept = []
     for line, entry in entries.items():
-        id = normalize_id(entry.number or entry.ids.get("email", "") or entry.ids.get("login", ""))
+        id = normalize_id(entry.number or next(iter(entry.ids.values()), ""))
         name = " ".join(sorted(split_words(entry.name)))
         first_line = first_lines.setdefault((id, "" if entry.number else name), line) if id else line
         if first_line == line:

@@ -8,11 +8,11 @@ from .download import Download
 from .gradebook import Gradebook
 from .labels import CANVAS
 from .records import split_assignment
-from .results import ClassResults, list_canvas_notebooks
+from .results import ClassResults
 from .roster import Roster
 from .runner import Settings
 
-MAX_LISTED = 20  # Names in one line. The tables have all of them.
+MAX_LISTED = 20  # Names in a line that asks for no action. The tables have all of them.
 
 
 def describe_matches(download: Download, book: Gradebook, roster: Roster | None) -> Iterator[str]:
@@ -92,15 +92,28 @@ def describe_weekly_files(download: Download, book: Gradebook) -> Iterator[str]:
         patterns = (f"canvas/{lesson}.*", f"moodle/*{lesson}*.csv", f"feedback-{lesson}")
         if files := [str(file) for pattern in patterns for file in sorted(book.folder.glob(pattern))]:
             yield f"For lesson {lesson} alone: {', '.join(files)}"
-    others = [record.student for record in records if record.platform == CANVAS and not list_canvas_notebooks(record)]
-    yield from _list("Not in the zip for Canvas, without an .ipynb file", others, "Paste their feedback as a comment.")
 
 
 def describe_open_items(download: Download, book: Gradebook, results: ClassResults) -> Iterator[str]:
-    """Yield lines on the submissions that have no grade yet and on the grades that are in no import file."""
+    """Yield lines on the submissions that have no grade yet, and on points and feedback that are in no upload."""
     yield from (f"Warning: {warning}." for warning in download.resolutions.list_warnings(book))
-    fix = "Pass the Canvas grade book or the assignment's Moodle worksheet as --roster, or enter the grades manually."
+    fix = (
+        "Pass the Canvas grade book or the assignment's Moodle worksheet as --roster, or return their results by hand."
+    )
     yield from _list("In no import file, because the platform's ID is unknown", results.list_unimported(), fix)
+
+    if CANVAS in results.imports:
+        assignments = {match.record.assignment for _, match in download.matches}
+        zipped = {(lesson, own.identity) for lesson, group in results.by_lesson.items() for own in group if own.files}
+        omitted = {
+            record.student
+            for record in results.submissions
+            if record.identity and record.assignment in assignments
+            for lesson in record.assignment.split("+")  # A submission for no known lesson is in no zip either.
+            if (lesson, record.identity) not in zipped
+        }
+        fix = "Paste their feedback as a comment."
+        yield from _list("Not in the zip, for lack of a notebook on Canvas", sorted(omitted), fix)
 
     current = {match.record.key for _, match in download.matches}
     pending = [record for record in results.submissions if record.is_pending]
@@ -121,7 +134,8 @@ def _list(title: str, items: Iterable[str], fix: str = "") -> Iterator[str]:
     """Yield a line that counts and lists the items, and one with the fix, unless there are no items."""
     items = list(items)
     if items:
-        rest = f"; and {len(items) - MAX_LISTED} more" if len(items) > MAX_LISTED else ""
-        yield f"{title} ({len(items)}): {'; '.join(items[:MAX_LISTED])}{rest}"
-    if items and fix:
-        yield f"  {fix}"
+        is_cut = len(items) > MAX_LISTED and not fix
+        shown = [*items[:MAX_LISTED], f"and {len(items) - MAX_LISTED} more"] if is_cut else items
+        yield f"{title} ({len(items)}): {'; '.join(shown)}"
+        if fix:
+            yield f"  {fix}"

@@ -232,6 +232,14 @@ def test_project_is_exported_on_request_and_without_its_solution(tmp_path):
     assert "raise NotImplementedError" in (project / "mylayup" / "gossip.py").read_text("utf-8")
 
 
+def test_instructions_send_project_students_on_before_the_steps_for_notebooks(tmp_path):
+    export(tmp_path, ["project"])
+    text = (tmp_path / "START.md").read_text("utf-8").partition("applies only to notebooks")[0]
+    assert "source env/bin/activate" in text
+    assert "project/README.md" in text
+    assert ".ipynb" not in text
+
+
 def test_options_for_lessons_warn_if_only_the_project_is_exported(tmp_path):
     result = CliRunner().invoke(app, ["course", "export", str(tmp_path / "out"), "project", "--otter"])
     assert result.exit_code == 0

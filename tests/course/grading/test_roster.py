@@ -140,3 +140,12 @@ def test_folder_names_are_portable_and_unique():
         assert folder == folder.strip(" .")
         assert len(folder.encode()) < 255
         assert not re.search(r'[<>:"/\\|?*]', folder)
+
+
+@pytest.mark.parametrize("header", ["Canvas ID", "canvas_user_id"])
+def test_canvas_id_column_keeps_the_seeds_of_earlier_handouts(tmp_path, header):
+    rows = "Anna Berg,101,7001,\nEva Novak,102,,eva@example.org\nJohn Smith,103,,\n"
+    (tmp_path / "class.csv").write_text(f"name,{header},number,email\n{rows}")
+    entries = read_roster(tmp_path / "class.csv")
+    assert [entry.seed for entry in entries] == ["7001", "eva@example.org", "John Smith"]
+    assert [entry.ids["canvas"] for entry in entries] == ["101", "102", "103"]

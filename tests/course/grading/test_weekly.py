@@ -1,5 +1,6 @@
 """Tests for the files and warnings of one week in a grade book that covers the term."""
 
+import string
 import zipfile
 
 import nbformat
@@ -29,6 +30,7 @@ def test_canvas_import_of_a_lesson_has_no_other_column_and_no_empty_cell(course)
     assert [row["ID"] for row in course.read("canvas/04.csv")] == ["", "101"]
     assert str(course.out / "canvas" / "07.csv") in output
     assert "04.csv" not in output
+    assert "canvas.csv" not in output  # Importing it would clear grades of other weeks.
     assert "berganna_101" in output.partition("Not in the zip")[2]
 
 
@@ -47,6 +49,43 @@ def test_canvas_zip_returns_the_lessons_feedback_under_each_download_name(course
     assert name == "berganna_101_9003_07_pd_asgd.ipynb"
     assert "04" not in text
     assert all(line.startswith("    ") for line in text.splitlines() if line)  # Markdown shows it verbatim.
+
+
+@pytest.mark.parametrize("suffix", [" - Colab.pdf", ".html"])
+def test_canvas_zip_returns_no_notebook_under_the_name_of_a_printout(course, suffix):
+    course.put("in/berganna_101_9001_a.ipynb", 1)
+    course.put(f"in/berganna_101_9002_a.ipynb{suffix}", "A printout")
+    course.put(f"in/smithjohn_102_9003_a.ipynb{suffix}", "A printout")
+    output = course.grade("in", roster=CANVAS_ROSTER)
+    assert list(read_feedback_zip(course, "04")) == ["berganna_101_9001_a.ipynb"]
+    assert "on Canvas (1): smithjohn_102\n" in output
+
+
+@pytest.mark.parametrize("order", [("download", "late"), ("late", "download")])
+def test_author_who_is_not_in_the_canvas_zip_is_listed(course, order):
+    course.put("download/berganna_101_9001_a.ipynb", 1)
+    course.put("late/Berg, Anna/a.ipynb", 2)
+    course.put("late/Smith, John/a.ipynb", 2)
+    course.put("week2/smithjohn_102_9002_a.ipynb", solve(1, "07"))
+    outputs = [course.grade(name, roster=CANVAS_ROSTER) for name in (*order, "week2")]
+    assert "on Canvas (1): Smith, John\n" in outputs[1]
+    assert "Not in the zip" not in outputs[2]
+    assert "2 of 2 points" in read_feedback_zip(course, "04")["berganna_101_9001_a.ipynb"]
+
+
+def test_long_list_of_authors_without_feedback_is_complete(course):
+    labels = [f"student{letter}_{ord(letter)}" for letter in string.ascii_lowercase]
+    for label in labels:
+        course.put(f"in/{label}_9001_a.pdf", "%PDF")
+    assert "; ".join(labels) in course.grade("in").partition("Not in the zip")[2]
+
+
+def test_column_named_canvas_id_tells_namesakes_apart(course):
+    course.put("in/smithjohn_102_9002_a.ipynb", 1)
+    course.put("in/smithjohn_103_9003_a.ipynb", 2)
+    course.grade("in", roster="name,Canvas ID\nAnna Berg,\nJohn Smith,102\nJohn Smith,103\nJohn Smith,103\nTotal,3\n")
+    assert course.canvas() == {"102": "1", "103": "2"}
+    assert course.points() == [("Anna Berg", "0"), ("John Smith", "1"), ("John Smith", "2")]
 
 
 def test_moodle_feedback_of_a_lesson_has_its_participant_number_points_and_remarks(course):
