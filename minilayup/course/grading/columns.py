@@ -70,7 +70,7 @@ def parse_participant(cell: str) -> str:
 def find_columns(header: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[str, list[int]]:
     """Map each role to the indices of the columns that have it, in order of precedence.
 
-    In addition to the roles in `HEADERS`, "participant" is Moodle's ID, and "gradebook" is the ID in Canvas's own export.
+    In addition to the roles in `HEADERS`, "participant" is Moodle's ID, and "gradebook" is the ID in Canvas's export.
 
     Args:
         header: The table's header.

@@ -39,8 +39,8 @@ Installation takes a few minutes and is needed only once. You do not need a GPU.
 On Windows, lesson 02 and the project cannot start their processes. Use [WSL](https://learn.microsoft.com/windows/wsl/install)
 with the commands for Linux, or do lesson 02 on Colab.
 
-For the programming project, if this folder has it, run `source env/bin/activate` in each new terminal. Then continue with
-`project/README.md`, which also says what to submit. **The rest of this page applies only to notebooks.**
+For the programming project, if this folder has it, run `source env/bin/activate` in each new terminal. Then continue
+with `project/README.md`, which also says what to submit. **The rest of this page applies only to notebooks.**
 
 ## Open the notebooks
 
