@@ -1,4 +1,6 @@
-"""Race your trainers with and without a straggler: torchrun --standalone --nproc-per-node 2 race.py
+"""Race your trainers with and without a straggler:
+
+    torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2 race.py
 
 All methods start from the same weights and train on the same batches. Synchronous ranks take turns. With gossip, a rank
 takes the next batch whenever it is free. The curves show the mean of the replicas, evaluated after the race.
@@ -43,7 +45,7 @@ def parse_arguments() -> argparse.Namespace:
     args = parser.parse_args()
 
     if "WORLD_SIZE" not in os.environ:
-        parser.error("start the race with: torchrun --standalone --nproc-per-node 2 race.py")
+        parser.error("start the race with: torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2 race.py")
     world_size = int(os.environ["WORLD_SIZE"])
     if args.batches < world_size or args.batch_size < 1 or args.lr <= 0 or args.slowdown < 1:
         parser.error("use at least one batch per rank, a positive batch size and lr, and a slowdown of at least 1")
@@ -73,9 +75,9 @@ def make_model(seed: int, device: torch.device) -> nn.Sequential:
         nn.ReLU(),
         nn.MaxPool2d(2),
         nn.Flatten(),
-        nn.Linear(32 * 7 * 7, 64),
+        nn.Linear(32 * 7 * 7, 192),  # Fills a bucket of part 2, which is sent during the convolutions' backward pass.
         nn.ReLU(),
-        nn.Linear(64, 10),
+        nn.Linear(192, 10),
     ).to(device)
 
 
@@ -159,10 +161,10 @@ def evaluate(ranks: list[Result], test: Split) -> Result:
 
 
 def format_row(result: Result) -> str:
-    reached = (f"{t:.1f} s" for t, accuracy in zip(result["seconds"], result["accuracies"]) if accuracy >= TARGET)
+    reached = (f"{t:.2f} s" for t, accuracy in zip(result["seconds"], result["accuracies"]) if accuracy >= TARGET)
     batches = " + ".join(str(len(steps)) for steps in result["steps"])
     return (
-        f"{result['condition']:<16}{result['method']:<9}{result['seconds'][-1]:>6.1f} s{next(reached, 'never'):>9}"
+        f"{result['condition']:<16}{result['method']:<9}{result['seconds'][-1]:>6.2f} s{next(reached, 'never'):>9}"
         f"{result['accuracies'][-1]:>10.1%}   {batches}"
     )
 
@@ -216,6 +218,11 @@ def main() -> None:
             f"{world_size} ranks on {device.type}, seed {args.seed}, {1000 * batch_seconds:.1f} ms of compute per batch"
         )
         print(f"{'condition':<16}{'method':<9}{'total':>8}{f'to {TARGET:.0%}':>9}{'accuracy':>10}   batches per rank")
+
+    warmup = argparse.Namespace(**vars(args) | {"batches": 2 * world_size})
+    for method in METHODS:  # Otherwise, the first method would pay for loading kernels and opening connections.
+        train_rank(method, 0, warmup, train, dist.PrefixStore(f"warmup/{method}", store))
+        dist.barrier()
 
     results = []
     for condition, slowdown in (("Equal ranks", 1), (f"{args.slowdown:g}× straggler", args.slowdown)):

@@ -1,6 +1,8 @@
 """The points per part, which pytest prints after the tests. Each test earns an equal share of its part's points."""
 
+import pytest
 import torch
+from reference import check_gossips
 
 # file: (title, points, number of tests)
 PARTS = {
@@ -14,9 +16,15 @@ PARTS = {
 torch.set_num_threads(1)  # The ranks share few cores, and a pool of threads would not survive their fork.
 
 
+@pytest.fixture(scope="session")
+def requires_gossip():
+    """Fail a test unless the ranks gossip at all. Independent replicas also learn, never wait and lose no update."""
+    check_gossips()
+
+
 def pytest_terminal_summary(terminalreporter):
     passed = [report.location[0] for report in terminalreporter.stats.get("passed", [])]
-    failed = [report.location[0] for report in terminalreporter.stats.get("failed", [])]
+    failed = [report.location[0] for kind in ("failed", "error") for report in terminalreporter.stats.get(kind, [])]
     terminalreporter.section("points")
     total = 0
     for file, (title, points, num_tests) in PARTS.items():

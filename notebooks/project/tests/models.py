@@ -3,6 +3,7 @@
 import torch
 from torch import nn
 from torch.nn.utils import parameters_to_vector
+from torch.utils._python_dispatch import TorchDispatchMode
 
 
 class Pause(nn.Module):
@@ -18,6 +19,25 @@ class Pause(nn.Module):
         return outputs
 
 
+class PausedWrite(TorchDispatchMode):
+    """A context that calls ``on_write(tensor)`` inside this thread's first in-place operation on a model's weights."""
+
+    def __init__(self, model, on_write):
+        super().__init__()
+        self.storages = [parameter.untyped_storage() for parameter in model.parameters()]
+        self.on_write = on_write
+
+    def __torch_dispatch__(self, operation, types, args=(), kwargs=None):
+        kwargs = kwargs or {}
+        if operation.namespace == "aten" and operation._schema.is_mutable:
+            written = kwargs["out"] if "out" in kwargs else args[0]
+            for tensor in written if isinstance(written, list) else [written]:
+                if any(tensor.untyped_storage().data_ptr() == storage.data_ptr() for storage in self.storages):
+                    self.storages = []
+                    self.on_write(tensor)
+        return operation(*args, **kwargs)
+
+
 def make_mlp(seed, width=8):
     """Return a classifier whose layer 1 is a `Pause`. The backward pass reaches it after all layers but the first."""
     torch.manual_seed(seed)
@@ -25,9 +45,9 @@ def make_mlp(seed, width=8):
     return nn.Sequential(nn.Linear(5, width), Pause(), *hidden, nn.Linear(width, 3))
 
 
-def make_irregular_mlp(seed):
+def make_irregular_mlp(seed, width=8):
     """Return a classifier with a frozen weight, and a weight that two layers share."""
-    model = make_mlp(seed)
+    model = make_mlp(seed, width)
     model[2].weight.requires_grad_(False)
     model[6].weight = model[4].weight
     return model

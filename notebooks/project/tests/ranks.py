@@ -4,11 +4,13 @@ import importlib
 import multiprocessing
 import os
 import pickle
+import re
 import sys
 import tempfile
 import threading
 import time
 import traceback
+from contextlib import suppress
 from multiprocessing.connection import wait
 from pathlib import Path
 
@@ -18,17 +20,21 @@ import torch.distributed as dist
 
 TIME_LIMIT = 8  # Seconds, from when all ranks have connected. A correct trainer needs a fraction of one.
 SETUP_LIMIT = 120  # Seconds for the ranks to start and connect.
+IDLE_LIMIT = 0.5  # Seconds to wait for all threads to block. One that polls in a tight loop never does.
 PROJECT = Path(__file__).resolve().parents[1]
 LOOPBACK = "lo0" if sys.platform == "darwin" else "lo"
 CLOSE_HINT = (
     "Keep answering until every rank has called close() and has its replies. Then unblock and join each thread. "
     "A thread that blocks in send cannot receive, so do not send from a thread that receives."
 )
+HANDLE_HINT = "Keep each handle of isend or irecv, and call its wait() without a timeout. Do not poll is_completed()."
 
 if "fork" not in multiprocessing.get_all_start_methods():
     pytest.exit("The project needs Linux or macOS. On Windows, use WSL.")
 CONTEXT = multiprocessing.get_context("fork")
 Event = CONTEXT.Event  # Shared by the ranks, if it is created before they start.
+Barrier = CONTEXT.Barrier
+_process_ids = CONTEXT.RawArray("i", 8)  # By rank.
 
 
 def expect(is_met, expected, yours, hint):
@@ -46,6 +52,26 @@ def wait_until(condition):
     """Block until a condition holds. If it never does, the time limit ends the test."""
     while not condition():
         time.sleep(0.001)
+
+
+def wait_until_idle():
+    """Let the other threads of all ranks run until they block. Without Linux's /proc, this is only a short pause.
+
+    Returning too early can hide a mistake, but cannot fail a correct trainer.
+    """
+    deadline = time.monotonic() + IDLE_LIMIT
+    for _ in range(10):  # One look can miss a thread that is about to be woken.
+        time.sleep(0.003)
+        wait_until(lambda: not _is_another_thread_runnable() or time.monotonic() > deadline)
+
+
+def _is_another_thread_runnable():
+    for process_id in _process_ids[: dist.get_world_size()]:
+        with suppress(OSError):  # A thread may end at any moment.
+            for thread in Path(f"/proc/{process_id}/task").iterdir():
+                if int(thread.name) != threading.get_native_id() and b") R " in (thread / "stat").read_bytes():
+                    return True
+    return False
 
 
 def run_ranks(schedule, world_size, expected="all ranks finish", hint="Every rank must call the same collectives."):
@@ -71,7 +97,7 @@ def run_ranks(schedule, world_size, expected="all ranks finish", hint="Every ran
                 process.join()
 
     if all(kind != "stuck" for _, (kind, _) in reports):  # The behavior under test is not the problem.
-        expected, hint = "close() returns on every rank", CLOSE_HINT
+        expected, hint = "close() returns on every rank", f"{CLOSE_HINT} {HANDLE_HINT}"
     stuck = [f"rank {rank}: {line}" for rank, (kind, lines) in reports if kind != "done" for line in lines]
     expect(not stuck, expected, "\n              ".join([f"no end after {TIME_LIMIT} seconds", *stuck]), hint)
     return [result for _, (_, result) in reports]
@@ -87,6 +113,8 @@ def _collect_reports(receivers, processes):
         for rank, process in enumerate(processes):
             crash = f"rank {rank} crashed with exit code {process.exitcode}"
             hint = "See its output below. gloo aborts if a message is larger than the tensor that receives it."
+            if sys.platform == "darwin":
+                hint += " macOS can also abort a forked process: see Setup in README.md."
             expect(process.sentinel not in ready, "ranks that keep running", crash, hint)
         for rank in waiting:
             if receivers[rank] in ready:
@@ -109,6 +137,7 @@ def _run_rank(schedule, rank, world_size, folder, sender):
         time.sleep(SETUP_LIMIT)
         os._exit(1)  # pytest itself was killed.
 
+    _process_ids[rank] = os.getpid()
     sys.modules["minilayup"] = None  # Importing it now fails.
     sys.stdout.reconfigure(line_buffering=True)  # The process is killed, so its buffers are never flushed.
     os.environ["GLOO_SOCKET_IFNAME"] = LOOPBACK
@@ -134,8 +163,9 @@ def _explain(error, rank):
     hint = "\n              ".join(["It was raised here:", *(lines or traceback.format_tb(error.__traceback__)[-1:])])
     if "modified by an inplace operation" in str(error):
         hint = "A weight changed between the forward and the backward pass. Write to its .data."
-    elif "Connection closed by peer" in str(error) or "Connection reset by peer" in str(error):
-        hint = f"A rank destroyed its group while a peer was still using it. {CLOSE_HINT} {hint}"
+    elif re.search("Connection (closed|reset) by peer|Timed out waiting|pair closure", str(error)):
+        cause = "A wait() timed out, or a rank destroyed its group while a peer was still using it."
+        hint = f"{cause} {HANDLE_HINT} {CLOSE_HINT} {hint}"
     yours = f"on rank {rank}, {type(error).__name__}: {error}"
     return f"✘ Not yet.\n  expected: code that runs without an error\n  yours:    {yours}\n  hint:     {hint}"
 

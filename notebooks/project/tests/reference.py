@@ -4,8 +4,9 @@ import threading
 
 import torch
 import torch.nn.functional as F
-from models import flatten, make_batches
-from ranks import expect, make_trainer, run_ranks
+from models import Counter, count, flatten, make_batches
+from network import delay_all_reduces, record_calls
+from ranks import HANDLE_HINT, Event, expect, make_trainer, run_ranks, wait_until
 from torch.nn.parallel import DistributedDataParallel
 
 LR = 0.1
@@ -27,6 +28,7 @@ def check_equals_pytorch(part, make_model, world_size, hint):
     """Check that a trainer computes the weights of DDP with torch.optim.SGD, which on one rank is an ordinary loop."""
 
     def schedule(rank):
+        delay_all_reduces()
         model = make_model(seed=rank)
         trainer = make_trainer(part, model, F.cross_entropy, LR, MOMENTUM)
         expect(
@@ -50,7 +52,7 @@ def check_equals_pytorch(part, make_model, world_size, hint):
             "The gradients add up over the steps. Clear them after each update.": train(accumulates=True),
             "You summed the gradients. Divide by the number of ranks.": train(lr=LR * world_size),
             "This momentum is a moving average. In PyTorch, v = momentum * v + grad.": train(lr=LR * (1 - MOMENTUM)),
-            "Each rank used only its own gradients.": train_with_pytorch(make_model(seed=0), rank),
+            "Each rank used only its own gradients. Wait for their mean.": train_with_pytorch(make_model(seed=0), rank),
         }
         return train(), mistakes
 
@@ -62,6 +64,40 @@ def check_equals_pytorch(part, make_model, world_size, hint):
             f"rank {rank} of {world_size} is off by up to {(yours - weights).abs().max():.2g}",
             next((text for text, wrong in mistakes.items() if is_close(yours, wrong)), hint),
         )
+
+
+def check_gossips():
+    """Check the least that counts as gossip: a rank steps alone, and a message mixes its update into a peer's copy."""
+    has_stepped = Event()
+    has_mixed = Event()
+    expected = "gossip, without which parts 4 and 5 earn no points"
+
+    def schedule(rank):
+        model = Counter()
+        trainer = make_trainer("gossip", model, Counter.loss_fn, lr=1.0)
+        sends = record_calls("send")
+
+        def is_mixed():
+            count(trainer, amount=0.0)  # A trainer that receives only during its steps still gossips.
+            if rank == 1 and any(0 < weight < 1 for weight in flatten(model).tolist()):
+                has_mixed.set()
+            return has_mixed.is_set()
+
+        if rank == 0:
+            count(trainer)
+            has_stepped.set()
+        has_stepped.wait()
+        wait_until(is_mixed)
+        expect(rank == 1 or sends, expected, "only collectives", "Exchange layers with dist.send or dist.isend.")
+        trainers.append(trainer)
+
+    trainers = []  # They stay open, because other tests cover close().
+    run_ranks(
+        schedule,
+        world_size=2,
+        expected=f"{expected}: rank 0 takes a step alone, and rank 1 moves part of the way to it before close()",
+        hint=f"Send each updated layer to a peer, which averages it with its own copy. {HANDLE_HINT}",
+    )
 
 
 def is_close(weights, other):

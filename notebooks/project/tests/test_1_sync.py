@@ -1,6 +1,6 @@
 import torch.nn.functional as F
 from models import make_batches, make_irregular_mlp, make_mlp
-from network import record_all_reduces
+from network import record_calls
 from ranks import expect, make_trainer, run_ranks
 from reference import check_equals_pytorch
 
@@ -18,7 +18,7 @@ def test_equals_ddp_with_frozen_and_shared_parameters():
 def test_one_all_reduce_per_step():
     def schedule(rank):
         trainer = make_trainer("sync", make_mlp(seed=0), F.cross_entropy, lr=0.1)
-        calls = record_all_reduces()
+        calls = record_calls("allreduce")
         for inputs, targets in make_batches(rank, 3):
             calls.clear()
             trainer.step(inputs, targets)

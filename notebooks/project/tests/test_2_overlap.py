@@ -1,8 +1,9 @@
 import threading
+from functools import partial
 
 import torch.nn.functional as F
 from models import make_batches, make_irregular_mlp, make_mlp
-from network import record_all_reduces
+from network import record_calls
 from ranks import Event, expect, make_trainer, run_ranks, wait_until
 from reference import check_equals_pytorch, check_no_hook_remains, check_no_thread_remains
 
@@ -10,8 +11,12 @@ WIDTH = 600  # Each hidden layer is larger than a bucket of 1 MB.
 
 
 def test_equals_ddp():
-    hint = "Wait for every all-reduce before the update. Reduce parameter.grad, once all of its uses have been added."
+    hint = (
+        "Wait for every all-reduce, since they can finish in any order, and copy every bucket back before the update. "
+        "Reduce parameter.grad, once all of its uses have been added."
+    )
     check_equals_pytorch("overlap", make_irregular_mlp, world_size=3, hint=hint)
+    check_equals_pytorch("overlap", partial(make_mlp, width=WIDTH), world_size=2, hint=hint)
 
 
 def test_communication_starts_during_the_backward_pass():
@@ -19,7 +24,7 @@ def test_communication_starts_during_the_backward_pass():
         threads = threading.enumerate()
         model = make_mlp(seed=0, width=WIDTH)
         trainer = make_trainer("overlap", model, F.cross_entropy, lr=0.1)
-        calls = record_all_reduces()
+        calls = record_calls("allreduce")
         model[1].on_backward = lambda: wait_until(lambda: calls)
         for inputs, targets in make_batches(rank, 2):
             calls.clear()
@@ -46,7 +51,7 @@ def test_backward_pass_does_not_wait_for_a_late_rank():
     def schedule(rank):
         model = make_mlp(seed=0, width=WIDTH)
         trainer = make_trainer("overlap", model, F.cross_entropy, lr=0.1)
-        calls = record_all_reduces()
+        calls = record_calls("allreduce")
         if rank == 0:
             model[1].on_backward = is_at_first_layer.set
         else:

@@ -2,13 +2,16 @@
 
 import threading
 
+import pytest
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from models import Counter, count, flatten, make_batches, make_irregular_mlp, make_mlp
+from models import Counter, PausedWrite, count, flatten, make_batches, make_irregular_mlp, make_mlp
 from network import HeldMessages
-from ranks import Event, expect, make_trainer, run_ranks, wait_until
+from ranks import Barrier, Event, expect, make_trainer, run_ranks, wait_until, wait_until_idle
 from reference import check_equals_pytorch, check_no_hook_remains, check_no_thread_remains, is_close
+
+pytestmark = pytest.mark.usefixtures("requires_gossip")
 
 SUM_HINT = (
     "Add a change on one rank and subtract the same change on the other, because assigning the mean overwrites "
@@ -32,6 +35,12 @@ def check_sum(replicas, total, hint=SUM_HINT):
     expect(
         error < 0.01, f"the copies of a weight add up to {total:g}, like its updates", describe(replicas, index), hint
     )
+
+
+def check_has_arrived(replicas):
+    weight, index = replicas[1].abs().min(dim=0)
+    hint = "Send every layer, and finish each exchange before close() returns."
+    expect(weight > 0, "rank 0's update reaches rank 1 after a network outage", describe(replicas, index), hint)
 
 
 def test_one_rank_equals_sgd():
@@ -154,6 +163,7 @@ def test_steps_continue_during_a_network_outage():
         hint="Neither send nor wait for a reply in the training thread. Put the message into an unbounded queue.",
     )
     check_sum(replicas, 20, hint=f"{SUM_HINT} {SKIP_HINT}")
+    check_has_arrived(replicas)
     lead, index = (replicas[0] - replicas[1]).min(dim=0)
     expect(
         lead > -0.01,
@@ -164,15 +174,21 @@ def test_steps_continue_during_a_network_outage():
 
 
 def test_crossed_exchanges_average():
-    has_sent = [Event(), Event()]
+    barrier = Barrier(2)
 
     def schedule(rank):
         model, trainer = make_counter()
         outage = HeldMessages()
         count(trainer, amount=[1.0, 5.0][rank])
         wait_until(lambda: outage.messages)
-        has_sent[rank].set()
-        has_sent[1 - rank].wait()
+        for _ in range(6):  # Messages travel in rounds, so that no reply overtakes the other rank's request.
+            barrier.wait()
+            if rank == 0:
+                wait_until_idle()
+            barrier.wait()
+            messages = list(outage.messages)
+            barrier.wait()
+            outage.deliver(messages)
         outage.release()
         trainer.close()
         return flatten(model)
@@ -194,7 +210,46 @@ def test_crossed_exchanges_average():
     )
 
 
+def check_message_waits_for_update(sender):
+    """Let an exchange that ``sender`` has started proceed while rank 0 is paused inside an optimizer's write."""
+    barrier = Barrier(2)
+    is_writing = Event()
+
+    def on_write(weights):
+        before = weights.clone()
+        is_writing.set()
+        wait_until_idle()
+        expect(
+            torch.equal(weights, before),
+            "one thread at a time writes to a layer",
+            f"a {'request' if sender else 'reply'} changed it in the middle of the optimizer's write",
+            "Hold the same lock for each write to a layer: for its update, for a request and for a reply.",
+        )
+
+    def schedule(rank):
+        model, trainer = make_counter()
+        outage = HeldMessages() if rank == 1 else None
+        barrier.wait()
+        if rank == sender:
+            count(trainer, amount=4.0)
+        barrier.wait()
+        if rank == 0:
+            with PausedWrite(model, on_write):
+                count(trainer)
+            is_writing.set()  # A trainer may leave all writes to another thread.
+        else:
+            is_writing.wait()
+            outage.release()
+        trainer.close()
+        return flatten(model)
+
+    check_sum(run_ranks(schedule, world_size=2, hint=STEP_HINT), 5)
+
+
 def test_no_update_is_lost():
+    check_message_waits_for_update(sender=0)
+    check_message_waits_for_update(sender=1)
+
     def schedule(rank):
         model, trainer = make_counter(size=100_000)
         for _ in range(20 * (rank + 1)):
@@ -206,7 +261,31 @@ def test_no_update_is_lost():
     check_sum(replicas, 20 - 40 + 60, hint=f"{SUM_HINT} Hold a lock for each write, including the optimizer's.")
 
 
+def check_close_waits_for_messages(sender):
+    """Hold back the messages of ``sender`` until both ranks have gone as far into close() as they can."""
+    barrier = Barrier(2)
+
+    def schedule(rank):
+        model, trainer = make_counter()
+        outage = HeldMessages() if rank == sender else None
+        barrier.wait()
+        if rank == 0:
+            count(trainer)
+        barrier.wait()
+        if outage:
+            threading.Thread(target=lambda: wait_until_idle() or outage.release()).start()
+        trainer.close()
+        return flatten(model)
+
+    replicas = run_ranks(schedule, world_size=2, hint=STEP_HINT)
+    check_has_arrived(replicas)
+    check_sum(replicas, 1)
+
+
 def test_close_leaves_nothing_behind():
+    check_close_waits_for_messages(sender=0)
+    check_close_waits_for_messages(sender=1)
+
     def schedule(rank):
         threads = threading.enumerate()
         for _ in range(2):  # A message that is left over from the first trainer would reach the second.

@@ -30,6 +30,8 @@ class GossipTrainer(LayerwiseTrainer):
         broadcast_parameters(model)
         super().__init__(model, loss_fn, lr, momentum)
         self.group = dist.new_group(backend="gloo")
+        # Barriers stay out of the threads' group. On GPUs, one in the default group could block their kernels.
+        self.barrier_group = dist.new_group(backend="gloo")
         self.rank = dist.get_rank()
         self.peers = [rank for rank in range(dist.get_world_size()) if rank != self.rank]
         self.random = random.Random(self.rank)
@@ -104,11 +106,12 @@ class GossipTrainer(LayerwiseTrainer):
         super().close()
         with self.lock:
             self.lock.wait_for(lambda: not self.pending)
-        dist.barrier(self.group)  # Every request now has its reply, so no message is in transit.
+        dist.barrier(self.barrier_group)  # Every request now has its reply, so no message is in transit.
 
         # Only a message ends a blocked recv, so each rank stops the receiving thread of the next one.
         self.outbox.put(((self.rank + 1) % dist.get_world_size(), STOP, 0, None))
         for thread in self.threads:
             thread.join()
-        dist.barrier(self.group)  # Closing a connection would fail a recv that is still waiting on another rank.
+        dist.barrier(self.barrier_group)  # Closing a connection would fail a recv that still waits on another rank.
         dist.destroy_process_group(self.group)
+        dist.destroy_process_group(self.barrier_group)
