@@ -9,6 +9,7 @@ import json
 import os
 import subprocess
 import sys
+import sysconfig
 from collections.abc import Iterable
 from contextlib import ExitStack
 from dataclasses import replace
@@ -54,7 +55,9 @@ def lab(
     command = [sys.executable, "-m", "jupyterlab", f"--notebook-dir={root}", str(folder / "00_start_here.ipynb")]
     if allow_root:
         command.append("--allow-root")
-    raise typer.Exit(subprocess.call(command))
+    # `make lab` does not activate its environment, but cells and terminals need its commands, such as torchrun.
+    path = os.pathsep.join([sysconfig.get_path("scripts"), *os.get_exec_path()])
+    raise typer.Exit(subprocess.call(command, env=os.environ | {"PATH": path}))
 
 
 def export(

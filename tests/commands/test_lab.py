@@ -76,7 +76,7 @@ def test_unwritable_folder_is_rejected(installed: Path) -> None:
 def test_lab_starts_jupyterlab_in_notebook_folder(installed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     commands: list[list[str]] = []
     monkeypatch.setattr("minilayup.commands.course.find_spec", lambda name: object())
-    monkeypatch.setattr(subprocess, "call", lambda command: commands.append(command) or 0)
+    monkeypatch.setattr(subprocess, "call", lambda command, env: commands.append(command) or 0)
     result = CliRunner().invoke(app, ["lab", "mine", "--allow-root"])
     assert result.exit_code == 0
     assert f"The notebooks are in {installed / 'mine'}." in result.stdout
@@ -110,3 +110,15 @@ def test_every_link_in_a_student_folder_opens(installed: Path) -> None:
     (folder / "reference/minilayup/core/methods.py").write_text("an earlier version")
     bundled.lesson_folder(Path("mine"))
     assert "def layup" in (folder / "reference/minilayup/core/methods.py").read_text("utf-8")
+
+
+def test_cells_find_the_commands_of_an_environment_that_is_not_activated(installed, monkeypatch):
+    environments = []
+    monkeypatch.setenv("PATH", str(installed))
+    monkeypatch.setattr("minilayup.commands.course.find_spec", lambda name: object())
+    monkeypatch.setattr(subprocess, "call", lambda command, env: environments.append(env) or 0)
+    CliRunner().invoke(app, ["lab"])
+    path = environments[0]["PATH"]
+    assert shutil.which("minilayup", path=path)
+    assert shutil.which("torchrun", path=path)
+    assert path.endswith(str(installed))
