@@ -54,7 +54,7 @@ class Curves(Chart):
     """A chart of test accuracy against time.
 
     Args:
-        curves: Up to five curves by name.
+        curves: The curves by name.
         unit: Unit of the time.
         note: A sentence to put before the final accuracies in the caption.
     """
@@ -68,7 +68,7 @@ class Curves(Chart):
             finals.append(f"{name}: {scores[-1]:.0%} after {seconds[-1]:.3g} {unit}.")
         axes.relim()
         axes.autoscale()
-        axes.set(xlabel=f"Time ({unit})", ylabel="Test accuracy (%)", xlim=0, ylim=(0, 90))
+        axes.set(xlabel=f"Time ({unit})", ylabel="Test accuracy (%)", xlim=0, ylim=(0, 100))
         axes.spines[["top", "right"]].set_visible(False)
-        axes.legend(frameon=False)
+        canvas.legend(loc="outside right upper", frameon=False)
         super().__init__(canvas, "Test accuracy against time.", " ".join([note, *finals]).strip())

@@ -325,19 +325,17 @@ class Comparison:
         """Plot each method's mean test score against "samples", "updates" or "seconds", shading the range of seeds."""
         from matplotlib import pyplot as plt
 
-        from ..runtime.results.plotting import STYLES
+        from ..runtime.results.plotting import get_line_style
 
         if ax is None:
             _, ax = plt.subplots(figsize=(6.4, 4))
         for index, (name, runs) in enumerate(self.results.items()):
             if not runs:
                 continue
-            color, marker, _ = STYLES[index % len(STYLES)]
-            # When the colors repeat, shift the line styles to keep the methods distinguishable.
-            _, _, linestyle = STYLES[(index + index // len(STYLES)) % len(STYLES)]
+            style = get_line_style(index)
             grid, mean, low, high = self.mean_curve(name, x)
-            ax.plot(grid, mean, color=color, marker=marker, linestyle=linestyle, markersize=4, label=name)
-            ax.fill_between(grid, low, high, color=color, alpha=0.15, linewidth=0)
+            ax.plot(grid, mean, markersize=4, label=name, **style)
+            ax.fill_between(grid, low, high, color=style["color"], alpha=0.15, linewidth=0)
 
         ax.set_xlabel(f"time ({self.first_run.unit_label})" if x == "seconds" else x)
         ax.set_ylabel(f"test {self.first_run.metric} of the averaged model")

@@ -101,8 +101,7 @@ def plot_staleness(comparison: Comparison) -> str:
         histogram = run.staleness()
         taus = list(range(max(histogram, default=0) + 1))
         fractions = [histogram[tau] / histogram.total() for tau in taus]
-        color, marker, linestyle = plotting.STYLES[index % len(plotting.STYLES)]
-        axes.plot(taus, fractions, color=color, marker=marker, linestyle=linestyle, label=name)
+        axes.plot(taus, fractions, label=name, **plotting.get_line_style(index))
 
     axes.set_xlabel("staleness τ (updates to the layer since the forward pass)")
     axes.set_ylabel("fraction of updates")

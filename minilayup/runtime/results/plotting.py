@@ -142,10 +142,15 @@ def to_standalone(svg: str) -> str:
     return svg[:content_start] + background + svg[content_start:] + "\n"
 
 
+def get_line_style(k: int) -> dict[str, Any]:
+    """Return the color, marker and dash pattern of the ``k``-th line. When the colors repeat, the patterns shift."""
+    cycle, index = divmod(k, len(COLORS))
+    return {"color": COLORS[index], "marker": MARKERS[index], "linestyle": DASHES[(index + cycle) % len(DASHES)]}
+
+
 def line(axes: Axes, k: int, label: str = "", **options: Any) -> Line2D:
     """Add an empty plot line with the ``k``-th color, marker and dash pattern. Fill it with ``set_data``."""
-    style = {"color": COLORS[k], "marker": MARKERS[k], "linestyle": DASHES[k], "markersize": 5, "label": label}
-    return axes.plot([], [], **{**style, **options})[0]
+    return axes.plot([], [], label=label, **get_line_style(k) | {"markersize": 5} | options)[0]
 
 
 def segments(pairs: Iterable[tuple[Position, Position]]) -> tuple[list[float], list[float]]:
