@@ -36,6 +36,9 @@ STREAM_BYTES = 80e6
 MEMORY_FACTOR = 1.4
 HOST_LIMIT = 0.7  # Share of a run in which an interpreter is busy. A thread that waits for its GPU takes no CPU time.
 LEARNING_RATE = 0.01  # Small, because stale gradients lower the stability limit.
+STEADY_BATCHES = 512  # Threads start in lockstep with empty queues, so fewer would predict too little staleness.
+CURVE_POINTS = 8  # Evaluations in a run that has the throughput of one worker.
+MIN_CURVE_BATCHES = 16  # Between evaluations, because each can shift the measured time by a part of a step.
 # The arguments of `train` that the simulation needs, because they change timing or communication.
 TIMING_OPTIONS = ("slow", "link", "layers", "micro_batches")
 # These change the cost of a step, which `Hardware.time_step` measures without them.
@@ -137,7 +140,9 @@ class Hardware:
             self._step_times[workload] = StepTime(scale * forward, scale * backward, total)
         return self._step_times[workload]
 
-    def run(self, method: Method, label: str | None = None, workload: str = "vision", **options: Any) -> Measurement:
+    def run(
+        self, method: Method, label: str | None = None, workload: str = "vision", curve: bool = False, **options: Any
+    ) -> Measurement:
         """Train for a few seconds on this machine, and predict the same run on the virtual clock.
 
         The virtual clock gives every thread a processor of its own. The predicted throughput is therefore limited to
@@ -148,6 +153,7 @@ class Hardware:
             method: The training method.
             label: Name of the run in reports. Default: the method's constructor call.
             workload: "vision" or "language", see `workload`.
+            curve: Whether to evaluate the model during the run, for ``result.curve()``. The clock stops meanwhile.
             **options: Arguments for `minilayup.train`, such as ``slow={0: 3.0}``. A ``link`` is in wall-clock seconds.
                 Those in `UNPREDICTED_OPTIONS` apply only to the real run, and cause a warning.
 
@@ -169,13 +175,16 @@ class Hardware:
         defaults = {"engine": engine, "devices": self.devices(method.max_devices), "batch_size": batch_size}
         if not options.keys() & {"samples", "epochs"}:
             defaults["seconds"] = seconds
+        if curve:
+            batches = max(MIN_CURVE_BATCHES, round(seconds / step.total / CURVE_POINTS))
+            defaults |= {"evaluate_every": batches * batch_size, "test_samples": 64 if self.fast else 512}
         result = _train(task, method, **defaults | options)
 
         devices = list(dict.fromkeys(result.settings["devices"]))
         is_cpu = devices == ["cpu"]
         limit = (self.cores if is_cpu else len(devices)) * batch_size / step.total
         timing_options = {name: options[name] for name in TIMING_OPTIONS if name in options}
-        predicted = predict(task, method, batch_size, step, **timing_options)
+        predicted = predict(task, method, batch_size, step, 64 if self.fast else STEADY_BATCHES, **timing_options)
         seconds = result.seconds - result.points[-1].averaging_seconds
         traffic = result.bytes_put * batch_size / result.samples
         interpreters = method.workers if result.settings["engine"].startswith("Processes") else 1
@@ -198,7 +207,7 @@ class Hardware:
 
 
 def predict(
-    task: Task, method: Method, batch_size: int, step: StepTime, batches: int = 64, **options: Any
+    task: Task, method: Method, batch_size: int, step: StepTime, batches: int = STEADY_BATCHES, **options: Any
 ) -> Statistics:
     """Simulate about ``batches`` batches, given the time that one worker needs for ``batch_size`` samples."""
     # The update and loading the batch are charged to the passes, because a simulated straggler slows only those.
@@ -223,12 +232,12 @@ def create_workload(name: str, is_large: bool) -> Workload:
     return Workload(replace(task, model=model, name="Python source, 6-block GPT"), batch_size=128, seconds=8.0)
 
 
-def _train(task: Task, method: Method, **options: Any) -> Result:
-    """Train without a progress bar, and evaluate only a few test samples, because only speed is reported."""
+def _train(task: Task, method: Method, test_samples: int = 16, **options: Any) -> Result:
+    """Train without a progress bar, and by default with hardly any evaluation, because only speed is reported."""
     defaults: dict[str, Any] = {"evaluate_every": 10**12, "score_worker0": False, "progress": False}
     if not options.keys() & {"rule", "optimizer"}:
         defaults["lr"] = LEARNING_RATE
-    task = replace(task, test=task.test.batch(torch.arange(16)))
+    task = replace(task, test=task.test.batch(torch.arange(len(task.test))[:test_samples]))
     options = defaults | options
     result = train(task, method, **options)
     if result.samples == 0:  # On a busy machine, the time can run out before the first batch starts.

@@ -50,7 +50,7 @@ class Measurement:
         measured: The statistics of the real run.
         predicted: The statistics on the virtual clock.
         is_limited: Whether the predicted throughput is limited by the number of GPUs or CPU cores.
-        result: The real run, including its trace. Its score comes from too few test samples to be meaningful.
+        result: The real run, including its trace. Its scores are meaningful only with ``curve=True``.
         is_host_limited: Whether a Python interpreter was busy for most of a run on GPUs, by its CPU time.
     """
 
@@ -142,6 +142,7 @@ class Report(Chart):
                 axes.bar_label(bars, [_format(entry, quantity) for entry in statistics], padding=3)
             axes.set_xlabel(f"{name}\n({unit})")
             axes.margins(x=0.2)
+            axes.locator_params("x", nbins=4)
             axes.set_xlim(left=0)
             axes.spines[["top", "right"]].set_visible(False)
 

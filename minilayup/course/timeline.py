@@ -1,4 +1,4 @@
-"""A chart of when each worker of a run computed, for lessons 00 and 10."""
+"""A chart of when each worker of a run computed."""
 
 from __future__ import annotations
 
@@ -102,9 +102,9 @@ class Timeline(Chart):
         return " ".join(notes)
 
     def _draw(self) -> Canvas:
-        rows = sum(map(len, self.windows))
-        canvas = Canvas(figsize=(7.2, 0.9 + 0.35 * len(self._runs) + 0.3 * rows), layout="constrained")
-        panels = canvas.subplots(len(self._runs), 1, sharex=True, squeeze=False)[:, 0]
+        rows = list(map(len, self.windows))
+        canvas = Canvas(figsize=(7.2, 0.9 + 0.35 * len(self._runs) + 0.3 * sum(rows)), layout="constrained")
+        panels = canvas.subplots(len(rows), 1, sharex=True, squeeze=False, height_ratios=rows)[:, 0]
         for axes, (label, result), window in zip(panels, self._runs, self.windows):
             for worker, lane in enumerate(window):
                 for kind, style in STYLES.items():
@@ -120,8 +120,9 @@ class Timeline(Chart):
             axes.spines[["top", "right", "left"]].set_visible(False)
 
         panels[-1].set_xlabel(f"Time ({self._unit})")
-        handles = [Patch(**style) for kind, style in STYLES.items() if kind != "slowed" or self._unit == "ms"]
-        canvas.legend(handles=handles, loc="outside upper center", ncols=len(handles), frameon=False)
+        shown = {span.kind for window in self.windows for lane in window for span in lane}
+        handles = [Patch(**style) for kind, style in STYLES.items() if kind in shown]
+        canvas.legend(handles=handles, loc="outside upper center", ncols=len(STYLES), frameon=False)
         return canvas
 
 

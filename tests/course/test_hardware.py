@@ -56,6 +56,21 @@ def test_tiny_batches_predict_the_communication_of_full_ones(method):
     assert predicted.throughput == pytest.approx(full.samples_per_second, rel=0.05)
 
 
+@pytest.mark.parametrize(
+    ("method", "steady"), [(lu.Hogwild(8), 6.0), (lu.PDASGD(1, 1, slack=8, update="block"), 9.0)], ids=str
+)
+def test_predicted_staleness_is_that_of_a_long_run(method, steady):
+    assert predict(lu.tasks.fashion_mnist("cnn"), method, 64, STEP).staleness == pytest.approx(steady, rel=0.05)
+
+
+def test_run_measures_a_learning_curve_on_request(hardware, monkeypatch):
+    monkeypatch.setitem(hardware._step_times, "vision", STEP)
+    assert len(hardware.run(lu.SGD(), samples=2_048).result.points) == 2
+    _, scores = hardware.run(lu.SGD(), samples=2_048, curve=True).result.curve()
+    assert len(scores) == 3
+    assert scores[-1] > scores[0] + 0.2
+
+
 def test_prediction_is_limited_by_the_number_of_cores(runs):
     synchronous, hogwild = runs
     assert synchronous.result.unit == "s"

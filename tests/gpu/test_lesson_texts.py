@@ -37,12 +37,12 @@ def test_01_times_the_passes_and_not_their_launches(hardware):
 
 
 def test_02_a_second_worker_needs_a_second_gpu_and_a_straggler_undoes_it(hardware):
-    assert get_speedup(hardware, lu.SyncSGD(2)) == pytest.approx(len(hardware.gpus), rel=0.05)
-    assert get_speedup(hardware, lu.SyncSGD(2), slow={0: 3.0}) < 0.7
+    assert get_speedup(hardware, lu.SyncSGD(2), curve=True) == pytest.approx(len(hardware.gpus), rel=0.05)
+    assert get_speedup(hardware, lu.SyncSGD(2), slow={0: 3.0}, curve=True) < 0.7
 
 
 def test_04_more_workers_add_staleness_and_no_speed(hardware):
-    two, eight = hardware.run(lu.Hogwild(2)), hardware.run(lu.Hogwild(8))
+    two, eight = (hardware.run(lu.Hogwild(n), curve=True) for n in (2, 8))
     assert two.measured.staleness < 1 < eight.measured.staleness < 7
     assert eight.measured.throughput == pytest.approx(two.single, rel=0.05)
 
@@ -60,7 +60,7 @@ def test_06_a_full_queue_shows_in_the_staleness(hardware):
 
 
 def test_07_the_ratio_changes_the_staleness_more_than_the_throughput(hardware):
-    runs = [hardware.run(method).measured for method in (lu.PDASGD(1, 2), lu.PDASGD(2, 1), lu.Hogwild(3))]
+    runs = [hardware.run(method, curve=True).measured for method in (lu.PDASGD(1, 2), lu.PDASGD(2, 1), lu.Hogwild(3))]
     assert [run.throughput for run in runs] == pytest.approx([4 / STEP] * 3, rel=0.05)
     assert runs[1].staleness > 1.1 * runs[0].staleness
 
@@ -73,7 +73,7 @@ def test_08_traffic_is_as_predicted(hardware):
 
 def test_09_and_10_layup_gains_two_on_two_gpus_and_less_on_one(hardware):
     synchronous, layup = (
-        get_speedup(hardware, method, slow={1: 3.0}, seconds=7)
+        get_speedup(hardware, method, slow={1: 3.0}, seconds=7, curve=True)
         for method in (lu.SyncSGD(2), lu.LayUp(2, probability=1.0))
     )
     assert layup / synchronous == (
