@@ -62,7 +62,7 @@ lint: $(VENV)/.dev ## check style, formatting and types
 	$(PY) -m ruff format --check
 	$(PY) -m mypy
 
-figures: $(VENV)/.lab ## update each lesson's static image and the measurements quoted in its text
+figures: $(VENV)/.lab ## update the lessons' images, quoted measurements and stored outputs (about 4 minutes)
 	@$(PY) bench/diagrams.py
 	@$(PY) bench/figures.py $(ARGS)
 

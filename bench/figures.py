@@ -1,4 +1,4 @@
-"""Regenerate each lesson's preview image, and write its alt text and the stored numbers into the notebook.
+"""Regenerate each lesson's preview image, and write its alt text, stored numbers and outputs into the notebook.
 
 Run ``make figures`` to update notebooks/figures/ and notebooks/*.ipynb, including their install cells. Browser figures
 require Node.js, and the PNG copies for Colab require Chromium.
@@ -18,6 +18,7 @@ import tempfile
 from pathlib import Path
 
 from node import node
+from outputs import reduce_colors, store_outputs
 from PIL import Image, PngImagePlugin
 
 from minilayup.course.figures import LIVING
@@ -30,12 +31,35 @@ from minilayup.errors import choose
 
 NOTEBOOKS = Path(__file__).parents[1] / "notebooks"
 BROWSERS = ["chromium", "chromium-browser", "chromium-headless-shell", "google-chrome"]
+# The figure as a reader sees it at the end of the case that the prediction is about.
+RESULT = """{
+  ...figure,
+  preview: { seconds: figure.bet.runs, at: figure.bet.sets ? { [figure.bet.sets]: figure.bet.outcome() } : {} },
+  draw: (model, view) => figure.draw(model, { ...view, told: true }),
+  say: (model, view) => figure.say(model, { ...view, told: true }),
+}"""
 
 
 def teaser(key: str) -> tuple[str, str]:
     """Return the SVG and alt text of the preview image for a key of `LIVING`. It does not reveal the answer."""
-    svg = node(LIVING[key].module, "still(figure, data)")
+    return render_still(LIVING[key].module, "figure")
+
+
+def render_still(module: str, figure: str) -> tuple[str, str]:
+    """Return the SVG and alt text of a figure, which is given as a JavaScript expression."""
+    svg = node(module, f"still({figure}, data)")
     return svg, html.unescape(re.search('aria-label="([^"]*)"', svg)[1])
+
+
+def render_result(name: str) -> tuple[bytes, str]:
+    """Return the PNG and alt text of the answer to the prediction of the figure class ``name``."""
+    module = next(figure.module for figure in LIVING.values() if figure.__name__ == name)
+    svg, alt_text = render_still(module, RESULT)
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder, "result.svg")
+        path.write_text(svg, encoding="utf-8")
+        write_png(path)
+        return path.with_suffix(".png").read_bytes(), alt_text
 
 
 def hash_svg(svg: Path) -> str:
@@ -66,7 +90,7 @@ def write_png(svg: Path) -> None:
             flags.append("--no-sandbox")
         subprocess.run([chromium, *flags, page.as_uri()], cwd=folder, check=True, capture_output=True)
         with Image.open(Path(folder, "screenshot.png")) as screenshot:
-            image = screenshot.crop(screenshot.getbbox()).convert("RGB").quantize(128, Image.Quantize.MAXCOVERAGE)
+            image = reduce_colors(screenshot.crop(screenshot.getbbox()))
 
     info = PngImagePlugin.PngInfo()
     info.add_text("source", hash_svg(svg))
@@ -92,14 +116,17 @@ def write_install_cell(path: Path) -> None:
 
 
 def main() -> None:
+    os.environ.pop("MINILAYUP_FAST", None)  # Store the results of the full runs.
     numbers = [choose("lesson", number, LESSONS) for number in sys.argv[1:]]
     for path in NOTEBOOKS.glob("*.ipynb"):
         if not numbers or path.name[:2] in numbers:
             write_install_cell(path)
     for number in numbers or LESSONS:
         alt_texts = {key: write_preview(key) for key in LIVING if key.split()[0] == number}
-        changed = refresh(NOTEBOOKS / f"{number}_{LESSONS[number]}.ipynb", alt=alt_texts[number])
-        print(f"{number}: preview saved{', notebook updated' if changed else ''}")
+        path = NOTEBOOKS / f"{number}_{LESSONS[number]}.ipynb"
+        refresh(path, alt=alt_texts[number])
+        store_outputs(path, render_result)
+        print(f"Updated {path.name}", flush=True)
 
 
 if __name__ == "__main__":

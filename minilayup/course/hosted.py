@@ -30,38 +30,31 @@ LINK = re.compile(
 
 # The cell avoids %pip, which passes its argument through a shell and lets the notebook continue after a failure.
 # A spec without an origin is a mere folder named minilayup, such as a clone in the working directory.
+# It is kept short, because viewers such as GitHub's show it on the first screen, although it is collapsed.
 INSTALL = """\
 # @title Install minilayup if it is missing, as on Colab and Kaggle
-import importlib.util
-import pathlib
-import subprocess
-import sys
-import tempfile
+import importlib.util, pathlib, subprocess, sys, tempfile  # noqa: E401, I001
 
 if not getattr(importlib.util.find_spec("minilayup"), "origin", None):
 {set_url}
-    pip = [sys.executable, "-m", "pip"]
-    with tempfile.TemporaryDirectory() as scratch:
-        pins = pathlib.Path(scratch, "pins.txt")  # Keeps pip from replacing any installed package.
-        pins.write_bytes(subprocess.check_output([*pip, "list", "--format=freeze"]))
-        command = [*pip, "install", "--constraint", pins, f"minilayup[notebook] @ {{url}}"]
-        outcome = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    if outcome.returncode:
-        print(outcome.stdout)
-        raise RuntimeError("pip could not install minilayup; see above. On Kaggle, turn on Internet in the settings.")
+    pip, pins = [sys.executable, "-m", "pip"], pathlib.Path(tempfile.mkdtemp(), "pins.txt")
+    pins.write_bytes(subprocess.check_output([*pip, "list", "--format=freeze"]))  # Replace no package.
+    command = [*pip, "install", "--constraint", pins, f"minilayup[notebook] @ {{url}}"]
+    if (done := subprocess.run(command, capture_output=True, text=True)).returncode:
+        raise RuntimeError(f"{{done.stdout}}{{done.stderr}}pip failed. Check the URL. On Kaggle, turn on Internet.")
     sys.modules.pop("minilayup", None)
     importlib.invalidate_caches()
-    print("Installed minilayup.")
+    print("Installed minilayup.")"""
+
+# Only for published copies, which can be an instructor's own notebooks. Our widgets do this themselves.
+ENABLE_WIDGETS = """
 
 if "google.colab" in sys.modules:
     importlib.import_module("google.colab.output").enable_custom_widget_manager()"""
 
 ASK_FOR_URL = """\
-    url = input("URL of the minilayup repository or wheel: ").strip()
-    if "://" not in url:
-        raise ValueError(f"{url!r} is not a URL. Run this cell again and enter one like https://github.com/OWNER/NAME.")
-    if not url.startswith("git+") and not url.split("#")[0].endswith((".whl", ".zip", ".tar.gz")):
-        url = f"git+{url}\""""
+    url = input("URL of the minilayup repository or wheel (https://...): ").strip().removeprefix("git+")
+    url = url if url.split("#")[0].endswith((".whl", ".zip", ".tar.gz")) else f"git+{url}\""""
 
 FIND_WHEEL = """\
     wheel = pathlib.Path({name})
@@ -83,13 +76,14 @@ def make_install_cell(origin: Origin) -> dict[str, Any]:
         set_url = f"    url = {json.dumps(origin.location, ensure_ascii=False)}"
     else:
         set_url = ASK_FOR_URL
+    code = INSTALL.format(set_url=set_url) + (ENABLE_WIDGETS if origin.location else "")
     return {
         "cell_type": "code",
         "execution_count": None,
         "id": INSTALL_ID,
         "metadata": {"cellView": "form", "jupyter": {"source_hidden": True}},
         "outputs": [],
-        "source": INSTALL.format(set_url=set_url).splitlines(keepends=True),
+        "source": code.splitlines(keepends=True),
     }
 
 

@@ -39,6 +39,9 @@ METHOD_CELLS = [  # The lessons in `METHOD_LESSONS` also have these, after "mean
 ]
 METHOD_LESSONS = ("01", "02", "04", "05", "06", "07", "08", "09", "11", "12")
 HARDWARE_PREFIX = "hardware"  # Of the IDs of cells that train on the learner's hardware.
+WIDGET_ID = "widget"  # Of the cell with a `TrainingLab`.
+# Cells with these prefixes store no output, because it depends on the reader's machine or answers.
+EMPTY_PREFIXES = ("install", "setup", "try", "stub-", "check-", "race-", HARDWARE_PREFIX)
 
 NUMBER = re.compile(
     r"(?P<shown>[-−+]?\d[\d.,]*(?:e[-−+]?\d+)?(?P<percent> ?%)?)<!-- =(?P<file>\w+) (?P<path>\S+) (?P<form>\S+) -->"
@@ -172,10 +175,10 @@ def _lint_structure(cells: list[dict[str, Any]], number: str) -> list[str]:
 
 
 def lint_cell(cell: dict[str, Any]) -> list[str]:
-    """Check a notebook cell for stored output, missing alt text and outdated numbers, and return the problems."""
+    """Check a notebook cell for misplaced output, missing alt text and outdated numbers. Return the problems."""
     if cell["cell_type"] == "code":
-        if cell["outputs"] or cell["execution_count"] is not None:
-            return ["The cell has a stored output or execution count. Clear the notebook's outputs."]
+        if (cell["outputs"] and cell.get("id", "").startswith(EMPTY_PREFIXES)) or cell["execution_count"] is not None:
+            return ["The cell has a stored output or execution count from an interactive run. Run make figures."]
         return []
 
     text = source(cell)

@@ -42,7 +42,7 @@ def install(origin, answer=None, spec=None, returncode=0):
     def run(command, **options):
         assert Path(command[command.index("--constraint") + 1]).read_text() == "torch==2.10.0"
         requirements.append(command[-1])
-        return SimpleNamespace(returncode=returncode, stdout="pip's explanation")
+        return SimpleNamespace(returncode=returncode, stdout="", stderr="pip's explanation")
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(sys.modules, "minilayup", sys.modules["minilayup"])
@@ -72,9 +72,9 @@ def test_cell_installs_from_url(options, url):
 
 def test_cell_without_origin_asks_for_url():
     assert install(Origin(), answer=f" {HOME} ") == [f"minilayup[notebook] @ git+{HOME}"]
-    for answer in ("", "minilayup"):
-        with pytest.raises(ValueError, match="not a URL"):
-            install(Origin(), answer=answer)
+    for answer in ("", "minilayup"):  # pip rejects these, and never takes them for a package on PyPI.
+        assert install(Origin(), answer=answer) == [f"minilayup[notebook] @ git+{answer}"]
+    assert len(make_install_cell(Origin())["source"]) <= 14
 
 
 def test_cell_installs_only_missing_package(capsys):
@@ -83,10 +83,9 @@ def test_cell_installs_only_missing_package(capsys):
     assert install(Origin(HOME), spec=SimpleNamespace(origin=None))  # A folder named minilayup.
 
 
-def test_cell_reports_pip_failure(capsys):
-    with pytest.raises(RuntimeError, match="turn on Internet"):
+def test_cell_reports_pip_failure():
+    with pytest.raises(RuntimeError, match=r"pip's explanation.*Check the URL.*turn on Internet"):
         install(Origin(HOME), returncode=1)
-    assert "pip's explanation" in capsys.readouterr().out
 
 
 def test_cell_finds_or_requests_wheel(wheel, tmp_path, monkeypatch):

@@ -55,7 +55,11 @@ def test_lessons_train_on_the_available_gpus(count, tmp_path):
         used = 1 if lesson in ONE_GPU_LESSONS else count
         printed = "".join(results)
         assert "simulated" in printed.lower(), lesson
+        if lesson in ("02", "04", "07", "09"):
+            assert "Test accuracy against time" in printed, lesson
+            assert f"Measured with the wall clock on {DEVICE_TYPE}:0" in printed, lesson
         if lesson == "10":
+            assert printed.count(f"'{DEVICE_TYPE}:{count - 1}']: test accuracy") == 2
             assert "LayUp, threads" in printed
             assert ("LayUp, processes" in printed) == (count == 2)
         printed = printed.replace(setup.splitlines()[-1], "")  # The list of all devices, which a result may repeat.

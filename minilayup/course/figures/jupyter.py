@@ -59,6 +59,7 @@ NARROW_STYLE = """<style>
 .minilayup-figure .widget-inline-hbox > * { flex-basis: auto; max-width: 100%; min-width: 0; }
 .minilayup-figure .widget-inline-hbox > .slider-container { min-width: 6em; }
 .minilayup-figure .widget-html-content { overflow-wrap: anywhere; }
+.minilayup-figure img { max-width: 100%; }
 </style>"""
 
 

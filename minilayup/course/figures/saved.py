@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import base64
 import html
+import sys
 from typing import Any, NamedTuple
 
 WIDGET_TYPE = "application/vnd.jupyter.widget-view+json"
@@ -59,6 +60,8 @@ class SavedDisplay:
     def __init__(self, widget: Any, snapshot: Snapshot | None, script: str = "") -> None:
         from IPython.display import display
 
+        if colab := sys.modules.get("google.colab.output"):
+            colab.enable_custom_widget_manager()  # The one that these widgets have been tried with.
         self._name = f"minilayup-widget-{widget.model_id}"
         self._script = f"<script>{{\n{script}\n}}</script>" if script else ""
         widget.add_class(self._name)

@@ -15,6 +15,7 @@ from ...runtime.results import plotting
 from ...runtime.results.result import Point
 from ...train import train
 from ..resources import small_task
+from ..timeline import Timeline
 from . import jupyter
 from .controls import WRAP
 from .saved import Snapshot
@@ -26,7 +27,8 @@ MAX_LOSS = 3.0  # Guessing among ten classes has a loss of 2.3.
 class TrainingLab:
     """A button that trains `small_task` on the virtual clock with the settings of the controls beside it.
 
-    Displaying it makes the first run. The plot keeps the last five runs, and the notebook saves it as an image.
+    Displaying it makes the first run. The plot keeps the last five runs, and the notebook saves it as an image. If
+    the threads have different roles, as in PD-ASGD, a timeline of the last run shows which of them are idle.
 
     Args:
         create_method: Function that takes the controls' values as keyword arguments and returns a method.
@@ -47,6 +49,7 @@ class TrainingLab:
         self._create_method = create_method
         self._samples = samples
         self._plot = w.HTML()
+        self._timeline = w.HTML()
         self._canvas = Canvas()
 
     def run(self) -> str:
@@ -64,11 +67,14 @@ class TrainingLab:
         self.runs.append((f"{label} (stopped)", points))  # Until it completes.
         options: dict[str, Any] = {"samples": self._samples, "batch_size": 32, "evaluate_every": 640, "progress": False}
         outcome = "diverged"
+        self._timeline.value = ""
         with suppress(Diverged):  # The outcome reports it.
             result = train(small_task(), method, lr=lr, engine="virtual", on_evaluation=on_evaluation, **options)
             outcome = (
                 f"accuracy {result.score:.0%} after {result.seconds:.0f} s, mean τ {result.trace.mean_staleness():.1f}"
             )
+            if result.threads > result.workers:
+                self._timeline.value = Timeline({label: result})._repr_html_()
         self.runs[-1] = f"{label}: {outcome}", points
         self._draw()
         return f"{label}: {outcome}."
@@ -78,11 +84,10 @@ class TrainingLab:
             self._canvas = Canvas(figsize=(7.2, 3.8))
             panels = self._canvas.subplots(1, 2, sharey=True, gridspec_kw={"bottom": 0.42, "top": 0.97, "left": 0.08})
             for k, (label, points) in list(enumerate(self.runs))[-len(plotting.STYLES) :]:
-                color, marker, dashes = plotting.STYLES[k % len(plotting.STYLES)]
                 losses = [point.loss for point in points]
                 for axes, name in zip(panels, ("samples", "seconds")):
                     xs = [getattr(point, name) for point in points]
-                    axes.plot(xs, losses, color=color, marker=marker, markersize=3, linestyle=dashes, label=label)
+                    axes.plot(xs, losses, markersize=3, label=label, **plotting.get_line_style(k))
             panels[0].set(xlabel="Samples", ylabel="Training loss", xlim=(0, self._samples), ylim=(0, MAX_LOSS))
             panels[1].set(xlabel="Time (virtual s)", xlim=0)
             panels[0].legend(loc="upper left", bbox_to_anchor=(-0.15, -0.22))
@@ -102,9 +107,8 @@ class TrainingLab:
         for control in self.controls.values():
             control.style.description_width = "9.5em"
             control.add_class("minilayup-slider")
-        box = w.VBox(
-            [w.Box([*self.controls.values(), button], layout=WRAP), status, self._plot, w.HTML(jupyter.NARROW_STYLE)]
-        )
+        controls = w.Box([*self.controls.values(), button], layout=WRAP)
+        box = w.VBox([controls, status, self._plot, self._timeline, w.HTML(jupyter.NARROW_STYLE)])
         box.add_class("minilayup-figure")
         saved = jupyter.show(box)
         on_click(button)

@@ -139,6 +139,14 @@ def test_training_lab_diverges_with_staleness_and_recovers_with_a_lower_rate(out
     assert all(label in lab._plot.value for label, _ in lab.runs)
 
 
+def test_widget_enables_the_widget_manager_of_colab_before_it_is_displayed(outputs, monkeypatch):
+    displayed = []
+    colab = SimpleNamespace(enable_custom_widget_manager=lambda: displayed.append(len(outputs)))
+    monkeypatch.setitem(sys.modules, "google.colab.output", colab)
+    create_lab(outputs, 64)
+    assert displayed == [0]
+
+
 def test_training_lab_draws_during_a_run_and_survives_an_interrupt(outputs):
     lab, button, status = create_lab(outputs, 640)
 

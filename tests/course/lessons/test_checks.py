@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from functools import cache
+import re
+import sys
 from typing import Any
 
 import pytest
 
 from minilayup import course
 from minilayup.course.lesson import LESSONS
-from tests.course.lessons.lessons import NOTEBOOKS, ROOT, load
+from tests.course.lessons.lessons import NOTEBOOKS, ROOT, exercise_text, load, read_cells
 
 NUMBERS = list(LESSONS)
 IDS = [id for number in NUMBERS for id in course.open(number).exercises]
@@ -20,13 +21,22 @@ MARKED_IDS = [pytest.param(id, marks=pytest.mark.slow) if id in SLOW_IDS else id
 pytestmark = pytest.mark.usefixtures("no_leaked_threads")
 
 
-@cache
-def reference_answers(number: str) -> dict[str, Any]:
-    """Run a lesson's file in ``notebooks/solutions/`` and return its answers by exercise ID."""
-    path = ROOT / "notebooks" / "solutions" / f"lesson_{number}.py"
+def run_solution(id: str) -> Any:
+    """Run one solution after its lesson's setup cell, without its own imports, as a student would write it."""
     namespace: dict[str, Any] = {"__name__": "solutions"}
-    exec(compile(path.read_text("utf-8"), str(path), "exec"), namespace)
-    return {id: namespace[f"answer_{id.replace('.', '_')}"] for id in course.open(number).exercises}
+    exec(read_cells(id[:2])["setup"], namespace)
+    exec(re.sub(r"(?m)^(import|from) .*", "", namespace["lesson"].solution(id)), namespace)
+    return namespace[f"answer_{id.replace('.', '_')}"]
+
+
+@pytest.mark.parametrize("id", IDS)
+def test_setup_imports_the_modules_that_an_exercise_mentions(id):
+    namespace = {}
+    exec(read_cells(id[:2])["setup"], namespace)
+    modules = {*sys.stdlib_module_names, *"F nn dist torch np nx lu core course theory claims stats".split()}
+    mentioned = set(re.findall(r"(?:`|<code>)(\w+)\.\w", exercise_text(id)))
+    arguments = re.findall(r"def \w+\((\w+)", read_cells(id[:2])[f"stub-{id.replace('.', '-')}"])
+    assert mentioned & modules <= {*namespace, *arguments}
 
 
 @pytest.mark.parametrize("number", NUMBERS)
@@ -45,7 +55,7 @@ def test_lesson_has_one_short_and_one_long_graded_exercise(number):
 
 @pytest.mark.parametrize("id", MARKED_IDS)
 def test_reference_solution_passes(id):
-    verdict = course.open(id[:2]).grade(id, reference_answers(id[:2])[id])
+    verdict = course.open(id[:2]).grade(id, run_solution(id))
     assert verdict.passed, str(verdict)
     assert verdict.expected
     assert verdict.yours

@@ -7,11 +7,13 @@ import json
 import re
 
 import pytest
+import torch
 from torch import nn
 
 from minilayup import core, course
 from minilayup.course import curves
 from minilayup.course.grading.editions import RELEASED_CELLS, find_original_cells
+from minilayup.runtime.results import plotting
 from tests.course.lessons.lessons import read_cells
 
 MAIN_EXERCISES = ["02.4", "04.4", "07.5", "09.5", "10.4"]
@@ -86,7 +88,50 @@ def test_race_trains_with_the_reference_solution(id, monkeypatch):
         assert "take 43 ms" in chart.caption
     else:
         assert chart.caption.startswith("yours")
-        assert all(int(score) > 40 for score in re.findall(r"(\d+)%", chart.caption))
+        scores = [int(score) for score in re.findall(r"(\d+)%", chart.caption)]
+        if id == "09.5":
+            without_gossip = scores.pop()
+            assert without_gossip < min(scores) - 15
+        assert min(scores) > 40
+
+
+@pytest.mark.slow
+def test_lesson_10_loses_accuracy_without_gossip(capsys, monkeypatch):
+    monkeypatch.delenv("MINILAYUP_FAST", raising=False)
+    cells = read_cells("10")
+    exec(f"{cells['setup']}\n{cells['hardware-core']}", {})
+    with_gossip, without = map(int, re.findall(r"(\d+)%", capsys.readouterr().out))
+    assert with_gossip > max(70, without + 5)
+
+
+def test_crossed_exchange_swaps_unless_it_is_halved(capsys):
+    cells = read_cells("08")
+    exec(f"{cells['setup']}\n{cells['crossed']}", {})
+    assert re.findall("become (.*)", capsys.readouterr().out) == ["1.0 and 0.0", "0.5 and 0.5"]
+
+
+def test_views_have_their_own_version_counters_unless_they_use_detach():
+    """Check what lessons 04 and 07 say about autograd."""
+    cells, namespace = read_cells("07"), {}
+    hook_without_data = cells["scratch"].replace("parameter.data.add_(", "with torch.no_grad(): parameter.add_(")
+    assert hook_without_data != cells["scratch"]
+    exec(f"{cells['setup']}\n{hook_without_data}", namespace)
+
+    def update_between_passes(mine, theirs):
+        loss = (mine**2).sum()
+        with torch.no_grad():
+            theirs.add_(1)
+        loss.backward()
+
+    shared = torch.ones(1)
+    update_between_passes(nn.Parameter(shared.data), nn.Parameter(shared.data))
+    with pytest.raises(RuntimeError, match="inplace operation"):
+        update_between_passes(nn.Parameter(shared.detach()), nn.Parameter(shared.detach()))
+
+
+def test_more_than_five_curves_have_distinct_styles():
+    assert "curve 6: 60%" in repr(curves.Curves({f"curve {k}": ([0, 1], [0, k / 10]) for k in range(7)}))
+    assert len({str(plotting.get_line_style(k)) for k in range(25)}) == 25
 
 
 @pytest.mark.parametrize("file", RELEASED_CELLS, ids=lambda file: file.stem)

@@ -1,0 +1,123 @@
+"""Run a lesson and store its outputs, so that it can be read without running it. ``make figures`` calls this.
+
+Viewers such as GitHub's run no scripts and drop style sheets, so outputs become text, Markdown, plain HTML or PNG.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import html
+import io
+import json
+import re
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from itertools import groupby
+from pathlib import Path
+from typing import Any
+
+import nh3
+from PIL import Image
+
+from minilayup.course.notebook import EMPTY_PREFIXES, HARDWARE_PREFIX, serialize, source
+from minilayup.course.site.outputs import run_notebook
+
+Json = dict[str, Any]
+
+UNREPEATABLE = "unrepeatable"  # The tag of a cell whose output depends on the timing of real threads.
+SOURCE_KEY = "output_of"  # In a cell's metadata: the hash of the source that its stored output came from.
+IMAGE = re.compile(r'<img src="data:[^"]*" alt="([^"]*)" width="(\d+)"')
+NOTE = "Run the cell to use this interactive figure."
+RESULT = (
+    f"<p>{NOTE}</p>"
+    "<details><summary>Or show its result, after your prediction</summary>"
+    '<img src="data:image/png;base64,{png}" alt="{alt}"></details>'
+)
+
+
+def is_stored(cell: Json) -> bool:
+    """Return whether a cell stores its output."""
+    is_excluded = cell["id"].startswith(EMPTY_PREFIXES) or UNREPEATABLE in cell["metadata"].get("tags", ())
+    return cell["cell_type"] == "code" and not is_excluded
+
+
+def hash_source(cell: Json) -> str:
+    return hashlib.sha256(source(cell).encode()).hexdigest()[:12]
+
+
+def store_outputs(path: Path, render_result: Callable[[str], tuple[bytes, str]]) -> None:
+    """Replace a lesson's outputs. ``render_result`` maps a browser figure's class name to its PNG and alt text."""
+    notebook = json.loads(path.read_text("utf-8"))
+    notebook["metadata"].pop("widgets", None)
+    cells = [cell for cell in notebook["cells"] if cell["cell_type"] == "code"]
+    # Other cells may use names from the setup and the races, which skip their training without an answer.
+    needed = [cell for cell in cells if not cell["id"].startswith((HARDWARE_PREFIX, "check-"))]
+    with tempfile.TemporaryDirectory() as folder:  # For the files that cells write.
+        outputs = run_notebook(Path(folder, path.name), needed)
+
+    for cell in cells:
+        cell.update(outputs=[], execution_count=None)  # Without a count, the reader sees which cells are left to run.
+    for cell, results in zip(needed, outputs):
+        if not is_stored(cell):
+            continue
+        cell["metadata"][SOURCE_KEY] = hash_source(cell)
+        if figure := re.fullmatch(r"figures\.(\w+)\(\)", source(cell)):
+            png, alt = render_result(figure[1])
+            markup = RESULT.format(png=base64.b64encode(png).decode(), alt=html.escape(alt))
+            cell["outputs"] = [create_display({"text/html": markup, "text/plain": NOTE})]
+        elif source(cell).startswith("course.Listing("):
+            cell["outputs"] = [create_listing(results[0]["data"]["text/plain"])]
+        else:
+            cell["outputs"] = list(convert_outputs(results))
+    path.write_bytes(serialize(notebook))
+
+
+def create_display(data: Mapping[str, str], metadata: Json | None = None) -> Json:
+    lines = {kind: text if kind == "image/png" else text.splitlines(keepends=True) for kind, text in data.items()}
+    return {"data": lines, "metadata": metadata or {}, "output_type": "display_data"}
+
+
+def create_listing(text: str) -> Json:
+    """Return the text of a `Listing` as a code block, which viewers highlight themselves."""
+    language = "diff" if "\n+" in text else "python"
+    return create_display({"text/markdown": f"```{language}\n{text}\n```", "text/plain": text})
+
+
+def convert_outputs(outputs: list[Mapping[str, Any]]) -> Iterator[Json]:
+    """Yield the static form of a cell's outputs, without widgets and finished progress bars."""
+    visible = [output for output in outputs if "text" in output or output["data"].get("text/plain")]
+    for stream, group in groupby(visible, lambda output: output.get("name")):
+        if stream is None:
+            for output in group:
+                yield from convert_display(output["data"])
+            continue
+        text = "".join(output["text"] for output in group)
+        if stream == "stderr":
+            raise SystemExit(f"A cell printed a warning, which readers would see too. Fix its cause:\n{text}")
+        yield {"name": stream, "output_type": "stream", "text": text.splitlines(keepends=True)}
+
+
+def convert_display(data: Mapping[str, str]) -> Iterator[Json]:
+    """Yield a displayed object as an image with its caption, or else as HTML without styles, or as text."""
+    if "image/png" not in data:
+        markup = {"text/html": nh3.clean(data["text/html"])} if "text/html" in data else {}
+        yield create_display(markup | {"text/plain": data["text/plain"]})
+        return
+    alt, width = IMAGE.findall(data["text/html"])[0]
+    metadata = {"image/png": {"alt": html.unescape(alt), "width": int(width)}}
+    yield create_display({"image/png": compress(data["image/png"]), "text/plain": html.unescape(alt)}, metadata)
+    for caption in re.findall("<p>([^<]+)</p>", data["text/html"]):
+        yield create_display({"text/html": f"<p>{caption}</p>", "text/plain": html.unescape(caption)})
+
+
+def compress(png: str) -> str:
+    """Return a Base64-encoded PNG with a palette, which takes less than half the space."""
+    buffer = io.BytesIO()
+    with Image.open(io.BytesIO(base64.b64decode(png))) as image:
+        reduce_colors(image).save(buffer, "png", optimize=True)
+    return base64.b64encode(buffer.getvalue()).decode()
+
+
+def reduce_colors(image: Image.Image) -> Image.Image:
+    return image.convert("RGB").quantize(256, Image.Quantize.MAXCOVERAGE, kmeans=1)

@@ -1,0 +1,51 @@
+"""Tests that the committed lessons can be read without running them. Run ``make figures`` if one fails."""
+
+import json
+import re
+
+import pytest
+from outputs import SOURCE_KEY, create_listing, hash_source, is_stored
+
+from minilayup.course.notebook import source
+from tests.course.lessons.lessons import NOTEBOOKS, read_cells
+
+pytestmark = pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
+
+
+def read_code(path):
+    return [cell for cell in json.loads(path.read_text("utf-8"))["cells"] if cell["cell_type"] == "code"]
+
+
+def test_only_repeatable_cells_have_outputs_and_these_come_from_their_source(path):
+    for cell in read_code(path):
+        if not is_stored(cell):
+            assert not cell["outputs"], cell["id"]
+            continue
+        assert cell["metadata"][SOURCE_KEY] == hash_source(cell), cell["id"]
+        assert cell["outputs"] or not re.search(r"print\(|figures\.|Timeline\(", source(cell)), cell["id"]
+
+
+def test_outputs_are_small_static_and_free_of_machine_details(path):
+    assert path.stat().st_size < 500_000
+    outputs = [output for cell in read_code(path) for output in cell["outputs"]]
+    assert {kind for output in outputs for kind in output.get("data", ())} <= {
+        "text/plain",
+        "text/markdown",
+        "text/html",
+        "image/png",
+    }
+    text, images = re.subn(r"iVBOR[\w+/=]+", "", json.dumps(outputs))
+    assert images
+    assert not re.search(r"<script|<style|<svg|style=|class=|stderr|CPU cores|\b0x|[ \"']/\w+/", text)
+
+
+def test_listings_show_the_current_source(path, tmp_path):
+    cells, namespace = read_cells(path.name[:2]), {}
+    exec(cells["setup"], namespace)
+    if path.name.startswith("02"):  # Its listing compares with a function of the notebook, whose source needs a file.
+        file = tmp_path / "cell.py"
+        file.write_text(cells["library"].partition("\n\n\n")[0])
+        exec(compile(file.read_text(), file, "exec"), namespace)
+    for cell in read_code(path):
+        if "Listing(" in source(cell):
+            assert cell["outputs"] == [create_listing(repr(eval(source(cell), namespace)))], cell["id"]
