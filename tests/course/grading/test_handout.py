@@ -159,7 +159,7 @@ def test_check_cells_have_nbgrader_metadata(tmp_path):
     export(tmp_path, ["04"])
     cells = read_cells(tmp_path)
     assert "nbgrader" not in cells.pop("install")["metadata"]
-    metadata = {id: cell["metadata"]["nbgrader"] for id, cell in cells.items() if cell["metadata"]}
+    metadata = {id: cell["metadata"]["nbgrader"] for id, cell in cells.items() if "nbgrader" in cell["metadata"]}
     assert {id: (fields["points"], fields["grade_id"]) for id, fields in metadata.items()} == {
         f"check-04-{k}": (points, f"check-04-{k}") for k, points in [(1, 1), (2, 1), (3, 0), (4, 1)]
     }
