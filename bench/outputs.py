@@ -1,6 +1,6 @@
 """Run a lesson and store its outputs, so that it can be read without running it. ``make figures`` calls this.
 
-Viewers such as GitHub's run no scripts and drop style sheets, so outputs become text, Markdown, plain HTML or PNG.
+Viewers such as GitHub's run no scripts and drop style sheets, so outputs become text, plain HTML or PNG.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def store_outputs(path: Path, render_result: Callable[[str], tuple[bytes, str]])
             markup = RESULT.format(png=base64.b64encode(png).decode(), alt=html.escape(alt))
             cell["outputs"] = [create_display({"text/html": markup, "text/plain": NOTE})]
         elif source(cell).startswith("course.Listing("):
-            cell["outputs"] = [create_listing(results[0]["data"]["text/plain"])]
+            cell["outputs"] = [create_listing(results[0]["data"])]
         else:
             cell["outputs"] = list(convert_outputs(results))
     path.write_bytes(serialize(notebook))
@@ -78,10 +78,11 @@ def create_display(data: Mapping[str, str], metadata: Json | None = None) -> Jso
     return {"data": lines, "metadata": metadata or {}, "output_type": "display_data"}
 
 
-def create_listing(text: str) -> Json:
-    """Return the text of a `Listing` as a code block, which viewers highlight themselves."""
-    language = "diff" if "\n+" in text else "python"
-    return create_display({"text/markdown": f"```{language}\n{text}\n```", "text/plain": text})
+def create_listing(data: Mapping[str, str]) -> Json:
+    """Return a displayed `Listing` with bold text for its new lines, and only Jupyter's own classes for its colors."""
+    markup = re.sub(r"<(/?)ins\b[^>]*>", r"<\1b>", data["text/html"])
+    markup = re.sub("(?s)<pre [^>]*>(.*)</pre>", r"<pre><code>\1</code></pre>", markup)  # For a monospaced font.
+    return create_display({"text/html": markup, "text/plain": data["text/plain"]})
 
 
 def convert_outputs(outputs: list[Mapping[str, Any]]) -> Iterator[Json]:

@@ -1,10 +1,11 @@
 """Tests that the committed lessons can be read without running them. Run ``make figures`` if one fails."""
 
+import html
 import json
 import re
 
 import pytest
-from outputs import SOURCE_KEY, create_listing, hash_source, is_stored
+from outputs import SOURCE_KEY, hash_source, is_stored
 
 from minilayup.course.notebook import source
 from tests.course.lessons.lessons import NOTEBOOKS, read_cells
@@ -28,15 +29,11 @@ def test_only_repeatable_cells_have_outputs_and_these_come_from_their_source(pat
 def test_outputs_are_small_static_and_free_of_machine_details(path):
     assert path.stat().st_size < 500_000
     outputs = [output for cell in read_code(path) for output in cell["outputs"]]
-    assert {kind for output in outputs for kind in output.get("data", ())} <= {
-        "text/plain",
-        "text/markdown",
-        "text/html",
-        "image/png",
-    }
+    kinds = {kind for output in outputs for kind in output.get("data", ())}
+    assert kinds <= {"text/plain", "text/html", "image/png"}
     text, images = re.subn(r"iVBOR[\w+/=]+", "", json.dumps(outputs))
     assert images
-    assert not re.search(r"<script|<style|<svg|style=|class=|stderr|CPU cores|\b0x|[ \"']/\w+/", text)
+    assert not re.search(r"<script|<style|<svg|style=|stderr|CPU cores|\b0x|[ \"']/\w+/", text)
 
 
 def test_listings_show_the_current_source(path, tmp_path):
@@ -48,4 +45,6 @@ def test_listings_show_the_current_source(path, tmp_path):
         exec(compile(file.read_text(), file, "exec"), namespace)
     for cell in read_code(path):
         if "Listing(" in source(cell):
-            assert cell["outputs"] == [create_listing(repr(eval(source(cell), namespace)))], cell["id"]
+            (output,) = cell["outputs"]
+            shown = html.unescape(re.sub("<[^>]*>", "", "".join(output["data"]["text/html"])))
+            assert shown == "".join(output["data"]["text/plain"]) == repr(eval(source(cell), namespace)), cell["id"]
