@@ -22,7 +22,7 @@ from ...runtime.checkpoint.file import DISK_FULL_ERRNOS
 from ..exercise import CHECK_FAILED_HINT, TIMEOUT_HINT, Verdict
 from ..hosted import INSTALL_ID
 from ..lesson import Numbers
-from ..notebook import HARDWARE_PREFIX, first_line
+from ..notebook import HARDWARE_PREFIX, WIDGET_ID, first_line
 from .editions import find_exercises, find_original_cells
 from .kernel import CellError, Kernel, KernelDied, start_kernel
 from .sandbox import Sandbox, copy_files, create_sandbox
@@ -98,12 +98,12 @@ class _NotebookRunner:
         self.stop = stop
 
         handout = find_original_cells(lesson, cells)
-        hardware = {text.strip() for id, text in handout.items() if id.startswith(HARDWARE_PREFIX)}
+        hardware = {text.strip() for id, text in handout.items() if id.startswith((HARDWARE_PREFIX, WIDGET_ID))}
         self.cells = cells
         if hardware <= {cell.strip() for cell in cells}:  # An edited one may need names from the others.
             self.cells = [cell for cell in cells if cell.strip() not in hardware]
 
-        excluded = (INSTALL_ID, HARDWARE_PREFIX, "stub", "check", "race-")
+        excluded = (INSTALL_ID, HARDWARE_PREFIX, WIDGET_ID, "stub", "check", "race-")
         originals = [text for id, text in handout.items() if not id.startswith(excluded)]
         self.originals = {text.strip() for id, text in handout.items() if text in originals or id.startswith("check")}
         self.setup = originals[0]

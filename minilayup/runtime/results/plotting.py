@@ -150,7 +150,7 @@ def get_line_style(k: int) -> dict[str, Any]:
 
 def line(axes: Axes, k: int, label: str = "", **options: Any) -> Line2D:
     """Add an empty plot line with the ``k``-th color, marker and dash pattern. Fill it with ``set_data``."""
-    return axes.plot([], [], label=label, **get_line_style(k) | {"markersize": 5} | options)[0]
+    return axes.plot([], [], **{**get_line_style(k), "markersize": 5, "label": label, **options})[0]
 
 
 def segments(pairs: Iterable[tuple[Position, Position]]) -> tuple[list[float], list[float]]:

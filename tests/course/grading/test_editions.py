@@ -81,7 +81,7 @@ def test_deleted_cells_are_restored_from_the_earlier_handout(forked_kernels):
 @pytest.mark.grading
 def test_hardware_cells_are_not_run(forked_kernels):
     cells = dict(notebook.code_cells(notebook_path("04")))
-    hardware = [text for id, text in cells.items() if id.startswith(notebook.HARDWARE_PREFIX)]
-    sabotage = "lesson.hardware.run = None"
+    hardware = [text for id, text in cells.items() if id.startswith((notebook.HARDWARE_PREFIX, notebook.WIDGET_ID))]
+    sabotage = "lesson.hardware.run = figures.TrainingLab = None"
     assert hardware
     assert judge("04", [cells["setup"], sabotage, *hardware]).notes == []
