@@ -293,7 +293,8 @@ def grade(
 
         regraded = {number for record in records for number in record.best} if again else set()
         results = finalize_results(book, download.resolutions.enrollment, regraded)
-        files = write_results(out, results)
+        # Importing canvas.csv could clear the grades of other weeks, so the summary names only the weekly files.
+        files = [file for file in write_results(out, results) if file.name != "canvas.csv"]
 
         if sum(record.has_parameter_mismatch() for record in records) > len(records) / 2:
             typer.echo(

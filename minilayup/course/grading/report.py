@@ -31,7 +31,7 @@ def write_reports(book: Gradebook, enrollment: Enrollment | None = None) -> list
 
 
 def write_tables(book: Gradebook, enrollment: Enrollment | None = None) -> list[Path]:
-    """Write only the grade tables, and return the spreadsheet followed by Moodle's import file."""
+    """Write only the grade tables, and return the spreadsheet followed by the import files."""
     return _write_tables(book.folder, load_results(book, enrollment.entries if enrollment else ()))
 
 
@@ -41,7 +41,7 @@ def write_results(folder: Path, results: ClassResults) -> list[Path]:
     Lessons without any submission do not count toward the maximum points.
 
     Returns:
-        The files that an instructor needs first: the spreadsheet, the statistics page and Moodle's import file.
+        The files that an instructor needs first: the spreadsheet, the statistics page and the platform import files.
     """
     _write_feedback(folder / "feedback", results.students, results.editions)
     for lesson in LESSONS:  # Including those whose results have all been withdrawn.
@@ -108,12 +108,11 @@ def _write_tables(folder: Path, results: ClassResults) -> list[Path]:
 
 
 def _write_imports(folder: Path, results: ClassResults) -> list[Path]:
-    """Write the import files, and return moodle.csv if written. Importing canvas.csv could clear other weeks."""
+    """Write the import files, and return those for Canvas and for the Moodle assignment that was graded last."""
     files = []
     if CANVAS in results.imports or (folder / "canvas.csv").exists():
-        tables.write_csv(
-            folder / "canvas.csv", tables.tabulate_canvas(results.imports.get(CANVAS, []), results.editions)
-        )
+        files.append(folder / "canvas.csv")
+        tables.write_csv(files[-1], tables.tabulate_canvas(results.imports.get(CANVAS, []), results.editions))
 
     for lesson in LESSONS:
         # Canvas takes an empty cell for a deleted grade, so only students with points are listed.
