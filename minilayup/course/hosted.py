@@ -114,6 +114,8 @@ def make_standalone(
 ) -> None:
     """Give a notebook an install cell and embedded images, redirect its links and request a GPU, in place.
 
+    Its outputs and execution counts are cleared.
+
     Args:
         document: The parsed notebook.
         file: The notebook's path, which its images and links are relative to.
@@ -140,6 +142,8 @@ def make_standalone(
     for cell in cells:
         if cell["cell_type"] == "markdown":
             cell["source"] = LINK.sub(rewrite, source(cell)).splitlines(keepends=True)
+        elif cell["cell_type"] == "code":
+            cell.update(outputs=[], execution_count=None)
 
     links = format_open_links(file.name, origin, is_original)
     if origin.find_notebook(file.name, is_original) is None:

@@ -148,9 +148,6 @@ def _prepare_notebook(
     """Return a lesson's notebook as students receive it. See `make_standalone` for ``is_original``."""
     file = included[lesson]
     document = json.loads(file.read_text("utf-8"))
-    for cell in document["cells"]:
-        if "outputs" in cell:
-            cell.update(outputs=[], execution_count=None)
     if lesson in LESSONS:
         _prepare_exercises(document, lesson, numbers)
     make_standalone(document, file, origin, [path.name for path in included.values()], is_original)

@@ -24,9 +24,6 @@ def prepare_downloads(files: Sequence[Path], origin: Origin, is_original: bool) 
         make_standalone(document, file, origin, names, is_original)
         document.setdefault("metadata", {})[MARKER] = True
         document["metadata"].pop("widgets", None)
-        for cell in document["cells"]:
-            if cell["cell_type"] == "code":
-                cell.update(outputs=[], execution_count=None)
         downloads[file.name] = serialize(document)
     return downloads
 
