@@ -45,9 +45,9 @@ def make_mlp(seed, width=8):
     return nn.Sequential(nn.Linear(5, width), Pause(), *hidden, nn.Linear(width, 3))
 
 
-def make_irregular_mlp(seed, width=8):
+def make_irregular_mlp(seed):
     """Return a classifier with a frozen weight, and a weight that two layers share."""
-    model = make_mlp(seed, width)
+    model = make_mlp(seed)
     model[2].weight.requires_grad_(False)
     model[6].weight = model[4].weight
     return model
