@@ -12,12 +12,8 @@ import weakref
 
 import pytest
 import torch
-from torch import nn
-
-import minilayup as lu
-from minilayup import core
-from tests.core.common import run_isolated, tiny_task
-from tests.core.library import (
+from common import run_isolated, tiny_task
+from core_cases import (
     METHODS,
     SEQUENCES,
     Recurrent,
@@ -28,6 +24,10 @@ from tests.core.library import (
     make_model,
     sequence_loss,
 )
+from torch import nn
+
+import minilayup as lu
+from minilayup import core
 
 every_method = pytest.mark.parametrize(("method", "workers"), [case[:2] for case in METHODS.values()], ids=METHODS)
 MOVES = {

@@ -17,16 +17,8 @@ from pathlib import Path
 import pytest
 import torch
 import torch.nn.functional as F
-from torch import nn
-from torch.utils.checkpoint import checkpoint
-from torch.utils.data import DataLoader, TensorDataset
-
-import minilayup as lu
-from minilayup import core
-from minilayup.core import gossip
-from minilayup.core.threads import Deadlock
-from tests.core.common import run_isolated
-from tests.core.library import (
+from common import run_isolated
+from core_cases import (
     METHODS,
     OPTIONS,
     loss,
@@ -36,6 +28,14 @@ from tests.core.library import (
     take_turns,
     train_with_both_drivers,
 )
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import DataLoader, TensorDataset
+
+import minilayup as lu
+from minilayup import core
+from minilayup.core import gossip
+from minilayup.core.threads import Deadlock
 
 FOLDER = Path(core.__file__).parent
 every_method = pytest.mark.parametrize(("method", "workers"), [case[:2] for case in METHODS.values()], ids=METHODS)

@@ -1,12 +1,12 @@
 """Calibration of the virtual clock. Its accuracy on real runs is measured by bench/calibration.py."""
 
 import pytest
+from common import slow_case
 
 import minilayup as lu
 from minilayup.experiments.calibration import ALONE, PAIRS, Timing, estimate_costs, summarize_trace
 from minilayup.resume import parse_engine
-from tests.core.common import slow_case
-from tests.core.test_links import SIZE, Uploaders, make_task
+from tests.runtime.test_links import SIZE, Uploaders, make_task
 
 
 def train(method, steps=8, slow=None, **costs):

@@ -3,10 +3,10 @@
 from collections import Counter
 
 import pytest
+import recipes
 
 import minilayup as lu
 from minilayup.experiments.measure import ages, in_flight, instrument, staleness_over_time
-from tests.core import recipes
 from tests.experiments.small_mlp import BATCH, train
 
 

@@ -9,12 +9,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from gpus import ONE_GPU, TWO_GPUS, gpu, placements, simulated_only, small_task, two_gpus
-
-import minilayup as lu
-from minilayup import core
-from minilayup.core import gossip
-from tests.core.library import (
+from core_cases import (
     METHODS,
     OPTIONS,
     SEQUENCES,
@@ -27,6 +22,11 @@ from tests.core.library import (
     sequence_loss,
     train_with_both_drivers,
 )
+from gpus import ONE_GPU, TWO_GPUS, gpu, placements, simulated_only, small_task, two_gpus
+
+import minilayup as lu
+from minilayup import core
+from minilayup.core import gossip
 
 
 @placements

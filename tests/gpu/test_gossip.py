@@ -6,11 +6,11 @@ from gpus import FORKSERVER, TWO_GPUS, gpu, placements
 from ranks import TIMEOUT
 
 pytest.importorskip("torch_pretend", reason="needs the simulated GPU's scheduler: make test-gpu")
+import mixing
+from mixing import assert_mixes, mix_in_core, mix_in_custom_loops, mix_in_runtime
 from torch_pretend import timing
 
 import minilayup as lu
-from tests.core import mixing
-from tests.core.mixing import assert_mixes, mix_in_core, mix_in_custom_loops, mix_in_runtime
 
 pytestmark = pytest.mark.filterwarnings("ignore:The schedule keeps")
 

@@ -2,11 +2,11 @@
 
 import pytest
 from gpus import ONE_GPU, TWO_GPUS, simulated_only
+from recipes import assert_same, make_task, train
 
 import minilayup as lu
-from tests.core.recipes import assert_same, make_task, train
-from tests.core.test_copying import hooked
-from tests.core.test_gradients import steep_loss
+from tests.runtime.test_copying import hooked
+from tests.runtime.test_gradients import steep_loss
 
 
 @pytest.mark.parametrize("option", ["max_grad_norm", "max_layer_grad_norm"])

@@ -6,11 +6,11 @@ Other tests allow races on weights, which would hide a missing wait. Here one wo
 from functools import partial
 
 import pytest
+from core_cases import Wrapped, loss, make_batches, make_data, make_model
 from gpus import ONE_GPU, gpu, placements, simulated_only
 
 import minilayup as lu
 from minilayup import core
-from tests.core.library import Wrapped, loss, make_batches, make_data, make_model
 
 pytestmark = simulated_only
 

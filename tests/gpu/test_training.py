@@ -5,13 +5,13 @@ from dataclasses import dataclass, field
 import pytest
 import torch
 from gpus import IS_SIMULATED, TWO_GPUS, engines, gpu, real_only, two_gpus
+from reference import SingleViewPDASGD
 from torch import nn
 
 import minilayup as lu
 from minilayup.data.augment import flip_and_crop
 from minilayup.experiments.flops import Peak, utilisation
 from minilayup.experiments.footprint import allocated
-from tests.core.reference import SingleViewPDASGD
 
 LEARNING_STEPS = 200 if IS_SIMULATED else 400  # enough batches to exceed MIN_ACCURACY
 MIN_ACCURACY = 0.5  # chance is 0.1; a run reaches 0.6 even if machine load stalls one of its two workers

@@ -1,7 +1,8 @@
 """The interface for custom methods, and the table of built-in ones."""
 
+from common import tiny_task
+
 import minilayup as lu
-from tests.core.common import tiny_task
 
 
 def test_every_exported_method_has_a_command_line_name():

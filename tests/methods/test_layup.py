@@ -4,10 +4,10 @@ from collections import Counter
 
 import pytest
 import torch
+from common import tiny_task
 from torch import nn
 
 import minilayup as lu
-from tests.core.common import tiny_task
 
 
 @pytest.mark.parametrize("peer", ["uniform", "by-rate"])

@@ -2,16 +2,16 @@
 
 import pytest
 import torch
-
-import minilayup as lu
-from minilayup.rules import SGD
-from tests.core.reference import (
+from reference import (
     BATCH,
     SEED,
     STEPS,
     make_task,
     reference_weights,
 )
+
+import minilayup as lu
+from minilayup.rules import SGD
 
 
 def test_two_views_cause_staleness_of_one():

@@ -2,16 +2,16 @@
 
 import pytest
 import torch
-
-import minilayup as lu
-from minilayup.rules import SGD
-from tests.core.reference import (
+from reference import (
     BATCH,
     RULES,
     SEED,
     make_task,
     reference_loop,
 )
+
+import minilayup as lu
+from minilayup.rules import SGD
 
 
 @pytest.mark.sampled

@@ -11,10 +11,10 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 import pytest
+from common import slow_case
 
 from minilayup.course.grading.parameters import derive_parameters
 from minilayup.course.lesson import LESSONS
-from tests.core.common import slow_case
 from tests.course.grading.harness import KEY, make_worksheet, solve
 
 FIRST_NAMES = ["Anna", "Jan", "José", "Łukasz", "Wei", "Zoë", "Mary-Jane", "Seán", "Ana María", "Иван"]

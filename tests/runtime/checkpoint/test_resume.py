@@ -10,13 +10,13 @@ from pathlib import Path
 import networkx
 import pytest
 import torch
+from common import slow_case
 from forked import Forked
 
 import minilayup as lu
 from minilayup.errors import ArgumentError, DataError
 from minilayup.runtime.checkpoint.config import SERIALIZABLE_CLASSES, deserialize, serialize
 from minilayup.runtime.checkpoint.file import read, write
-from tests.core.common import slow_case
 
 METHODS = {
     "sgd": lu.SGD(),

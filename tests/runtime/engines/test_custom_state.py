@@ -5,10 +5,10 @@ from functools import partial
 
 import pytest
 import torch
+from recipes import ENGINES, STEPS, assert_same, make_task, train
 
 import minilayup as lu
 from minilayup.gossip import Average
-from tests.core.recipes import ENGINES, STEPS, assert_same, make_task, train
 
 
 class Elastic(lu.Method):

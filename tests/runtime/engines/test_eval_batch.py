@@ -1,12 +1,12 @@
 """Evaluation uses larger batches only where they leave the score unchanged."""
 
 import pytest
+from recipes import X, Y, loss, train
 from torch import nn
 
 import minilayup as lu
 from minilayup.runtime.engines import eval_batch
 from minilayup.runtime.results.score import score
-from tests.core.recipes import X, Y, loss, train
 
 MEAN = lu.tasks.classification_loss
 

@@ -7,11 +7,11 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
+from recipes import ENGINES, assert_same, loss, make_task, mlp, train, train_plain
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import minilayup as lu
-from tests.core.recipes import ENGINES, assert_same, loss, make_task, mlp, train, train_plain
 
 
 class Checkpointed(nn.Module):

@@ -8,13 +8,13 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from common import no_leaked_threads  # noqa: F401
+from recipes import BATCH, ENGINES, STEPS, X, assert_same, loss, make_task, mlp, train
 
 import minilayup as lu
 from minilayup.runtime import clocks
 from minilayup.runtime.results.score import score
 from minilayup.runtime.results.snapshot import CPU_CHUNK, Snapshot, average_into
-from tests.core.common import no_leaked_threads  # noqa: F401
-from tests.core.recipes import BATCH, ENGINES, STEPS, X, assert_same, loss, make_task, mlp, train
 
 
 @pytest.mark.parametrize("engine", ENGINES)

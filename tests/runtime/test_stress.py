@@ -8,10 +8,10 @@ from functools import partial
 
 import pytest
 import torch
+from common import run_isolated, slow_case
 
 import minilayup as lu
 from minilayup.models import mlp
-from tests.core.common import run_isolated, slow_case
 
 
 def record_runs(method_type):

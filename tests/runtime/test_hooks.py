@@ -4,13 +4,7 @@ from functools import partial
 
 import pytest
 import torch
-from torch import nn
-from torch.utils.checkpoint import checkpoint
-
-import minilayup as lu
-from minilayup.runtime.hooks import Gradients
-from minilayup.runtime.threads import ProgramError
-from tests.core.reference import (
+from reference import (
     BATCH,
     RULES,
     SEED,
@@ -19,6 +13,12 @@ from tests.core.reference import (
     assert_bitwise_equal,
     reference_loop,
 )
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+import minilayup as lu
+from minilayup.runtime.hooks import Gradients
+from minilayup.runtime.threads import ProgramError
 
 
 @pytest.mark.parametrize("engine", ["threads", "virtual"])

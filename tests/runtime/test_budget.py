@@ -3,13 +3,13 @@
 import math
 
 import pytest
-
-import minilayup as lu
-from tests.core.common import (
+from common import (
     METHODS,
     no_leaked_threads,  # noqa: F401
     tiny_task,
 )
+
+import minilayup as lu
 
 ROUND_BASED = (lu.SyncSGD, lu.CO2, lu.SGP)  # In each step, either every worker gets a batch or none does.
 

@@ -3,8 +3,7 @@
 from functools import partial
 
 import pytest
-
-from tests.core.common import (
+from common import (
     CLOCKS,
     no_leaked_threads,  # noqa: F401
     run_threads,

@@ -3,16 +3,16 @@
 from functools import partial
 
 import pytest
-
-import minilayup as lu
-from minilayup.runtime.clocks import VirtualClock
-from minilayup.runtime.threads import Deadlock, ProgramError
-from tests.core.common import (
+from common import (
     CLOCKS,
     no_leaked_threads,  # noqa: F401
     run_threads,
     tiny_task,
 )
+
+import minilayup as lu
+from minilayup.runtime.clocks import VirtualClock
+from minilayup.runtime.threads import Deadlock, ProgramError
 
 
 @pytest.mark.parametrize("clock_type", CLOCKS)

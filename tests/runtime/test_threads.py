@@ -9,18 +9,18 @@ from functools import partial
 
 import pytest
 import torch
-from forked import Forked
-
-import minilayup as lu
-from minilayup.runtime.clocks import RealClock, VirtualClock
-from minilayup.runtime.threads import Program, ProgramError
-from tests.core.common import (
+from common import (
     CLOCKS,
     METHODS,
     no_leaked_threads,  # noqa: F401
     run_threads,
     tiny_task,
 )
+from forked import Forked
+
+import minilayup as lu
+from minilayup.runtime.clocks import RealClock, VirtualClock
+from minilayup.runtime.threads import Program, ProgramError
 
 
 @pytest.mark.parametrize("clock_type", CLOCKS)

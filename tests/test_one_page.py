@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from common import run_isolated, slow_case
 
 import minilayup as lu
 from minilayup import one_page, one_page_bll, one_page_pd_asgd
@@ -16,9 +17,8 @@ from minilayup.data import Stream
 from minilayup.methods.blockwise.bll import feedback_layer
 from minilayup.methods.blockwise.partition import partition_model
 from minilayup.runtime.engines.process_state import seeded
-from tests.core.common import run_isolated, slow_case
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[1]
 LR = 0.05
 BATCH_SIZE = 32
 BATCHES = 30

@@ -2,9 +2,8 @@
 
 import pytest
 import torch
-
-from tests.core.common import slow_case
-from tests.core.reference import (
+from common import slow_case
+from reference import (
     METHODS,
     MODELS,
     RULES,

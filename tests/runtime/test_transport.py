@@ -3,12 +3,12 @@
 import random
 
 import pytest
+import recipes
+from gossip_simulation import GossipSimulation
 
 import minilayup as lu
 from minilayup.runtime.threads import Program
 from minilayup.runtime.transport import Link
-from tests.core import recipes
-from tests.core.gossip_simulation import GossipSimulation
 
 
 @pytest.mark.parametrize("link", [None, Link(latency=0.1)])

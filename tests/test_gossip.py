@@ -7,6 +7,8 @@ from functools import partial
 import networkx as nx
 import pytest
 import torch
+from common import run_isolated, slow_case
+from gossip_simulation import GossipSimulation
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -16,8 +18,6 @@ from minilayup.runtime.memory import Memory
 from minilayup.runtime.threads import Program
 from minilayup.runtime.transport import Link
 from minilayup.topology import TOPOLOGIES, choose_peer
-from tests.core.common import run_isolated, slow_case
-from tests.core.gossip_simulation import GossipSimulation
 
 LINKS = {
     "immediate": None,

@@ -6,13 +6,13 @@ import time
 
 import pytest
 import torch
+from common import run_isolated
 
 import minilayup as lu
 from minilayup.models import mlp
 from minilayup.runtime.budget import Batch
 from minilayup.runtime.replica import Replica
 from minilayup.runtime.view import View
-from tests.core.common import run_isolated
 
 
 def train_shared_module(seconds: float = 6.0) -> None:

@@ -16,7 +16,7 @@ from minilayup.errors import ArgumentError
 from minilayup.models import GPT, CausalAttention, cnn, gpt, mlp, resnet18
 from minilayup.runtime.replica import trainable
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[1]
 
 
 def count_parameters(model: nn.Module) -> int:

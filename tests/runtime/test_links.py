@@ -7,12 +7,12 @@ from functools import partial
 
 import pytest
 import torch
+from gossip_simulation import GossipSimulation
 from torch import nn
 
 import minilayup as lu
 from minilayup.runtime.clocks import VirtualClock
 from minilayup.runtime.links import Network, Port
-from tests.core.gossip_simulation import GossipSimulation
 
 LAYERS = 8
 SIZE = LAYERS * (16 * 16 + 16) * 4

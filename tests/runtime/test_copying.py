@@ -7,11 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from recipes import ENGINES, assert_same, loss, make_task, mlp, train, train_plain
 from torch import nn
 
 import minilayup as lu
 from minilayup.runtime.copying import address, copy_model, lazy_clone
-from tests.core.recipes import ENGINES, assert_same, loss, make_task, mlp, train, train_plain
 
 
 def add_decay(parameter, grad):

@@ -5,13 +5,13 @@ from functools import partial
 
 import pytest
 import torch
+from recipes import BATCH, ENGINES, X, assert_same, loss, make_task, mlp, train, train_plain
 from torch import nn
 from torch.nn.utils import clip_grad_norm_
 
 import minilayup as lu
 from minilayup.runtime.gradients import GROWTH_INTERVAL, LossScale
 from minilayup.runtime.memory import Memory
-from tests.core.recipes import BATCH, ENGINES, X, assert_same, loss, make_task, mlp, train, train_plain
 
 
 def clip_model(model):

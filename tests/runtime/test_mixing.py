@@ -6,17 +6,17 @@ import warnings
 from functools import partial
 from pathlib import Path
 
+import mixing
 import networkx as nx
 import pytest
 import torch
+from common import tiny_task
+from mixing import assert_mixes, mix_in_core, mix_in_custom_loops, mix_in_runtime
 from ranks import TIMEOUT, map_in_threads
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import minilayup as lu
 from minilayup import one_page
-from tests.core import mixing
-from tests.core.common import tiny_task
-from tests.core.mixing import assert_mixes, mix_in_core, mix_in_custom_loops, mix_in_runtime
 
 pytestmark = pytest.mark.filterwarnings("ignore:The schedule keeps", "ignore:Gossip skipped")
 
