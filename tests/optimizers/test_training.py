@@ -5,11 +5,11 @@ import json
 import pytest
 import ranks
 import torch
+from common import slow_case, tiny_task
 from torch.optim.lr_scheduler import LambdaLR
 
 import minilayup as lu
 
-from ..core.common import slow_case, tiny_task
 from .common import assert_same_weights, muon_with_adamw
 
 RECIPE = {
