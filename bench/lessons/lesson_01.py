@@ -19,7 +19,7 @@ from store import write
 from torch import nn
 
 from minilayup import models, tasks
-from minilayup.course.figures.measured_step import measure_step
+from minilayup._compat.figures.measured_step import measure_step
 from minilayup.experiments.footprint import live_activations
 from minilayup.runtime.results.serialization import machine_info
 

@@ -18,7 +18,7 @@ import torch
 from store import round_floats, write
 
 import minilayup as lu
-from minilayup.course.figures import lanes
+from minilayup._compat.figures import lanes
 from minilayup.experiments.footprint import footprint
 from minilayup.runtime.results.serialization import machine_info
 

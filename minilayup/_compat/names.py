@@ -52,8 +52,12 @@ MOVED_NAMES = {
         "ClaimCard": "_compat.figures.claim_card:ClaimCard",
         "ControlSampler": "_compat.figures.control_sampler:ControlSampler",
         "FIGURES": "_compat.figures.by_lesson:FIGURES",
+        "Figure": "_compat.figures.figure:Figure",
         "GossipGraph": "_compat.figures.gossip_graph:GossipGraph",
+        "HardwareLab": "_compat.figures.hardware_lab:HardwareLab",
         "LaneView": "_compat.figures.lane_view:LaneView",
+        "LiveRun": "_compat.figures.live:LiveRun",
+        "Prediction": "_compat.figures.controls:Prediction",
         "RaceInSmall": "_compat.figures.race_in_small:RaceInSmall",
         "RatioMachine": "_compat.figures.ratio_machine:RatioMachine",
         "Scheduler": "_compat.figures.scheduler:Scheduler",
@@ -62,6 +66,7 @@ MOVED_NAMES = {
         "StragglerBench": "_compat.figures.straggler_bench:StragglerBench",
         "StragglerBoard": "_compat.figures.straggler_board:StragglerBoard",
         "UpdateWaterfall": "_compat.figures.update_waterfall:UpdateWaterfall",
+        "measure_step": "_compat.figures.measured_step:measure_step",
     },
     "course.figures.browser": {
         "DelayMap": "course.figures.delay_map:DelayMap",
@@ -85,8 +90,12 @@ MOVED_NAMES = {
         "ON_ITS_WAY": "LATENCY",
         "one_sided_say": "one_sided_influence",
     },
-    "course.figures.jupyter": {"words": "create_status"},
-    "course.figures.lanes": {
+    "course.figures.jupyter": {
+        "Panel": "_compat.figures.panel:Panel",
+        "PanelContent": "_compat.figures.panel:PanelContent",
+        "words": "create_status",
+    },
+    "_compat.figures.lanes": {
         "Marks": "PassTimer",
         "PINS": "HAS_AFFINITY",
         "SHOWN": "WINDOW_SECONDS",
@@ -506,7 +515,7 @@ MOVED_NAMES = {
 
 # module: {class: {old member: current member}}
 RENAMED_MEMBERS = {
-    "course.figures.lanes": {"PassTimer": {"around": "instrument", "worked": "cpu_seconds"}},
+    "_compat.figures.lanes": {"PassTimer": {"around": "instrument", "worked": "cpu_seconds"}},
     "experiments.footprint": {"Saved": {"beside": "excluding"}},
     "methods.blockwise.chain": {"Chain": {"pass_on": "send_forward", "take_turns": "run_1f1b", "waits": "has_input"}},
     "methods.blockwise.partition": {"Block": {"of": "extract"}},

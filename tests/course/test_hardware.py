@@ -12,7 +12,7 @@ from matplotlib.figure import Figure as Canvas
 import minilayup as lu
 import minilayup.commands.doctor
 from minilayup.course import figures, timeline
-from minilayup.course.figures.hardware_lab import parse_state
+from minilayup.course.figures.browser import parse_state
 from minilayup.course.hardware import WORKLOADS, Hardware, StepTime, create_workload, predict
 from minilayup.course.resources import small_task
 

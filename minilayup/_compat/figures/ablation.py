@@ -11,11 +11,11 @@ import numpy as np
 from matplotlib.figure import SubFigure
 from matplotlib.ticker import MaxNLocator, StrMethodFormatter
 
-from ...course.figures.controls import Choice, Number, Prediction
-from ...course.figures.figure import Data, Figure
 from ...course.resources import stored
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .controls import Choice, Number, Prediction
+from .figure import Data, Figure
 
 # Result key and label of each combination of (coupled, decoupled) and (block, layer).
 VARIANTS = {

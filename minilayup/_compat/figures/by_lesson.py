@@ -1,10 +1,10 @@
 """The table of retired figures, which `minilayup.course.figures` exports as ``FIGURES``."""
 
-from ...course.figures.figure import Figure
 from .ablation import Ablation
 from .bytes_and_perplexity import BytesAndPerplexity
 from .claim_card import ClaimCard
 from .control_sampler import ControlSampler
+from .figure import Figure
 from .gossip_graph import GossipGraph
 from .lane_view import LaneView
 from .race_in_small import RaceInSmall

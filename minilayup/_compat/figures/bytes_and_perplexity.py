@@ -9,11 +9,11 @@ from typing import ClassVar, NamedTuple
 
 from matplotlib.figure import SubFigure
 
-from ...course.figures.controls import Choice, Number, Prediction
-from ...course.figures.figure import Data, Figure
 from ...course.resources import stored
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .controls import Choice, Number, Prediction
+from .figure import Data, Figure
 
 
 class Series(NamedTuple):

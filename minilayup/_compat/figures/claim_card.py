@@ -14,12 +14,12 @@ from matplotlib.figure import Figure as Canvas
 from matplotlib.figure import SubFigure
 from matplotlib.ticker import FixedLocator, NullLocator
 
-from ...course.figures.controls import Choice, Number, Prediction
-from ...course.figures.figure import Data, Figure
 from ...course.figures.verdict import VERDICT_TEXT, describe_verdict, interval, verdict
 from ...course.resources import stored
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .controls import Choice, Number, Prediction
+from .figure import Data, Figure
 
 
 @dataclass(frozen=True)

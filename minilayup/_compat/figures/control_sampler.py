@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from matplotlib.figure import SubFigure
 
-from ...course.figures.controls import Choice, Moves, Number, Prediction
-from ...course.figures.figure import Data, Figure
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .controls import Choice, Moves, Number, Prediction
+from .figure import Data, Figure
 
 SIZES = {"small steps": 0.5, "steps of one": 1.0, "large steps": 2.0}
 

@@ -13,13 +13,13 @@ from typing import Any
 from matplotlib.axes import Axes
 from matplotlib.figure import SubFigure
 
-from ...course.figures.controls import Choice, Number, Prediction
-from ...course.figures.figure import Data, Figure
 from ...course.figures.gossip_steps import LATENCY, RULES, Gossip, State, history, one_sided_influence
 from ...runtime.results import plotting
 from ...runtime.results.plotting import Position
 from ...runtime.results.table import Table
 from ...topology import TOPOLOGIES, peers_of
+from .controls import Choice, Number, Prediction
+from .figure import Data, Figure
 
 WORKERS = 8
 STEPS = 100

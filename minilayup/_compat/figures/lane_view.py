@@ -10,12 +10,12 @@ from typing import Any, ClassVar
 
 from matplotlib.figure import SubFigure
 
-from ...course.figures.controls import Choice, Number, Prediction
-from ...course.figures.figure import Data, Figure
-from ...course.figures.lanes import LOADS, WINDOW_SECONDS, WORKERS, Pass, speed_ups
 from ...course.resources import stored
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .controls import Choice, Number, Prediction
+from .figure import Data, Figure
+from .lanes import LOADS, WINDOW_SECONDS, WORKERS, Pass, speed_ups
 
 WORKER_COUNTS = dict(zip(("one", "two", "four"), WORKERS))
 BAR_STYLES = {"forward": (0, False), "backward": (1, False), "away": (4, True)}  # (color index, outline only)

@@ -8,14 +8,14 @@ import torch
 from matplotlib.figure import SubFigure
 
 from ... import rules, tasks
-from ...course.figures.controls import Number, Prediction
-from ...course.figures.figure import Data, Figure
 from ...course.resources import small_task
 from ...methods import Hogwild, LayUp, Method, SyncSGD
 from ...runtime.engines.in_process import Virtual
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
 from ...train import train
+from .controls import Number, Prediction
+from .figure import Data, Figure
 
 METHODS: list[Method] = [SyncSGD(4), Hogwild(4), LayUp(4)]
 SECONDS = 60.0  # Virtual seconds: 20 batches per worker at 1 s forward and 2 s backward.

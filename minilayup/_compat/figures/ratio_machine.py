@@ -11,12 +11,12 @@ from typing import Any, ClassVar
 from matplotlib.figure import SubFigure
 from matplotlib.ticker import MaxNLocator
 
-from ...course.figures.controls import Number, Prediction
-from ...course.figures.figure import Data, Figure
 from ...course.figures.forward_backward import VirtualRun, ideal, limits, virtual_run
 from ...course.resources import stored
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .controls import Number, Prediction
+from .figure import Data, Figure
 
 BACKWARDS = range(1, 7)
 SLACKS = [0, 4, 8]

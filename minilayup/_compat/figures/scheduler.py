@@ -9,11 +9,11 @@ from matplotlib.axes import Axes
 from matplotlib.figure import SubFigure
 from matplotlib.ticker import FixedLocator
 
-from ...course.figures.controls import Choice, Moves, Number, Prediction
-from ...course.figures.figure import Data, Figure
 from ...course.figures.interleaving import ETA, START, WRITES, interleave
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .controls import Choice, Moves, Number, Prediction
+from .figure import Data, Figure
 
 STEPS = ("read", "compute", "write")
 MAX_MOVES = 18  # Enough for three updates per thread.

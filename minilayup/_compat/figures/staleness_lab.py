@@ -15,13 +15,13 @@ from matplotlib.axes import Axes
 from matplotlib.figure import SubFigure
 from matplotlib.ticker import MaxNLocator
 
-from ...course.figures.controls import Number, Prediction
-from ...course.figures.figure import Data, Figure
 from ...course.resources import stored
 from ...errors import ArgumentError, number, positive_int
 from ...experiments.theory import delay_border, delayed_descent
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .controls import Number, Prediction
+from .figure import Data, Figure
 
 MAX_DELAY = 16
 MIN_RATE = 0.02  # The vertical axis shows learning rate times curvature, η·λ.

@@ -13,12 +13,12 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import SubFigure
 
-from ...course.figures.controls import Choice, Number, Prediction
-from ...course.figures.figure import Data, Figure
-from ...course.figures.measured_step import PHASES
 from ...course.resources import stored
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .controls import Choice, Number, Prediction
+from .figure import Data, Figure
+from .measured_step import PHASES
 
 
 class _Ratios(NamedTuple):

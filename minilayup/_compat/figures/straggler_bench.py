@@ -11,13 +11,13 @@ from typing import Any
 
 from matplotlib.figure import SubFigure
 
-from ...course.figures.controls import Number, Prediction
-from ...course.figures.figure import Data, Figure
 from ...experiments import theory
 from ...experiments.measure import batch_intervals
 from ...runtime.results import observers, plotting
 from ...runtime.results.table import Table
 from ...runtime.results.trace import Trace
+from .controls import Number, Prediction
+from .figure import Data, Figure
 
 SECONDS = 36.0  # Virtual seconds displayed.
 PASSES = (1.0, 2.0)  # Virtual seconds per forward and backward pass, as in `Virtual()`.

@@ -9,11 +9,11 @@ from typing import Any
 
 from matplotlib.figure import SubFigure
 
-from ...course.figures.controls import Choice, Prediction
-from ...course.figures.figure import Data, Figure
 from ...course.resources import stored
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .controls import Choice, Prediction
+from .figure import Data, Figure
 
 # These map each displayed option to its key in the stored results.
 FACTORS = {"as fast as the others": "x1", "10 times slower": "x10"}

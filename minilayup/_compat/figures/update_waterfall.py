@@ -14,10 +14,10 @@ from typing import Any, ClassVar
 from matplotlib.figure import SubFigure
 from matplotlib.ticker import MaxNLocator
 
-from ...course.figures.controls import Choice, Number, Prediction
-from ...course.figures.figure import Data, Figure
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .controls import Choice, Number, Prediction
+from .figure import Data, Figure
 
 HERE = "at this offset"
 MEAN = "mean over all offsets"

@@ -1,24 +1,19 @@
 """Interactive figures for the lessons. ``figures.DelayMap()`` in a notebook cell displays one.
 
 A `Living` figure is drawn by JavaScript in the browser and needs no kernel. A `Chart` is a static Matplotlib plot. The
-subclasses of `Figure`, which Matplotlib redraws in the kernel, are for notebooks of earlier releases. They and
-their table ``FIGURES`` are in `minilayup._compat.figures`, and load when they are first used.
+names that this file does not import, such as `Figure` and its subclasses, are for notebooks of earlier releases. They
+are in `minilayup._compat.figures`, and load when they are first used.
 """
 
 from ..chart import Chart
 from ..curves import Curves
 from .browser import Ink, Lanes, Living, Machine, Pool, Race, Vote, WriteAtOnce
 from .claim_sweep import ClaimSweep
-from .controls import Prediction
 from .delay_map import DelayMap
-from .figure import Figure
 from .gpu_sharing import GpuSharing
-from .hardware_lab import HardwareLab
 from .interleaving import Interleaving
 from .layup_timeline import LayUpTimeline
-from .live import LiveRun
 from .locks import Locks
-from .measured_step import measure_step
 from .stationary import Stationary
 from .step_profile import StepProfile
 from .traffic_tradeoff import TrafficTradeoff

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 from functools import cache
 from pathlib import Path
 from typing import Any, ClassVar
@@ -108,6 +109,22 @@ def _read_preview(module: str) -> bytes | None:
         return (shipped_notebooks() / "figures" / f"{PREVIEWS[module]}.png").read_bytes()
     except (KeyError, OSError, ArgumentError):
         return None
+
+
+def parse_state(line: str) -> dict[str, Any]:
+    """Return the control values of a State line by name, with numbers as ints or floats."""
+    _, *pairs = shlex.split(line) or [""]
+    if not pairs or not all("=" in pair for pair in pairs):
+        raise ArgumentError(f"The State line {line!r} is incomplete. Pass one such as 'DelayMap workers=4'.")
+    return {name: _parse_value(value) for name, _, value in (pair.partition("=") for pair in pairs)}
+
+
+def _parse_value(text: str) -> int | float | str:
+    try:
+        number = float(text)
+    except ValueError:
+        return text
+    return int(number) if number.is_integer() else number
 
 
 class Living:

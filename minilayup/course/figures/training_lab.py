@@ -17,7 +17,6 @@ from ...train import train
 from ..resources import small_task
 from ..timeline import Timeline
 from . import jupyter
-from .controls import WRAP
 from .saved import Snapshot
 
 RATES = (0.005, 0.01, 0.02, 0.03, 0.05, 0.1, 0.2, 0.3, 0.5)
@@ -107,7 +106,7 @@ class TrainingLab:
         for control in self.controls.values():
             control.style.description_width = "9.5em"
             control.add_class("minilayup-slider")
-        controls = w.Box([*self.controls.values(), button], layout=WRAP)
+        controls = w.Box([*self.controls.values(), button], layout=jupyter.WRAP)
         box = w.VBox([controls, status, self._plot, self._timeline, w.HTML(jupyter.NARROW_STYLE)])
         box.add_class("minilayup-figure")
         saved = jupyter.show(box)

@@ -12,7 +12,7 @@ from ...experiments.footprint import gradient_memory
 from ...runtime.engines.process_state import seeded
 from ...runtime.replica import trainable
 from ..exercise import Asked, Exercise, Mistake, Verdict, is_number
-from ..figures.hardware_lab import parse_state
+from ..figures.browser import parse_state
 from .student_hook import check_momentum_hook, check_repaired_hook
 from .update_timeline import compute_timeline
 

@@ -8,7 +8,7 @@ from ... import rules, tasks
 from ...runtime.engines.in_process import Virtual
 from ...train import train
 from ..exercise import Asked, Exercise, Verdict, are_counts, is_number
-from ..figures.lanes import Sharing
+from ..figures.gpu_sharing import Sharing
 from .student_prefetch import check_prefetch
 
 

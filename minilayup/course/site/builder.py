@@ -19,10 +19,11 @@ from urllib.parse import quote, unquote, urlsplit
 
 from markdown_it.token import Token
 
+from ..._compat.figures.figure import Figure
 from ...errors import ArgumentError
 from .. import figures
 from ..bundled import locate, shipped_notebooks
-from ..figures import Figure, LayUpTimeline, Living
+from ..figures import LayUpTimeline, Living
 from ..hosted import IMAGE_TYPES, is_generated
 from ..notebook import HARDWARE_PREFIX, source
 from ..origin import Origin, to_origin

@@ -8,9 +8,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ..figures import Figure, LayUpTimeline, Living
+from ..._compat.figures.controls import Number
+from ..._compat.figures.figure import Figure
+from ..figures import LayUpTimeline, Living
 from ..figures.browser import to_classic_script
-from ..figures.controls import Number
 from .markdown import FORMULA_START, protect_units
 
 GENERATOR_TAG = '<meta name="generator" content="minilayup">'  # Identifies pages that a rebuild may replace.

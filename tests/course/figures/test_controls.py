@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from minilayup.course.figures.controls import Moves, Number
+from minilayup._compat.figures.controls import Moves, Number
 
 
 def test_number_box_rounds_slider_values():

@@ -15,9 +15,9 @@ import pytest
 from figures import teaser
 
 from minilayup import ArgumentError
+from minilayup._compat.figures.controls import Number
 from minilayup.course import notebook
 from minilayup.course.figures import FIGURES, LIVING
-from minilayup.course.figures.controls import Number
 from minilayup.course.lesson import LESSONS
 from minilayup.runtime.results import plotting
 from tests.course.lessons.lessons import NOTEBOOKS, load

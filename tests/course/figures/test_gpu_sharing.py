@@ -6,7 +6,7 @@ import node
 import pytest
 
 import minilayup as lu
-from minilayup.course.figures.lanes import Sharing
+from minilayup.course.figures.gpu_sharing import Sharing
 
 pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
 

@@ -9,7 +9,9 @@ from minilayup.course import figures
 from tests.course.lessons.lessons import NOTEBOOKS
 
 
-@pytest.mark.parametrize("figure", figures.FIGURES.values())
+@pytest.mark.parametrize(
+    "figure", [*figures.FIGURES.values(), figures.Figure, figures.HardwareLab, figures.LiveRun, figures.measure_step]
+)
 def test_retired_figure_is_exported_but_unused(figure):
     assert figure.__name__ in figures.__all__
     assert figure.__module__.startswith("minilayup._compat.")

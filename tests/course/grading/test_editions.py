@@ -17,7 +17,7 @@ from minilayup.course.grading.records import GradedNotebook, StudentRecord, coun
 from minilayup.course.grading.report import write_reports
 
 EARLIER = json.loads(EARLIER_CELLS.read_text("utf-8"))
-MAIN_EXERCISES = {"02": "02.4", "04": "04.4", "07": "07.5", "09": "09.5", "10": "10.4"}
+@@
 
 
 def list_graded(lesson, cells):

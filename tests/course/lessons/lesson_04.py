@@ -11,8 +11,8 @@ from typing import Any
 import torch
 
 from minilayup import theory
+from minilayup._compat.figures.figure import Data
 from minilayup._compat.figures.staleness_lab import analyze_delay, noisy_descent
-from minilayup.course.figures.figure import Data
 
 SEEDS = range(20)
 

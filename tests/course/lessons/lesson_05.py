@@ -11,8 +11,8 @@ from torch import nn
 
 import minilayup as lu
 from minilayup import models, tasks
+from minilayup._compat.figures.figure import Data
 from minilayup._compat.figures.update_waterfall import UPDATES
-from minilayup.course.figures.figure import Data
 from minilayup.experiments.footprint import gradient_memory
 from minilayup.experiments.measure import ages
 from minilayup.runtime.threads import Program

@@ -2,8 +2,8 @@
 
 import torch
 
+from minilayup._compat.figures import lanes
 from minilayup.course import stored
-from minilayup.course.figures import lanes
 
 BUSY, AWAY = lanes.LOADS
 

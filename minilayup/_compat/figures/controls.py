@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from ...course.figures.jupyter import WRAP
 from ...errors import ArgumentError, choose, number, positive_int
 
-WRAP = {"display": "flex", "flex_flow": "row wrap", "align_items": "center", "grid_gap": "0 1.5rem"}
 SIDE_BY_SIDE = {"display": "flex", "flex_flow": "row wrap", "align_items": "center", "max_width": "100%"}
 
 

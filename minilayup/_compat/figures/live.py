@@ -14,6 +14,9 @@ from typing import Any
 import matplotlib
 from matplotlib.ticker import MaxNLocator
 
+from ...course.figures import jupyter
+from ...course.figures.saved import SavedDisplay, Snapshot
+from ...course.resources import alone
 from ...errors import number
 from ...methods import Method
 from ...rules import SGD
@@ -22,10 +25,7 @@ from ...runtime.results import plotting
 from ...runtime.results.result import Result
 from ...task import Task
 from ...train import train
-from ..resources import alone
-from . import jupyter
 from .controls import is_colab
-from .saved import SavedDisplay, Snapshot
 
 DRAW_EVERY = 0.5  # Seconds between redraws, each of which takes about 30 ms.
 

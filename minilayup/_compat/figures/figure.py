@@ -24,12 +24,12 @@ import matplotlib
 from matplotlib.figure import Figure as Canvas
 from matplotlib.figure import SubFigure
 
+from ...course.figures.saved import Snapshot
 from ...errors import ArgumentError, choose
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
 from .controls import Control, Number, Prediction
-from .jupyter import Panel
-from .saved import Snapshot
+from .panel import Panel
 
 Data = dict[str, Any]
 

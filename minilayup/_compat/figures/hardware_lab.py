@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ...errors import ArgumentError
-from ..measurements import Measurement, Report
-from . import jupyter
-from .browser import Living
+from ...course.figures import jupyter
+from ...course.figures.browser import Living, parse_state
+from ...course.measurements import Measurement, Report
 
 MAX_RUNS = 8  # The chart shows the latest ones.
 
@@ -65,19 +63,3 @@ class HardwareLab:
         box.add_class("minilayup-hardware")
         jupyter.show(box, snapshot=self.figure.snapshot())
         chart = display(self.report(), display_id=True)
-
-
-def parse_state(line: str) -> Settings:
-    """Return the control values of a State line by name, with numbers as ints or floats."""
-    _, *pairs = shlex.split(line) or [""]
-    if not pairs or not all("=" in pair for pair in pairs):
-        raise ArgumentError(f"The State line {line!r} is incomplete. Pass one such as 'DelayMap workers=4'.")
-    return {name: _parse_value(value) for name, _, value in (pair.partition("=") for pair in pairs)}
-
-
-def _parse_value(text: str) -> int | float | str:
-    try:
-        number = float(text)
-    except ValueError:
-        return text
-    return int(number) if number.is_integer() else number

@@ -11,8 +11,7 @@ import os
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
-from functools import partial
+from dataclasses import replace
 from itertools import groupby, product
 from statistics import median
 from typing import Any, NamedTuple
@@ -20,13 +19,13 @@ from typing import Any, NamedTuple
 import torch
 
 from ... import rules, tasks
+from ...course.figures.gpu_sharing import Sharing
 from ...experiments.measure import shares
 from ...methods import Hogwild, Method
 from ...runtime.engines.in_process import Threads, Virtual
 from ...runtime.gpu.simulated import is_simulated
 from ...runtime.gpu.streams import get_device_name
 from ...runtime.gpu.view import GPUView
-from ...runtime.queues import Queue
 from ...runtime.results.observers import Recorder
 from ...runtime.results.trace import Trace
 from ...runtime.run import Run
@@ -69,40 +68,6 @@ def sharing(device: str) -> Iterator[None]:
         yield
     finally:
         os.sched_setaffinity(0, before)
-
-
-@dataclass(frozen=True)
-class Sharing(Hogwild):
-    """A Hogwild! variant that simulates workers competing for devices, each of which runs one batch at a time.
-
-    It is meant for the virtual clock, on which threads otherwise never compete for hardware.
-
-    Args:
-        devices: Number of devices. Worker w uses device ``w % devices``.
-        away: Seconds that a worker spends off the device before each batch.
-    """
-
-    devices: int = 1
-    away: float = 0.0
-
-    def programs(self, run: Run) -> list[Program]:
-        replica = run.replica()
-        free: list[Queue[None]] = [run.clock.queue() for _ in range(self.devices)]
-        for device in free:
-            device.put(None)
-
-        def worker(i: int) -> None:
-            view = run.view(replica, run.write)
-            device = free[i % self.devices]
-            for batch in run.batches(i):
-                start = run.clock.now()
-                run.clock.sleep(self.away)
-                run.trace.record((i, i, "slowed", -1, batch.index, 0, 0, start, run.clock.now()))
-                device.get()
-                view.backward(view.forward(batch))
-                device.put(None)
-
-        return [Program(i, partial(worker, i)) for i in range(self.workers)]
 
 
 class Pass(NamedTuple):
