@@ -19,6 +19,7 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 import torch
+from common import warns_if
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
@@ -329,6 +330,7 @@ def test_option_has_its_effect_with_sync_sgd(key):
     """An option that every method rejects would pass the test above, and so would a predicate that always holds."""
     options, is_visible = EFFECTS[key]
     plain = train_plain(lu.SyncSGD(2), "virtual")
-    assert is_visible(train(lu.SyncSGD(2), "virtual", **options), plain)
+    with warns_if(key.startswith("schedule"), "The schedule keeps"):
+        assert is_visible(train(lu.SyncSGD(2), "virtual", **options), plain)
     if options.get("samples") != UNREACHED:
         assert not is_visible(plain, plain)

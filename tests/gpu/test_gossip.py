@@ -12,7 +12,7 @@ from torch_pretend import timing
 
 import minilayup as lu
 
-pytestmark = pytest.mark.filterwarnings("ignore:The schedule keeps")
+pytestmark = pytest.mark.filterwarnings("ignore:The schedule keeps")  # The experiment sets the learning rate to 0.
 
 
 @placements

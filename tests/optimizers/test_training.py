@@ -25,7 +25,8 @@ def train(method, engine, samples=128, **options):
 
 @pytest.mark.parametrize("engine", ["threads", slow_case("processes")])
 def test_engines_agree_across_a_checkpoint(engine, tmp_path):
-    train(lu.SyncSGD(2), engine, samples=64, save=tmp_path / "run.pt")
+    with pytest.warns(UserWarning, match="The schedule keeps"):  # The first part of the run ends during the warm-up.
+        train(lu.SyncSGD(2), engine, samples=64, save=tmp_path / "run.pt")
     resumed = lu.resume(tmp_path / "run.pt", task=tiny_task(), samples=128, **RECIPE)
     assert_same_weights(resumed.model, train(lu.SyncSGD(2), "virtual").model)
 

@@ -5,6 +5,7 @@ import json
 import os
 import subprocess
 import sys
+from contextlib import nullcontext
 from functools import cache, partial
 from pathlib import Path
 
@@ -68,7 +69,10 @@ CASES = {
 def fingerprint(name: str, seed: int = 0) -> dict[str, str]:
     """Train one case and return digests of its weights, evaluation history, events and counters."""
     case = {"samples": SAMPLES, "rule": SGD(0.05), "engine": lu.Virtual(), **CASES[name]}
-    result = lu.train(task(case.pop("skew", 0.0)), case.pop("method"), **case, batch_size=16, seed=seed, progress=False)
+    with pytest.warns(UserWarning, match="the backward threads mostly wait") if name == "pd" else nullcontext():
+        result = lu.train(
+            task(case.pop("skew", 0.0)), case.pop("method"), **case, batch_size=16, seed=seed, progress=False
+        )
     digest = hashlib.sha256()
     for key, value in result.model.state_dict().items():
         digest.update(key.encode() + value.contiguous().numpy().tobytes())

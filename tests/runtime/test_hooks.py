@@ -22,6 +22,7 @@ from minilayup.runtime.threads import ProgramError
 
 
 @pytest.mark.parametrize("engine", ["threads", "virtual"])
+@pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")  # From PyTorch, during evaluation.
 def test_reentrant_checkpointing_of_reused_layer_raises(engine):
     x = torch.randn(64, 16)
     y = torch.randint(3, (64,))

@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 import torch
+from common import warns_if
 from gossip_simulation import GossipSimulation
 from torch import nn
 
@@ -143,7 +144,8 @@ def test_loss_on_an_instant_link_warns():
 
 @pytest.mark.parametrize("method", [lu.LayUp(4), lu.LayUp(4, probability=0), lu.GoSGD(4), lu.ADPSGD(4)], ids=str)
 def test_final_averaging_is_charged(method):
-    result = train(method, link=link_for(1.5, latency=10))
+    with warns_if(isinstance(method, lu.ADPSGD), "Gossip skipped"):
+        result = train(method, link=link_for(1.5, latency=10))
     assert result.seconds == result.points[-1].seconds == pytest.approx(4 * STEP + 1.5 + 6 * 10)
     assert "final averaging" in result.summary()
     assert train(method).seconds == pytest.approx(4 * STEP)
@@ -157,7 +159,8 @@ def test_time_to_target_includes_the_whole_averaging_even_before_the_first_evalu
 
 @pytest.mark.parametrize("exchange", ["push-sum", "relaxed", "increment", "cumulative"])
 def test_one_message_per_peer_and_layer_is_in_flight(exchange):
-    result = train(lu.LayUp(4, exchange=exchange, probability=1.0), steps=30, link=lu.Link(latency=1e3))
+    with pytest.warns(UserWarning, match="Gossip skipped 90%"):
+        result = train(lu.LayUp(4, exchange=exchange, probability=1.0), steps=30, link=lu.Link(latency=1e3))
     assert result.bytes_put == 4 * 3 * SIZE
 
 
@@ -177,13 +180,15 @@ def test_next_message_waits_for_the_acknowledgment():
 
 def test_gossip_sends_no_more_than_the_interfaces_carry():
     bandwidth = SIZE / 12
-    result = train(lu.LayUp(4, exchange="push-sum", probability=1.0), steps=40, link=lu.Link(bandwidth=bandwidth))
+    with pytest.warns(UserWarning, match="Gossip skipped"):
+        result = train(lu.LayUp(4, exchange="push-sum", probability=1.0), steps=40, link=lu.Link(bandwidth=bandwidth))
     carried = 4 * bandwidth * 40 * STEP
     assert 0.7 * carried < result.bytes_put <= carried + 4 * 3 * SIZE
 
 
 def test_messages_in_flight_at_the_end_do_not_undo_training():
-    cut = train(lu.LayUp(4, exchange="push-sum", probability=1.0), steps=30, link=lu.Link(latency=1e6))
+    with pytest.warns(UserWarning, match="Gossip skipped 90%"):
+        cut = train(lu.LayUp(4, exchange="push-sum", probability=1.0), steps=30, link=lu.Link(latency=1e6))
     alone = train(lu.LayUp(4, probability=0.0), steps=30)
     assert cut.score == pytest.approx(alone.score)
     assert cut.masses == [[0.25] * LAYERS] * 4

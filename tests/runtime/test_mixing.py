@@ -18,6 +18,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import minilayup as lu
 from minilayup import one_page
 
+# The experiment sets the learning rate to 0, and saturates some links on purpose.
 pytestmark = pytest.mark.filterwarnings("ignore:The schedule keeps", "ignore:Gossip skipped")
 
 RULES = ("average", "push-sum", "relaxed")

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from common import slow_case
+from common import slow_case, warns_if
 from reference import (
     METHODS,
     MODELS,
@@ -54,7 +54,8 @@ def test_single_worker_matches_torch_optim_with_schedule(schedule, method):
 @pytest.mark.parametrize("model", ["mlp", "partly used"])
 def test_micro_batches_match_gradient_accumulation(model, method, engine):
     expected = reference_weights(model, "momentum", micro_batches=4)
-    assert_bitwise_equal(trained_weights(model, "momentum", method, engine, micro_batches=4), expected)
+    with warns_if(method in ("pd-live", "pd-stashed", "d-asgd"), "the backward threads mostly wait"):
+        assert_bitwise_equal(trained_weights(model, "momentum", method, engine, micro_batches=4), expected)
 
 
 @pytest.mark.parametrize("model, layers", [("mlp", "parameter"), ("mlp", ["1", "3"]), ("gpt", "block")])

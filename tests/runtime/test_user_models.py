@@ -308,7 +308,10 @@ def test_diverged_weights_do_not_overwrite_the_checkpoint(tmp_path):
     def diverge_at_last_step(samples):
         return math.inf if samples == last else 1.0
 
-    with pytest.raises(lu.Diverged, match="are not finite at the end"):
+    with (
+        pytest.raises(lu.Diverged, match="are not finite at the end"),
+        pytest.warns(UserWarning, match="The schedule keeps"),
+    ):
         train(make_task(make_mlp), save=file, save_every=last, schedule=diverge_at_last_step)
     assert checkpoint.read(file)["samples"] == last
 

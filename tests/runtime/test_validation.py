@@ -78,7 +78,7 @@ class Sparse(nn.Module):
 
 def make_legacy_weight_norm_model() -> nn.Module:
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
+        warnings.filterwarnings("ignore", ".*weight_norm` is deprecated")
         return nn.utils.weight_norm(nn.Linear(4, 3))
 
 

@@ -1,7 +1,8 @@
-"""A tiny task and helpers to run threads, shared by the tests of the core and the methods."""
+"""A tiny task and helpers to run threads and to parametrize tests."""
 
 import sys
 import threading
+from contextlib import nullcontext
 from functools import partial
 from importlib import import_module
 from subprocess import CompletedProcess
@@ -37,6 +38,11 @@ def no_leaked_threads():
 def slow_case(*values):
     """Mark one parameter set as slow."""
     return pytest.param(*values, marks=pytest.mark.slow)
+
+
+def warns_if(is_expected, match):
+    """Return ``pytest.warns`` for the cases of a test that must warn, and an empty context for the others."""
+    return pytest.warns(UserWarning, match=match) if is_expected else nullcontext()
 
 
 def tiny_task():

@@ -159,4 +159,5 @@ def test_co2_oscillates_without_staleness_penalty(gap, loss_ratio):
 )
 def test_unit_outer_step_without_momentum_matches_local_sgd(method):
     schedule = lu.rules.Cosine(10 * 3 * BATCH)  # The learning rate is 0 for the second half of the run.
-    assert_exact(train(method, schedule=schedule).weights, train(lu.LocalSGD(3, 4), schedule=schedule).weights)
+    with pytest.warns(UserWarning, match="The schedule keeps"):
+        assert_exact(train(method, schedule=schedule).weights, train(lu.LocalSGD(3, 4), schedule=schedule).weights)

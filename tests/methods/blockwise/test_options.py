@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
+from common import warns_if
 from torch import nn
 from torch.optim.lr_scheduler import ExponentialLR
 from torch.utils.checkpoint import checkpoint
@@ -225,9 +226,9 @@ class CheckpointedDropout(nn.Module):
 
 @pytest.mark.sampled
 @each(ALL)
-@pytest.mark.filterwarnings("ignore::UserWarning")
 def test_activation_checkpointing_redraws_the_same_dropout_mask_on_threads(method):
-    result = train(method, make_model(CheckpointedDropout), engine="threads", evaluate_every=2 * BATCH_SIZE)
+    with warns_if(method.threads > 1, "Activation checkpointing rewinds"):
+        result = train(method, make_model(CheckpointedDropout), engine="threads", evaluate_every=2 * BATCH_SIZE)
     assert result.samples == len(X)
 
 
@@ -244,9 +245,9 @@ class Residual(nn.Sequential):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:split=True has no effect")
 @each([*EXACT, lu.Pipeline(BLOCKS), lu.DNI(BLOCKS)])
 def test_compiled_blocks_match_eager_ones(method):
     torch.compiler.reset()
     model = make_model(lambda layer: torch.compile(Residual(layer), backend="aot_eager"))
-    assert_same_weights(train(method, model, engine="threads"), train(method, make_model(Residual)))
+    with warns_if(method == SPLIT, "split=True has no effect"):
+        assert_same_weights(train(method, model, engine="threads"), train(method, make_model(Residual)))

@@ -170,7 +170,8 @@ def test_cli_reports_bad_paths_and_failed_writes_and_resumes(path):
         unsaved = invoke("--save", path)
     assert unsaved.exit_code == 1
     assert "No checkpoint was written" in unsaved.stdout
-    assert [invoke("--save", path, "--resume").exit_code for _ in range(2)] == [0, 0]
+    with pytest.warns(UserWarning, match="is of a finished run"):
+        assert [invoke("--save", path, "--resume").exit_code for _ in range(2)] == [0, 0]
 
 
 @pytest.mark.parametrize("command", [["race"], ["compare", "sgd"], ["exchanges"]], ids=lambda words: words[0])
@@ -479,8 +480,10 @@ def test_sigterm_to_the_process_group_saves(moment, path):
     ids=["samples", "seconds", "target", "callback"],
 )
 def test_restart_of_a_finished_run_returns_its_result(options, path):
-    first, *restarts = (train(path, method=lu.LayUp(2), resume=True, **options) for _ in range(3))
-    for restart in restarts:
+    first = train(path, method=lu.LayUp(2), resume=True, **options)
+    for _ in range(2):
+        with pytest.warns(UserWarning, match="is of a finished run"):
+            restart = train(path, method=lu.LayUp(2), resume=True, **options)
         assert_same_weights(restart, first)
         assert (restart.samples, restart.seconds, restart.score) == (first.samples, first.seconds, first.score)
     assert lu.resume(path, task=make_task(), samples=80, progress=False).samples == 80
@@ -510,8 +513,10 @@ def test_restart_rejects_other_optimizer_arguments(changed, path):
 def test_restart_with_a_higher_limit_equals_resume(path):
     train(path, lr=0.1, **SCHEDULED)
     for samples in (96, 128):
-        expected = lu.resume(path, task=make_task(), samples=samples, progress=False, **SCHEDULED)
-        assert_same_weights(train(path, samples=samples, resume=True, lr=0.1, **SCHEDULED), expected)
+        with pytest.warns(UserWarning, match="A resumed run keeps its original number of steps"):
+            expected = lu.resume(path, task=make_task(), samples=samples, progress=False, **SCHEDULED)
+        with pytest.warns(UserWarning, match="A resumed run keeps its original number of steps"):
+            assert_same_weights(train(path, samples=samples, resume=True, lr=0.1, **SCHEDULED), expected)
 
 
 @pytest.mark.slow
@@ -532,6 +537,7 @@ def test_settings_describe_the_resumed_run(path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", [lu.LayUp(2, exchange="push-sum"), lu.GoSGD(2, 1.0), lu.Hogwild(2)], ids=str)
+@pytest.mark.filterwarnings("ignore:Gossip skipped")  # The share depends on when the worker dies.
 def test_lost_worker_returns_with_the_averaged_model(method, path):
     def kill(point, model):
         for process in multiprocessing.active_children():
@@ -543,7 +549,8 @@ def test_lost_worker_returns_with_the_averaged_model(method, path):
     assert list(first.lost_workers) == [0]
     assert first.samples >= 88  # The run goes on past its next checkpoint.
 
-    resumed = lu.resume(path, samples=128, schedule=lambda samples: 0.0, progress=False)
+    with pytest.warns(UserWarning, match="The schedule keeps"):
+        resumed = lu.resume(path, samples=128, schedule=lambda samples: 0.0, progress=False)
     assert (resumed.samples, resumed.lost_workers) == (128, {})
     torch.testing.assert_close(resumed.model.theta, first.model.theta)
 

@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from common import warns_if
 from torch import nn
 
 import minilayup as lu
@@ -25,7 +26,8 @@ def test_one_delayed_link_holds_up_ddp_but_not_layup():
 @pytest.mark.parametrize("method", [lu.DDP(4), lu.LayUp(4), lu.SGP(4), lu.GoSGD(4, probability=1.0)], ids=str)
 def test_equal_links_are_one_link(method):
     link = lu.Link(latency=0.5, bandwidth=8.0, loss=0.2)
-    one, each = (train(method, link=given, samples=32) for given in (link, dict.fromkeys(range(4), link)))
+    with warns_if(isinstance(method, (lu.LayUp, lu.GoSGD)), "Gossip skipped"):
+        one, each = (train(method, link=given, samples=32) for given in (link, dict.fromkeys(range(4), link)))
     assert (one.seconds, one.score, one.lost) == (each.seconds, each.score, each.lost)
 
 

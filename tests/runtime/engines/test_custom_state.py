@@ -160,8 +160,10 @@ class NeverSend(Average):
 @pytest.mark.parametrize("engine", ENGINES)
 def test_layup_accepts_an_exchange_instance(engine, tmp_path):
     method = lu.LayUp(2, exchange=NeverSend(), probability=1.0)
-    train(method=method, samples=48, engine=engine, save=tmp_path / "run.pt")
-    result = lu.resume(tmp_path / "run.pt", task=make_task(), method=method, samples=96, progress=False)
+    with pytest.warns(UserWarning, match="Gossip skipped 100%"):
+        train(method=method, samples=48, engine=engine, save=tmp_path / "run.pt")
+    with pytest.warns(UserWarning, match="Gossip skipped 100%"):
+        result = lu.resume(tmp_path / "run.pt", task=make_task(), method=method, samples=96, progress=False)
     assert (result.skipped, result.merges) == (3 * STEPS, 0)
     assert "exchange=NeverSend()" in result.method
 

@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
+from common import warns_if
 from recipes import ENGINES, assert_same, loss, make_task, mlp, train, train_plain
 from torch import nn
 from torch.utils.checkpoint import checkpoint
@@ -37,13 +38,14 @@ class Checkpointed(nn.Module):
         return checkpoint(block, self.first(x), use_reentrant=self.reentrant) if self.training else block(self.first(x))
 
 
-@pytest.mark.filterwarnings("ignore:Activation checkpointing")
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize(
     ("method", "reentrant"), [(lu.LayUp(2), False), (lu.PDASGD(), False), (lu.SyncSGD(2), True)], ids=str
 )
 def test_recomputation_uses_the_dropout_mask_of_its_forward_pass(method, reentrant, engine):
-    result = train(make_task(partial(Checkpointed, reentrant)), method, samples=320, engine=engine)
+    has_threads = engine == "threads" or (engine == "processes" and isinstance(method, lu.PDASGD))
+    with warns_if(has_threads, "Activation checkpointing rewinds"):
+        result = train(make_task(partial(Checkpointed, reentrant)), method, samples=320, engine=engine)
     assert result.model.recomputed * method.replicas == 40
 
 

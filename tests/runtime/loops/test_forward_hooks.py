@@ -91,7 +91,7 @@ class Stack(nn.ModuleList):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:Applying torch.compile to the whole model")
+@pytest.mark.filterwarnings("ignore:Applying torch.compile to the whole model")  # Some cases do so on purpose.
 @pytest.mark.parametrize(
     "compile_model", [wrap_blocks, compile_blocks_in_place, torch.compile, compile_in_place, compile_function]
 )

@@ -124,6 +124,7 @@ def test_ranks_with_different_recipes_are_rejected(name, values, monkeypatch):
     map_in_threads(enter, make_contexts(monkeypatch, make_twins(), lambda rank: {name: values[rank]}))
 
 
+@pytest.mark.filterwarnings("ignore:Gossip skipped")  # The share depends on how fast the replies arrive.
 def test_fast_rank_takes_the_rest_of_a_shared_budget_in_each_epoch(monkeypatch):
     models = make_twins()
     optimizers = [torch.optim.Adam(model.parameters()) for model in models]

@@ -9,6 +9,7 @@ from pathlib import Path
 import matplotlib
 import pytest
 import torch
+from common import warns_if
 
 import minilayup as lu
 from minilayup.errors import ArgumentError
@@ -81,7 +82,8 @@ def test_summary_omits_metrics_that_do_not_apply() -> None:
 
 
 def test_summary_reports_lost_messages() -> None:
-    result = train(lu.LayUp(2, probability=1.0), link=lu.Link(latency=0.1, loss=1.0))
+    with pytest.warns(UserWarning, match="can never be averaged"):
+        result = train(lu.LayUp(2, probability=1.0), link=lu.Link(latency=0.1, loss=1.0))
     assert "24 messages lost, 0 sends skipped" in result.summary()
 
 
@@ -110,7 +112,8 @@ def test_plot_labels_its_axes(x: str, label: str) -> None:
 
 @pytest.mark.parametrize("method", [lu.SGD(), lu.LayUp(2)], ids=str)
 def test_saved_json_is_strict_and_complete(method: lu.Method, tmp_path: Path) -> None:
-    result = train(method, slow={0: 2.0}, link=lu.Link(latency=0.1))
+    with warns_if(method.workers == 1, "link= had no effect"):
+        result = train(method, slow={0: 2.0}, link=lu.Link(latency=0.1))
     text = result.to_json(tmp_path / "result.json").read_text(encoding="utf-8")
     saved = json.loads(text, parse_constant=pytest.fail)  # Fail on a bare NaN or Infinity.
 
