@@ -9,18 +9,17 @@ from pathlib import Path
 
 import pytest
 import torch
+from both_drivers import RUNTIME_METHODS, local_sgd, train_with_both_drivers
 from core_cases import (
     METHODS,
     OPTIONS,
     SEQUENCES,
     Recurrent,
     encode,
-    local_sgd,
     loss,
     make_data,
     make_model,
     sequence_loss,
-    train_with_both_drivers,
 )
 from gpus import ONE_GPU, TWO_GPUS, gpu, placements, simulated_only, small_task, two_gpus
 
@@ -54,7 +53,8 @@ def shuffle_on(device):
 @pytest.mark.parametrize("source", ["cpu", ONE_GPU[0]])
 @pytest.mark.parametrize("name", [*METHODS, "local_sgd"])
 def test_methods_learn_and_race_only_on_weights(name, source, devices, races):
-    function, workers, method = METHODS.get(name, (local_sgd, 2, lu.LocalSGD(2)))
+    function, workers = METHODS.get(name, (local_sgd, 2))
+    method = RUNTIME_METHODS.get(name, lu.LocalSGD(2))
 
     def tagged(run):
         functions = function(run)
@@ -133,7 +133,7 @@ def test_runtime_executes_most_of_the_core(note):
     sys.settrace(trace)
     threading.settrace(trace)
     try:
-        for _, _, method in METHODS.values():
+        for method in RUNTIME_METHODS.values():
             lu.train(small_task(), method, samples=512, devices=ONE_GPU, progress=False)
         task = lu.Task(Recurrent, SEQUENCES, SEQUENCES, sequence_loss, collate_fn=encode)
         lu.train(task, lu.SGD(), samples=8, batch_size=4, devices=ONE_GPU, progress=False)

@@ -6,7 +6,8 @@ Other tests allow races on weights, which would hide a missing wait. Here one wo
 from functools import partial
 
 import pytest
-from core_cases import Wrapped, loss, make_batches, make_data, make_model
+from both_drivers import Wrapped
+from core_cases import loss, make_batches, make_data, make_model
 from gpus import ONE_GPU, gpu, placements, simulated_only
 
 import minilayup as lu

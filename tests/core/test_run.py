@@ -1,0 +1,217 @@
+"""The operations of a `Run`, and `train`, which gives the right result or says why not."""
+
+import gc
+import threading
+import weakref
+from functools import partial
+
+import pytest
+import torch
+import torch.nn.functional as F
+from core_cases import (
+    assert_equal_weights,
+    every_method,
+    loss,
+    make_batches,
+    make_data,
+    make_model,
+)
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import minilayup as lu
+from minilayup import core
+
+
+def make_run(batches=(), workers=2, lr=0.5, momentum=0.0):
+    devices = [torch.device("cpu")]
+    return core.Run(make_model(), loss, batches, workers, devices, lr, momentum, seed=0, on_batch=None)
+
+
+# Operations
+
+
+def test_faster_worker_gets_more_batches():
+    run = make_run(batches=range(5))
+    assert next(run.batches(0)) == 0
+    assert list(run.batches(1)) == [1, 2, 3, 4]
+
+
+def test_rounds_give_all_workers_equally_many_batches():
+    run = make_run(batches=range(5))
+    assert list(run.rounds(0)) == [0, 2]
+    assert list(run.rounds(1)) == [1, 3]
+
+
+def test_write_takes_an_sgd_step_and_skips_a_missing_gradient():
+    run = make_run(lr=0.5, momentum=0.5)
+    layer = run.replica().layers[0]
+    layer.flat.zero_()
+    weight, bias = layer.tensors
+    for expected in (-0.5, -1.25):
+        run.write(None, layer, [torch.ones_like(weight), None])
+        assert (weight == expected).all()
+        assert (bias == 0).all()
+
+
+def test_put_averages_one_layer_with_the_peer():
+    run = make_run()
+    mine = run.replica(0).layers[1]
+    theirs = run.replica(1).layers[1]
+    mine.flat.fill_(8)
+    theirs.flat.fill_(2)
+    run.put(worker=0, peer=1, layer=mine)
+    assert (mine.flat == 5).all()
+    assert (theirs.flat == 5).all()
+    assert mine.gossip_scale == 1
+
+
+def test_average_is_the_mean_of_the_replicas():
+    run = make_run()
+    run.replica(0).layers[0].flat.fill_(8)
+    run.replica(1).layers[0].flat.fill_(2)
+    assert (run.average()[0].weight == 5).all()
+
+
+# Training
+
+
+@every_method
+def test_every_batch_is_used_once(method, workers):
+    seen = []
+
+    def recording_loss(model, batch):
+        seen.append(batch["index"])
+        return loss(model, batch["data"])
+
+    batches = ({"index": index, "data": data} for index, data in enumerate(make_batches()))
+    core.train(make_model(), recording_loss, batches, method, workers=workers)
+    assert sorted(seen) == list(range(24))
+
+
+def test_data_loader_is_accepted_and_the_callers_grad_mode_is_irrelevant():
+    with torch.no_grad():
+        actual = core.train(make_model(), loss, DataLoader(TensorDataset(*make_data()), 16), core.layup)
+    assert_equal_weights(actual, core.train(make_model(), loss, make_batches(), core.layup))
+
+
+@every_method
+def test_callback_records_a_learning_curve(method, workers):
+    curve = {}
+
+    def on_batch(index, run):
+        curve[index] = run.average()
+
+    core.train(make_model(), loss, make_batches() * 3, method, workers=workers, lr=0.1, on_batch=on_batch)
+    assert list(curve) == list(range(72))
+    torch.testing.assert_close(curve[0].state_dict(), make_model().state_dict())
+    assert loss(curve[71], make_data()) < loss(curve[0], make_data())
+
+
+def test_training_frees_its_views_and_restores_the_thread_count():
+    views = []
+
+    def recording_loss(model, batch):
+        views.append(weakref.ref(model))
+        assert torch.get_num_threads() == 1
+        return loss(model, batch)
+
+    before = torch.get_num_threads()
+    counts = []
+    torch.set_num_threads(2)
+    try:
+        core.train(make_model(), recording_loss, make_batches(2), core.layup, workers=2)
+        thread = threading.Thread(target=lambda: counts.append(torch.get_num_threads()))
+        thread.start()
+        thread.join()
+    finally:
+        torch.set_num_threads(before)
+    gc.collect()
+    assert counts == [2]
+    assert [view() for view in views] == [None, None]
+
+
+@every_method
+def test_replicas_are_freed_without_the_garbage_collector(method, workers):
+    storages = []
+
+    def remember(index, run):
+        storages.extend(weakref.ref(replica.layers[0].flat.untyped_storage()) for replica in run.replicas)
+        assert storages[-1]() is not None
+
+    gc.disable()
+    try:
+        core.train(make_model(), loss, make_batches(6), method, workers=workers, momentum=0.5, on_batch=remember)
+        assert {storage() for storage in storages} == {None}
+    finally:
+        gc.enable()
+
+
+# Checks
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"model": make_model}, "model=.* Pass an nn.Module instance"),
+        ({"model": make_model().requires_grad_(False)}, "with trainable parameters"),
+        ({"model": nn.ParameterList([torch.ones(1), torch.ones(1).double()])}, "mixes the dtypes"),
+        ({"loss": None}, r"loss=None .* \(module, batch\)"),
+        ({"loss": F.cross_entropy}, r"\(module, batch\)"),
+        ({"loss": nn.MSELoss()}, r"\(module, batch\)"),
+        ({"batches": 64}, "batches=64 .* iterable"),
+        ({"batches": iter([])}, "No batch was trained"),
+        ({"batches": make_batches(1), "method": core.sync_sgd}, "at least one batch per worker"),
+        ({"method": "layup"}, "method='layup'"),
+        ({"method": lu.LayUp(2)}, "a function of a Run"),
+        ({"method": lambda run: None}, "one function per thread"),
+        ({"method": lambda run: [print]}, r"run\.replica\(\)"),
+        ({"workers": 0}, "workers=0"),
+        ({"workers": 1.5}, "workers=1.5"),
+        ({"lr": -1}, "lr=-1"),
+        ({"lr": float("nan")}, "lr=nan"),
+        ({"lr": "0.1"}, "lr='0.1'"),
+        ({"momentum": 9}, "momentum=9"),
+        ({"on_batch": []}, r"on_batch=\[\]"),
+        ({"devices": "cpu"}, "Pass a list"),
+        ({"devices": []}, "Pass a list"),
+        ({"devices": ["gpu"]}, "is not available"),
+        ({"devices": ["cuda:99"]}, "is not available"),
+        ({"devices": ["cpu", "meta"]}, "of one type"),
+        ({"method": partial(core.layup, probability=2)}, "probability=2"),
+        ({"method": partial(core.hogwild, update="layers")}, "update='layers'"),
+        ({"method": partial(core.hogwild, weights="stale")}, "weights='stale'"),
+        ({"method": core.pd_asgd}, "workers=2 .* forward="),
+        ({"method": partial(core.pd_asgd, forward=0), "workers": 1}, "forward=0"),
+        ({"method": partial(core.pd_asgd, backward=0), "workers": 1}, "backward=0"),
+        ({"method": partial(core.pd_asgd, slack=-1), "workers": 1}, "slack=-1"),
+    ],
+)
+def test_bad_argument_is_named(arguments, message):
+    valid = {"model": make_model(), "loss": loss, "batches": make_batches(), "method": core.layup, "workers": 2}
+    with pytest.raises(ValueError, match=message):
+        core.train(**valid | arguments)
+
+
+@every_method
+def test_only_one_thread_may_use_mps(method, workers, monkeypatch):
+    monkeypatch.setattr(core.run, "_parse_devices", lambda devices: [torch.device("mps:0")])
+    for cls in (torch.Tensor, nn.Module):
+        monkeypatch.setattr(cls, "to", lambda self, device: self)
+    with pytest.raises(ValueError, match="several threads on 'mps'"):
+        core.train(make_model(), loss, make_batches(), method, workers=workers, devices=["mps"])
+    core.train(make_model(), loss, make_batches(), core.hogwild, devices=["mps"])
+
+
+def test_loss_that_ignores_its_module_gets_a_warning():
+    model = make_model()
+    with pytest.warns(UserWarning, match="Training changed no weight") as warned:
+        core.train(model, lambda module, batch: loss(model, batch), make_batches(), core.layup)
+    assert warned[0].filename == __file__
+
+
+@every_method
+def test_divergence_gets_a_warning(method, workers):
+    with pytest.warns(UserWarning, match="not finite") as warned:
+        core.train(make_model(), loss, make_batches(), method, workers=workers, lr=1e30)
+    assert [warning.filename for warning in warned] == [__file__]
