@@ -17,7 +17,26 @@ from minilayup.course.grading.records import GradedNotebook, StudentRecord, coun
 from minilayup.course.grading.report import write_reports
 
 EARLIER = json.loads(EARLIER_CELLS.read_text("utf-8"))
-@@
+
+# Lesson: the graded exercises of its earlier handout, and those of its current one.
+GRADED = {
+    "00": (["00.1", "00.2"], ["00.1", "00.2"]),
+    "01": (["01.1", "01.2"], ["01.1", "01.2"]),
+    "02": (["02.1", "02.2"], ["02.1", "02.2", "02.4"]),
+    "03": (["03.1", "03.2"], ["03.1", "03.2"]),
+    "04": (["04.1", "04.2"], ["04.1", "04.2", "04.4"]),
+    "05": (["05.1", "05.2"], ["05.1", "05.2"]),
+    "06": (["06.1", "06.2"], ["06.1", "06.2"]),
+    "07": (["07.1", "07.2"], ["07.1", "07.2", "07.5"]),
+    "08": (["08.1", "08.2"], ["08.1", "08.2"]),
+    "09": (["09.1", "09.2"], ["09.1", "09.2", "09.5"]),
+    "10": (["10.1", "10.2"], ["10.1", "10.2", "10.4"]),
+    "11": (["11.1", "11.2"], ["11.1", "11.2"]),
+    "12": (["12.1", "12.2"], ["12.1", "12.2"]),
+    "99": (["99.1", "99.2"], ["99.1", "99.2"]),
+}
+# Edition: the exercises of lesson 04, including the ungraded 04.3.
+EXERCISES = {1: ["04.1", "04.2", "04.3"], 2: ["04.1", "04.2", "04.3", "04.4"]}
 
 
 def list_graded(lesson, cells):
@@ -27,11 +46,9 @@ def list_graded(lesson, cells):
 @pytest.mark.parametrize("lesson", EARLIER)
 def test_only_new_handouts_have_the_main_exercise(lesson):
     current = dict(notebook.code_cells(notebook_path(lesson)))
-    first_two = [f"{lesson}.1", f"{lesson}.2"]
-    assert list_graded(lesson, EARLIER[lesson].values()) == first_two
-    assert list_graded(lesson, current.values()) == first_two + [MAIN_EXERCISES.get(lesson)] * (
-        lesson in MAIN_EXERCISES
-    )
+    graded_earlier, graded_now = GRADED[lesson]
+    assert list_graded(lesson, EARLIER[lesson].values()) == graded_earlier
+    assert list_graded(lesson, current.values()) == graded_now
     assert count_max_points([lesson]) == 2
     for cells in (current, EARLIER[lesson]):
         assert find_original_cells(lesson, list(cells.values())) == cells
@@ -41,7 +58,7 @@ def write_class(folder, editions):
     """Write the reports of a class with full marks in lesson 04, and return the rows of points.csv and canvas.csv."""
     book = Gradebook(folder)
     for number, edition in enumerate(editions):
-        verdicts = {f"04.{k}": Verdict(True, "correct", "correct") for k in range(1, 3 + edition)}
+        verdicts = {id: Verdict(True, "correct", "correct") for id in EXERCISES[edition]}
         result = GradedNotebook("04", "04.ipynb", verdicts)
         book.add(StudentRecord(f"s{number}", f"s{number}", str(number), "canvas", books=[result]))
     write_reports(book)
@@ -51,20 +68,22 @@ def write_class(folder, editions):
 
 
 @pytest.mark.parametrize(
-    "editions, points, maximum",
+    "editions, points, maximum, rows_with_remark",
     [
-        ([1, 1], [2, 2], 2),
-        ([2, 2], [3, 3], 3),
-        ([1, 1, 2], [2, 2, 2], 2),
-        ([1, 2], [2, 2], 2),
-        ([1, 2, 2], [2, 3, 3], 3),
+        ([1, 1], [2, 2], 2, []),
+        ([2, 2], [3, 3], 3, []),
+        ([1, 1, 2], [2, 2, 2], 2, [2]),
+        ([1, 2], [2, 2], 2, [1]),
+        ([1, 2, 2], [2, 3, 3], 3, [0]),
     ],
 )
-def test_class_is_graded_on_the_edition_that_most_students_submitted(tmp_path, editions, points, maximum):
+def test_class_is_graded_on_the_edition_that_most_students_submitted(
+    tmp_path, editions, points, maximum, rows_with_remark
+):
     rows, canvas = write_class(tmp_path, editions)
     assert [(int(row["points"]), int(row["out of"])) for row in rows] == [(value, maximum) for value in points]
     assert [int(row["minilayup 04 hogwild"]) for row in canvas] == [maximum, *points]
-    assert ["04.4" in row["remarks"] for row in rows] == [edition != maximum - 1 for edition in editions]
+    assert [index for index, row in enumerate(rows) if "04.4" in row["remarks"]] == rows_with_remark
     assert f"{points[0]} of {maximum} points" in (tmp_path / "feedback" / "s0" / "feedback.txt").read_text("utf-8")
 
 
