@@ -2,7 +2,7 @@
 
     python bench/comparisons_page.py
 
-The pages say which command writes each result file. A table sits between ``<!-- name -->`` and ``<!-- end -->``.
+data/README.md says which command writes each result file. A table sits between ``<!-- name -->`` and ``<!-- end -->``.
 """
 
 import json
@@ -16,7 +16,7 @@ from minilayup.experiments.paper.report import LEGEND, render_claims, render_mar
 from minilayup.experiments.significance import estimate_mean
 
 ROOT = Path(__file__).parents[1]
-PAGES = [ROOT / f"{name}.md" for name in ("README", "docs/comparisons", "docs/simulator", "docs/benchmarks")]
+PAGES = [ROOT / f"{name}.md" for name in ("README", "docs/comparisons", "docs/simulator")]
 DEFAULT_RULE = "average, p 0.5"
 TOLERANCE = 0.15
 
