@@ -379,6 +379,7 @@ def make(name: str, model: str | None = None, skew: float = 0.0, download: bool 
     return factory(**options)
 
 
+#: The functions that create the built-in tasks, by command-line name.
 by_name: dict[str, Callable[..., Task]] = {
     "fashion-mnist": fashion_mnist,
     "cifar10": cifar10,

@@ -21,6 +21,23 @@ from collections.abc import Sequence
 
 from ..errors import number, positive_int
 
+__all__ = [
+    "throughput",
+    "speed_up",
+    "hogwild_staleness",
+    "straggler_speed",
+    "delay_border",
+    "delayed_descent",
+    "progress_shares",
+    "pair_contraction",
+    "sde_variance",
+    "delayed_variance",
+    "layup_drift",
+    "local_sgd_drift",
+    "bias_bound",
+    "convergence_bound",
+]
+
 
 def throughput(forward: int, backward: int, beta: float) -> float:
     """Return the batches that fully parallel forward and backward threads complete in the time of one forward pass.

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from ..errors import number, positive_int
 
+#: A function from the number of samples seen to a multiplier of the learning rate.
 Schedule = Callable[[int], float]
 
 

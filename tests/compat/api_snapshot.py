@@ -1,27 +1,24 @@
-"""Generate the API snapshot of a release: ``python tests/compat/api_snapshot.py COMMIT``.
+"""Record the API of the checked-out release: ``PYTHONPATH=bench python tests/compat/api_snapshot.py COMMIT``.
 
-The snapshot is computed from the release's own code and documents, and written to ``api/COMMIT.json``:
+The snapshot is written to ``api/COMMIT.json`` and never changed:
 
-* ``modules``: every module, with the functions and classes that it defines.
-* ``public``: every exported name and every name that a document, docstring or notebook refers to, with its signature
-  and members. A reference to a module includes everything the module defines. Classes that occur in the annotations of
-  these names are included without their constructors, because users receive their instances from the library.
-* ``referenced_members``: the class members that these texts refer to, including private ones.
+* ``public``: every name of the API index, with its signature and members.
 * ``commands``: every command with its arguments and flags.
+
+Releases up to 0.4 had no index, so their snapshots cover more. ``public`` has every name that they exported or that a
+document, docstring or notebook referred to, and the classes in the annotations of these names. ``referenced_members``
+has the class members that those texts referred to, and ``modules`` has the functions and classes of every module.
 """
 
 import ast
 import inspect
 import json
-import os
-import re
-import subprocess
 import sys
-import tempfile
 from functools import cache
 from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
+
+import api_index
 
 SNAPSHOTS = Path(__file__).parent / "api"
 PROTOCOL_METHODS = {"__call__", "__enter__", "__exit__", "__getitem__", "__iter__", "__len__"}
@@ -34,18 +31,6 @@ def is_ours(value):
 @cache
 def parse(module):
     return ast.parse(inspect.getsource(module))
-
-
-def defined_names(module, constants):
-    """Return the names without a leading underscore that a module defines."""
-    names = []
-    for node in parse(module).body:
-        if isinstance(node, (ast.FunctionDef, ast.ClassDef)):
-            names.append(node.name)
-        elif constants and isinstance(node, (ast.Assign, ast.AnnAssign)):
-            targets = node.targets if isinstance(node, ast.Assign) else [node.target]
-            names += [name.id for target in targets for name in ast.walk(target) if isinstance(name, ast.Name)]
-    return sorted({name for name in names if not name.startswith("_")})
 
 
 def parameters(function):
@@ -99,63 +84,6 @@ def describe(value):
     return {"parameters": parameters(value)} if is_our_function(value) else {}
 
 
-def annotated_classes(value):
-    """Yield the package's classes that occur in the public annotations of a function or class."""
-    if not is_ours(value):
-        return
-    owners = [value]
-    if inspect.isclass(value):
-        found = [getattr(value, name, None) for name in ["__init__", *members(value)]]
-        owners += [getattr(member, "fget", member) for member in found]
-    for owner in filter(is_ours, owners):
-        for word in re.findall(r"\w+", str(list(getattr(owner, "__annotations__", {}).values()))):
-            cls = vars(sys.modules[owner.__module__]).get(word)
-            if inspect.isclass(cls) and is_ours(cls) and not cls.__name__.startswith("_"):
-                yield cls
-
-
-def documents(root, modules):
-    """Yield the text of each Markdown page, notebook, reference solution and docstring."""
-    for path in [*root.rglob("*.md"), *root.glob("notebooks/solutions/*.py")]:
-        yield path.read_text(encoding="utf-8")
-    for path in root.glob("notebooks/*.ipynb"):
-        yield "\n".join("".join(cell["source"]) for cell in json.loads(path.read_text(encoding="utf-8"))["cells"])
-    for module in modules.values():
-        for node in ast.walk(parse(module)):
-            if isinstance(node, (ast.Module, ast.ClassDef, ast.FunctionDef)):
-                yield ast.get_docstring(node) or ""
-
-
-def references(text):
-    """Yield the dotted names in a text that start at the package or at something imported from it."""
-    prefixes = {"minilayup": "minilayup", "lu": "minilayup"}
-    imports = r"from (minilayup[\w.]*) import ([\w, ]+)"
-    for module, names in re.findall(imports, text):
-        for words in filter(None, map(str.split, names.split(","))):
-            prefixes[words[-1]] = f"{module}.{words[0]}"
-            # An imported module contributes the attributes that the text uses, which the next loop finds.
-            if f"{module}.{words[0]}" not in sys.modules:
-                yield f"{module}.{words[0]}"
-    for first, rest in re.findall(r"(?<![\w./])(\w+)((?:\.\w+)+)", re.sub(imports, "", text)):
-        if first in prefixes:
-            yield prefixes[first] + rest
-
-
-def expand(reference):
-    """Yield the ``(module, name)`` pairs that a dotted reference stands for."""
-    path, *rest = reference.split(".")
-    for name in rest:
-        module = import_module(path)
-        if hasattr(module, name) and not inspect.ismodule(getattr(module, name)):
-            yield path, name
-            return
-        path = f"{path}.{name}"
-        if path not in sys.modules and not (hasattr(module, "__path__") and find_spec(path)):
-            return  # A file name, or a local variable that has the name of a module.
-    for name in defined_names(import_module(path), constants=True):
-        yield path, name
-
-
 def commands(command=None, name="minilayup"):
     """Map each command to its positional arguments and flags."""
     if command is None:
@@ -166,39 +94,13 @@ def commands(command=None, name="minilayup"):
     return found
 
 
-def take_snapshot(root):
-    """Describe the release in ``root``, which must be the one that Python imports."""
-    paths = sorted(path.relative_to(root).with_suffix("") for path in root.glob("minilayup/**/*.py"))
-    names = [".".join(path.parts).removesuffix(".__init__") for path in paths if path.name != "__main__"]
-    modules = {name: import_module(name) for name in names}
-    assert all(Path(module.__file__).is_relative_to(root) for module in modules.values())
-
-    exported = {(path, name) for path, module in modules.items() for name in getattr(module, "__all__", [])}
-    dotted = {f"{path}.{name}" for path, name in exported}
-    dotted |= {reference for text in documents(root, modules) for reference in references(text)}
-    pairs = exported | {pair for reference in sorted(dotted) for pair in expand(reference)}
-    values = {f"{path}:{name}": getattr(import_module(path), name) for path, name in pairs}
-    public = {key: describe(value) for key, value in values.items()}
-
-    referenced_members = {}
-    for reference in sorted(dotted):
-        owner, _, member = reference.rpartition(".")
-        key = ":".join(owner.rsplit(".", 1))
-        if inspect.isclass(values.get(key)) and hasattr(values[key], member):
-            referenced_members.setdefault(key, []).append(member)
-
-    visited = list(values.values())
-    for value in visited:
-        for cls in annotated_classes(value):
-            if not any(cls is other for other in visited):
-                visited.append(cls)
-                public[f"{cls.__module__}:{cls.__name__}"] = {"members": members(cls)}
-    return {
-        "modules": {name: defined_names(module, constants=False) for name, module in modules.items()},
-        "public": public,
-        "referenced_members": referenced_members,
-        "commands": commands(),
-    }
+def take_snapshot():
+    """Describe the names of the API index and the commands."""
+    public = {}
+    for entry in api_index.find_entries():
+        path = api_index.MODULES[entry.module]
+        public[f"{path}:{entry.name}"] = describe(getattr(import_module(path), entry.name))
+    return {"public": public, "commands": commands()}
 
 
 def format_snapshot(snapshot):
@@ -210,14 +112,7 @@ def format_snapshot(snapshot):
     return "{\n" + ",\n".join(sections) + "\n}\n"
 
 
-def main(commit, root=None):
-    if root is not None:
-        (SNAPSHOTS / f"{commit}.json").write_text(format_snapshot(take_snapshot(Path(root))), encoding="utf-8")
-        return
-    with tempfile.TemporaryDirectory() as root:
-        subprocess.run(["tar", "x", "-C", root], input=subprocess.check_output(["git", "archive", commit]), check=True)
-        subprocess.run([sys.executable, __file__, commit, root], env={**os.environ, "PYTHONPATH": root}, check=True)
-
-
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    text = format_snapshot(take_snapshot())
+    with open(SNAPSHOTS / f"{sys.argv[1]}.json", "x", encoding="utf-8") as file:
+        file.write(text)

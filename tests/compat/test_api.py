@@ -32,7 +32,7 @@ REMOVED_INTERNALS = {
 }
 
 
-@pytest.fixture(params=["9e1a84e", "ce1e980", "1d36fb8", "bf91c5b"])
+@pytest.fixture(params=sorted(path.stem for path in SNAPSHOTS.glob("*.json")))
 def snapshot(request):
     return json.loads((SNAPSHOTS / f"{request.param}.json").read_text(encoding="utf-8"))
 
@@ -86,10 +86,10 @@ def test_public_names_keep_their_signatures_and_attributes(snapshot):
 
 
 def test_functions_and_classes_import_from_their_old_modules(snapshot):
-    modules = {path: import_module(path) for path in snapshot["modules"]}
+    modules = {path: import_module(path) for path in snapshot.get("modules", {})}
     missing = [
         f"{path}:{name}"
-        for path, names in snapshot["modules"].items()
+        for path, names in snapshot.get("modules", {}).items()
         for name in names
         if not callable(getattr(modules[path], name, None)) and f"{path}:{name}" not in REMOVED_INTERNALS
     ]
@@ -97,7 +97,7 @@ def test_functions_and_classes_import_from_their_old_modules(snapshot):
 
 
 def test_members_that_notebooks_use_exist(snapshot):
-    for key, names in snapshot["referenced_members"].items():
+    for key, names in snapshot.get("referenced_members", {}).items():
         path, name = key.split(":")
         cls = getattr(import_module(path), name)
         assert [member for member in names if not hasattr(cls, member)] == [], key
