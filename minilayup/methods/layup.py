@@ -42,7 +42,7 @@ class LayUp(Method):
     so a larger rate than for single-worker SGD is usually best.
 
     The default is pairwise averaging in half of the backward passes. Unless bandwidth is scarce, ``probability=1.0``
-    usually reaches a target sooner. ``docs/benchmarks.md`` compares the exchange rules.
+    usually reaches a target sooner. ``docs/comparisons.md`` compares the exchange rules.
 
     Args:
         workers: Number of workers, each with one replica.

@@ -12,10 +12,11 @@ from typer.testing import CliRunner
 
 import minilayup as lu
 from minilayup.cli import app
-from tests.compat.api_snapshot import commands
+from tests.compat.api_snapshot import SNAPSHOTS, commands
 
 ROOT = Path(__file__).parents[2]
-PAGES = ["README.md", "CONTRIBUTING.md", *(f"docs/{path.name}" for path in sorted(ROOT.glob("docs/*.md")))]
+MANUAL = [f"docs/{path.name}" for path in sorted(ROOT.glob("docs/*.md"))]
+PAGES = ["README.md", "CONTRIBUTING.md", "data/README.md", *MANUAL]
 EXPECTED_OUTPUT = {
     "README.md": "LayUp(probability=1.0) on Fashion-MNIST subset, cnn: test accuracy",
     "docs/training.md": "Hogwild() on my task: test accuracy",
@@ -98,6 +99,16 @@ def test_links_and_anchors_exist(page):
 
 def test_readme_links_every_page():
     assert [page for page in PAGES[1:] if f"]({page})" not in read("README.md")] == []
+
+
+@pytest.mark.parametrize("commit", sorted(path.stem for path in SNAPSHOTS.glob("*.json")))
+def test_only_the_table_of_releases_names_commits(commit):
+    assert [page for page in PAGES for _ in re.findall(commit, read(page))] == ["docs/compatibility.md"]
+
+
+def test_contributing_selects_the_quick_suite_as_make_does():
+    (selection,) = re.findall(r"`pytest -n auto (.+?)`", read("CONTRIBUTING.md"))
+    assert f"$(PARALLEL) {selection} $(ARGS)\n\ntest-all" in read("Makefile")
 
 
 def test_architecture_page_lists_every_module_and_subpackage():
