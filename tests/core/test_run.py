@@ -66,6 +66,21 @@ def test_put_averages_one_layer_with_the_peer():
     assert mine.gossip_scale == 1
 
 
+def test_put_halves_an_exchange_that_crosses_it(monkeypatch):
+    run = make_run()
+    layers = [run.replica(worker).layers[0] for worker in range(2)]
+    scales = []
+
+    def average(mine, theirs, scale):
+        scales.append(float(scale))
+        if mine is layers[0].flat:  # Worker 1 sends while the exchange of worker 0 is in flight.
+            run.put(worker=1, peer=0, layer=layers[1])
+
+    monkeypatch.setattr(core.gossip, "average", average)
+    run.put(worker=0, peer=1, layer=layers[0])
+    assert scales == [1, 0.5]
+
+
 def test_average_is_the_mean_of_the_replicas():
     run = make_run()
     run.replica(0).layers[0].flat.fill_(8)
