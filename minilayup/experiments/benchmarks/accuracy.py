@@ -6,14 +6,16 @@ learning rates, with a seed that the comparison does not use.
 
 from __future__ import annotations
 
+import itertools
 import math
+from functools import partial
 
 from ... import rules
 from ...methods import DDP, LayUp, Method
 from ...runtime.run import Diverged
 from ...tasks import Task, fashion_mnist
 from ...train import train
-from .timing import BenchmarkResult, describe_workers
+from .timing import BenchmarkResult, Timed, alternate, describe_workers, divide
 
 GRID = (0.05, 0.1, 0.2, 0.4)
 TUNING_SEED = 100
@@ -54,19 +56,18 @@ def measure_time_to_accuracy(pairs: int, tiny: bool = False, slow: float = 1.0) 
     Each pair of runs uses a different seed.
     """
     task = fashion_mnist("cnn")
-    methods = {"LayUp": LayUp(2), "DDP": DDP(2)}
-    rates = dict.fromkeys(methods, GRID[0])
-    if not tiny:
-        rates = {
-            name: min(GRID, key=lambda lr: time_to_target(task, method, lr, TUNING_SEED, slow, tiny))
-            for name, method in methods.items()
-        }
+    rates = {}
 
-    speedups = []
-    for seed in range(min(pairs, SEEDS)):
-        order = list(methods) if seed % 2 else list(reversed(methods))  # Alternate which method runs first.
-        durations = {name: time_to_target(task, methods[name], rates[name], seed, slow, tiny) for name in order}
-        speedups.append(durations["DDP"] / durations["LayUp"])
+    def tune(name: str, method: Method) -> Timed:
+        """Choose a method's learning rate, and return a workload that trains with the next seed in each call."""
+        run = partial(time_to_target, task, method, slow=slow, tiny=tiny)
+        rates[name] = GRID[0] if tiny else min(GRID, key=lambda lr: run(lr, TUNING_SEED))
+        seeds = itertools.count()
+        return lambda: run(rates[name], next(seeds))
+
+    layup = tune("LayUp", LayUp(2))
+    ddp = tune("DDP", DDP(2))
+    speedups = divide(*alternate([ddp, layup], min(pairs, SEEDS)))
 
     chosen = " and ".join(f"{name} {rate:g}" for name, rate in rates.items())
     description = (

@@ -12,16 +12,17 @@ import sys
 import time
 from functools import cache, partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
 from ... import rules
 from ...methods import SGD, LayUp
 from ...models import mlp
+from ...runtime.comm.pending import count_bytes
 from ...tasks import Task, classification_loss
 from ...train import train
-from .timing import LR, BenchmarkResult
+from .timing import LR, BenchmarkResult, alternate, divide, take_plain_step
 
 METHODS = {"sgd": SGD(), "layup": LayUp(2)}
 BOUNDS = {"memory": {"sgd": 4.0, "layup": 7.0}, "cpu": {"sgd": 1.15, "layup": 1.6}}
@@ -53,9 +54,7 @@ def train_plain(task: Task, steps: int) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=0.9, fused=True)
     batches = zip(*(tensor.split(BATCH_SIZE) for tensor in task.train.source))
     for step, batch in enumerate(batches, start=1):
-        optimizer.zero_grad()
-        task.loss(model, batch).backward()
-        optimizer.step()
+        take_plain_step(task, model, optimizer, batch)
         if step % (steps // EVALUATIONS) == 0:
             with torch.no_grad():
                 task.loss(model, task.test.source)
@@ -70,7 +69,7 @@ def measure_here(method: str, size: str) -> dict[str, float]:
     labels = torch.randint(10, (len(inputs),))
     make_model = partial(mlp, width, hidden=11)
     with torch.device("meta"):
-        model_bytes = sum(parameter.nbytes for parameter in make_model().parameters())
+        model_bytes = count_bytes(make_model().parameters())
     torch.optim.SGD([torch.zeros(1)])  # The first optimizer triggers slow imports.
 
     memory_before = read_peak_memory()
@@ -87,11 +86,12 @@ def measure_here(method: str, size: str) -> dict[str, float]:
 @cache  # The memory and CPU benchmarks report the same runs.
 def measure_in_processes(method: str, size: str, pairs: int) -> dict[str, list[dict[str, float]]]:
     """Call `measure_here` in new processes, alternately for the plain loop and a method."""
-    costs: dict[str, list[dict[str, float]]] = {"plain": [], method: []}
-    for pair in range(pairs):
-        for name in (method, "plain") if pair % 2 else ("plain", method):
-            costs[name].append(json.loads(subprocess.check_output([sys.executable, "-m", __name__, name, size])))
-    return costs
+
+    def measure(name: str) -> Any:
+        return json.loads(subprocess.check_output([sys.executable, "-m", __name__, name, size]))
+
+    plain, ours = alternate([partial(measure, "plain"), partial(measure, method)], pairs)
+    return {"plain": plain, method: ours}
 
 
 def measure_call(method: str, quantity: str, pairs: int, tiny: bool = False, large: bool = False) -> BenchmarkResult:
@@ -110,7 +110,7 @@ def measure_call(method: str, quantity: str, pairs: int, tiny: bool = False, lar
     if quantity == "memory":
         description = f"peak memory in model copies, {workload} (plain loop: {statistics.median(plain):.1f})"
     else:
-        values = [ours / theirs for ours, theirs in zip(values, plain)]
+        values = divide(values, plain)
         description = f"CPU time of the whole call, {workload} / plain loop"
     return BenchmarkResult.of(name, description, values, BOUNDS[quantity][method])
 

@@ -24,8 +24,7 @@ from ...runtime.gpu.simulated import is_simulated
 from ...runtime.gpu.streams import get_device_name, select_device
 from ...runtime.threads import preserve_torch_state
 from ...tasks import Task, classification_loss
-from ...train import train
-from .timing import BenchmarkResult, ratios
+from .timing import BenchmarkResult, ratios, train_steps
 
 BATCH_SIZE = 2
 FEW_STEPS = 8  # A run of this length is subtracted, which removes the setup and the evaluation.
@@ -81,15 +80,23 @@ def train_with(library: str, workers: int, steps: int, devices: Sequence[str] = 
         for _ in range(steps // workers):
             classification_loss(model, moved).backward()
 
-    options: Any = {"devices": devices}
     if library == "core":
-        options |= {"workers": workers, "lr": LR, "momentum": MOMENTUM}
-        core.train(make_model(), classification_loss, [batch] * steps, core.layup, **options)
+        batches = [batch] * steps
+        core.train(
+            make_model(),
+            classification_loss,
+            batches,
+            core.layup,
+            workers=workers,
+            lr=LR,
+            momentum=MOMENTUM,
+            devices=devices,
+        )
     elif library == "train":
         data = torch.randn(512, 2, 2, 2), torch.arange(512) % 10
         task = Task(make_model, data, batch, classification_loss)
-        options |= {"batch_size": BATCH_SIZE, "rule": rules.SGD(LR, MOMENTUM, fused=True), "progress": False}
-        train(task, LayUp(workers, probability=1.0), samples=steps * BATCH_SIZE, evaluate_every=10**9, **options)
+        rule = rules.SGD(LR, MOMENTUM, fused=True)
+        train_steps(task, LayUp(workers, probability=1.0), steps, BATCH_SIZE, rule=rule, devices=devices)
     else:
         with ThreadPoolExecutor(workers, initializer=torch.set_num_threads, initargs=(1,)) as pool:
             list(pool.map(train_by_hand, range(workers)))
@@ -109,8 +116,8 @@ def measure_host_cost(library: str, workers: int, pairs: int, tiny: bool = False
     """Measure the CPU time per LayUp step of "train" or the "core", relative to a hand-written hook loop."""
     steps = 2 if tiny else 120
     devices = gpus()[:workers] or ["cpu"]
-    runs = (partial(train_with, name, workers, devices=devices) for name in (library, "by hand"))
-    ours, by_hand = (partial(time_steps, run, steps) for run in runs)
+    ours = partial(time_steps, partial(train_with, library, workers, devices=devices), steps)
+    by_hand = partial(time_steps, partial(train_with, "by hand", workers, devices=devices), steps)
     place = "the CPU, without streams" if "cpu" in devices else " and ".join(map(get_device_name, devices))
     place += " (simulated)" if is_simulated(devices) else ""
     name = {"train": "lu.train with its trace", "core": "core.train"}[library]

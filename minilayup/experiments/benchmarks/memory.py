@@ -8,6 +8,7 @@ import torch
 
 from ...methods import PDASGD, SGD
 from ...models import gpt
+from ...runtime.comm.pending import count_bytes
 from ...runtime.replica import trainable
 from ...task import Task
 from ..footprint import footprint
@@ -25,7 +26,7 @@ def measure_gradient_memory(pairs: int, tiny: bool = False) -> BenchmarkResult:
     test = base.test.batch(torch.arange(BATCH_SIZE))  # The score is irrelevant, so keep evaluation cheap.
     untied = Task(base.model, base.train, test, base.loss)
     tied = Task(partial(gpt, tied=True), base.train, test, base.loss)
-    largest_layer = max(sum(p.nbytes for p in parameters) for _, _, parameters in trainable(untied.model()))
+    largest_layer = max(count_bytes(parameters) for _, _, parameters in trainable(untied.model()))
 
     measure = partial(footprint, samples=3 * BATCH_SIZE, batch_size=BATCH_SIZE)
     layerwise = measure(untied, SGD("layer"))

@@ -11,9 +11,8 @@ from ... import rules
 from ...methods import DDP, LayUp, Method
 from ...runtime.multinode.rendezvous import Ranks
 from ...task import Task
-from ...train import train
 from .network import Network, NoNetwork
-from .timing import BenchmarkResult, make_task, ratios
+from .timing import LR, BenchmarkResult, make_task, ratios, train_steps
 
 NODES = 3
 MBITS = 200
@@ -58,17 +57,8 @@ def run_rank(pairs: int, tiny: bool) -> list[float]:
 
 def time_per_sample(task: Task, method: Method, tiny: bool) -> float:
     """Train and return the seconds per sample, counting the samples of all ranks."""
-    result = train(
-        task,
-        method,
-        samples=BATCH_SIZE * (9 if tiny else BATCHES[type(method)]),
-        batch_size=BATCH_SIZE,
-        rule=rules.SGD(lr=0.01),
-        engine="torchrun",
-        trace=False,
-        evaluate_every=10**9,
-        progress=False,
-    )
+    steps = 9 if tiny else BATCHES[type(method)]
+    result = train_steps(task, method, steps, BATCH_SIZE, rule=rules.SGD(lr=LR), engine="torchrun", trace=False)
     return 1 / result.samples_per_second
 
 

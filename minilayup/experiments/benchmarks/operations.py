@@ -22,9 +22,8 @@ from ...methods import SGD, LayUp, Method, SyncSGD
 from ...runtime.engines.devices import gpus
 from ...runtime.gpu.simulated import is_simulated
 from ...runtime.threads import Clock
-from ...tasks import Task, classification_loss
-from ...train import train
-from .timing import BenchmarkResult
+from ...tasks import Task
+from .timing import BenchmarkResult, make_image_task, take_plain_step, train_steps
 
 METHODS = {"sgd": SGD(), "sync": SyncSGD(2), "layup": LayUp(2, probability=1.0)}
 BOUNDS = {"sgd": 260, "sync": 260, "layup": 420}
@@ -63,9 +62,7 @@ def count_plain_loop(task: Task, device: str, steps: int, **options: Any) -> int
     with log_operations(names):
         for _ in range(steps):
             indices = torch.arange(BATCH_SIZE).to(device, non_blocking=True)
-            optimizer.zero_grad()
-            task.loss(model, [tensor.index_select(0, indices) for tensor in data]).backward()
-            optimizer.step()
+            take_plain_step(task, model, optimizer, [tensor.index_select(0, indices) for tensor in data])
     return len(names)
 
 
@@ -77,16 +74,7 @@ def count_training(task: Task, method: Method, devices: list[str], steps: int) -
         # A dispatch mode cannot pass a stream on to this operation, which launches nothing.
         patch.object(Tensor, "record_stream", _disable_current_modes()(Tensor.record_stream)),
     ):
-        train(
-            task,
-            method,
-            samples=steps * BATCH_SIZE,
-            batch_size=BATCH_SIZE,
-            rule=rules.AdamW(lr=LR),
-            devices=devices,
-            evaluate_every=10**9,
-            progress=False,
-        )
+        train_steps(task, method, steps, BATCH_SIZE, rule=rules.AdamW(lr=LR), devices=devices)
     return len(names)
 
 
@@ -102,11 +90,8 @@ def measure_operations(method: str, pairs: int, tiny: bool = False) -> Benchmark
     if not devices:
         return BenchmarkResult.missing(name, "PyTorch finds no usable GPU")
 
-    generator = torch.Generator().manual_seed(0)
-    images = torch.randn(64, 1, 8, 8, generator=generator)
-    labels = torch.randint(10, (64,), generator=generator)
     model = partial(models.mlp, width=8, inputs=64) if tiny else models.resnet18
-    task = Task(model, (images, labels), (images[:2], labels[:2]), classification_loss)
+    task = make_image_task(model, samples=64, test_samples=2, side=8)
     for device in devices:  # Otherwise only the first run would copy the data.
         task.train.on(torch.device(device))
 

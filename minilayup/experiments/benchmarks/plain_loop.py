@@ -17,9 +17,9 @@ from ...methods import DDP, SGD, LayUp, Method
 from ...runtime.gpu.streams import synchronize
 from ...runtime.results.result import Result
 from ...runtime.threads import preserve_torch_state
-from ...tasks import Task, classification_loss, python_source
+from ...tasks import Task, python_source
 from ...train import Engine, train
-from .timing import BenchmarkResult
+from .timing import BenchmarkResult, alternate, divide, make_image_task, take_plain_step
 
 MAX_PAIRS = 5  # Each timing takes seconds.
 
@@ -38,10 +38,7 @@ class Workload:
         if self.model is models.gpt:
             text = python_source()
             return Task(text.model, text.train.batch(torch.arange(512)), text.train.batch(torch.arange(16)), text.loss)
-        generator = torch.Generator().manual_seed(0)
-        images = torch.randn(2048, 1, 28, 28, generator=generator)
-        labels = torch.randint(10, (2048,), generator=generator)
-        return Task(self.model, (images, labels), (images[:32], labels[:32]), classification_loss)
+        return make_image_task(self.model, samples=2048, test_samples=32)
 
 
 WORKLOADS = {
@@ -71,9 +68,7 @@ def time_plain_loop(task: Task, workload: Workload, *, threads: int, device: str
     start = time.perf_counter()
     for _ in range(workload.steps):
         indices = torch.randint(len(task.train), (workload.batch_size,), device=device)
-        optimizer.zero_grad()
-        task.loss(model, tuple(tensor[indices] for tensor in data)).backward()
-        optimizer.step()
+        take_plain_step(task, model, optimizer, tuple(tensor[indices] for tensor in data))
     synchronize([torch.device(device)])
     return time.perf_counter() - start
 
@@ -115,22 +110,18 @@ def measure_speedups(
 ) -> dict[str, list[float]]:
     """Time a plain loop and each ``(method, engine)`` in turns, and return their throughputs relative to the loop."""
     task = workload.make_task()
-    timers = {"plain": partial(time_plain_loop, task, threads=threads)}
-    for name, (method, engine) in runs.items():
-        timers[name] = partial(time_training, task, method=method, engine=engine)
+    timers = [partial(time_plain_loop, task, threads=threads)]
+    timers += [partial(time_training, task, method=method, engine=engine) for method, engine in runs.values()]
 
     warm_up = replace(workload, steps=2)
     if tiny:
         workload = warm_up
     else:
-        for timer in timers.values():
+        for timer in timers:
             timer(warm_up)
 
-    rounds = []
-    for index in range(min(pairs, MAX_PAIRS)):
-        order = reversed(timers) if index % 2 else iter(timers)
-        rounds.append({name: timers[name](workload) for name in order})
-    return {name: [seconds["plain"] / seconds[name] for seconds in rounds] for name in runs}
+    plain, *others = alternate([partial(timer, workload) for timer in timers], min(pairs, MAX_PAIRS))
+    return {name: divide(plain, seconds) for name, seconds in zip(runs, others)}
 
 
 def measure_one_worker(model: str, pairs: int, tiny: bool = False) -> BenchmarkResult:

@@ -21,8 +21,19 @@ from ...runtime.memory import Memory, SharedMemory
 from ...runtime.replica import Replica
 from ...runtime.transport import Transport
 from ...task import Task
-from ...train import train
-from .timing import BATCH_SIZES, LR, BenchmarkResult, Timed, describe_workers, make_task, ratios, run_in_thread
+from .timing import (
+    BATCH_SIZES,
+    LR,
+    BenchmarkResult,
+    Timed,
+    describe_workers,
+    make_task,
+    ratios,
+    run_in_thread,
+    take_plain_step,
+    time_steps,
+    train_steps,
+)
 
 Pair = tuple[Timed, Timed]
 
@@ -39,17 +50,15 @@ DDP_STRAGGLER_BOUNDS = {4.0: 2.5, 10.0: 5.5}
 def time_training(task: Task, model: str, method: Method, tiny: bool, slow: float = 1.0) -> float:
     """Train and return the seconds from when all workers are ready until the last one finishes."""
     batches = TINY_BATCHES if tiny else BATCHES[model]
-    result = train(
+    result = train_steps(
         task,
         method,
-        samples=BATCH_SIZES[model] * batches,
-        batch_size=BATCH_SIZES[model],
+        batches,
+        BATCH_SIZES[model],
         rule=rules.SGD(lr=LR),
         engine="processes",
         slow={0: slow},
         trace=False,
-        evaluate_every=10**9,
-        progress=False,
     )
     return result.seconds
 
@@ -123,10 +132,7 @@ def run_recipe_worker(
 
     for _ in range(batches):
         indices = torch.randint(len(task.train), (batch_size,), generator=generator)
-        optimizer.zero_grad()
-        loss = task.loss(model, task.train.batch(indices))
-        loss.backward()
-        optimizer.step()
+        take_plain_step(task, model, optimizer, task.train.batch(indices))
 
 
 def make_send_pair(tiny: bool) -> Pair:
@@ -141,8 +147,7 @@ def make_send_pair(tiny: bool) -> Pair:
     block = torch.zeros(private.sizes()["cpu"], dtype=torch.uint8).share_memory_()
     with tempfile.TemporaryDirectory() as folder:
         memory = SharedMemory({"cpu": block}, str(Path(folder) / "lock"), fresh=True)
-    first = Replica(nn.Linear(784, 256, bias=False), 0, 3, memory=memory)
-    second = Replica(nn.Linear(784, 256, bias=False), 1, 3, memory=memory)
+    first, second = (Replica(nn.Linear(784, 256, bias=False), worker, 3, memory=memory) for worker in range(2))
 
     exchange = PushSum()
     exchange.begin(1, 2, Memory())
@@ -162,14 +167,7 @@ def make_send_pair(tiny: bool) -> Pair:
 
 def make_cpu_timer(step: Callable[[], object], count: int) -> Timed:
     """Create a workload that calls ``step`` ``count`` times and returns the thread's CPU seconds."""
-
-    def timed() -> float:
-        start = time.thread_time()
-        for _ in range(count):
-            step()
-        return time.thread_time() - start
-
-    return timed
+    return partial(time_steps, lambda _: step(), range(count))
 
 
 def time_single_threaded(timed: Timed) -> float:

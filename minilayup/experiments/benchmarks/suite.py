@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
+from itertools import product
 from typing import Any
 
 import torch
@@ -38,22 +39,27 @@ from .operations import METHODS as GPU_METHODS
 from .operations import measure_operations
 from .plain_loop import WORKLOADS, measure_one_worker, measure_two_workers
 from .processes import measure_hogwild, measure_send, measure_throughput
-from .timing import BATCH_SIZES, LR, BenchmarkResult, Timed, make_run, make_task, ratios, run_in_thread, time_run
+from .timing import (
+    BATCH_SIZES,
+    LR,
+    BenchmarkResult,
+    Timed,
+    make_run,
+    make_task,
+    ratios,
+    run_in_thread,
+    take_plain_step,
+    time_run,
+    time_steps,
+)
 
 MODELS = tuple(BATCH_SIZES)
 SLOWDOWNS = (4.0, 10.0)
 BATCHES = {"mlp": 40, "cnn": 25, "gpt": 4}  # Per timing of a training loop.
 STEP_BOUNDS = {"mlp": 1.00, "cnn": 1.02, "gpt": 1.02}
 GOSSIP_BOUNDS = {"mlp": 0.90, "cnn": 0.95, "gpt": 0.95}
+CALLS = list(product(("memory", "cpu"), CALL_METHODS))
 CHART_LESSONS = [lesson for lesson in LESSONS if lesson not in ("12", "13")]  # These never had a Matplotlib figure.
-
-
-def time_steps(step: Callable[[Batch], None], batches: list[Batch]) -> float:
-    """Call ``step`` on each batch and return the calling thread's CPU time in seconds."""
-    start = time.thread_time()
-    for batch in batches:
-        step(batch)
-    return time.thread_time() - start
 
 
 def make_layerwise_loop(task: Task, batches: list[Batch], clock: Clock, trace: bool) -> Timed:
@@ -72,14 +78,7 @@ def make_torch_loop(task: Task, batches: list[Batch]) -> Timed:
     """Create a workload that trains on ``batches`` in a standard loop with ``torch.optim.SGD``."""
     model = task.model()
     optimizer = torch.optim.SGD(model.parameters(), lr=LR)
-
-    def step(batch: Batch) -> None:
-        optimizer.zero_grad()
-        loss = task.loss(model, batch.data)
-        loss.backward()
-        optimizer.step()
-
-    return partial(time_steps, step, batches)
+    return partial(time_steps, partial(take_plain_step, task, model, optimizer), [batch.data for batch in batches])
 
 
 def make_batches(task: Task, rows: int, count: int) -> list[Batch]:
@@ -158,30 +157,28 @@ def measure_import(pairs: int, tiny: bool = False) -> BenchmarkResult:
 
     def time_import(module: str) -> float:
         code = f"import time; start = time.process_time(); import {module}; print(time.process_time() - start)"
-        return float(subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout)
+        return float(subprocess.check_output([sys.executable, "-c", code], stderr=subprocess.PIPE))
 
     values = ratios(partial(time_import, "minilayup"), partial(time_import, "torch"), pairs)
     return BenchmarkResult.of("import", "CPU time: import minilayup / import torch", values, 1.10)
 
 
 def measure_redraw(lesson: str, pairs: int, tiny: bool = False) -> BenchmarkResult:
-    """Measure the CPU milliseconds to redraw a lesson's chart after a control changes, with an empty cache."""
+    """Measure the CPU milliseconds to redraw a retired chart after a control changes, with an empty cache."""
     from ..._compat.figures.by_lesson import FIGURES  # Only this benchmark needs matplotlib.
 
     make_chart: Callable[[], Any] = FIGURES[lesson]  # The constructors differ, but all their arguments are optional.
     chart = make_chart()
     name, control = next(iter(chart.controls.items()))
-    rounds = 1 if tiny else max(1, pairs // 5)
-    values = control.samples[:1] if tiny else control.samples
+    values = control.samples[:1] if tiny else control.samples * max(1, pairs // 5)
 
     milliseconds = []
-    for _ in range(rounds):
-        for value in values:
-            chart.forget()
-            start = time.process_time()
-            chart.set(**{name: value})
-            chart.svg()
-            milliseconds.append(1e3 * (time.process_time() - start))
+    for value in values:
+        chart.forget()
+        start = time.process_time()
+        chart.set(**{name: value})
+        chart.svg()
+        milliseconds.append(1e3 * (time.process_time() - start))
 
     training = ", including training on the virtual clock" if chart.trains else ""
     description = f"ms to redraw {type(chart).__name__} after a control changes{training} (absolute)"
@@ -196,15 +193,16 @@ BENCHMARKS: dict[str, Callable[[int, bool], BenchmarkResult]] = {
     **{f"slow-{slow:g}": partial(measure_throughput, "cnn", "itself", slow=slow) for slow in SLOWDOWNS},
     **{f"ddp-slow-{slow:g}": partial(measure_throughput, "cnn", "ddp", slow=slow) for slow in SLOWDOWNS},
     **{f"accuracy-slow-{slow:g}": partial(measure_time_to_accuracy, slow=slow) for slow in SLOWDOWNS},
-    **{f"cost-memory-{method}": partial(measure_call, method, "memory") for method in CALL_METHODS},
-    **{f"cost-cpu-{method}": partial(measure_call, method, "cpu") for method in CALL_METHODS},
+    **{f"cost-{quantity}-{method}": partial(measure_call, method, quantity) for quantity, method in CALLS},
     **{f"cost-one-{model}": partial(measure_one_worker, model) for model in WORKLOADS},
     **{f"cost-two-{model}": partial(measure_two_workers, model) for model in WORKLOADS},
     **{f"cost-ops-{method}": partial(measure_operations, method) for method in GPU_METHODS},
-    **{f"host-cost-train-{workers}": partial(measure_host_cost, "train", workers) for workers in (1, 2)},
-    **{f"host-cost-core-{workers}": partial(measure_host_cost, "core", workers) for workers in (1, 2)},
-    **{f"1gb-memory-{method}": partial(measure_call, method, "memory", large=True) for method in CALL_METHODS},
-    **{f"1gb-cpu-{method}": partial(measure_call, method, "cpu", large=True) for method in CALL_METHODS},
+    **{
+        f"host-cost-{library}-{workers}": partial(measure_host_cost, library, workers)
+        for library in ("train", "core")
+        for workers in (1, 2)
+    },
+    **{f"1gb-{quantity}-{method}": partial(measure_call, method, quantity, large=True) for quantity, method in CALLS},
     "accuracy": measure_time_to_accuracy,
     "gradient-memory": measure_gradient_memory,
     "hogwild-recipe": measure_hogwild,
@@ -226,7 +224,8 @@ def run_all(
     Args:
         pairs: Number of paired timings per benchmark. Slow benchmarks use fewer.
         only: Run only the benchmarks whose name contains this text. Those with a 1 GB model need about 8 GB of
-            memory, and run only if the text starts with "1gb".
+            memory, and run only if the text starts with "1gb". Without a text, the "picture-" benchmarks of retired
+            figures are also left out.
         progress: Called with each benchmark's name before it runs.
         tiny: Use minimal workloads as a smoke test. The timings are then meaningless.
 
@@ -234,7 +233,10 @@ def run_all(
         ArgumentError: If ``pairs`` is not a positive integer or no name contains ``only``.
     """
     positive_int("pairs", pairs)
-    names = [name for name in BENCHMARKS if only is None or only in name]
+    if only:
+        names = [name for name in BENCHMARKS if only in name]
+    else:
+        names = [name for name in BENCHMARKS if not name.startswith("picture-")]
     if only is None or not only.startswith("1gb"):
         names = [name for name in names if not name.startswith("1gb")]
     if not names:

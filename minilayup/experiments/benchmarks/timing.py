@@ -6,12 +6,14 @@ import math
 import random
 import statistics
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
+from operator import truediv
+from typing import Any, TypeVar
 
 import torch
+from torch import nn
 
 from ... import rules
 from ...errors import choose
@@ -21,9 +23,11 @@ from ...runtime.clocks import RealClock
 from ...runtime.engines.assembly import Assembly
 from ...runtime.plan import Plan
 from ...runtime.results.observers import RealObserver, VirtualObserver
+from ...runtime.results.result import Result
 from ...runtime.run import Run
 from ...runtime.threads import Clock, Program
 from ...tasks import Task, classification_loss, language_model_loss
+from ...train import train
 
 LR = 0.01
 BATCH_SIZES = {"mlp": 64, "cnn": 64, "gpt": 8}
@@ -74,6 +78,25 @@ class BenchmarkResult:
         return cls(name, f"not measured: {reason}", median=math.nan, spread=math.nan, bound=math.nan, direction=">=")
 
 
+def alternate(workloads: Sequence[Callable[[], T]], rounds: int) -> list[list[T]]:
+    """Call each workload once per round, and return the measurements, indexed [workload][round].
+
+    Each round reverses the order of the previous one, so that a change in machine load affects all workloads alike.
+    """
+    measurements: list[list[T]] = [[] for _ in workloads]
+    order = list(zip(workloads, measurements))
+    for _ in range(rounds):
+        for workload, values in order:
+            values.append(workload())
+        order.reverse()
+    return measurements
+
+
+def divide(numerators: Iterable[float], denominators: Iterable[float]) -> list[float]:
+    """Return the ratio of each pair of measurements."""
+    return list(map(truediv, numerators, denominators))
+
+
 def ratios(ours: Timed, theirs: Timed, pairs: int) -> list[float]:
     """Time two workloads ``pairs`` times and return the duration ratio ``ours / theirs`` of each pair.
 
@@ -81,13 +104,29 @@ def ratios(ours: Timed, theirs: Timed, pairs: int) -> list[float]:
     """
     ours()
     theirs()
+    return divide(*alternate([ours, theirs], pairs))
 
-    values = []
-    for pair in range(pairs):
-        order = (theirs, ours) if pair % 2 else (ours, theirs)
-        seconds = {workload: workload() for workload in order}
-        values.append(seconds[ours] / seconds[theirs])
-    return values
+
+def time_steps(step: Callable[[T], object], batches: Iterable[T]) -> float:
+    """Call ``step`` on each batch and return the calling thread's CPU time in seconds."""
+    start = time.thread_time()
+    for batch in batches:
+        step(batch)
+    return time.thread_time() - start
+
+
+def take_plain_step(task: Task, model: nn.Module, optimizer: torch.optim.Optimizer, batch: Any) -> None:
+    """Train on one batch as a standard PyTorch loop does."""
+    optimizer.zero_grad()
+    task.loss(model, batch).backward()
+    optimizer.step()
+
+
+def train_steps(task: Task, method: Method, steps: int, batch_size: int, **options: Any) -> Result:
+    """Call `train` for ``steps`` batches in all, without progress output or intermediate evaluations."""
+    return train(
+        task, method, samples=steps * batch_size, batch_size=batch_size, evaluate_every=10**9, progress=False, **options
+    )
 
 
 def run_in_thread(measure: Callable[[Clock], T]) -> T:
@@ -101,6 +140,14 @@ def run_in_thread(measure: Callable[[Clock], T]) -> T:
 def describe_workers(slow: float) -> str:
     """Describe two worker processes, one of which is slowed down by the factor ``slow``."""
     return "2 processes" if slow == 1 else f"2 processes, one {slow:g}x straggler"
+
+
+def make_image_task(model: Callable[[], nn.Module], samples: int, test_samples: int, side: int = 28) -> Task:
+    """Create a task with random images of ``side`` × ``side`` pixels. The first samples are also the test set."""
+    generator = torch.Generator().manual_seed(0)
+    images = torch.randn(samples, 1, side, side, generator=generator)
+    labels = torch.randint(10, (samples,), generator=generator)
+    return Task(model, (images, labels), (images[:test_samples], labels[:test_samples]), classification_loss)
 
 
 def make_task(model: str, width: int = 256) -> Task:

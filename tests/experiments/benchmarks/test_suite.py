@@ -94,12 +94,35 @@ def test_operation_counts_are_skipped_without_a_gpu(monkeypatch):
     assert suite.main_table(suite.run_all(only="cost-ops")).count("not measured: PyTorch finds no usable GPU") == 3
 
 
-@pytest.mark.parametrize(("only", "count"), [(None, 0), ("memory", 0), ("1gb", 4), ("1gb-cpu", 2)])
-def test_large_model_runs_only_on_request(only, count, monkeypatch):
+@pytest.fixture
+def count_selected(monkeypatch):
+    """Return a function that counts the benchmarks with a prefix that ``only`` selects, without running them."""
     monkeypatch.setattr(suite, "BENCHMARKS", dict.fromkeys(suite.BENCHMARKS, lambda pairs, tiny: None))
-    names = []
-    suite.run_all(only=only, progress=names.append)
-    assert sum(name.startswith("1gb") for name in names) == count
+
+    def count(prefix, only):
+        names = []
+        suite.run_all(only=only, progress=names.append)
+        return sum(name.startswith(prefix) for name in names)
+
+    return count
+
+
+@pytest.mark.parametrize(("only", "count"), [(None, 0), ("memory", 0), ("1gb", 4), ("1gb-cpu", 2)])
+def test_large_model_runs_only_on_request(only, count, count_selected):
+    assert count_selected("1gb", only) == count
+
+
+@pytest.mark.parametrize(("only", "count"), [(None, 0), ("", 0), ("picture", 13), ("picture-04", 1), ("04", 1)])
+def test_retired_figures_run_only_on_request(only, count, count_selected):
+    assert count_selected("picture-", only) == count
+
+
+def test_all_other_benchmarks_run_by_default(count_selected):
+    assert count_selected("", only=None) == len(suite.BENCHMARKS) - 4 - 13
+
+
+def test_cost_also_selects_the_host_costs(count_selected):
+    assert count_selected("host-cost-", only="cost") == 4
 
 
 def test_run_all_filters_by_name_and_validates_arguments():

@@ -1,9 +1,11 @@
 """Tests of paired timing and benchmark summaries."""
 
+import itertools
+
 import pytest
 
 from minilayup.errors import ArgumentError
-from minilayup.experiments.benchmarks.timing import BenchmarkResult, ratios
+from minilayup.experiments.benchmarks.timing import BenchmarkResult, alternate, ratios
 
 
 def test_result_has_median_and_interquartile_range():
@@ -26,3 +28,8 @@ def test_ratios_warms_up_and_alternates_order():
 
     assert ratios(ours, theirs, 2) == [0.5, 0.5]
     assert order == ["ours", "theirs", "ours", "theirs", "theirs", "ours"]  # The first two are the warm-up.
+
+
+def test_alternate_reverses_the_order_in_each_round():
+    count_calls = itertools.count().__next__
+    assert alternate([count_calls] * 3, rounds=3) == [[0, 5, 6], [1, 4, 7], [2, 3, 8]]
