@@ -584,7 +584,8 @@ def test_preset_covers_the_data_parallel_methods_and_writes_a_report(
     monkeypatch.setattr(baselines, "SAMPLES", 320)
     monkeypatch.setattr(baselines, "SPEEDS", {"equal": 1.0})
     monkeypatch.setattr(baselines, "TARGET", 0.4)
-    result = invoke("compare", "--preset", "baselines", "--out", tmp_path / "out", "--cache", tmp_path / "cache")
+    with pytest.warns(UserWarning, match=r"skew=0.75 has no effect, because SGD\(\) has one worker"):
+        result = invoke("compare", "--preset", "baselines", "--out", tmp_path / "out", "--cache", tmp_path / "cache")
     assert result.exit_code == 0
     text = (tmp_path / "out" / "baselines.md").read_text(encoding="utf-8")
     for title in ("Baselines on the virtual clock", "Baselines on real threads, "):

@@ -15,19 +15,20 @@ from tests.experiments.helpers import QUADRATIC, runs_with_times, toy_task
 def test_sweep_compares_under_each_condition(tmp_path: Path) -> None:
     conditions = {"equal": {}, "one 9x slower": {"slow": {1: 9.0}}, "far": {"link": lu.Link(latency=30.0)}}
     reported = []
-    sweep = lu.sweep(
-        toy_task(),
-        [lu.SyncSGD(2), lu.LayUp(2)],
-        conditions,
-        target=0.4,
-        samples=480,
-        batch_size=8,
-        seeds=3,
-        rule=lu.rules.SGD(lr=0.3),
-        engine="virtual",
-        progress=False,
-        finished=reported.append,
-    )
+    with pytest.warns(UserWarning, match="Gossip skipped"):  # Under the condition "far".
+        sweep = lu.sweep(
+            toy_task(),
+            [lu.SyncSGD(2), lu.LayUp(2)],
+            conditions,
+            target=0.4,
+            samples=480,
+            batch_size=8,
+            seeds=3,
+            rule=lu.rules.SGD(lr=0.3),
+            engine="virtual",
+            progress=False,
+            finished=reported.append,
+        )
     assert reported == list(sweep.comparisons.values())
     table = sweep.table()
     assert table.columns == ["method", *(f"{name}: virtual s to 40%" for name in conditions), "geometric mean"]
