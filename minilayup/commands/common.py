@@ -48,12 +48,9 @@ def plain_errors() -> Iterator[None]:
     """
     try:
         yield
-    except (ArgumentError, DataError, Diverged) as error:
+    except (ArgumentError, DataError, Diverged, WorkerLost) as error:
         typer.echo(f"minilayup: {error}", err=True)
-        raise typer.Exit(2) from None
-    except WorkerLost as error:
-        typer.echo(f"minilayup: {error}", err=True)
-        raise typer.Exit(1) from None
+        raise typer.Exit(1 if isinstance(error, WorkerLost) else 2) from None
     except OSError as error:
         if error.errno not in DISK_FULL_ERRNOS:
             raise

@@ -23,6 +23,7 @@ from typing import Literal
 import torch
 
 from .._version import __version__
+from ..experiments.comparison import format_count as pluralize
 from ..runtime.engines.devices import describe_cpu_build, gpus
 from ..runtime.gpu.simulated import is_simulated
 from ..runtime.limits import count_usable_cores, read_available_memory
@@ -279,8 +280,3 @@ def read_variables(*names: str) -> dict[str, str]:
 def parse_version(version: str) -> tuple[int, ...]:
     """Return the major and minor version, such as (2, 13) for "2.13.0+cpu"."""
     return tuple(int(number) for number in re.findall(r"\d+", version)[:2])
-
-
-def pluralize(number: int, noun: str) -> str:
-    """Format a count with its noun, such as "1 core" or "2 cores"."""
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

@@ -26,10 +26,9 @@ PRESET_OPTIONS = {
 }
 
 
-def run_preset(preset: str, out: Path, cache: Path, **options: Any) -> None:
+def run_preset(preset: str, out: Path, cache: Path, **given: Any) -> None:
     """Run a preset with the command-line options that were given, and write its results to ``out``."""
     accepted = PRESET_OPTIONS[choose("preset", preset, PRESET_OPTIONS)]
-    given = {name: value for name, value in options.items() if value is not None}
     if conflicts := [name for name in given if name not in accepted]:
         names = ["the method names" if name == "methods" else f"--{name}" for name in conflicts]
         raise ArgumentError(f"preset={preset!r} has fixed settings. Omit {', '.join(names)}.")
@@ -86,7 +85,6 @@ def _run_paper(
 
 def _run_scale(out: Path, cache: Path, workers: int = max(scaling.WORKERS), **changes: Any) -> list[Path]:
     """Measure and draw the fastest method by condition, and the scaling up to ``workers`` workers."""
-    import matplotlib
 
     from ..runtime.results import plotting
 
@@ -99,7 +97,7 @@ def _run_scale(out: Path, cache: Path, workers: int = max(scaling.WORKERS), **ch
     content = {"protocol": study.protocol.describe(), "machine": machine_info(), "regimes": cells, "scaling": points}
     content["measurements"] = study.summarize()
     (out / "scale.json").write_text(format_json(round_floats(replace_non_finite(content))), encoding="utf-8")
-    with matplotlib.rc_context(plotting.STYLE):
+    with plotting.use_style():
         figures = {
             "regimes.svg": (regimes.plot_regimes(cells), "The fastest method by straggler and communication cost"),
             "scaling.svg": (scaling.plot_scaling(points), "Throughput and drift by number of workers"),

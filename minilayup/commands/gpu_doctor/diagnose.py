@@ -94,13 +94,12 @@ def _print_summary(report: Report) -> None:
         print_table(table)
     typer.echo()
     skipped: dict[str, list[str]] = {}
-    for name, outcome in report.outcomes.items():
-        if outcome.status == "skipped":
-            skipped.setdefault(outcome.message, []).append(name)
+    for name, outcome in report.select("skipped").items():
+        skipped.setdefault(outcome.message, []).append(name)
     for reason, names in skipped.items():
         subject = ", ".join(names) if len(names) <= 3 else f"{len(names)} checks"
         typer.echo(f"Skipped {subject}: {reason}")
-    if failed := [name for name, outcome in report.outcomes.items() if outcome.status == "failed"]:
+    if failed := report.select("failed"):
         typer.echo(f"Failed: {', '.join(failed)}")
     typer.echo(report.summarize())
 

@@ -34,9 +34,13 @@ class Report:
     outcomes: dict[str, Outcome]
     devices: list[str] = field(default_factory=list)
 
+    def select(self, status: Status) -> dict[str, Outcome]:
+        """Return the outcomes that have a status, by check name."""
+        return {name: outcome for name, outcome in self.outcomes.items() if outcome.status == status}
+
     def count(self, status: Status) -> int:
         """Count the checks that have a status."""
-        return sum(outcome.status == status for outcome in self.outcomes.values())
+        return len(self.select(status))
 
     def summarize(self) -> str:
         """Return a sentence with the number of checks of each status."""
