@@ -15,7 +15,6 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-import matplotlib
 from matplotlib.figure import Figure
 
 import minilayup as lu
@@ -128,7 +127,7 @@ def main() -> None:
 
     arguments.out.mkdir(parents=True, exist_ok=True)
     (arguments.out / "gpu_clusters.json").write_text(format_json(round_floats(summaries)), encoding="utf-8")
-    with matplotlib.rc_context(plotting.STYLE):
+    with plotting.use_style():
         svg = plotting.render(plot(groups), "Predicted against measured step times of GPU clusters")
     (arguments.out / "gpu_clusters.svg").write_text(plotting.to_standalone(svg), encoding="utf-8")
 

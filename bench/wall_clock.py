@@ -297,7 +297,7 @@ def main() -> None:
     stored["slow_link"] = measure_slow_link(tune_for_link(workloads[0]))
 
     (RESULTS / "wall_clock.json").write_text(format_json(round_floats(stored)), encoding="utf-8")
-    with matplotlib.rc_context(plotting.STYLE):
+    with plotting.use_style():
         svg = plotting.render(plot(comparisons), "Test accuracy against wall-clock time, for three methods")
     (RESULTS / "wall_clock.svg").write_text(plotting.to_standalone(svg), encoding="utf-8")
 

@@ -131,7 +131,7 @@ def curves(found: Sweep) -> Figure:
     """Plot mean test accuracy against time on IID data, with one panel per method and one line per slowdown."""
     from matplotlib.figure import Figure
 
-    from ..runtime.results.plotting import STYLES
+    from ..runtime.results.plotting import draw_curve
 
     reference = found.comparisons["IID, equal"]
     names = list(reference.results)
@@ -142,11 +142,11 @@ def curves(found: Sweep) -> Figure:
     panels = figure.axes[: len(names)]
 
     for name, axes in zip(names, panels):
-        for (color, marker, linestyle), speed in zip(STYLES, SPEEDS):
+        for index, speed in enumerate(SPEEDS):
             comparison = found.comparisons[f"IID, {speed}"]
             if comparison.results[name]:
                 xs, ys, _, _ = comparison.mean_curve(name, "seconds")
-                axes.plot(xs[1:], ys[1:], color=color, linestyle=linestyle, marker=marker, markersize=3, label=speed)
+                draw_curve(axes, index, xs[1:], ys[1:], markersize=3, label=speed)
         axes.set(title=name, xscale="log")
         axes.axhline(TARGET, color="#7F7F7F", linewidth=0.6)
 
@@ -181,7 +181,6 @@ def write(found: dict[str, Sweep], folder: Path) -> list[Path]:
 
 def _write_report(sweeps: dict[str, Sweep], folder: Path) -> list[Path]:
     """Write baselines.md and its plots, and return their paths."""
-    import matplotlib
 
     from ..runtime.results import plotting
 
@@ -196,7 +195,7 @@ def _write_report(sweeps: dict[str, Sweep], folder: Path) -> list[Path]:
 
     for engine, result in sweeps.items():
         blocks += [f"## {result.title}", f"```\n{result.table()}\n```"]
-        with matplotlib.rc_context(plotting.STYLE):
+        with plotting.use_style():
             if engine == "virtual":
                 add_plot("virtual_times", result.plot(), "Time to the target, by method and condition")
                 add_plot("virtual_curves", curves(result), "Test accuracy against time, with and without a straggler")

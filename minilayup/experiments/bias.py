@@ -69,15 +69,18 @@ class Bias:
 
     def cosine(self, layer: int | None = None) -> float:
         """Return the mean cosine similarity of applied and recomputed gradients, for one layer or for all."""
-        return statistics.fmean(s.cosine for s in self.samples if layer in (None, s.layer))
+        return self._average("cosine", layer)
 
     def norm(self, layer: int | None = None) -> float:
         """Return the mean ratio of applied to recomputed gradient norm, for one layer or for all."""
-        return statistics.fmean(s.norm for s in self.samples if layer in (None, s.layer))
+        return self._average("norm", layer)
 
     def relative_error(self, layer: int | None = None) -> float:
         """Return the mean norm of the bias relative to that of the recomputed gradient, for one layer or for all."""
-        return statistics.fmean(s.relative_error for s in self.samples if layer in (None, s.layer))
+        return self._average("relative_error", layer)
+
+    def _average(self, name: str, layer: int | None) -> float:
+        return statistics.fmean(getattr(sample, name) for sample in self.samples if layer in (None, sample.layer))
 
 
 def gradient_bias(task: Task, method: Method, *, every: int = 10, **options: Any) -> Bias:

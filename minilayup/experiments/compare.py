@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -23,7 +25,7 @@ from ..runtime.validation import check_cluster, check_types, get_loader_options
 from ..task import Task
 from ..train import Engine
 from .comparison import Comparison
-from .offload import offload, release_state
+from .offload import offload
 from .options import (
     check_option_names,
     check_trial,
@@ -32,7 +34,7 @@ from .options import (
     select_options,
     show_warnings_once,
 )
-from .trials import Outcome, Trial, TrialHasher, cache_path, run_all
+from .trials import Outcome, Trial, TrialHasher, cache_path, run_all, run_groups
 from .tuning import Search, run_searches, score_curve
 
 RATES = (0.025, 0.05, 0.1, 0.2, 0.4, 0.8)
@@ -228,8 +230,7 @@ class Experiment:
         comparison.results.update({name: [] for name in self.methods})
         tuning_runs = (self.configurations or len(self.rates)) * len(self.tuning_seeds)
         total_runs = len(self.methods) * (tuning_runs + len(self.seeds))
-        run_bar = progress_bar(total_runs, "runs", comparison.title, self.progress)
-        try:
+        with closing(progress_bar(total_runs, "runs", comparison.title, self.progress)) as run_bar:
             tuned = {"lr": self._tune(run_bar.update)} if self.rates else {}
             if self.searches:
                 self._search(run_bar.update)
@@ -245,8 +246,6 @@ class Experiment:
                 run_bar.update()
                 with run_bar.external_write_mode():
                     self.on_run_end(name, outcome)
-        finally:
-            run_bar.close()
         return comparison
 
     def _search(self, on_run_end: Callable[[], object]) -> None:
@@ -324,23 +323,14 @@ def tune(
     Returns:
         ``{method: {learning rate: score}}``, with the mean of `score_curve` over seeds. Higher is better.
     """
-    keys = [(name, lr, seed) for seed in seeds for name in methods for lr in rates]
-    trials = []
-    for name, lr, seed in keys:
+
+    def make_trial(name: str, lr: float, seed: int) -> Trial:
         run_options = {**options, "rule": rules, "lr": lr, "seed": seed, "trace": False}
-        trials.append(trial(task, methods[name], **select_options(run_options, name, methods)))
+        return trial(task, methods[name], **select_options(run_options, name, methods))
 
-    scores = {}
-    for index, outcome in run_all(trials, cache):
-        scores[keys[index]] = score_curve(outcome, accuracy=task.accuracy is not None)
-        if not isinstance(outcome, Diverged):
-            release_state(outcome)
-        done()
-
-    mean_scores = {}
-    for name in methods:
-        mean_scores[name] = {lr: fmean(scores[name, lr, seed] for seed in seeds) for lr in rates}
-    return mean_scores
+    groups = {(name, lr): [make_trial(name, lr, seed) for seed in seeds] for name in methods for lr in rates}
+    scores = run_groups(groups, cache, done, summarize=partial(score_curve, accuracy=task.accuracy is not None))
+    return {name: {lr: fmean(scores[name, lr]) for lr in rates} for name in methods}
 
 
 def best_rate(scores: Mapping[float, float]) -> float:

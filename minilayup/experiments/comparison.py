@@ -6,7 +6,7 @@ import csv
 import html
 import json
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import fmean, mode, stdev
@@ -79,9 +79,14 @@ class Comparison:
         return {name: runs for name, runs in self.results.items() if runs}
 
     @property
+    def _first_runs(self) -> dict[str, Result]:
+        """The first finished run of each method that has one."""
+        return {name: runs[0] for name, runs in self.completed.items()}
+
+    @property
     def first_run(self) -> Result:
         """The first finished run. All runs of a comparison share its task, metric and time unit."""
-        return next(iter(self.completed.values()))[0]
+        return next(iter(self._first_runs.values()))
 
     def to_target(self, method: str, axis: str = "seconds") -> list[float]:
         """Return the "seconds", "samples" or "updates" that each run of a method needed to reach the target score.
@@ -180,8 +185,9 @@ class Comparison:
 
     def _describe_speed(self, name: str, baseline: str) -> str:
         """State a method's speed relative to the baseline, as the geometric mean of the ratios for equal seeds."""
+        inconclusive = f"against {baseline} is inconclusive"
         if self.diverged.keys() & {name, baseline}:
-            return f"against {baseline} is inconclusive, because some runs diverged"
+            return f"{inconclusive}, because some runs diverged"
         if self.target is not None and not (self.has_reached_target(name) and self.has_reached_target(baseline)):
             per_sample = replace(self, target=None)._describe_speed(name, baseline)
             return f"{per_sample}, but some runs missed {self.format_target()}"
@@ -189,7 +195,6 @@ class Comparison:
         goal = "per sample" if self.target is None else f"to {self.format_target()}"
         ours = self._get_log_times(name)
         logs = [time - ours[seed] for seed, time in self._get_log_times(baseline).items() if seed in ours]
-        inconclusive = f"against {baseline} is inconclusive"
         if not logs:
             return f"{inconclusive}, because they share no seed"
         if len(logs) == 1:
@@ -209,53 +214,46 @@ class Comparison:
 
     def table(self) -> Table:
         """Return a table with one row per method: mean ± standard deviation over seeds, and its entry of `verdicts`."""
-        return self._tabulate(has_verdicts=True)
+        return self._tabulate(self.verdicts())
 
-    def _tabulate(self, has_verdicts: bool = False) -> Table:
-        """Tabulate the runs. Beside `_describe_methods`, verdicts would be a second test that can disagree with it."""
+    def _tabulate(self, verdicts: Mapping[str, str] | None = None) -> Table:
+        """Tabulate the runs. Beside `_describe_methods`, omit ``verdicts``, a second test that can disagree."""
         if not self.completed:
             return Table(f"{self.title}: no run finished", columns=["method"], rows=[])
 
-        to_target = [] if self.target is None else [self.aim("seconds"), self.aim("samples")]
-        outcome = [*to_target, *["against the best"] * has_verdicts, f"final {self.first_run.metric}"]
-        diagnostics = [f"samples/{self.first_run.unit_label}", "waiting", "staleness", "max", "drift", "MB put"]
-        verdicts = self.verdicts() if has_verdicts else {}
+        rows = []
+        for name, runs in self.completed.items():
+            outcome = self._format_outcome(name, verdicts)
+            first = runs[0]
+            rows.append(
+                [name, str(first.threads), f"{first.settings['lr']:g}", *outcome.values(), *_format_diagnostics(runs)]
+            )
         statistics = self._describe_statistics() + (VERDICT_NOTE if verdicts else "")
         return Table(
             self.title,
-            columns=["method", "threads", "lr", *outcome, *diagnostics],
-            rows=[self._format_row(name, [verdicts.get(name, "–")] * has_verdicts) for name in self.completed],
+            columns=["method", "threads", "lr", *outcome, "waiting", "staleness", "max", "drift", "MB put"],
+            rows=rows,
             notes=[*self.notes, *self._describe_hardware(), statistics, *self._list_caveats()],
-            brief=["method", *outcome, diagnostics[0]],
+            brief=["method", *outcome],
         )
 
-    def _format_row(self, name: str, verdict: list[str]) -> list[str]:
-        runs = self.results[name]
-        first = runs[0]
-        row = [name, str(first.threads), f"{first.settings['lr']:g}"]
+    def _format_outcome(self, name: str, verdicts: Mapping[str, str] | None) -> dict[str, str]:
+        """Return a method's cells in the main columns, by heading. All methods have the same headings."""
+        cells = {}
         if self.target is not None:
-            row += [self.reached(name, "seconds"), self.reached(name, "samples")]
-
-        throughput = fmean(run.samples_per_second for run in runs)
-        row += [*verdict, self.final(name), f"{throughput:,.0f}"]
-
-        if first.trace.on:
-            waiting = fmean(fmean(run.waiting) for run in runs)
-            mean_staleness = fmean(run.trace.mean_staleness() for run in runs)
-            max_staleness = max(run.trace.max_staleness() for run in runs)
-            row += [f"{waiting:.0%}", f"{mean_staleness:.2f}", str(max_staleness)]
-        else:
-            row += ["not traced"] * 3
-
-        drift = fmean(run.mean_drift for run in runs)
-        megabytes_sent = fmean(run.bytes_put for run in runs) / 1e6
-        return [*row, f"{drift:.1e}", f"{megabytes_sent:,.1f}"]
+            cells = {self.aim(axis): self.reached(name, axis) for axis in ("seconds", "samples")}
+        if verdicts is not None:
+            cells["against the best"] = verdicts.get(name, "–")
+        cells[f"final {self.first_run.metric}"] = self.final(name)
+        throughput = fmean(run.samples_per_second for run in self.results[name])
+        cells[f"samples/{self.first_run.unit_label}"] = f"{throughput:,.0f}"
+        return cells
 
     def _describe_hardware(self) -> list[str]:
         """Return one table note for each engine and set of devices that the methods used."""
         notes = []
-        for runs in self.completed.values():
-            settings = runs[0].settings
+        for run in self._first_runs.values():
+            settings = run.settings
             engine = parse_engine(settings["engine"])
             note = f"Trained on {', '.join(settings['devices'])} with the engine {type(engine).__name__}."
             if isinstance(engine, Virtual):
@@ -274,12 +272,12 @@ class Comparison:
 
     def describe_unused_link(self) -> list[str]:
         """Return a table note that names the methods to which ``link=`` does not apply, if there are any."""
-        names = [name for name, runs in self.completed.items() if runs[0].is_link_unused]
+        names = [name for name, run in self._first_runs.items() if run.is_link_unused]
         return [f"link= does not apply to {', '.join(names)}: they send nothing over the network."] if names else []
 
     def _list_caveats(self) -> list[str]:
         """Return a table note for each circumstance that could make the comparison unfair."""
-        first_runs = {name: runs[0] for name, runs in self.completed.items()}
+        first_runs = self._first_runs
         rates = {name: run.settings["lr"] for name, run in first_runs.items()}
         notes = []
 
@@ -325,17 +323,16 @@ class Comparison:
         """Plot each method's mean test score against "samples", "updates" or "seconds", shading the range of seeds."""
         from matplotlib import pyplot as plt
 
-        from ..runtime.results.plotting import get_line_style
+        from ..runtime.results.plotting import draw_curve
 
         if ax is None:
             _, ax = plt.subplots(figsize=(6.4, 4))
         for index, (name, runs) in enumerate(self.results.items()):
             if not runs:
                 continue
-            style = get_line_style(index)
             grid, mean, low, high = self.mean_curve(name, x)
-            ax.plot(grid, mean, markersize=4, label=name, **style)
-            ax.fill_between(grid, low, high, color=style["color"], alpha=0.15, linewidth=0)
+            line = draw_curve(ax, index, grid, mean, markersize=4, label=name)
+            ax.fill_between(grid, low, high, color=line.get_color(), alpha=0.15, linewidth=0)
 
         ax.set_xlabel(f"time ({self.first_run.unit_label})" if x == "seconds" else x)
         ax.set_ylabel(f"test {self.first_run.metric} of the averaged model")
@@ -372,8 +369,8 @@ class Comparison:
             run.metric: run.score,
         }
         if self.target is not None:
-            row["seconds_to_target"] = replace_non_finite(run.to_target(self.target, "seconds", self.hold))
-            row["samples_to_target"] = replace_non_finite(run.to_target(self.target, "samples", self.hold))
+            for axis in ("seconds", "samples"):
+                row[f"{axis}_to_target"] = replace_non_finite(run.to_target(self.target, axis, self.hold))
         if run.trace.on:
             row["staleness"] = run.trace.mean_staleness()
             row["waiting"] = fmean(run.waiting)
@@ -402,15 +399,34 @@ class Comparison:
 
     def to_json(self, path: str | Path) -> Path:
         """Write the comparison and all its runs to a JSON file and return its path."""
-        path = Path(path)
-        path.write_text(json.dumps(self.to_dict(), indent=1, allow_nan=False), encoding="utf-8")
-        return path
+        return write_json(path, self.to_dict())
+
+
+def _format_diagnostics(runs: Sequence[Result]) -> list[str]:
+    """Format the waiting, the mean and maximum staleness, the drift and the megabytes sent of a method's runs."""
+    traced = ["not traced"] * 3
+    if runs[0].trace.on:
+        waiting = fmean(fmean(run.waiting) for run in runs)
+        mean_staleness = fmean(run.trace.mean_staleness() for run in runs)
+        max_staleness = max(run.trace.max_staleness() for run in runs)
+        traced = [f"{waiting:.0%}", f"{mean_staleness:.2f}", str(max_staleness)]
+
+    drift = fmean(run.mean_drift for run in runs)
+    megabytes_sent = fmean(run.bytes_put for run in runs) / 1e6
+    return [*traced, f"{drift:.1e}", f"{megabytes_sent:,.1f}"]
 
 
 def _count_samples_per_update(run: Result) -> int:
     """Return the samples that all workers together train on between two optimizer steps of one replica."""
     replicas = len(run.masses)
     return replicas * int(run.settings["batch_size"]) if replicas > 1 else run.samples // max(run.updates, 1)
+
+
+def write_json(path: str | Path, content: dict[str, Any]) -> Path:
+    """Write a dictionary to a JSON file and return its path."""
+    path = Path(path)
+    path.write_text(json.dumps(content, indent=1, allow_nan=False), encoding="utf-8")
+    return path
 
 
 def write_csv(path: str | Path, rows: Sequence[dict[str, Any]]) -> Path:

@@ -6,6 +6,7 @@ reaches a target accuracy. There is no IID condition, because there even no exch
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -93,7 +94,7 @@ def compare_exchanges(
     settings = protocol.Protocol(samples=samples, evaluations=EVALUATIONS, seeds=seeds, configurations=CONFIGURATIONS)
     study = protocol.Study(settings, cache)
     task = fashion_mnist(model=model)
-    tasks = {skew: task.skewed(skew) for skew in {condition.skew for condition in CONDITIONS}}
+    get_skewed = functools.cache(task.skewed)  # The cache of runs hashes each task object once.
 
     conditions: list[protocol.Condition] = []
     for condition in CONDITIONS:
@@ -103,7 +104,7 @@ def compare_exchanges(
             "link": Link(latency=condition.latency, all_reduce="tree") if condition.latency else None,
         }
         base = conditions[0] if conditions else None
-        conditions.append(protocol.Condition(condition.name, tasks[condition.skew], options, base))
+        conditions.append(protocol.Condition(condition.name, get_skewed(condition.skew), options, base))
     contestants = [protocol.Contestant(name, method, fixed=("probability",)) for name, method in rules(workers).items()]
     study.measure("Exchange rules", [(condition, each) for condition in conditions for each in contestants])
 

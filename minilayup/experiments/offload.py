@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 import torch
 
 from ..errors import Diverged, warn
+from ..runtime.comm.pending import count_bytes
 from ..runtime.results.result import Result
 
 LARGE_MODEL_BYTES = 2**21  # For smaller models, a garbage collection can take longer than the run.
@@ -57,5 +58,5 @@ def release_state(result: Result) -> None:
     if result.state is None:
         return
     result.state = None
-    if sum(parameter.nbytes for parameter in result.model.parameters()) >= LARGE_MODEL_BYTES:
+    if count_bytes(result.model.parameters()) >= LARGE_MODEL_BYTES:
         gc.collect()  # A run has reference cycles, and Python's collector does not know how large tensors are.

@@ -8,6 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
+import numpy as np
+
 SIGNIFICANCE_LEVEL = 0.05
 
 
@@ -88,26 +90,22 @@ def compare_with_best(values: Mapping[str, Sequence[float]], least: bool) -> tup
     select_best = min if least else max
     best = select_best(means, key=lambda name: means[name])
 
-    seed_means = [statistics.fmean(column) for column in zip(*values.values(), strict=True)]
-    grand_mean = statistics.fmean(seed_means)
-    residuals = [
-        value - means[name] - seed_mean + grand_mean
-        for name, per_seed in values.items()
-        for value, seed_mean in zip(per_seed, seed_means)
-    ]
-    degrees_of_freedom = (len(values) - 1) * (len(seed_means) - 1)
-    standard_error = math.sqrt(sum(x * x for x in residuals) / degrees_of_freedom / len(seed_means))
+    table = np.array(list(values.values()))
+    methods, seeds = table.shape
+    residuals = table - table.mean(axis=1, keepdims=True) - table.mean(axis=0) + table.mean()
+    degrees_of_freedom = (methods - 1) * (seeds - 1)
+    standard_error = math.sqrt(np.sum(residuals**2) / degrees_of_freedom / seeds)
 
     p_values = {}
     for name, per_seed in values.items():
         if name == best:
             continue
-        differences = [a - b for a, b in zip(per_seed, values[best])]
+        differences = np.subtract(per_seed, values[best])
         scale = max(map(abs, (*per_seed, *values[best])))
         if max(differences) - min(differences) <= 1e-12 * scale:  # The t statistic is undefined at zero variance.
             p_values[name] = 0.0 if any(differences) else 1.0
         else:
-            tukey = tukey_p_value(abs(means[name] - means[best]) / standard_error, len(values), degrees_of_freedom)
+            tukey = tukey_p_value(abs(means[name] - means[best]) / standard_error, methods, degrees_of_freedom)
             p_values[name] = max(float(ttest_rel(per_seed, values[best]).pvalue), tukey)
     return best, p_values
 

@@ -14,6 +14,7 @@ from ..errors import ArgumentError, positive_int, warn
 from ..gossip import Exchange
 from ..methods.base import Method
 from ..methods.blockwise.base import BlockwiseMethod
+from ..runtime.comm.pending import count_bytes
 from ..runtime.engines.costs import BUCKET_BYTES, HostCosts
 from ..runtime.engines.in_process import Virtual
 from ..runtime.links import Link, Links, find_worst_link
@@ -110,10 +111,11 @@ def simulate(
         ArgumentError: If an argument is invalid.
     """
     by_name = name_methods(methods)
-    cluster: dict[str, Any] = {"link": link, "slow": resolve_stragglers(by_name.values(), link, slow or {})}
+    slow = resolve_stragglers(by_name.values(), link, slow or {})
     profile = make_profile(model, forward, backward).tolist()  # Once, because a task's model has to be built and run.
     return Simulation(
-        (name, predict(profile, method, forward, backward, steps, **cluster)) for name, method in by_name.items()
+        (name, predict(profile, method, forward, backward, steps, link=link, slow=slow))
+        for name, method in by_name.items()
     )
 
 
@@ -186,15 +188,12 @@ def predict(
     is_blocking = method.synchronous and len(trainers) == method.threads
     delivered = sum(size for arrival, size in engine.transfers if arrival <= end or is_blocking)
     sent = sum(size for _, size in engine.transfers)
-    model_bytes = sum(parameter.nbytes for parameter in result.model.parameters())
+    model_bytes = count_bytes(result.model.parameters())
     if delivered < sent and not isinstance(method, BlockwiseMethod):
         worst = find_worst_link(training["link"])
         needed = round(steps / 2 * TRANSFERS * (model_bytes / worst.bandwidth + worst.latency) / end)
-        longer = min(needed, MAX_BATCHES // (2 * method.threads))
-        if longer > 0.6 * steps:  # `steps` includes the warm-up, so this is at least a fifth longer.
+        if longer := _choose_longer_run(method, steps, needed):
             return predict(model, method, forward, backward, longer, jitter, **options)
-        if needed > 0.6 * steps:
-            warn(f"The link is so slow that the exchanges of {method} are undercounted. Pass steps={needed}.")
 
     has_replies = result.merges and type(method.exchange_rule()).settle is not Exchange.settle
     merged = delivered * (1 - result.lost / max(len(engine.transfers), 1))
@@ -205,6 +204,23 @@ def predict(
         staleness=result.trace.mean_staleness(),
         bytes_sent=scale * result.bytes_put * (delivered / sent if sent else 1) / batches,
     )
+
+
+def _choose_longer_run(method: Method, steps: int, needed: int) -> int | None:
+    """Return the ``steps=`` with which to repeat a run whose messages did not all arrive, or None to keep the run.
+
+    Args:
+        method: The method of the run.
+        steps: Its steps per worker, including the warm-up.
+        needed: The ``steps=`` in which `TRANSFERS` transfers of the model finish.
+    """
+    affordable = min(needed, MAX_BATCHES // (2 * method.threads))
+    worthwhile = 0.6 * steps  # With its own warm-up, such a run is a fifth longer.
+    if affordable > worthwhile:
+        return affordable
+    if needed > worthwhile:
+        warn(f"The link is so slow that the exchanges of {method} are undercounted. Pass steps={needed}.")
+    return None
 
 
 def _scale_links(link: Any, scale: float) -> Any:

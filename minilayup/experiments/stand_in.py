@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from ..errors import ArgumentError
+from ..runtime.comm.pending import count_bytes
 from ..runtime.engines.costs import layer_costs, resolve_cost
 from ..runtime.replica import trainable
 from ..task import Task
@@ -29,9 +30,9 @@ def make_profile(model: Model, forward: float | None, backward: float | None, la
         if forward is None or backward is None:
             raise ArgumentError("A model does not say how fast your GPU is. Pass forward= and backward=, in seconds.")
         module = initialize_model(model, 0, [torch.device("cpu")]) if isinstance(model, Task) else model
-        sizes = [sum(tensor.nbytes for tensor in tensors) for *_, tensors in trainable(module, layers)]
-        profile = np.array([[size, 1, 1, 0] for size in sizes], dtype=float).reshape(-1, 4)
-        profile[:1, 3] = sum(buffer.nbytes for buffer in module.buffers())
+        rows = [[count_bytes(tensors), 1, 1, 0] for *_, tensors in trainable(module, layers)]
+        profile = np.array(rows, dtype=float).reshape(-1, 4)
+        profile[:1, 3] = count_bytes(module.buffers())
         if isinstance(model, Task):
             batch = model.batch(torch.arange(2), torch.device("cpu"), 0, 0)
             profile[:, 1:3] = np.transpose([*layer_costs("flops", model, module, batch, layers, 1, 1).values()])
@@ -93,4 +94,4 @@ def make_stand_in(profile: Profile) -> tuple[Task, float]:
     model = nn.Sequential(*(StandInLayer(*row) for row in profile[:, [0, 3]] * STAND_IN_BYTES / size))
     data = (torch.zeros(2**14),)
     task = Task(model, data, (data[0][:1],), lambda model, batch: model(batch[0]).mean(), name="stand-in")
-    return task, float(size) / sum(parameter.nbytes for parameter in model.parameters())
+    return task, float(size) / count_bytes(model.parameters())

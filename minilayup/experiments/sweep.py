@@ -5,7 +5,6 @@ To vary a method's own settings (workers, slack, thread ratio), pass several ins
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -19,7 +18,7 @@ from ..runtime.results.serialization import machine_info, replace_non_finite
 from ..runtime.results.table import Table
 from ..task import Task
 from .compare import COMPARE_DEFAULTS, Experiment, choose_defaults
-from .comparison import Comparison, format_count, format_times, log_time, write_csv
+from .comparison import Comparison, format_count, format_times, log_time, write_csv, write_json
 from .options import keep_finished_runs, show_warnings_once
 from .significance import SIGNIFICANCE_LEVEL, is_competitive
 
@@ -161,9 +160,7 @@ class Sweep:
             "notes": self.notes,
             "comparisons": [comparison.to_dict() for comparison in self.comparisons.values()],
         }
-        path = Path(path)
-        path.write_text(json.dumps(content, indent=1, allow_nan=False), encoding="utf-8")
-        return path
+        return write_json(path, content)
 
 
 def sweep(

@@ -15,8 +15,9 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
+from operator import itemgetter
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 
@@ -37,6 +38,7 @@ from .fingerprint import fingerprint
 from .offload import release_state
 from .parallel import load_in_pool, map_in_processes, save_for_pool
 
+Key = TypeVar("Key")
 Outcome = Result | Diverged
 CPU = torch.device("cpu")
 WARNING_CATEGORIES = {cls.__name__: cls for cls in (RuntimeWarning, FutureWarning, DeprecationWarning, ResourceWarning)}
@@ -189,9 +191,9 @@ def run_all(trials: Sequence[Trial], cache: str | Path | None = None) -> Iterato
         return
 
     hasher = TrialHasher()
-    paths = {index: cache_path(trial, cache, hasher) for index, trial in enumerate(trials)}
+    paths = [cache_path(trial, cache, hasher) for trial in trials]
     pending = {}
-    for index, path in paths.items():
+    for index, path in enumerate(paths):
         if path is None:
             warn(
                 f"cache= has no effect on runs with {trials[index].callbacks[0]}=, because a cached run would not call "
@@ -218,6 +220,31 @@ def run_all(trials: Sequence[Trial], cache: str | Path | None = None) -> Iterato
 
     for index, path in pending.items():
         yield index, _store(path, compute_entry(trials[index]))
+
+
+def run_groups(
+    groups: Mapping[Key, Sequence[Trial]],
+    cache: str | Path | None,
+    on_run_end: Callable[[], object],
+    summarize: Callable[[Outcome], Any] = lambda outcome: outcome,
+) -> dict[Key, list[Any]]:
+    """Run groups of trials with `run_all`, and return their outcomes under the same keys, without training state.
+
+    Args:
+        groups: The runs to execute. The groups take turns, so that a change in machine load affects all of them.
+        cache: Folder for finished runs.
+        on_run_end: Callback invoked after each run.
+        summarize: Function that returns what to keep of an outcome, so that its model can be freed.
+    """
+    order = sorted(((key, k) for key, trials in groups.items() for k in range(len(trials))), key=itemgetter(1))
+    kept = {key: [None] * len(trials) for key, trials in groups.items()}
+    for index, outcome in run_all([groups[key][k] for key, k in order], cache):
+        if not isinstance(outcome, Diverged):
+            release_state(outcome)
+        key, k = order[index]
+        kept[key][k] = summarize(outcome)
+        on_run_end()
+    return kept
 
 
 def _store(path: Path, entry: dict[str, Any]) -> Outcome:

@@ -8,8 +8,9 @@ for every method, whatever its number of parameters.
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -18,8 +19,7 @@ from .. import methods, rules
 from ..errors import ArgumentError, Diverged
 from ..methods.base import Method
 from ..task import Task
-from .offload import release_state
-from .trials import Outcome, Trial, run_all
+from .trials import Outcome, Trial, run_groups
 
 DEFAULT_RULE = rules.SGD(lr=0.1)
 TIME_LIMIT = 1.5  # A run is cut off after this many times the duration of the best configuration's slowest run.
@@ -155,10 +155,8 @@ class Search:
     @property
     def replaced(self) -> list[str]:
         """The names of the searched parameters that the method was given with a value other than their default."""
-        searched = {axis.name for axis in self._axes[2:]}
-        method: Any = self.method
-        own = [field for field in fields(method) if field.name in searched] if searched else []
-        return [field.name for field in own if getattr(method, field.name) != field.default]
+        searched = [axis.name for axis in self._axes[2:]]
+        return [name for name in searched if getattr(self.method, name) != getattr(type(self.method), name)]
 
     @property
     def best(self) -> Configuration:
@@ -177,7 +175,7 @@ class Search:
 
     def restart(self, count: int, seeds: Sequence[int]) -> Search:
         """Forget the costs, and try only the best ``count`` configurations again, on other seeds. Return self."""
-        self._starts = sorted(self.costs, key=self.costs.__getitem__)[:count]
+        self._starts = self._ranking[:count]
         self.budget, self.seeds, self.costs, self._time_limit = count, seeds, {}, math.inf
         return self
 
@@ -205,7 +203,7 @@ class Search:
         self._direction = None
         if self._best_position != position:
             return
-        move = tuple(new - old for new, old in zip(position, previous))
+        move = tuple(map(operator.sub, position, previous))
         if sum(map(abs, move)) == 1:
             self._direction = move
         if self.options.get("target") is not None and not any(misses):
@@ -213,8 +211,13 @@ class Search:
             self._time_limit = self._time_limit or math.inf  # The initial weights may already meet the target.
 
     @property
+    def _ranking(self) -> list[Position]:
+        """The positions tried so far, the best first."""
+        return sorted(self.costs, key=self.costs.__getitem__)
+
+    @property
     def _best_position(self) -> Position:
-        return min(self.costs, key=self.costs.__getitem__)
+        return self._ranking[0]
 
     def _measure(self, outcome: Outcome) -> tuple[bool, float]:
         """Return whether a run missed the target, and its cost, for which lower is better."""
@@ -235,11 +238,11 @@ class Search:
         # The budget may end before all neighbors are tried, so each axis gets a turn before any gets a second one.
         axes = sorted(range(count), key=lambda k: (len({position[k] for position in self.costs}), -k))
         moves = [tuple(sign * (k == axis) for k in range(count)) for sign in (1, -1) for axis in axes]
-        for position in sorted(self.costs, key=self.costs.__getitem__):
+        for position in self._ranking:
             # A run that misses the target has usually been unstable, so lower the learning rate first.
             lower_rate = [(-1,) + (0,) * (count - 1)] if self.costs[position][0] else []
             for move in [*filter(None, [self._direction]), *lower_rate, *moves]:
-                neighbor = tuple(index + step for index, step in zip(position, move))
+                neighbor = tuple(map(operator.add, position, move))
                 if all(0 <= index < len(axis.values) for index, axis in zip(neighbor, self._axes)):
                     yield neighbor
 
@@ -268,17 +271,10 @@ def run_searches(
     searches: Sequence[Search], cache: str | Path | None = None, on_run_end: Callable[[], object] = lambda: None
 ) -> None:
     """Carry out searches side by side, so that with a cache their runs on the virtual clock use all cores."""
-    while proposals := [(search, *proposal) for search in searches if (proposal := search.propose())]:
-        outcomes = {}
-        for index, outcome in run_all([trial for _, _, trials in proposals for trial in trials], cache):
-            if not isinstance(outcome, Diverged):
-                release_state(outcome)
-            outcomes[index] = outcome
-            on_run_end()
-
-        ordered = (outcomes[index] for index in range(len(outcomes)))
-        for search, position, trials in proposals:
-            search.record(position, [next(ordered) for _ in trials])
+    while proposals := {search: proposal for search in searches if (proposal := search.propose())}:
+        groups = {(search, position): trials for search, (position, trials) in proposals.items()}
+        for (search, position), outcomes in run_groups(groups, cache, on_run_end).items():
+            search.record(position, outcomes)
 
 
 def score_curve(outcome: Outcome, accuracy: bool) -> float:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
-from operator import itemgetter
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -16,7 +16,7 @@ from ...runtime.engines.progress import progress_bar
 from ...runtime.results.result import Result
 from ...task import Task
 from ..compare import TUNING_SEEDS
-from ..trials import Outcome, Trial, run_all
+from ..trials import Outcome, Trial, run_groups
 from ..tuning import Configuration, Search, run_searches
 from .ratios import Sample
 
@@ -180,8 +180,7 @@ class Study:
         protocol = self.protocol
         finalists = math.ceil(protocol.configurations / 2)
         runs = protocol.configurations * len(protocol.tuning_seeds) + finalists * len(protocol.final_seeds)
-        bar = progress_bar(len(untuned) * runs, "runs", f"{title}, tuning", self.progress)
-        try:
+        with closing(progress_bar(len(untuned) * runs, "runs", f"{title}, tuning", self.progress)) as bar:
             for has_base in (False, True):
                 stage = {key: cell for key, cell in untuned.items() if bool(cell[0].base) == has_base}
                 searches = {key: self._make_search(*cell) for key, cell in stage.items()}
@@ -195,8 +194,6 @@ class Study:
                 run_searches(
                     [search.restart(finalists, protocol.final_seeds) for search in new], self.cache, bar.update
                 )
-        finally:
-            bar.close()
 
     def shortlist(
         self, condition: Condition, contestants: Sequence[Contestant], within: float = 1.0
@@ -224,17 +221,9 @@ class Study:
 
     def run(self, title: str, groups: Mapping[Any, Sequence[Trial]]) -> dict[Any, list[Outcome]]:
         """Run groups of trials that need no tuning, and return their outcomes under the same keys."""
-        # Interleave the groups, so that on the real clock a change in machine load affects all of them.
-        order = sorted(((key, k) for key, trials in groups.items() for k in range(len(trials))), key=itemgetter(1))
-        outcomes = {}
-        bar = progress_bar(len(order), "runs", title, self.progress)
-        try:
-            for index, outcome in run_all([groups[key][k] for key, k in order], self.cache):
-                outcomes[order[index]] = outcome
-                bar.update()
-        finally:
-            bar.close()
-        return {key: [outcomes[key, k] for k in range(len(trials))] for key, trials in groups.items()}
+        runs = sum(map(len, groups.values()))
+        with closing(progress_bar(runs, "runs", title, self.progress)) as bar:
+            return run_groups(groups, self.cache, bar.update)
 
     def _make_search(self, condition: Condition, contestant: Contestant) -> Search:
         protocol = self.protocol

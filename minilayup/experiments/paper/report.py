@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -104,13 +105,10 @@ def render_report(parts: Parts) -> str:
 def render_text(parts: Parts) -> str:
     """Format the claims table for a terminal, with each claim as a heading."""
     lines = []
-    previous = None
-    for row in list_rows(parts):
-        if row.claim != previous:
-            claim = CLAIMS[row.claim]
-            lines += ["", f"{claim.text} ({claim.conditions})"]
-        lines += [f"  {row.ours}", f"      {row.ratio:<22} {row.verdict}"]
-        previous = row.claim
+    for claim, rows in groupby(list_rows(parts), key=lambda row: CLAIMS[row.claim]):
+        lines += ["", f"{claim.text} ({claim.conditions})"]
+        for row in rows:
+            lines += [f"  {row.ours}", f"      {row.ratio:<22} {row.verdict}"]
     return "\n".join([*lines, "", LEGEND])
 
 

@@ -59,17 +59,16 @@ def plot_scaling(points: list[dict[str, Any]]) -> Figure:
     from matplotlib.figure import Figure
     from matplotlib.ticker import PercentFormatter
 
-    from ...runtime.results.plotting import STYLES
+    from ...runtime.results.plotting import draw_curve
 
     figure = Figure(figsize=(7.6, 3.4), layout="constrained")
     left, right = figure.subplots(1, 2)
-    for name, (color, marker, linestyle) in zip(METHODS, STYLES):
+    for index, name in enumerate(METHODS):
         series = [point for point in points if point["method"] == name]
         workers = [point["workers"] for point in series]
-        style = {"color": color, "marker": marker, "linestyle": linestyle, "markersize": 4}
-        left.plot(workers, [point["efficiency"] for point in series], label=name, **style)
+        draw_curve(left, index, workers, [point["efficiency"] for point in series], label=name, markersize=4)
         if not METHODS[name](2).identical:
-            right.plot(workers, [point["drift"] for point in series], **style)
+            draw_curve(right, index, workers, [point["drift"] for point in series], markersize=4)
 
     for axes in (left, right):
         axes.set_xscale("log", base=2)

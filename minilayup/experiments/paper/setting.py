@@ -6,6 +6,7 @@ from functools import cache
 from typing import Any
 
 from ...methods import ADPSGD, DDP, BackupSGD, DiLoCo, LayUp, SlowMo
+from ...runtime.comm.pending import count_bytes
 from ...runtime.engines.in_process import Virtual
 from ...runtime.links import Link
 from ...task import Task
@@ -33,7 +34,7 @@ def get_task(skew: float = 0.0) -> Task:
 
 def get_bandwidth(all_reduce_steps: float, workers: int = WORKERS) -> float:
     """Return the bandwidth at which an all-reduce of the model takes as long as ``all_reduce_steps`` batches."""
-    size = sum(parameter.nbytes for parameter in get_task().model().parameters())
+    size = count_bytes(get_task().model().parameters())
     return Link(bandwidth=1.0).all_reduce_time(size, workers) / (all_reduce_steps * STEP_SECONDS)
 
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import hashlib
-import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
+from statistics import fmean
 
 from ...runtime.results.serialization import machine_info
 from ..comparison import format_count
@@ -32,19 +33,14 @@ def check_cpu_headroom(workers: int) -> str:
 
 def measure_core_share(threads: int, seconds: float = 0.4) -> float:
     """Keep ``threads`` threads busy for ``seconds`` and return the mean fraction of a core that each received."""
-    shares: list[float] = []
     data = bytes(2**20)
 
-    def spin() -> None:
+    def spin(_: int) -> float:
         wall_start = time.perf_counter()
         cpu_start = time.thread_time()
         while time.perf_counter() < wall_start + seconds:
             hashlib.sha256(data)  # Hashing releases the GIL.
-        shares.append((time.thread_time() - cpu_start) / (time.perf_counter() - wall_start))
+        return (time.thread_time() - cpu_start) / (time.perf_counter() - wall_start)
 
-    probes = [threading.Thread(target=spin, name=f"minilayup-cpu-probe-{index}") for index in range(threads)]
-    for thread in probes:
-        thread.start()
-    for thread in probes:
-        thread.join()
-    return sum(shares) / threads
+    with ThreadPoolExecutor(threads, "minilayup-cpu-probe") as pool:
+        return fmean(pool.map(spin, range(threads)))

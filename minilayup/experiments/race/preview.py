@@ -6,7 +6,7 @@ Each run stops when the averaged model reaches the target accuracy. A bar shows 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from statistics import geometric_mean
 from tempfile import TemporaryDirectory
 
@@ -82,19 +82,20 @@ def run_preview(preview: Sweep, echo: Callable[[str], object] = lambda text: Non
     for condition, label in CONDITION_LABELS.items():
         preview.comparisons[condition] = Comparison(f"{task.name}: {label}", {name: [] for name in methods}, TARGET)
 
-    # Single-worker SGD has no straggler. The first seed runs in this process, because the replay needs its trace.
+    # Single-worker SGD has no straggler.
     cases = [(condition, name) for condition in tuned for name in methods if (condition, name) != ("slowed", "SGD")]
-    for condition, name in cases:
-        _record(preview, condition, name, make_trial(task, *tuned[condition][name], condition, 0).run(), seed=0)
-        echo(".")
 
-    keys = [(condition, name, seed) for seed in range(1, SEEDS) for condition, name in cases]
-    trials = [make_trial(task, *tuned[condition][name], condition, seed) for condition, name, seed in keys]
-    with TemporaryDirectory() as cache:  # Only cached trials run in parallel.
+    def run_seeds(seeds: Sequence[int], cache: str | None) -> None:
+        keys = [(condition, name, seed) for seed in seeds for condition, name in cases]
+        trials = [make_trial(task, *tuned[condition][name], condition, seed) for condition, name, seed in keys]
         for index, outcome in run_all(trials, cache):
             condition, name, seed = keys[index]
             _record(preview, condition, name, outcome, seed=seed)
             echo(".")
+
+    run_seeds([0], cache=None)  # The replay needs this seed's trace, which a cache drops.
+    with TemporaryDirectory() as cache:  # Only cached trials run in parallel.
+        run_seeds(range(1, SEEDS), cache)
 
     echo(f"\n\nEach # is {SECONDS_PER_MARK:g} virtual seconds, averaged over {SEEDS} seeds. Shorter is better.\n")
     for condition, label in CONDITION_LABELS.items():

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import numpy as np
+
 from ...runtime.results.result import Result
 from ...runtime.results.serialization import replace_non_finite
 from ..comparison import Comparison
@@ -23,7 +25,6 @@ def encode_race(race: Sweep) -> dict[str, Any]:
 
 def encode_methods(comparison: Comparison) -> list[dict[str, Any]]:
     """Encode the first run of each method of a comparison for the HTML report's animation."""
-    first_runs = {name: runs[0] for name, runs in comparison.completed.items()}
     return [
         {
             "name": label_method(name),
@@ -33,7 +34,7 @@ def encode_methods(comparison: Comparison) -> list[dict[str, Any]]:
             "curve": [[to_tenths(point.seconds), round(point.score, 3)] for point in run.points],
             "workers": encode_batches(run),
         }
-        for name, run in first_runs.items()
+        for name, run in comparison._first_runs.items()
     ]
 
 
@@ -42,13 +43,8 @@ def encode_batches(run: Result) -> list[list[int]]:
     intervals = batch_intervals(run.trace)
     timelines = []
     for worker in range(run.workers):
-        durations = []
-        previous_end = 0
-        for start, end in intervals.get(worker, []):
-            durations.append(to_tenths(start) - previous_end)
-            durations.append(to_tenths(end) - to_tenths(start))
-            previous_end = to_tenths(end)
-        timelines.append(durations)
+        boundaries = [to_tenths(seconds) for interval in intervals.get(worker, []) for seconds in interval]
+        timelines.append(np.diff([0, *boundaries]).tolist())
     return timelines
 
 

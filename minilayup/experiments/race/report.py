@@ -8,7 +8,6 @@ from html import escape
 from pathlib import Path
 from statistics import fmean
 
-import matplotlib
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator, PercentFormatter
@@ -57,7 +56,7 @@ def curves(comparison: Comparison) -> str:
     """
     comparison = _order_for_plots(comparison)
     metric = comparison.first_run.metric
-    with matplotlib.rc_context(plotting.STYLE):
+    with plotting.use_style():
         figure = Figure(figsize=(WIDTH, 3.8), layout="constrained")
         left, right = figure.subplots(1, 2, sharey=True, width_ratios=(3, 2))
         for axes, x in ((left, "seconds"), (right, "samples")):
@@ -94,14 +93,14 @@ def _order_for_plots(comparison: Comparison) -> Comparison:
 
 def plot_staleness(comparison: Comparison) -> str:
     """Plot the staleness distribution of each method's first run, and return the plot as inline SVG."""
-    first_runs = {name: runs[0] for name, runs in _order_for_plots(comparison).results.items() if runs[0].trace.on}
+    first_runs = {name: run for name, run in _order_for_plots(comparison)._first_runs.items() if run.trace.on}
     figure = Figure(figsize=(0.6 * WIDTH, 3.2), layout="constrained")
     axes = figure.subplots()
     for index, (name, run) in enumerate(first_runs.items()):
         histogram = run.staleness()
-        taus = list(range(max(histogram, default=0) + 1))
+        taus = range(max(histogram, default=0) + 1)
         fractions = [histogram[tau] / histogram.total() for tau in taus]
-        axes.plot(taus, fractions, label=name, **plotting.get_line_style(index))
+        plotting.draw_curve(axes, index, taus, fractions, markersize=6, label=name)
 
     axes.set_xlabel("staleness τ (updates to the layer since the forward pass)")
     axes.set_ylabel("fraction of updates")
@@ -209,9 +208,9 @@ def _render_details(race: Sweep, comparisons: Iterable[Comparison]) -> str:
         render_paragraphs([f"Settings: {settings}.", COLUMN_LEGEND]),
     ]
     for comparison in comparisons:
-        timelines = plot_timelines({name: runs[0] for name, runs in comparison.completed.items()})
+        timelines = plot_timelines(comparison._first_runs)
         parts.append(_render_table(comparison._tabulate()))
-        if not any(runs[0].trace.on for runs in comparison.completed.values()):
+        if not any(run.trace.on for run in comparison._first_runs.values()):
             continue
         parts += [
             _render_figure(timelines, "Thread activity in the middle of each method's first run. Gaps are idle time."),
@@ -235,6 +234,6 @@ def _render_figure(svg: str, caption: str) -> str:
 
 def write(race: Sweep, path: Path, opening: str = "", title: str = DEFAULT_TITLE) -> Path:
     """Write the report from `render_page` to ``path``. Plot labels remain text, so a browser can search them."""
-    with matplotlib.rc_context(plotting.STYLE):
+    with plotting.use_style():
         path.write_text(render_page(race, opening, title), encoding="utf-8")
     return path
