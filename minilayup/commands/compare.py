@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -80,53 +79,39 @@ def compare(
     download: Annotated[bool, typer.Option("--download", help="With --preset paper: download missing data.")] = False,
 ) -> None:
     """Compare methods on Fashion-MNIST, with equal tuning and significance tests."""
-    # An option that is left out has no entry, because each experiment has its own defaults.
-    given = {name: value for name, value in locals().items() if value is not False and value not in (None, [])}
     with plain_errors():
+        paper_options = {"device": device, "workload": workload or None, "download": download or None}
         if preset is not None:
-            run_preset(**given)
-        elif unused := [f"--{name}" for name in ("device", "workload", "download") if name in given]:
+            settings = {"model": model, "workers": workers, "samples": samples, "seeds": seeds, "target": target}
+            settings |= {"slow": slow, "skew": skew, "engine": engine, "configurations": configurations}
+            run_preset(preset, out, cache, methods=methods or None, **settings, **paper_options)
+            return
+
+        if unused := [f"--{name}" for name, value in paper_options.items() if value is not None]:
             raise ArgumentError(f"Only --preset paper takes {', '.join(unused)}. Add that preset, or omit them.")
-        else:
-            _run_comparison(**given)
+        out = output_folder(out, "runs.csv", "results.json")
+        if not methods:
+            raise ArgumentError("No methods to compare. Name at least one, as in 'minilayup compare sync-sgd layup'.")
+        if workers is None:
+            workers = 4
+        comparison = compare_methods(
+            fashion_mnist("small-mlp" if model is None else model, skew=skew or 0.0),
+            [make_method(name, None if has_one_thread(name) else workers) for name in methods],
+            samples=12_800 if samples is None else samples,
+            seeds=3 if seeds is None else seeds,
+            batch_size=32,
+            target=0.75 if target is None else target,
+            slow={} if slow is None else {workers - 1: slow},
+            engine="virtual" if engine is None else engine,
+            cache=cache,
+            configurations=configurations,
+        )
 
-
-def _run_comparison(
-    out: Path,
-    cache: Path,
-    methods: Sequence[str] = (),
-    model: str = "small-mlp",
-    workers: int = 4,
-    samples: int = 12_800,
-    seeds: int = 3,
-    target: float = 0.75,
-    slow: float | None = None,
-    skew: float = 0.0,
-    engine: str = "virtual",
-    configurations: int | None = None,
-) -> None:
-    """Compare the methods that the command line names, and write the results to ``out``."""
-    out = output_folder(out, "runs.csv", "results.json")
-    if not methods:
-        raise ArgumentError("No methods to compare. Name at least one, as in 'minilayup compare sync-sgd layup'.")
-    comparison = compare_methods(
-        fashion_mnist(model, skew=skew),
-        [make_method(name, None if has_one_thread(name) else workers) for name in methods],
-        samples=samples,
-        seeds=seeds,
-        batch_size=32,
-        target=target,
-        slow={} if slow is None else {workers - 1: slow},
-        engine=engine,
-        cache=cache,
-        configurations=configurations,
-    )
-
-    typer.echo("\n".join(comparison._describe_methods()))
-    print_table(comparison._tabulate())
-    csv_path = comparison.to_csv(out / "runs.csv")
-    json_path = comparison.to_json(out / "results.json")
-    typer.echo(f"Wrote {csv_path}, {json_path}")
+        typer.echo("\n".join(comparison._describe_methods()))
+        print_table(comparison._tabulate())
+        csv_path = comparison.to_csv(out / "runs.csv")
+        json_path = comparison.to_json(out / "results.json")
+        typer.echo(f"Wrote {csv_path}, {json_path}")
 
 
 def _print_comparison(comparison: Comparison) -> None:

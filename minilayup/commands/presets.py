@@ -26,9 +26,10 @@ PRESET_OPTIONS = {
 }
 
 
-def run_preset(preset: str, out: Path, cache: Path, **given: Any) -> None:
+def run_preset(preset: str, out: Path, cache: Path, **options: Any) -> None:
     """Run a preset with the command-line options that were given, and write its results to ``out``."""
     accepted = PRESET_OPTIONS[choose("preset", preset, PRESET_OPTIONS)]
+    given = {name: value for name, value in options.items() if value is not None}
     if conflicts := [name for name in given if name not in accepted]:
         names = ["the method names" if name == "methods" else f"--{name}" for name in conflicts]
         raise ArgumentError(f"preset={preset!r} has fixed settings. Omit {', '.join(names)}.")
@@ -85,7 +86,6 @@ def _run_paper(
 
 def _run_scale(out: Path, cache: Path, workers: int = max(scaling.WORKERS), **changes: Any) -> list[Path]:
     """Measure and draw the fastest method by condition, and the scaling up to ``workers`` workers."""
-
     from ..runtime.results import plotting
 
     positive_int("workers", workers, at_least=2)

@@ -181,7 +181,6 @@ def write(found: dict[str, Sweep], folder: Path) -> list[Path]:
 
 def _write_report(sweeps: dict[str, Sweep], folder: Path) -> list[Path]:
     """Write baselines.md and its plots, and return their paths."""
-
     from ..runtime.results import plotting
 
     blocks = ["# Survey of data-parallel methods", *describe_setup()]

@@ -93,9 +93,13 @@ def in_flight(trace: Trace, start: float, end: float) -> dict[int, float]:
 
     A batch is in flight from the start of its forward pass to the end of its backward pass.
     """
-    # Of a batch's events, each dictionary keeps the one that comes last in its order.
-    starts = {event.batch: event.start for event in reversed(trace.events("forward"))}
-    ends = {event.batch: event.end for event in sorted(trace.events("backward"), key=lambda event: event.end)}
+    starts: dict[int, float] = {}
+    ends: dict[int, float] = {}
+    for event in trace.events():
+        if event.kind == "forward":
+            starts.setdefault(event.batch, event.start)
+        elif event.kind == "backward":
+            ends[event.batch] = max(event.end, ends.get(event.batch, 0.0))
     return shares([(starts[batch], ends[batch]) for batch in starts.keys() & ends.keys()], start, end)
 
 

@@ -6,7 +6,7 @@ The ``Shared`` classes serve threads of one process. The ``Group`` classes use a
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -222,6 +222,6 @@ def choose_backend(device: torch.device, one_gpu_per_rank: bool) -> str:
     return f"cpu:gloo,{device.type}:{gpu_backend}" if dist.is_backend_available(gpu_backend) else "gloo"
 
 
-def count_bytes(tensors: Sequence[Tensor | None]) -> int:
+def count_bytes(tensors: Iterable[Tensor | None]) -> int:
     """Return the total size of the tensors in bytes, skipping None entries."""
     return sum(tensor.nbytes for tensor in tensors if tensor is not None)
