@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from typing import Any
 
-import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
 from .batches import upload
+from .sampler import derive_generator
 
 
 def generator(seed: int, index: int) -> torch.Generator:
@@ -21,10 +21,8 @@ def generator(seed: int, index: int) -> torch.Generator:
 
     It is a CPU generator, because few numbers are needed and they must not depend on the batch's device.
     """
-    # PyTorch's CPU generator uses only the low 32 bits of a seed, so hash both numbers into 32 bits. The string makes
-    # these draws independent of the data order, which derives from the same seed.
-    batch_seed = np.random.SeedSequence(seed, spawn_key=(index, *b"augment")).generate_state(1).item()
-    return torch.Generator().manual_seed(batch_seed)
+    # The string makes these draws independent of the data order, which derives from the same seed.
+    return derive_generator(seed, index, *b"augment")
 
 
 def flip_and_crop(batch: Any, seed: int, index: int, padding: int = 4) -> Any:

@@ -43,10 +43,15 @@ def tensors(batch: Any) -> list[Tensor]:
     if isinstance(batch, Tensor):
         return [batch]
     if isinstance(batch, Mapping):
-        return [tensor for value in batch.values() for tensor in tensors(value)]
+        return tensors(list(batch.values()))
     if isinstance(batch, (tuple, list)):
         return [tensor for item in batch for tensor in tensors(item)]
     return []
+
+
+def count_bytes(tensor: Tensor) -> int:
+    """Return the size of a dense tensor, or of a sparse tensor's values and indices."""
+    return tensor._values().nbytes + tensor._indices().nbytes if tensor.is_sparse else tensor.nbytes
 
 
 def count_samples(batch: Any) -> int:

@@ -16,6 +16,13 @@ IntArray = NDArray[np.int64]
 CACHED_EPOCHS = 4
 
 
+def derive_generator(seed: int, *keys: int) -> torch.Generator:
+    """Create a CPU generator whose draws are independent for each combination of a seed and keys."""
+    # PyTorch's CPU generator uses only the low 32 bits of a seed, so hash all numbers into 32 bits.
+    hashed = np.random.SeedSequence(seed, spawn_key=keys).generate_state(1).item()
+    return torch.Generator().manual_seed(hashed)
+
+
 class Stream:
     """An infinite batch sampler with random access.
 
@@ -69,9 +76,7 @@ class Stream:
 
         order = self._epoch_cache.get(epoch)
         if order is None:
-            # PyTorch's CPU generator uses only the low 32 bits of a seed, so hash the seed and the epoch into 32 bits.
-            epoch_seed = np.random.SeedSequence(self.seed, spawn_key=(epoch,)).generate_state(1).item()
-            rng = torch.Generator().manual_seed(epoch_seed)
+            rng = derive_generator(self.seed, epoch)
             order = self._indices[torch.randperm(len(self._indices), generator=rng)]
 
             # The cache is replaced rather than mutated, so it needs no lock. A race only repeats the shuffle.
