@@ -234,3 +234,9 @@ def is_bool(value: object) -> bool:
     Booleans convert to numbers, but ``workers=True`` is a mistake rather than a request for one worker.
     """
     return isinstance(value, bool) or "bool" in str(getattr(value, "dtype", ""))
+
+
+def format_plain_attributes(instance: object) -> str:
+    """Format the attributes that are numbers or strings as keyword arguments, to name an object in a message."""
+    plain = [f"{name}={value!r}" for name, value in vars(instance).items() if isinstance(value, (int, float, str))]
+    return ", ".join(plain)

@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from .core.gossip import average, merge_reply, merge_weights
+from .errors import format_plain_attributes
 from .runtime.memory import CPU_CHUNK, Memory
 from .runtime.replica import Layer, Replica
 
@@ -72,8 +73,7 @@ class Exchange:
     in_order = False
 
     def __repr__(self) -> str:
-        plain = [f"{name}={value!r}" for name, value in vars(self).items() if isinstance(value, (int, float, str))]
-        return f"{type(self).__name__}({', '.join(plain)})"
+        return f"{type(self).__name__}({format_plain_attributes(self)})"
 
     def begin(self, layers: int, workers: int, memory: Memory) -> None:
         """Allocate the exchange rule's state for a run with the given numbers of layers and workers."""

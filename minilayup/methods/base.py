@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 from abc import ABC, abstractmethod
+from collections.abc import Callable
+from functools import partial
 
+from ..errors import format_plain_attributes
 from ..gossip import Average, Exchange
+from ..runtime.replica import Replica
 from ..runtime.run import Run
 from ..runtime.threads import Program
 
@@ -74,8 +78,7 @@ class Method(ABC):
     def __str__(self) -> str:
         """Format the method as a constructor call, omitting arguments that have their default values."""
         if not dataclasses.is_dataclass(self):
-            plain = {name: value for name, value in vars(self).items() if isinstance(value, (int, float, str))}
-            return f"{self.name}({', '.join(f'{name}={value!r}' for name, value in plain.items())})"
+            return f"{self.name}({format_plain_attributes(self)})"
 
         arguments = []
         for field in dataclasses.fields(self):
@@ -83,3 +86,13 @@ class Method(ABC):
             if getattr(value, "ndim", 0) or value != field.default:  # An array would compare element by element.
                 arguments.append(f"{field.name}={value!r}")
         return f"{self.name}({', '.join(arguments)})"
+
+
+def create_replicas(run: Run, workers: int) -> list[Replica]:
+    """Create one replica per worker."""
+    return [run.replica(i) for i in range(workers)]
+
+
+def create_programs(body: Callable[[int], None], workers: int) -> list[Program]:
+    """Create one `Program` per worker, which calls ``body`` with the worker's index."""
+    return [Program(i, partial(body, i)) for i in range(workers)]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING
 
 from ...errors import positive_int
@@ -13,7 +12,7 @@ from ...runtime.run import Run
 from ...runtime.threads import Program
 from ...runtime.view import View
 from ...topology import choose_peer, find_peers
-from ..base import Method
+from ..base import Method, create_programs, create_replicas
 
 if TYPE_CHECKING:
     import networkx
@@ -45,7 +44,7 @@ class ADPSGD(Method):
         find_peers(self.topology, self.workers)
 
     def programs(self, run: Run) -> list[Program]:
-        replicas = [run.replica(i) for i in range(self.workers)]
+        replicas = create_replicas(run, self.workers)
         peers = find_peers(self.topology, self.workers)
 
         def worker(i: int) -> None:
@@ -64,4 +63,4 @@ class ADPSGD(Method):
                 loss = view.forward(batch)
                 view.backward(loss)
 
-        return [Program(i, partial(worker, i)) for i in range(self.workers)]
+        return create_programs(worker, self.workers)

@@ -12,7 +12,7 @@ from ...runtime.replica import Layer
 from ...runtime.run import Run
 from ...runtime.threads import Program
 from ...runtime.view import View
-from ..base import Method
+from ..base import Method, create_programs
 
 
 @dataclass(frozen=True)
@@ -110,4 +110,4 @@ class BackupSGD(Method):
                 run.count_batch(is_update=is_last)
                 run.wait_until(partial(is_applied, step))
 
-        return [Program(i, partial(worker, i)) for i in range(self.workers)]
+        return create_programs(worker, self.workers)

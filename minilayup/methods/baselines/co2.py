@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 
 from torch import Tensor
 
@@ -11,7 +10,7 @@ from ...errors import number, positive_int
 from ...runtime.comm.pending import Reduction
 from ...runtime.run import Run
 from ...runtime.threads import Program
-from ..base import Method
+from ..base import Method, create_programs, create_replicas
 
 
 @dataclass(frozen=True)
@@ -61,7 +60,7 @@ class CO2(Method):
             number("phi", self.phi, 0, open_low=True)
 
     def programs(self, run: Run) -> list[Program]:
-        replicas = [run.replica(i) for i in range(self.workers)]
+        replicas = create_replicas(run, self.workers)
         starts = [run.copy_of(replica) for replica in replicas]
         momenta = [run.zeros_like(replica) for replica in replicas]
         run.memory.begin_optional()
@@ -102,7 +101,7 @@ class CO2(Method):
                 for layer, x, m, delta in layers:
                     run.overwrite(layer, self._outer_step(x, m.clone(), delta))
 
-        return [Program(i, partial(worker, i)) for i in range(self.workers)]
+        return create_programs(worker, self.workers)
 
     def _outer_step(self, x: Tensor, m: Tensor, delta: Tensor) -> Tensor:
         """Update a layer's outer momentum ``m`` in place, and return the weights that follow ``x``."""

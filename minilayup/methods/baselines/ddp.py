@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from ...data.batches import count_bytes
 from ...errors import ArgumentError, positive_int
 from ...runtime.clocks import VirtualClock
 from ...runtime.comm.pending import Reduction
@@ -18,7 +18,7 @@ from ...runtime.replica import Layer, Replica
 from ...runtime.run import Run
 from ...runtime.threads import Program
 from ...runtime.view import View
-from ..base import Method
+from ..base import Method, create_programs, create_replicas
 
 
 class ModelWithLoss(nn.Module):
@@ -68,9 +68,9 @@ class DDP(Method):
 
     def programs(self, run: Run) -> list[Program]:
         _check_sparse_gradients(run)
-        replicas = [run.replica(i) for i in range(self.workers)]
+        replicas = create_replicas(run, self.workers)
         if isinstance(run.clock, VirtualClock):
-            return [Program(i, partial(_simulate_worker, run, replicas[i])) for i in range(self.workers)]
+            return create_programs(lambda i: _simulate_worker(run, replicas[i]), self.workers)
 
         def wrap_in_ddp(model: nn.Module, loss: Callable[[nn.Module, Any], Tensor]) -> nn.Module:
             module = ModelWithLoss(model, loss)
@@ -91,7 +91,7 @@ class DDP(Method):
                 loss = view.forward(batch)
                 view.backward(loss)
 
-        return [Program(i, partial(worker, i)) for i in range(self.workers)]
+        return create_programs(worker, self.workers)
 
 
 def _simulate_worker(run: Run, replica: Replica) -> None:
@@ -170,5 +170,5 @@ def _count_unsent_bytes(grads: dict[Layer, Grads], sparse: Collection[str]) -> i
     for layer, layer_grads in grads.items():
         for name, tensor, grad in zip(layer.names, layer.tensors, layer_grads):
             if name in sparse:
-                unsent += tensor.nbytes - (0 if grad is None else grad._indices().nbytes + grad._values().nbytes)
+                unsent += tensor.nbytes - (0 if grad is None else count_bytes(grad))
     return unsent

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 
 from ...errors import number, positive_int
 from ...runtime.run import Run
 from ...runtime.threads import Program
-from ..base import Method
+from ..base import Method, create_programs, create_replicas
 
 
 @dataclass(frozen=True)
@@ -44,7 +43,7 @@ class DiLoCo(Method):
         number("outer_momentum", self.outer_momentum, 0, 1, open_high=True)
 
     def programs(self, run: Run) -> list[Program]:
-        replicas = [run.replica(i) for i in range(self.workers)]
+        replicas = create_replicas(run, self.workers)
         thetas = [run.copy_of(replica) for replica in replicas]
         momenta = [run.zeros_like(replica) for replica in replicas]
 
@@ -60,4 +59,4 @@ class DiLoCo(Method):
                         theta.sub_(delta + self.outer_momentum * v, alpha=self.outer_lr)
                         run.overwrite(layer, theta)
 
-        return [Program(i, partial(worker, i)) for i in range(self.workers)]
+        return create_programs(worker, self.workers)

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 
 from ...errors import number, positive_int
 from ...gossip import Exchange
 from ...runtime.comm.inbox import Inbox
 from ...runtime.run import Run
 from ...runtime.threads import Program
-from ...topology import choose_peer, find_peers
-from ..base import Method
+from ..base import Method, create_programs, create_replicas
 
 
 @dataclass(frozen=True)
@@ -43,8 +41,7 @@ class GoSGD(Method):
         return Inbox()
 
     def programs(self, run: Run) -> list[Program]:
-        replicas = [run.replica(i) for i in range(self.workers)]
-        peers = find_peers("complete", self.workers)
+        replicas = create_replicas(run, self.workers)
 
         def worker(i: int) -> None:
             view = run.view(replicas[i], run.write, update="block")
@@ -52,9 +49,9 @@ class GoSGD(Method):
                 run.take(i)  # Merge all messages in the inbox.
                 loss = view.forward(batch)
                 view.backward(loss)
-                if peers[i] and run.random(i).random() < self.probability:
-                    peer = choose_peer(peers[i], run.random(i))
+                peer = run.draw_peer(i, self.probability)
+                if peer is not None:
                     for layer in replicas[i].layers:
                         run.put(i, peer, layer)  # Halve a_i, and queue (x_i, a_i) in the peer's inbox.
 
-        return [Program(i, partial(worker, i)) for i in range(self.workers)]
+        return create_programs(worker, self.workers)

@@ -12,7 +12,7 @@ from ...errors import positive_int
 from ...runtime.replica import Replica
 from ...runtime.run import Run
 from ...runtime.threads import Program
-from ..base import Method
+from ..base import Method, create_replicas
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class LAPSGD(Method):
         return {*range(self.workers), "worker"}
 
     def programs(self, run: Run) -> list[Program]:
-        replicas = [run.replica(i) for i in range(self.workers)]
+        replicas = create_replicas(run, self.workers)
         last_averaged = run.memory.integers(self.workers)
 
         programs = []

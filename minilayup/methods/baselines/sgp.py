@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 
 from ...errors import positive_int
 from ...gossip import Exchange, PushSum
@@ -13,7 +12,7 @@ from ...runtime.replica import Layer
 from ...runtime.run import Run
 from ...runtime.threads import Program
 from ...runtime.view import View
-from ..base import Method
+from ..base import Method, create_programs, create_replicas
 
 
 @dataclass(frozen=True)
@@ -48,7 +47,7 @@ class SGP(Method):
 
     def programs(self, run: Run) -> list[Program]:
         n = self.workers
-        replicas = [run.replica(i) for i in range(n)]
+        replicas = create_replicas(run, n)
         hops = [2**k for k in range((n - 1).bit_length())]
         if self.late:
             run.budget.pause_every = n * self.late  # A checkpoint between two sends would merge a message early.
@@ -86,4 +85,4 @@ class SGP(Method):
                 pending.merge()
 
         body = overlapping_worker if self.late else worker
-        return [Program(i, partial(body, i)) for i in range(n)]
+        return create_programs(body, n)

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 
 from ...errors import number, positive_int
 from ...runtime.run import Run
 from ...runtime.threads import Program
-from ..base import Method
+from ..base import Method, create_programs, create_replicas
 
 
 @dataclass(frozen=True)
@@ -44,7 +43,7 @@ class SlowMo(Method):
         number("beta", self.beta, 0, 1, open_high=True)
 
     def programs(self, run: Run) -> list[Program]:
-        replicas = [run.replica(i) for i in range(self.workers)]
+        replicas = create_replicas(run, self.workers)
         starts = [run.copy_of(replica) for replica in replicas]
         momenta = [run.zeros_like(replica) for replica in replicas]
 
@@ -62,4 +61,4 @@ class SlowMo(Method):
                         x.sub_(u, alpha=self.alpha * gamma)
                         run.overwrite(layer, x)
 
-        return [Program(i, partial(worker, i)) for i in range(self.workers)]
+        return create_programs(worker, self.workers)

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 
 from ...errors import ArgumentError, number, positive_int
 from ...runtime.comm.pending import Reduction
 from ...runtime.run import Run
 from ...runtime.threads import Program
-from ..base import Method
+from ..base import Method, create_programs, create_replicas
 
 
 @dataclass(frozen=True)
@@ -64,7 +63,7 @@ class StreamingDiLoCo(Method):
         number("outer_momentum", self.outer_momentum, 0, 1, open_high=True)
 
     def programs(self, run: Run) -> list[Program]:
-        replicas = [run.replica(i) for i in range(self.workers)]
+        replicas = create_replicas(run, self.workers)
         thetas = [run.copy_of(replica) for replica in replicas]
         momenta = [run.zeros_like(replica) for replica in replicas]
         sync_counts = run.memory.integers(self.workers)  # Fragment synchronizations completed by each worker.
@@ -88,4 +87,4 @@ class StreamingDiLoCo(Method):
                     pending = None
                     sync_counts[i] += 1
 
-        return [Program(i, partial(worker, i)) for i in range(self.workers)]
+        return create_programs(worker, self.workers)
