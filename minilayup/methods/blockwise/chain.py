@@ -1,4 +1,4 @@
-"""A model's blocks, connected by channels that carry activations from each block to the next."""
+"""A model's blocks, connected by channels that carry activations forward and gradients backward."""
 
 from __future__ import annotations
 
@@ -45,6 +45,7 @@ class Chain:
         blocks: The blocks, from input to output.
         replica: The replica that all blocks train.
         outputs: Each block's output for the first training samples, used to infer shapes and dtypes.
+        gradients: For each block, the channel on which it receives gradients from later blocks.
     """
 
     def __init__(self, run: Run, blocks: int, capacity: int | None = 1, allow_micro_batches: bool = False) -> None:
@@ -58,9 +59,8 @@ class Chain:
 
         self.replica = run.replica(placement=place_blocks(run, self.blocks))
         self.outputs = probe_blocks(run, self.blocks)
-        self._activations: list[Channel[tuple[Batch, Any, Tensor]]] = [
-            Channel(run, k, capacity) for k in range(len(self.blocks))
-        ]
+        self._activations: list[Channel[tuple[Batch, Any, Tensor]]] = [Channel(run, k, capacity) for k in range(blocks)]
+        self.gradients: list[Channel[Tensor]] = [Channel(run, k) for k in range(blocks)]
         scale = self.replica.loss_scale
         self._loss_scales = [None if scale is None else BlockLossScale(scale, run.memory) for _ in self.blocks]
         self._stale_weights: dict[int, StaleWeights] = {}
@@ -99,7 +99,7 @@ class Chain:
             for batch, data, x in self._activations[k]:
                 yield replace(batch, data=data), x
 
-        if k + 1 < len(self.blocks):
+        if not self.blocks[k].last:
             self._activations[k + 1].close()
 
     def has_input(self, k: int) -> bool:
@@ -108,8 +108,13 @@ class Chain:
 
     def send_forward(self, k: int, batch: Batch, output: Tensor) -> None:
         """Send the output of model block ``k`` to the next block, if any. Wait if that block's queue is full."""
-        if k + 1 < len(self.blocks):
+        if not self.blocks[k].last:
             self._activations[k + 1].put((batch, batch.data, output.detach()), output.nbytes)
+
+    def send_backward(self, k: int, x: Tensor, gradient: Tensor | None) -> None:
+        """Send the gradient of block ``k``'s input ``x``, if any, to the previous block. It costs the size of ``x``."""
+        if gradient is not None:
+            self.gradients[k - 1].put(gradient, x.nbytes)
 
     def run_1f1b(self, k: int, backward: Callable[[Stage, Tensor], None], **options: Any) -> None:
         """Run block ``k`` on the one-forward-one-backward schedule (Harlap, Narayanan et al. 2018, arXiv 1806.03377).

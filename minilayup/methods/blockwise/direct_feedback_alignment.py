@@ -14,7 +14,6 @@ from ...runtime.threads import Program
 from .auxiliary import count_batch_dims, create_fixed_weights
 from .base import BlockwiseMethod
 from .chain import Chain
-from .channel import Channel
 from .stage import Stage
 
 
@@ -41,17 +40,16 @@ class DirectFeedbackAlignment(BlockwiseMethod):
             for k, h in enumerate(chain.outputs)
         ]
         chain.keep_staleness()
-        errors: list[Channel[Tensor]] = [Channel(run, k) for k in range(len(chain.blocks))]
 
         def run_block(k: int) -> None:
             def backward(stage: Stage, output: Tensor) -> None:
                 if stage.block.last:
                     error = stage.compute_output_gradient(output)
-                    for channel in errors[:-1]:
+                    for channel in chain.gradients[:-1]:
                         channel.put(error, stage.output.nbytes)
                     stage.backward(output)
                 else:
-                    error = errors[k].get().reshape(-1, len(B[k]))
+                    error = chain.gradients[k].get().reshape(-1, len(B[k]))
                     stage.backward(output, (error @ B[k]).view_as(output))
 
             chain.run_1f1b(k, backward)

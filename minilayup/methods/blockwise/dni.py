@@ -16,7 +16,6 @@ from ...runtime.threads import Program
 from .auxiliary import AuxiliaryNetwork
 from .base import BlockwiseMethod
 from .chain import Chain
-from .channel import Channel
 from .labels import count_classes, one_hot
 from .probe import run_first_batch
 
@@ -61,30 +60,24 @@ class DNI(BlockwiseMethod):
         if run.memory.fresh:
             for k, rms in enumerate(measure_gradient_rms(run, chain)):
                 max_rms[k] = rms
-        input_gradients: list[Channel[Tensor]] = [Channel(run, k - 1) for k in range(len(chain.blocks))]
 
         def run_block(k: int) -> None:
             stage = chain.stage(k)
-
-            def backward(output: Tensor, output_gradient: Tensor | None = None) -> None:
-                input_gradient = stage.backward(output, output_gradient)
-                if input_gradient is not None:
-                    input_gradients[k].put(input_gradient, stage.x.nbytes)
-
             for batch, x in chain.inputs(k):
                 output = stage.forward(batch, x)
                 chain.send_forward(k, batch, output)
                 if stage.block.last:
-                    backward(output)
+                    chain.send_backward(k, x, stage.backward(output))
                     continue
 
                 # Predict the gradient of each sample's loss, because that of the batch mean is tiny.
                 with stage.time_auxiliary():
                     labels = one_hot(batch, classes) if classes else None
                     predicted = predictors[k](output.detach().float(), labels)
-                backward(output, clip_rms(predicted.detach() / batch_size, max_rms[k]))
+                synthetic = clip_rms(predicted.detach() / batch_size, max_rms[k])
+                chain.send_backward(k, x, stage.backward(output, synthetic))
 
-                target = input_gradients[k + 1].get().float()
+                target = chain.gradients[k].get().float()
                 with stage.time_auxiliary():
                     predictor_loss = (predicted - batch_size * target).square().sum() / (2 * batch_size)
                     predictor_loss.backward()

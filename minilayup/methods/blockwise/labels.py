@@ -11,6 +11,7 @@ from ...data.samples import get_label_field, labels_in
 from ...errors import ArgumentError
 from ...runtime.budget import Batch
 from ...runtime.run import Run
+from .probe import load_first_samples
 
 
 def count_classes(run: Run, logits: Tensor) -> int:
@@ -23,8 +24,7 @@ def count_classes(run: Run, logits: Tensor) -> int:
     Raises:
         ArgumentError: If the samples have no integer labels, or the model does not output one logit per class.
     """
-    indices = torch.arange(min(100, len(run.task.train)))
-    labels = labels_in(run.task.batch(indices, run.device(0), run.seed, 0))
+    labels = labels_in(load_first_samples(run, 100))
     if labels is None or logits.dim() != 2 or int(labels.max()) >= logits.shape[1]:
         raise ArgumentError(
             f"{run.plan.method} needs class labels, but '{run.task.name}' is not a classification task. Provide (x, y) "

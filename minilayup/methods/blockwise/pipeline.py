@@ -16,7 +16,6 @@ from ...runtime.threads import Program
 from ...runtime.view import View
 from .base import BlockwiseMethod
 from .chain import Chain
-from .channel import Channel
 from .stage import Stage
 
 
@@ -51,14 +50,12 @@ class Pipeline(BlockwiseMethod):
 
         chain = Chain(run, self.blocks, capacity=None)  # The 1F1B schedule already limits the batches in flight.
         chain.keep_staleness()
-        input_gradients: list[Channel[Tensor]] = [Channel(run, k - 1) for k in range(len(chain.blocks))]
 
         def run_block(k: int) -> None:
             def backward(stage: Stage, output: Tensor) -> None:
-                output_gradient = None if stage.block.last else input_gradients[k + 1].get()
+                output_gradient = None if stage.block.last else chain.gradients[k].get()
                 input_gradient = stage.backward(output, output_gradient)
-                if input_gradient is not None:
-                    input_gradients[k].put(input_gradient, stage.x.nbytes)
+                chain.send_backward(k, stage.x, input_gradient)
 
             staleness = self.blocks - 1 - k
             on_layer = partial(_update_with_spike, run, staleness) if self.compensated else None

@@ -34,8 +34,7 @@ def probe_blocks(run: Run, blocks: Sequence[Block]) -> list[Tensor]:
             computed from the model's output alone.
     """
     name = type(run.model).__name__
-    indices = torch.arange(min(2, len(run.task.train)))
-    load_batch = partial(run.task.batch, indices, run.device(0), run.seed, 0)
+    load_batch = partial(load_first_samples, run, 2)
 
     # All three passes use the same seed, so that they draw the same dropout masks.
     with seeded_rng(run, 0):
@@ -73,6 +72,12 @@ def probe_blocks(run: Run, blocks: Sequence[Block]) -> list[Tensor]:
         with seeded_rng(run, 0):
             _check_placement(run, blocks, load_batch())
     return outputs
+
+
+def load_first_samples(run: Run, count: int) -> Any:
+    """Load a batch of up to ``count`` training samples onto the first device, for a trial pass."""
+    indices = torch.arange(min(count, len(run.task.train)))
+    return run.task.batch(indices, run.device(0), run.seed, 0)
 
 
 def _copy_whole_model(run: Run) -> nn.Module:
@@ -128,7 +133,7 @@ def _check_placement(run: Run, blocks: Sequence[Block], data: Any) -> None:
 def run_first_batch(run: Run, blocks: Sequence[Block]) -> Iterator[tuple[list[Tensor], Tensor]]:
     """Run one batch through a copy of the model, and yield each block's output and the loss with their graph."""
     model = _copy_whole_model(run)
-    data = run.task.batch(torch.arange(run.budget.batch_size), run.device(0), run.seed, 0)
+    data = load_first_samples(run, run.budget.batch_size)
     outputs = [extract_model_input(run.task, data)]
     with seeded_rng(run, 0):
         for block in blocks:

@@ -160,12 +160,12 @@ class Stage:
         return self._transform
 
     @contextmanager
-    def time_auxiliary(self) -> Iterator[None]:
-        """Trace and time the enclosed code as an auxiliary computation, such as a local loss. It must not wait."""
-        self.view.observer.on_pass_start(self.view, AUXILIARY)
+    def time_auxiliary(self, kind: str = AUXILIARY) -> Iterator[None]:
+        """Trace and time the enclosed code as a pass of this ``kind``, such as a local loss. It must not wait."""
+        self.view.observer.on_pass_start(self.view, kind)
         with self.view.pass_lock:
             yield
-        self.view.observer.on_pass_end(self.view, AUXILIARY)
+        self.view.observer.on_pass_end(self.view, kind)
 
 
 class BackwardPass:

@@ -17,7 +17,6 @@ from ...runtime.threads import Program
 from ...runtime.view import INPUT_GRADIENTS
 from .base import BlockwiseMethod
 from .chain import Chain
-from .channel import Channel
 from .joint_update import JointUpdate
 from .probe import run_first_batch
 from .split_backward import SplitPoint, SplitPointRecorder, WeightGradientPass, backward_to_input, is_splittable
@@ -49,13 +48,12 @@ class SyncPipeline(BlockwiseMethod):
     def programs(self, run: Run) -> list[Program]:
         # The 1F1B schedule already limits the micro-batches in flight.
         chain = Chain(run, self.blocks, capacity=None, allow_micro_batches=True)
-        input_gradients: list[Channel[Tensor]] = [Channel(run, k - 1) for k in range(len(chain.blocks))]
         split = self.split and _check_split(run, chain)
         needs_all_gradients = run.plan.max_grad_norm is not None or chain.replica.loss_scale is not None
         joint_update = JointUpdate(run, chain) if needs_all_gradients else None
 
         def run_block(k: int) -> None:
-            _StageRunner(run, chain, k, input_gradients, split=split, joint_update=joint_update).train()
+            _StageRunner(run, chain, k, split=split, joint_update=joint_update).train()
 
         return chain.programs(run_block)
 
@@ -87,25 +85,15 @@ class _StageRunner:
         run: The current run.
         chain: The chain of blocks.
         k: Index of this block.
-        input_gradients: For each block, the channel that carries its input gradients to the previous block.
         split: Whether to defer weight gradients to idle time.
         joint_update: The update that all blocks take together, or None if each updates as soon as it can.
     """
 
-    def __init__(
-        self,
-        run: Run,
-        chain: Chain,
-        k: int,
-        input_gradients: list[Channel[Tensor]],
-        split: bool,
-        joint_update: JointUpdate | None,
-    ) -> None:
+    def __init__(self, run: Run, chain: Chain, k: int, split: bool, joint_update: JointUpdate | None) -> None:
         self.clock = run.clock
         self.micro_batches = run.plan.micro_batches
         self.chain = chain
         self.k = k
-        self.input_gradients = input_gradients
 
         self.stage = chain.stage(k, on_all_layers=joint_update.collect if joint_update else None)
         self.view = self.stage.view
@@ -149,7 +137,7 @@ class _StageRunner:
                 self.joint_update.step(self.view)
 
     def _has_output_gradient(self) -> bool:
-        return self.is_last or self.input_gradients[self.k + 1].has_arrived()
+        return self.is_last or self.chain.gradients[self.k].has_arrived()
 
     def _forward(self, micro_batch: Batch, x: Tensor) -> None:
         output = self.stage.compute(micro_batch, x)
@@ -164,17 +152,13 @@ class _StageRunner:
 
     def _backward(self) -> None:
         x, output, split_points = self.in_flight.popleft()
-        gradient = None if self.is_last else self.input_gradients[self.k + 1].get()
+        gradient = None if self.is_last else self.chain.gradients[self.k].get()
         if self.recorder:
-            self.view.observer.on_pass_start(self.view, INPUT_GRADIENTS)
-            with self.view.pass_lock:
+            with self.stage.time_auxiliary(INPUT_GRADIENTS):
                 self.deferred.append(backward_to_input(output, gradient, x, split_points))
-            self.view.observer.on_pass_end(self.view, INPUT_GRADIENTS)
         else:
             self._accumulate(BackwardPass(output, gradient))
-
-        if x.grad is not None:
-            self.input_gradients[self.k].put(x.grad, x.grad.nbytes)
+        self.chain.send_backward(self.k, x, x.grad)
 
     def _accumulate(self, backward_pass: BackwardPass | WeightGradientPass) -> None:
         """Accumulate one micro-batch's weight gradients, and update the weights after the batch's last one."""

@@ -15,6 +15,7 @@ from ...runtime.run import Run
 from .channel import hand_off
 from .partition import Block
 from .placement import copy_block
+from .probe import load_first_samples
 from .stage import PrecomputedModel, extract_model_input
 
 
@@ -43,7 +44,6 @@ class BlockWarmUp:
 
     def _load_input(self) -> tuple[Any, Tensor]:
         run = self._run
-        indices = torch.arange(run.plan.batch_size // run.plan.micro_batches) % len(run.task.train)
-        data = run.task.batch(indices, run.device(0), run.seed, 0)
+        data = load_first_samples(run, run.plan.batch_size // run.plan.micro_batches)
         x = extract_model_input(run.task, data)
         return data, to_channels_last(x) if run.plan.channels_last else x
