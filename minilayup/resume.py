@@ -15,18 +15,17 @@ from .methods.base import Method
 from .rules import Rule, Schedule
 from .runtime import validation
 from .runtime.budget import Budget
-from .runtime.checkpoint.config import deserialize, deserialize_plan, make_task, summarize_plan
+from .runtime.checkpoint.config import deserialize, deserialize_plan, make_task
 from .runtime.checkpoint.restart import is_budget_spent, read_run
 from .runtime.engines.devices import select_devices
 from .runtime.engines.watch import Watch
 from .runtime.from_core import resolve_method
-from .runtime.gpu.formats import backward_weights, model_to_channels_last
+from .runtime.gpu.formats import model_to_channels_last
 from .runtime.multinode.engine import report_startup_errors
 from .runtime.results.evaluate import EvaluationCallback
 from .runtime.results.result import Result
-from .runtime.results.serialization import machine_info
 from .task import Task
-from .train import ENGINES, Engine, get_engine_name, initialize_model, run_plan
+from .train import ENGINES, Engine, describe_run, get_engine_name, initialize_model, run_plan
 
 
 @answering({"epochs": "samples=, the number of epochs times len(task.train)"})
@@ -124,13 +123,7 @@ def resume(
     )
     plan = validation.dry_run(plan)
 
-    settings = {
-        **config,
-        **summarize_plan(plan),
-        "weights": backward_weights(getattr(method, "weights", "live"), plan.autocast, model.parameters()),
-        "resumed": str(path),
-        "machine": machine_info(),
-    }
+    settings = {**config, **describe_run(plan, config["engine"]), "resumed": str(path)}
     return run_plan(
         plan, engine, settings, save=save, save_every=save_every, state=state, progress=progress, watch=watch
     )

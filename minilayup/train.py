@@ -240,12 +240,7 @@ def train(
     plan = validation.dry_run(plan)
 
     # Run it.
-    settings = {
-        **summarize_plan(plan),
-        "engine": repr(engine),
-        "weights": backward_weights(getattr(method, "weights", "live"), autocast, model.parameters()),
-        "machine": machine_info(),
-    }
+    settings = describe_run(plan, repr(engine))
     if state is not None:
         with reporting_errors():
             prepare_restart(state, str(save), plan, repr(engine))
@@ -277,6 +272,16 @@ def initialize_model(task: Task, seed: int, devices: list[torch.device], is_defa
         )
     # The run replaces this model's storage, and the factory may have returned modules that the caller still uses.
     return copy_model(model, alias_on(devices[0])).to(devices[0])
+
+
+def describe_run(plan: Plan, engine: str) -> dict[str, Any]:
+    """Return the `Result.settings` of a plan that runs on this machine, given the ``repr`` of its engine."""
+    return {
+        **summarize_plan(plan),
+        "engine": engine,
+        "weights": backward_weights(getattr(plan.method, "weights", "live"), plan.autocast, plan.model.parameters()),
+        "machine": machine_info(),
+    }
 
 
 def run_plan(
