@@ -9,7 +9,6 @@ belongs to the layer. All threads that update one replica therefore share the st
 
 from __future__ import annotations
 
-import math
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, fields, replace
@@ -205,9 +204,9 @@ class SGD(Rule):
 
     def __post_init__(self) -> None:
         check_type("fused", self.fused, bool | None, "True, False or None")
-        number("lr", self.lr, 0, math.inf)
+        number("lr", self.lr, low=0)
         number("momentum", self.momentum, 0, 1)
-        number("weight_decay", self.weight_decay, 0, math.inf)
+        number("weight_decay", self.weight_decay, low=0)
         number("dampening", self.dampening, 0, 1)
         if self.nesterov and (self.momentum == 0 or self.dampening != 0):
             raise ArgumentError(
@@ -355,9 +354,9 @@ class AdamW(Rule):
 
     def __post_init__(self) -> None:
         check_type("fused", self.fused, bool | None, "True, False or None")
-        number("lr", self.lr, 0, math.inf)
-        number("weight_decay", self.weight_decay, 0, math.inf)
-        number("eps", self.eps, 0, math.inf)
+        number("lr", self.lr, low=0)
+        number("weight_decay", self.weight_decay, low=0)
+        number("eps", self.eps, low=0)
         if not isinstance(self.betas, (tuple, list)) or len(self.betas) != 2:
             raise ArgumentError(f"betas={self.betas!r} is not allowed. Pass two numbers, such as (0.9, 0.999).")
         for beta in self.betas:

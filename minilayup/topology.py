@@ -79,18 +79,16 @@ def peers_of(graph: str | networkx.Graph, workers: int) -> list[list[int]]:
 
 
 def _build_graph(name: str, workers: int) -> networkx.Graph:
-    """Build the graph of a named topology."""
+    """Build the graph of a named topology. It may have self-loops, which `peers_of` ignores."""
     import networkx as nx
 
     if name == "exponential":
         hops = [2**k for k in range(max(1, (workers - 1).bit_length()))]
-        graph = nx.DiGraph((i, (i + hop) % workers) for i in range(workers) for hop in hops if hop % workers)
-        graph.add_nodes_from(range(workers))
-        return graph
+        return nx.DiGraph((i, (i + hop) % workers) for i in range(workers) for hop in hops)
     if name == "star":
         return nx.star_graph(workers - 1)
     if name == "ring":
-        return nx.cycle_graph(workers) if workers >= 3 else nx.complete_graph(workers)
+        return nx.cycle_graph(workers)
     raise NotImplementedError(f"Topology {name!r} has no graph. Add it to _build_graph.")
 
 

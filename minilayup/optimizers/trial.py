@@ -95,10 +95,8 @@ def check_splittable(blueprint: Blueprint) -> None:
 def _compare_steps(blueprint: Blueprint, members: list[Member]) -> None:
     cpu = torch.device("cpu")
     with _isolated(cpu):
-        together = {member: torch.randn(member.shape, dtype=member.dtype, device=cpu) for member in members}
-        apart = {member: parameter.clone() for member, parameter in together.items()}
-        for parameter in (*together.values(), *apart.values()):
-            parameter.requires_grad_()
+        together = {m: torch.randn(m.shape, dtype=m.dtype, device=cpu, requires_grad=True) for m in members}
+        apart = {member: parameter.clone().requires_grad_() for member, parameter in together.items()}
         grads = [{m: _draw_gradient(m, together[m], scale) for m in members} for scale in GRADIENT_SCALES]
 
         with _isolated(cpu):  # An optimizer that adds noise gets the same noise both times.
@@ -178,15 +176,15 @@ def _get_checksum(grad: Tensor) -> Any:
 
 
 def _step(optimizer: Optimizer) -> None:
-    grads = {
-        name: parameter.grad
+    sparse = [
+        name
         for group in optimizer.param_groups
         for name, parameter in zip(group["param_names"], group["params"])
-    }
+        if parameter.grad.is_sparse
+    ]
     try:
         optimizer.step()
     except Exception as error:
-        sparse = [name for name, grad in grads.items() if grad.is_sparse]
         if sparse:
             fix = f"Parameter '{sparse[0]}' has sparse gradients: use torch.optim.SparseAdam for it, or sparse=False."
         else:
