@@ -15,7 +15,7 @@ import torch.distributed.nn  # imported early: it would keep an existing process
 from torch import Tensor
 
 from ...core.all_reduce import AllReduce
-from ..gpu.streams import TensorHandoff, is_gpu
+from ..gpu.streams import TensorHandoff, is_gpu, synchronize
 from ..links import Network
 from ..threads import Clock
 
@@ -220,6 +220,13 @@ def choose_backend(device: torch.device, one_gpu_per_rank: bool) -> str:
         return "gloo"
     gpu_backend = dist.get_default_backend_for_device(device)
     return f"cpu:gloo,{device.type}:{gpu_backend}" if dist.is_backend_available(gpu_backend) else "gloo"
+
+
+def connect_gpus(device: torch.device) -> None:
+    """Run a first collective on the GPU, because NCCL connects lazily and that must not count as training time."""
+    if is_gpu(device) and has_backend_for(device):
+        dist.all_reduce(torch.zeros(1, device=device))
+        synchronize([device])
 
 
 def count_bytes(tensors: Iterable[Tensor | None]) -> int:

@@ -28,7 +28,6 @@ from .assembly import Assembly
 from .costs import BUCKET_BYTES, Cost, HostCosts, count_flops, layer_costs, resolve_cost
 from .custom_state import describe_uncounted_threads, is_builtin
 from .process_state import get_library_rng_states, set_library_rng_states
-from .progress import progress_bar
 from .segments import Segment
 from .watch import Watch
 
@@ -215,29 +214,18 @@ def _run_programs(
     run = assembly.run
     if len(programs) > plan.method.threads:
         warn(describe_uncounted_threads(plan.method, programs))
-    bar = progress_bar(run.budget.samples, "samples", plan.method.name, progress)
-    handle = Watch(run, assembly.evaluator)
-    watch = segment.guard(watch)
-
-    def on_tick() -> None:
-        bar.update(run.samples - bar.n)
-        if watch is not None:
-            watch(handle)
-        if segment.stopped:
-            run.budget.close()
 
     set_library_rng_states(segment.rng_states.get("libraries"))
     initial_states = get_library_rng_states()
     try:
-        run.clock.run(programs, on_tick)
-        synchronize(plan.devices)  # messages still in flight were merged after the threads synchronized
-        on_tick()
+        with segment.monitor(run, assembly.evaluator, progress, watch) as report_progress:
+            run.clock.run(programs, report_progress)
+            synchronize(plan.devices)  # messages still in flight were merged after the threads synchronized
+            report_progress()
     except ProgramError as error:
         if isinstance(error.__cause__, (Diverged, SetupError)):
             raise error.__cause__ from None
         raise
-    finally:
-        bar.close()
     if (states := get_library_rng_states()) != initial_states:  # Most runs use only PyTorch's RNG.
         segment.rng_states["libraries"] = states
     if segment.until is not None or segment.state is not None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -27,7 +28,6 @@ from ..results.snapshot import Snapshot, average_into
 from ..run import Run
 from .assembly import Assembly
 from .custom_state import check_process_programs, is_builtin
-from .progress import progress_bar
 from .segments import Segment
 from .shared_payload import SharedPayload, allocate_blocks
 from .spawning import (
@@ -96,7 +96,7 @@ def run_in_processes(
     with explain_shared_memory_errors(ALTERNATIVE):
         blocks["cpu"].share_memory_()
 
-    with make_coordination_folder() as folder:
+    with make_coordination_folder() as folder, ExitStack() as cleanup:
         assembly = _assemble(plan, SharedMemory(blocks, f"{folder}/lock", fresh=True), segment.until)
         run = assembly.run
         evaluator = assembly.evaluator
@@ -106,35 +106,26 @@ def run_in_processes(
         synchronize(plan.devices)  # workers cannot wait on this process's CUDA streams
 
         pool = WorkerPool(run, Path(folder), patience=engine.patience, imports_main=imports_main)
-        bar = progress_bar(run.budget.samples, "samples", plan.method.name, progress)
-        handle = Watch(run, evaluator)
-        watch = segment.guard(watch)
+        cleanup.callback(pool.shutdown)
+        report_progress = cleanup.enter_context(segment.monitor(run, evaluator, progress, watch))
         try:
-            try:
-                # Sending the plan moves the dataset into shared memory.
-                with hide_main_module(not imports_main), explain_shared_memory_errors(ALTERNATIVE):
-                    payload = SharedPayload(worker_plan)
-                    pool.start_processes(context, payload, blocks, segment, is_watched=watch is not None)
-                pool.wait_until_ready(segment)
-            except (WorkerLost, OSError, EOFError):
-                # A signal to the process group kills the fork server and the workers that have no handler yet.
-                if not segment.stopped:
-                    raise
-            if segment.stopped:
-                run.clock.ended = segment.seconds
-                return run, evaluator
+            # Sending the plan moves the dataset into shared memory.
+            with hide_main_module(not imports_main), explain_shared_memory_errors(ALTERNATIVE):
+                payload = SharedPayload(worker_plan)
+                pool.start_processes(context, payload, blocks, segment, is_watched=watch is not None)
+            pool.wait_until_ready(segment)
+        except (WorkerLost, OSError, EOFError):
+            # A signal to the process group kills the fork server and the workers that have no handler yet.
+            if not segment.stopped:
+                raise
+        if segment.stopped:
+            run.clock.ended = segment.seconds
+            return run, evaluator
 
-            pool.start_training(segment.seconds)
-            while pool.active:
-                pool.poll()
-                if segment.stopped:
-                    run.budget.close()
-                bar.update(run.samples - bar.n)
-                if watch is not None:
-                    watch(handle)
-        finally:
-            bar.close()
-            pool.shutdown()
+        pool.start_training(segment.seconds)
+        while pool.active:
+            pool.poll()
+            report_progress()
 
     if len(run.failures) == plan.method.workers:
         reasons = " ".join(f"Worker {rank} {reason}." for rank, reason in run.failures.items())

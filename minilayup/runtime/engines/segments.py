@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import gc
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
@@ -27,8 +28,10 @@ from ..run import Run
 from ..transport import warn_about_skipped_sends
 from .divergence import Health, check_health, count_non_finite_state, describe_diverged_weights
 from .group import ALONE, Group
+from .progress import progress_bar
 from .saving import Saver, get_checked_state
 from .signals import DeferredSignals
+from .watch import Watch
 
 COLLECT_ABOVE_BYTES = 2**25  # A full garbage collection takes too long to be worthwhile for smaller runs.
 
@@ -89,6 +92,28 @@ class Segment:
             return None
 
         return guarded
+
+    @contextmanager
+    def monitor(
+        self, run: Run, evaluator: Evaluator, progress: bool, watch: Callable[[Watch], None] | None
+    ) -> Iterator[Callable[[], None]]:
+        """Yield a function that updates the progress bar, calls ``watch`` and passes on a request to stop.
+
+        The engine calls it several times per second during training. ``progress`` is whether to show the bar.
+        """
+        bar = progress_bar(run.budget.samples, "samples", run.plan.method.name, progress)
+        handle = Watch(run, evaluator)
+        watch = self.guard(watch)
+
+        def report_progress() -> None:
+            bar.update(run.samples - bar.n)
+            if watch is not None:
+                watch(handle)
+            if self.stopped:
+                run.budget.close()
+
+        with closing(bar):
+            yield report_progress
 
     def attach(self, run: Run, evaluator: Evaluator) -> None:
         """Prepare a newly assembled run for being saved. `begin` calls this."""

@@ -28,8 +28,8 @@ from torch.nn.parallel import DistributedDataParallel
 from ..checkpoint.device_rng import DeviceRNGStates, get_device_rng_states, set_device_rng_states
 from ..clocks import RealClock
 from ..comm.collectives import PollingCollectives, ProcessGroupCollectives
-from ..comm.pending import choose_backend
-from ..gpu.streams import is_gpu, select_device, synchronize
+from ..comm.pending import choose_backend, connect_gpus
+from ..gpu.streams import select_device
 from ..memory import SharedMemory
 from ..plan import Plan
 from ..run import Diverged
@@ -257,10 +257,7 @@ def _init_process_group(rank: int, plan: Plan, folder: Path) -> None:
         world_size=workers,
         timeout=timedelta(days=1),  # A collective waits during evaluations. The parent detects hung workers.
     )
-    if is_gpu(devices[rank]) and len(set(devices)) == workers:
-        # NCCL connects in the first collective, which must not count as training time.
-        torch.distributed.all_reduce(torch.zeros(1, device=devices[rank]))
-        synchronize([devices[rank]])
+    connect_gpus(devices[rank])
     if plan.method.needs_processes:
         # The first DDP instance spends seconds on imports, which must not count as training time.
         DistributedDataParallel(torch.nn.Linear(1, 1).to(devices[rank]))

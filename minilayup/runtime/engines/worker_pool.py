@@ -54,7 +54,6 @@ class WorkerPool:
         self._processes: dict[int, BaseProcess] = {}
         self._pipes: dict[int, Connection] = {}
         self._ready: set[int] = set()
-        self._is_training = False
         self._is_restart = False  # Whether the workers have started before, which rules out a mistake in the script.
 
     def start_processes(
@@ -112,7 +111,7 @@ class WorkerPool:
         timeout = max(STARTUP_TIMEOUT, self._patience)
         deadline = time.perf_counter() + timeout
         while self.active - self._ready and not segment.stopped:
-            self.poll()
+            self._receive_messages()
             if time.perf_counter() > deadline:
                 raise WorkerLost(
                     f"Workers {sorted(self.active - self._ready)} did not start within {timeout:g} s. "
@@ -121,7 +120,6 @@ class WorkerPool:
 
     def start_training(self, seconds: float) -> None:
         """Start all workers together, with their clocks set to ``seconds``."""
-        self._is_training = True
         run = self._run
         assert isinstance(run.clock, RealClock)
         origin = time.perf_counter() - seconds
@@ -134,14 +132,10 @@ class WorkerPool:
 
     def poll(self) -> None:
         """Wait briefly for worker messages, detect dead or hung workers, and evaluate the run if it is paused."""
-        ranks = {self._pipes[rank]: rank for rank in self.active}
-        for pipe in wait(list(ranks), timeout=0.05):
-            assert isinstance(pipe, Connection)
-            self._receive(ranks[pipe])
-        if self._is_training:
-            self._check_heartbeats()
-            if self._run.clock.is_paused:
-                self._run.clock.on_pause()
+        self._receive_messages()
+        self._check_heartbeats()
+        if self._run.clock.is_paused:
+            self._run.clock.on_pause()
 
     def shutdown(self) -> None:
         """Stop and join all worker processes, killing those that do not exit in time."""
@@ -161,6 +155,12 @@ class WorkerPool:
     def _send(self, rank: int, message: object) -> None:
         with suppress(OSError):  # `poll` detects dead workers
             self._pipes[rank].send(message)
+
+    def _receive_messages(self) -> None:
+        ranks = {self._pipes[rank]: rank for rank in self.active}
+        for pipe in wait(list(ranks), timeout=0.05):
+            assert isinstance(pipe, Connection)
+            self._receive(ranks[pipe])
 
     def _receive(self, rank: int) -> None:
         try:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 from torch import Tensor, nn
 from torch.distributed.constants import default_pg_timeout
 
+from ...core.batches import to_device
 from ...errors import ArgumentError
 from ...gossip import Exchange
 from ..checkpoint.config import serialize
@@ -16,7 +18,7 @@ from ..memory import Memory
 from ..multinode.evaluation import combine_snapshots
 from ..multinode.mesh import Mesh
 from ..multinode.rendezvous import Ranks, connect_ranks, find_local_address
-from ..multinode.serialization import find_differences, hash_tensors, list_weights, pack, unpack
+from ..multinode.serialization import find_differences, hash_tensors, list_weights
 from ..multinode.sockets import Frame, FrameType
 from ..multinode.startup import synchronize_ranks
 from ..multinode.transport import MeshTransport
@@ -100,24 +102,20 @@ class PeerGroup:
             updates=0,
             seconds=0.0,
             loss=0.0,
-            layers=[[layer.flat for layer in replica.layers]],
+            layers=[replica.flats],
             buffers=[buffers],
             weights=[[self.transport.exchange.weight(layer.index, self.rank) for layer in replica.layers]],
         )
 
-        def compute_average(payloads: dict[int, bytes]) -> bytes:
-            snapshot = combine_snapshots([Snapshot(**unpack(payloads[rank])) for rank in sorted(payloads)])
-            return pack([*mean_layers(snapshot), *mean_buffers(snapshot)])
+        def compute_average(reports: dict[int, Any]) -> list[Tensor]:
+            snapshot = combine_snapshots([Snapshot(**to_device(report, "cpu")) for report in reports.values()])
+            return [*mean_layers(snapshot), *mean_buffers(snapshot)]
 
-        means = unpack(self.mesh.decide(pack(vars(local_snapshot)), compute_average, limit=None))
+        means = self.mesh.agree(vars(local_snapshot), compute_average)
         for tensor, mean in zip([*replica.flats, *buffers], means, strict=True):
             tensor.data.copy_(mean)
 
     def _select_different(self, tensors: list[Tensor]) -> list[Tensor]:
         """Return the tensors that differ between ranks. Averaging a frozen base would only add rounding errors."""
-
-        def compare(payloads: dict[int, bytes]) -> bytes:
-            return pack(find_differences([unpack(payload) for payload in payloads.values()]))
-
-        indices = unpack(self.mesh.decide(pack(hash_tensors(tensors)), compare, limit=None))
+        indices = self.mesh.agree(hash_tensors(tensors), lambda digests: find_differences(list(digests.values())))
         return [tensors[index].detach() for index in indices]

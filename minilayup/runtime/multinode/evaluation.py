@@ -2,7 +2,7 @@
 
 The ranks of a synchronous method pause after the same step, so none waits in a ``torch.distributed`` call that could
 time out. With an asynchronous method, the first rank that finds an evaluation due asks the others to pause at once.
-All waiting happens in `Mesh.decide`, which continues without a lost rank.
+All waiting happens in `Mesh.agree`, which continues without a lost rank.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from ..results.result import Point
 from ..results.snapshot import Snapshot
 from ..run import Run
 from .mesh import Mesh
-from .serialization import pack, unpack
 from .sockets import Frame, FrameType
 from .transport import MeshTransport
 
@@ -181,21 +180,18 @@ class RankEvaluator(Evaluator):
     def _decide(self, report: Any, combine: Callable[[list[Any]], Any]) -> Any:
         """Return the result of ``combine`` on the leader, which receives the reports in rank order."""
 
-        def decide(payloads: dict[int, bytes]) -> bytes:
+        def decide(reports: dict[int, Any]) -> Any:
             self.check_peers()
-            rank = self._mesh.rank
-            return pack(combine([report if peer == rank else unpack(payloads.pop(peer)) for peer in sorted(payloads)]))
+            return combine(list(reports.values()))
 
         # No timeout: neither an evaluation nor the transfer of a replica has a known duration.
-        decision = self._mesh.decide(b"" if self.is_leader else pack(report), decide, limit=None)
+        decision = self._mesh.agree(report, decide)
         self.check_peers()
-        return unpack(decision)
+        return decision
 
 
 def combine_snapshots(parts: list[Snapshot]) -> Snapshot:
     """Combine snapshots that several ranks took at about the same time into one snapshot of all their replicas."""
-    if len(parts) == 1:
-        return parts[0]
     return Snapshot(
         samples=max(part.samples for part in parts),
         updates=max(part.updates for part in parts),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import asdict, fields
 from typing import Any
 
@@ -18,7 +18,7 @@ from ..results.result import Point, Result
 from ..run import Run
 from .evaluation import RankEvaluator
 from .mesh import Mesh
-from .serialization import list_weights, pack, unpack
+from .serialization import list_weights, pack, unpack  # noqa: F401  Releases 0.1 and 0.2 defined the last two here.
 
 LOCAL_RESULT_FIELDS = ("model", "trace", "state", "settings")  # Each rank fills in these fields itself.
 
@@ -36,7 +36,7 @@ class DistributedEvaluator(RankEvaluator):
         self.complete = False
         self.gather: Callable[[], None] = lambda: None
 
-    def _run_on_leader(self, function: Callable[[list[Any]], Any], report: Any) -> Any:
+    def _run_on_leader(self, function: Callable[[Collection[Any]], Any], report: Any) -> Any:
         """Call a function on the rank that has gathered the state of all ranks, and return its result on every rank.
 
         If that rank is lost, its successor gathers the state again and calls the function.
@@ -49,16 +49,16 @@ class DistributedEvaluator(RankEvaluator):
             Diverged: On every rank, if the function raises it.
         """
 
-        def decide(payloads: dict[int, bytes]) -> bytes:
+        def decide(reports: dict[int, Any]) -> dict[str, Any]:
             if not self.complete:
-                return pack({})
-            reports = [unpack(payload) for rank, payload in payloads.items() if rank != self._mesh.rank]
+                return {}
+            del reports[self._mesh.rank]
             try:
-                return pack({"result": function(reports)})
+                return {"result": function(reports.values())}
             except Diverged as error:
-                return pack({"diverged": str(error)})
+                return {"diverged": str(error)}
 
-        while not (decision := unpack(self._mesh.decide(pack(report), decide, limit=None))):
+        while not (decision := self._mesh.agree(report, decide)):
             self.gather()
         if "diverged" in decision:
             raise Diverged(decision["diverged"])
@@ -100,7 +100,7 @@ class DistributedEvaluator(RankEvaluator):
         compute_result = super().result
         leader_result: Result | None = None
 
-        def evaluate_on_leader(reports: list[Any]) -> dict[str, Any]:
+        def evaluate_on_leader(reports: Collection[Any]) -> dict[str, Any]:
             nonlocal leader_result
             for report in reports:
                 for program, (events, count, staleness) in report["traces"].items():

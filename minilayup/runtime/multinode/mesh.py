@@ -216,13 +216,25 @@ class Mesh:
         self.send_all(Frame(FrameType.DECISION, sequence, data=decision))
         return decision
 
+    def agree(self, report: Any, combine: Callable[[dict[int, Any]], Any], limit: float | None = None) -> Any:
+        """Call `decide` with plain values and tensors instead of bytes.
+
+        Args:
+            report: This rank's report.
+            combine: Function from the reports, keyed by rank and in rank order, to the decision. The leader's own
+                report is not copied, because it may hold a whole model. The tensors of the others are on the CPU.
+            limit: Timeout in seconds. By default there is none, because a slow link can take arbitrarily long.
+        """
+
+        def decide(payloads: dict[int, bytes]) -> bytes:
+            reports = {rank: report if rank == self.rank else unpack(payloads.pop(rank)) for rank in sorted(payloads)}
+            return pack(combine(reports))
+
+        return unpack(self.decide(b"" if self.leader == self.rank else pack(report), decide, limit))
+
     def all_gather(self, value: Any) -> dict[int, Any]:
         """Return the plain value that each live rank passes, keyed by rank and in rank order. This has no timeout."""
-
-        def combine(payloads: dict[int, bytes]) -> bytes:
-            return pack({rank: unpack(payloads[rank]) for rank in sorted(payloads)})
-
-        return dict(unpack(self.decide(pack(value), combine, limit=None)))
+        return dict(self.agree(value, lambda values: values))
 
     def barrier(self, timeout: float | None) -> None:
         """Block until every live rank has called this method, or raise `WorkerLost` after ``timeout`` seconds."""

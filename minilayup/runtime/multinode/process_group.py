@@ -18,8 +18,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ...errors import ArgumentError, WorkerLost
 from ...methods.base import Method
-from ..comm.pending import choose_backend, has_backend_for
-from ..gpu.streams import get_device_module, is_gpu, synchronize
+from ..comm.pending import choose_backend, connect_gpus
+from ..gpu.streams import get_device_module, is_gpu
 from .mesh import GRACE_SECONDS, Mesh
 from .rendezvous import Ranks, find_local_address
 
@@ -52,7 +52,7 @@ def ensure_process_group(
         return
     if dist.is_initialized():
         _check_cpu_backend()
-        _connect_gpus(device)
+        connect_gpus(device)
         yield
         return
 
@@ -60,7 +60,7 @@ def ensure_process_group(
     try:
         try:
             _init_process_group(ranks, PrefixStore(f"group-{group_index}", store), device, timeout)
-            _connect_gpus(device)
+            connect_gpus(device)
             if method.needs_processes:
                 # The first DDP instance spends seconds on imports, which must not count as training time.
                 DistributedDataParallel(torch.nn.Linear(1, 1).to(device))
@@ -74,13 +74,6 @@ def ensure_process_group(
             with suppress(RuntimeError):  # The shutdown can fail if a rank is lost.
                 dist.destroy_process_group()
             gc.collect()  # DDP leaves a reference cycle that keeps the group's threads and sockets alive.
-
-
-def _connect_gpus(device: torch.device) -> None:
-    """Run a first collective on the GPU, because NCCL connects lazily and that must not count as training time."""
-    if is_gpu(device) and has_backend_for(device):
-        dist.all_reduce(torch.zeros(1, device=device))
-        synchronize([device])
 
 
 def _check_cpu_backend() -> None:

@@ -16,7 +16,6 @@ from ..checkpoint.device_rng import get_device_rng_states, set_device_rng_states
 from ..engines.assembly import Assembly
 from ..engines.group import Group
 from ..engines.process_state import get_library_rng_states, seeded, set_library_rng_states
-from ..engines.progress import progress_bar
 from ..engines.segments import Segment
 from ..engines.watch import Watch
 from ..plan import Plan
@@ -30,7 +29,7 @@ from .process_group import ensure_process_group
 from .rank_state import Counts, assemble_rank, save_rank_state, update_peer_counts
 from .rejoin import rejoin_lost_ranks
 from .rendezvous import Deadline, Ranks, connect_ranks
-from .serialization import list_weights, pack, unpack
+from .serialization import list_weights
 from .sockets import Frame, FrameType
 from .startup import (
     announce_error,
@@ -256,34 +255,26 @@ class RankRunner(Group):
     def _train(self, segment: Segment, programs: list[Program]) -> None:
         """Run the worker's threads while the calling thread monitors them."""
         run = self.run
-        bar = progress_bar(run.budget.samples, "samples", self.plan.method.name, self._show_progress)
-        watch = Watch(run, self.evaluator)
-        on_watch = segment.guard(self._watch)
         hang_detector = HangDetector(run, programs, self._patience)
 
         def on_tick() -> None:
             self._check_mesh()
-            if segment.stopped:
-                run.budget.close()
-            bar.update(run.samples - bar.n)
             self._exit_if_blocked_by_lost_peer()
             if hang_detector.is_hung():
                 reason = f"is hung (no batch for {self._patience:g} s)"
                 fix = "If a batch takes that long, increase Torchrun(patience=)."
                 self.mesh.exit(f"Rank {self.rank} {reason}. {fix}", reason)
-            if on_watch is not None:
-                on_watch(watch)
+            report_progress()
 
         try:
-            run.clock.run(programs, on_tick)
+            with segment.monitor(run, self.evaluator, self._show_progress, self._watch) as report_progress:
+                run.clock.run(programs, on_tick)
         except ProgramError as error:
             if isinstance(error.__cause__, (Diverged, SetupError)):
                 raise error.__cause__ from None
             if self._has_lost_required_peer(timeout=FAILURE_GRACE_SECONDS):
                 raise WorkerLost(self._describe_lost_peers()) from error
             raise
-        finally:
-            bar.close()
 
     # Progress
 
@@ -388,23 +379,18 @@ class RankRunner(Group):
             "seconds": segment.seconds,
         }
 
-        def combine(payloads: dict[int, bytes]) -> bytes:
-            if run.synchronous and len(payloads) < run.workers:  # Such a checkpoint could not be resumed.
+        def combine(reports: dict[int, Any]) -> dict[str, Any]:
+            if run.synchronous and len(reports) < run.workers:  # Such a checkpoint could not be resumed.
                 raise WorkerLost(self._describe_lost_peers())
-            remote_reports = {rank: unpack(payloads.pop(rank)) for rank in list(payloads) if rank != self.rank}
-            for rank, report in sorted(remote_reports.items()):
-                self.evaluator.add_report(rank, report["evaluator"])
+            for rank, report in reports.items():
+                if rank != self.rank:
+                    self.evaluator.add_report(rank, report["evaluator"])
             self._write_off_lost_mass()
             self.evaluator.complete = True
-            segment.ranks = {str(rank): report["state"] for rank, report in remote_reports.items()}
+            segment.ranks = {str(rank): report["state"] for rank, report in reports.items()}
+            return {"seconds": max(report["seconds"] for report in reports.values()), "ranks": len(reports)}
 
-            reports = [*remote_reports.values(), local_report]
-            seconds = max(report["seconds"] for report in reports)
-            return pack({"seconds": seconds, "ranks": len(reports)})
-
-        # No timeout: on a slow network, sending a replica can take arbitrarily long.
-        payload = b"" if self.evaluator.is_leader else pack(local_report)
-        decision = unpack(self.mesh.decide(payload, combine, limit=None))
+        decision = self.mesh.agree(local_report, combine)
         segment.seconds = decision["seconds"]
         segment.ranks[str(self.rank)] = rank_state
         run.clock.ended = segment.seconds

@@ -102,8 +102,7 @@ def synchronize_ranks(mesh: Mesh, settings: dict[str, str], weights: list[Tensor
     """
     settings = {**settings, "model": repr([(tuple(weight.shape), weight.dtype) for weight in weights])}
 
-    report = pack({"settings": settings, "digests": hash_tensors(weights)})
-    decision = unpack(mesh.decide(report, _compare_reports, timeout))
+    decision = mesh.agree({"settings": settings, "digests": hash_tensors(weights)}, _compare_reports, timeout)
     if "error" in decision:
         raise DataError(decision["error"])
     if "mismatch" in decision:
@@ -120,14 +119,13 @@ def announce_error(error: Exception) -> None:
     with suppress(ArgumentError, WorkerLost, OSError):  # The caller raises `error`, whether or not any rank is waiting.
         _, mesh = connect_ranks(Ranks.from_environment(), ANNOUNCE_SECONDS, silence=ANNOUNCE_SECONDS)
         with closing(mesh):
-            mesh.decide(pack({"error": str(error)}), _compare_reports, ANNOUNCE_SECONDS)
+            mesh.agree({"error": str(error)}, _compare_reports, ANNOUNCE_SECONDS)
 
 
-def _compare_reports(payloads: dict[int, bytes]) -> bytes:
-    reports = {rank: unpack(payload) for rank, payload in sorted(payloads.items())}
+def _compare_reports(reports: dict[int, Any]) -> dict[str, Any]:
     for rank, report in reports.items():
         if "error" in report:
-            return pack({"error": f"Rank {rank} cannot start: {report['error']} {SHARED_FILE_HINT}"})
+            return {"error": f"Rank {rank} cannot start: {report['error']} {SHARED_FILE_HINT}"}
 
     leader = min(reports)
     for name, expected in reports[leader]["settings"].items():
@@ -136,5 +134,5 @@ def _compare_reports(payloads: dict[int, bytes]) -> bytes:
                 fix = "Start all ranks with the same command."
                 if name == "checkpoint":
                     fix = f"Rank {rank}: {value}. Rank {leader}: {expected}. {SHARED_FILE_HINT}"
-                return pack({"mismatch": f"Rank {rank} was started with a different {name} than rank {leader}. {fix}"})
-    return pack({"different": find_differences([report["digests"] for report in reports.values()])})
+                return {"mismatch": f"Rank {rank} was started with a different {name} than rank {leader}. {fix}"}
+    return {"different": find_differences([report["digests"] for report in reports.values()])}
