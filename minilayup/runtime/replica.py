@@ -67,12 +67,8 @@ class Layer(core.Layer):
 
 def is_dense(tensor: Tensor) -> bool:
     """Return whether a tensor fills its storage without gaps or overlaps, as channels-last weights do."""
-    expected = 1
-    for stride, size in sorted((stride, size) for stride, size in zip(tensor.stride(), tensor.shape) if size > 1):
-        if stride != expected:
-            return False
-        expected *= size
-    return True
+    outermost_first = sorted(range(tensor.dim()), key=tensor.stride, reverse=True)
+    return tensor.detach().permute(outermost_first).is_contiguous()
 
 
 def trainable(

@@ -126,8 +126,8 @@ def count_flops(task: Task, model: nn.Module, data: Any, layers: str | list[str]
     # The counter prefixes module names with the model's class name.
     counts = forward.get_flop_counts()
     root = type(model).__name__
-    names = {id(module): f"{root}.{name}" if name else root for name, module in model.named_modules()}
-    layer_counts = [counts.get(names[id(module)], {}) for _, module, _ in trainable(model, layers)]
+    names = {module: f"{root}.{name}" if name else root for name, module in model.named_modules()}
+    layer_counts = [counts.get(names[module], {}) for _, module, _ in trainable(model, layers)]
     return Flops(
         forward=forward.get_total_flops(),
         backward=backward.get_total_flops(),
@@ -160,11 +160,11 @@ def measure(
     def record_time(index: int, *hook_args: object) -> None:
         timestamps.append((index, time.perf_counter()))
 
-    handles = []
     for index, (_, module, parameters) in enumerate(model_layers):
         hook = partial(record_time, index)
-        handles.append(module.register_forward_pre_hook(hook))
-        handles.extend(parameter.register_post_accumulate_grad_hook(hook) for parameter in parameters)
+        module.register_forward_pre_hook(hook)
+        for parameter in parameters:
+            parameter.register_post_accumulate_grad_hook(hook)
 
     forward: dict[int, float] = {}
     backward: dict[int, float] = {}
@@ -185,8 +185,6 @@ def measure(
                 start = stop
             model.zero_grad()
 
-    for handle in handles:
-        handle.remove()
     return {
         "forward": [forward.get(index, 0.0) for index in range(len(model_layers))],
         "backward": [backward.get(index, 0.0) for index in range(len(model_layers))],

@@ -18,6 +18,7 @@ from ..results.evaluate import Evaluator, find_non_finite_layers
 from ..results.score import device_of, eval_mode
 from ..run import Run
 from .group import Group
+from .preflight import load_trial_batch
 from .process_state import preserve_global_state
 
 # Both factors apply to the initial magnitude, or to 1 if that is smaller, because losses and weights may start at zero.
@@ -144,10 +145,9 @@ def _try_loss(plan: Plan, model: nn.Module, limit: float, in_both_modes: bool) -
     """Compute the loss on the batch that was tried before training, and say what is wrong with it, if anything."""
     device = device_of(model)
     loss_function = apply_formats(plan.task.loss, device, plan.autocast, plan.channels_last)
-    indices = torch.arange(plan.batch_size // plan.micro_batches) % len(plan.task.train)
 
     def compute_loss() -> float:
-        return float(loss_function(model, plan.task.batch(indices, device, plan.seed, 0)).detach())
+        return float(loss_function(model, load_trial_batch(plan, device)).detach())
 
     eval_loss = 0.0
     if in_both_modes:

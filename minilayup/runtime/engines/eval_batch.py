@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from ...data.batches import tensors, to_device
 from ...task import Task
 from ...tasks import classification_accuracy, classification_loss
+from ..comm.pending import count_bytes
 from ..copying import copy_model, is_compiled, lazy_clone
 from ..results.score import BUILTIN_EVAL_BATCH_SIZE, device_of, score_batch
 from .process_state import preserve_global_state
@@ -24,7 +25,7 @@ def enlarge_eval_batch(task: Task, model: nn.Module, size: int) -> int | None:
     The metric must be one that is known to be a mean over samples, all samples must have the same shape, and a trial
     must show that the model's output for a sample does not depend on the rest of its batch.
     """
-    weight_bytes = sum(parameter.nbytes for parameter in model.parameters())
+    weight_bytes = count_bytes(model.parameters())
     is_mean = (task.accuracy or task.loss) in (classification_accuracy, classification_loss)
     is_worthwhile = weight_bytes >= MIN_WEIGHT_BYTES and 2 * size <= min(len(task.test), BUILTIN_EVAL_BATCH_SIZE)
     if not is_mean or not is_worthwhile or task.test.is_dataset or any(map(is_compiled, model.modules())):
@@ -46,12 +47,12 @@ def _try_batch(task: Task, model: nn.Module, size: int) -> tuple[Tensor, int]:
     """Score the first test samples, and return the model's output and the bytes of the batch and all module outputs."""
     device = device_of(model)
     batch = to_device(task.test.batch(torch.arange(size)), device)
-    sizes = [tensor.nbytes for tensor in tensors(batch)]
+    sizes = [count_bytes(tensors(batch))]
     outputs: list[Any] = []
 
     model = copy_model(model, lazy_clone).eval()
     for module in model.modules():
-        module.register_forward_hook(lambda _, inputs, output: sizes.extend(t.nbytes for t in tensors(output)))
+        module.register_forward_hook(lambda _, inputs, output: sizes.append(count_bytes(tensors(output))))
     model.register_forward_hook(lambda _, inputs, output: outputs.append(output))
     with preserve_global_state([device]):
         score_batch(task, model, batch)

@@ -21,6 +21,7 @@ from ...task import Task
 from ..copying import copy_model, is_compiled, lazy_clone
 from ..gpu.formats import AUTOCAST_DTYPES, Loss
 from ..hooks import graph_nodes
+from ..plan import Plan
 from ..results.score import call_metric, device_of, eval_mode, score_batch, split_indices
 from .process_state import preserve_global_state
 
@@ -132,6 +133,12 @@ def check_data(task: Task, model: nn.Module, batch_size: int) -> None:
             )
 
 
+def load_trial_batch(plan: Plan, device: torch.device, start: int = 0) -> Any:
+    """Return one micro-batch of consecutive training samples, from the index ``start`` on."""
+    indices = torch.arange(plan.batch_size // plan.micro_batches) + start
+    return plan.task.batch(indices % len(plan.task.train), device, plan.seed, 0)
+
+
 def try_loss(loss_function: Loss, model: nn.Module, data: Any, stashed: bool = False) -> tuple[nn.Module, Tensor]:
     """Compute the loss of one batch on a copy of the model, and check that the model can be trained with it.
 
@@ -151,7 +158,7 @@ def try_loss(loss_function: Loss, model: nn.Module, data: Any, stashed: bool = F
             tensors outside it. Also if the forward pass replaces a parameter, or modifies a stashed one.
     """
     model_copy = copy_model(model, lazy_clone)
-    parameter_ids = {id(parameter) for parameter in model_copy.parameters()}
+    parameters = set(model_copy.parameters())
     device = device_of(model)
 
     def compute_loss(description: str) -> Tensor:
@@ -160,18 +167,17 @@ def try_loss(loss_function: Loss, model: nn.Module, data: Any, stashed: bool = F
 
     loss = compute_loss("the loss of the first batch")
     _check_loss_value(loss, data)
-    _check_parameters_not_replaced(model_copy, parameter_ids)
+    _check_parameters_not_replaced(model_copy, parameters)
     if stashed:
         _check_parameters_not_modified(before=model, after=model_copy)
     _warn_about_resized_buffers(before=model, after=model_copy)
 
-    used = {id(leaf): leaf for leaf in leaves(loss)}
-    external = [leaf for leaf in used.values() if id(leaf) not in parameter_ids]
+    external = [leaf for leaf in leaves(loss) if leaf not in parameters]
     if external:
         # A loss may differentiate with respect to the batch, or to temporary tensors, which are new on every call.
         second_loss = compute_loss("the loss of the first batch a second time")
-        persistent_ids = {id(leaf) for leaf in leaves(second_loss)} - {id(tensor) for tensor in tensors(data)}
-        external = [leaf for leaf in external if id(leaf) in persistent_ids]
+        persistent = set(leaves(second_loss)) - set(tensors(data))
+        external = [leaf for leaf in external if leaf in persistent]
     if external:
         shapes = ", ".join(str(tuple(leaf.shape)) for leaf in external)
         raise ArgumentError(
@@ -254,10 +260,10 @@ def _check_loss_value(loss: Any, batch: Any) -> None:
         )
 
 
-def _check_parameters_not_replaced(model: nn.Module, original_ids: set[int]) -> None:
+def _check_parameters_not_replaced(model: nn.Module, originals: set[nn.Parameter]) -> None:
     """Check that a forward pass has not assigned a new `nn.Parameter` to the model."""
     for name, parameter in model.named_parameters():
-        if id(parameter) not in original_ids:
+        if parameter not in originals:
             raise ArgumentError(
                 f"The model replaces its parameter '{name}' during the forward pass, and the optimizer would not train "
                 f"the new one. Modify it in place instead: with torch.no_grad(): self.{name}.copy_(...)."

@@ -11,19 +11,19 @@ from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
+from ..checkpoint.device_rng import get_device_rng_states
 from ..copying import address, copy_model, is_compiled, lazy_clone
 from ..gpu.formats import apply_formats
-from ..gpu.streams import get_device_module, is_gpu, select_device
+from ..gpu.streams import select_device
 from ..hooks import graph_nodes
 from ..plan import Plan
 from ..traits import Traits
 from .custom_state import walk
 from .divergence import get_magnitude
-from .preflight import check_score, find_unused, leaves, try_loss
+from .preflight import check_score, find_unused, leaves, load_trial_batch, try_loss
 from .process_state import preserve_global_state
 from .reassignment import disable_flattening, has_moved
 
@@ -37,15 +37,11 @@ def probe_model(plan: Plan) -> Traits:
     """
     task = plan.task
     device = plan.devices[0]
-    size = plan.batch_size // plan.micro_batches
     loss_function = apply_formats(task.loss, device, plan.autocast, plan.channels_last)
     has_threads = plan.method.threads > 1
     has_compiled_blocks = any(map(is_compiled, plan.model.modules()))
     is_random = False
     reassigned: set[str] = set()
-
-    def load_batch(index: int) -> Any:
-        return task.batch((torch.arange(size) + index) % len(task.train), device, plan.seed, 0)
 
     def observe_loss(module: nn.Module, data: Any) -> Tensor:
         nonlocal is_random
@@ -54,7 +50,7 @@ def probe_model(plan: Plan) -> Traits:
         originals = [(name, parameter, parameter.data) for name, parameter in module.named_parameters()]
         loss = loss_function(module, data)
         reassigned.update(name for name, parameter, original in originals if has_moved(parameter, original))
-        is_random = not all(map(np.array_equal, before, _get_rng_state(device)))
+        is_random = _get_rng_state(device) != before
         return loss
 
     with preserve_global_state([device]):
@@ -62,7 +58,7 @@ def probe_model(plan: Plan) -> Traits:
             torch.set_num_threads(1)
         is_stashed = getattr(plan.method, "weights", "live") == "stashed"
         loss_state = _get_loss_state(plan)
-        model, loss = try_loss(observe_loss, plan.model, load_batch(0), stashed=is_stashed)
+        model, loss = try_loss(observe_loss, plan.model, load_trial_batch(plan, device), stashed=is_stashed)
         new_loss_state = _get_loss_state(plan)
         initial_loss = float(loss.detach())
         unused = find_unused(model, loss)
@@ -79,7 +75,7 @@ def probe_model(plan: Plan) -> Traits:
         del model, loss, nodes, copies
 
         def compute_loss(module: nn.Module, index: int) -> Tensor:
-            return loss_function(module, load_batch(index))
+            return loss_function(module, load_trial_batch(plan, device, index))
 
         suspects = _find_side_channels(plan)
         # Compiled code would not notice the hooks that the trial adds.
@@ -112,11 +108,8 @@ def _find_changed_numbers(before: nn.Module, after: nn.Module) -> list[str]:
     ]
 
 
-def _get_rng_state(device: torch.device) -> list[Tensor]:
-    states = [torch.get_rng_state()]
-    if is_gpu(device):
-        states.append(get_device_module(device).get_rng_state(device))
-    return states
+def _get_rng_state(device: torch.device) -> object:
+    return torch.get_rng_state().tolist(), get_device_rng_states([device])
 
 
 def _is_checkpointed(node: Any) -> bool:

@@ -25,6 +25,7 @@ from ..plan import Plan
 from ..replica import Layer, Replica
 from ..run import Run
 from ..threads import Clock, Program
+from .preflight import load_trial_batch
 from .process_state import preserve_global_state
 from .reassignment import disable_flattening
 
@@ -102,9 +103,8 @@ def _run_passes(plan: Plan, replica: Replica, clock: Clock, seconds: dict[str, f
     disable_flattening(model)
     remove_backward_hooks(*model.modules(), *model.parameters())
 
-    indices = torch.arange(plan.batch_size // plan.micro_batches) % len(plan.task.train)
     compute_loss = apply_formats(plan.task.loss, replica.device, plan.autocast, plan.channels_last)
-    batch = plan.task.batch(indices, replica.device, plan.seed, 0)
+    batch = load_trial_batch(plan, replica.device)
     start = now()
     loss = compute_loss(model, batch)
     middle = now()

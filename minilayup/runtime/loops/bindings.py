@@ -51,11 +51,10 @@ class ParameterBindings:
         self._model = model
         self._replica = replica
 
-        names = {id(parameter): name for name, parameter in model.named_parameters()}
         self._bindings: dict[int, Binding] = {}
         for parameters, layer in zip(leaves, replica.layers):
-            for parameter, slot in zip(parameters, layer.tensors):
-                self._bindings[id(parameter)] = Binding(names[id(parameter)], parameter, slot)
+            for name, parameter, slot in zip(layer.names, parameters, layer.tensors):
+                self._bindings[id(parameter)] = Binding(name, parameter, slot)
                 parameter.data = with_own_storage(slot)
         self._addresses = {key: binding.slot.data_ptr() for key, binding in self._bindings.items()}
 

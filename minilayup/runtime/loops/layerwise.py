@@ -17,15 +17,16 @@ from torch import Tensor, nn
 from torch.amp import GradScaler
 from torch.optim import Optimizer
 
-from ...errors import ArgumentError, DataError, check_type, choose, number, positive_int, warn
+from ...errors import ArgumentError, DataError, check_type, choose, positive_int, warn
 from ...optimizers import resolve_optimizer
-from ...rules import Constant, Rule, Schedule
-from ..engines.preflight import check_model, check_schedule
+from ...rules import Rule, Schedule
+from ..engines.preflight import check_model
 from ..gradients import GradientTransform
 from ..hooks import Gradients, Grads
 from ..memory import Memory, is_compatible
 from ..replica import Replica, trainable
 from ..run import get_multiplier
+from ..validation import resolve_max_norm, resolve_schedule
 from .bindings import ParameterBindings, ParameterState, copy_optimizer_state
 from .forward_hooks import ForwardHooks
 from .grad_scaler import GradScalerAdapter
@@ -111,8 +112,7 @@ class layerwise:
         check_type("model", model, nn.Module, "an nn.Module")
         if schedule is not None and batch_size is None:
             raise ArgumentError("schedule= needs the number of samples per optimizer step. Pass batch_size= as well.")
-        self.schedule = Constant() if schedule is None else schedule
-        check_schedule(self.schedule)
+        self.schedule = resolve_schedule(schedule)
         check_model(model)
 
         self._model = model
@@ -213,7 +213,9 @@ class layerwise:
 
         Call this between steps, and save the model's weights separately.
         """
-        buffers = [buffer.clone() if isinstance(buffer, Tensor) else list(buffer) for buffer in self._optimizer_buffers]
+        buffers = [
+            buffer.clone() if isinstance(buffer, Tensor) else list(buffer) for buffer in self._rule_memory.buffers
+        ]
         state: dict[str, Any] = {"rule": buffers, "steps": self.steps}
         if isinstance(self.rule, TorchOptimizers):
             state["layout"] = self.rule.get_layout()
@@ -228,7 +230,7 @@ class layerwise:
         Raises:
             DataError: If the state belongs to a different model or optimizer.
         """
-        buffers = self._optimizer_buffers
+        buffers = self._rule_memory.buffers
         layout = self.rule.get_layout() if isinstance(self.rule, TorchOptimizers) else None
         buffers_match = len(state["rule"]) == len(buffers) and all(map(is_compatible, buffers, state["rule"]))
         if not buffers_match or state.get("layout") != layout:
@@ -241,12 +243,7 @@ class layerwise:
             self.rule.load_states(state["optimizers"])
         if self._loss_scale is not None and "scaler" in state:
             self._loss_scale.scaler.load_state_dict(state["scaler"])
-        for buffer, saved in zip(buffers, state["rule"]):
-            if isinstance(buffer, Tensor):
-                buffer.copy_(saved)
-            else:
-                for index, value in enumerate(saved):
-                    buffer[index] = value
+        self._rule_memory.load(state["rule"])
         self.steps = state["steps"]
 
     # Replica and hooks
@@ -255,17 +252,15 @@ class layerwise:
         """Move the trainable parameters into a new replica, create the optimizer state and register gradient hooks."""
         leaves = [parameters for _, _, parameters in trainable(self._model, self._layers)]
         parameters = [parameter for layer_parameters in leaves for parameter in layer_parameters]
-        memory = Memory()
         # Frozen weights are not copied, unless they would keep the storage of a previous replica alive.
         frozen = {name for name, parameter in self._model.named_parameters() if not parameter.requires_grad}
-        self._replica = self._create_replica(parameters[0].device, memory, frozen - self._previous_states.keys())
+        self._replica = self._create_replica(parameters[0].device, Memory(), frozen - self._previous_states.keys())
         if isinstance(self.rule, TorchOptimizers):
             self.rule.add_new_parameters()
 
-        first_optimizer_buffer = len(memory.buffers)
+        self._rule_memory = Memory()
         for layer in self._replica.layers:
-            layer.state = self.rule.begin(layer, memory)
-        self._optimizer_buffers = memory.buffers[first_optimizer_buffer:]
+            layer.state = self.rule.begin(layer, self._rule_memory)
         self._bindings = ParameterBindings(self._model, leaves, self._replica)
 
         # Hooks run in the order of registration, and `_on_grad` must run before the layer is updated.
@@ -432,15 +427,12 @@ class layerwise:
 
 
 def _check_clipping(max_grad_norm: float | None, max_layer_grad_norm: float | None, update: str) -> None:
-    if max_layer_grad_norm is not None:
-        number("max_layer_grad_norm", max_layer_grad_norm, 0, open_low=True)
-    if max_grad_norm is not None:
-        number("max_grad_norm", max_grad_norm, 0, open_low=True)
-        if update == "layer":
-            raise ArgumentError(
-                "max_grad_norm= needs the gradients of all layers, but each layer is updated as soon as its own is "
-                "ready. Pass update='block' to update after the backward pass, or max_layer_grad_norm= instead."
-            )
+    resolve_max_norm("max_layer_grad_norm", max_layer_grad_norm)
+    if resolve_max_norm("max_grad_norm", max_grad_norm) is not None and update == "layer":
+        raise ArgumentError(
+            "max_grad_norm= needs the gradients of all layers, but each layer is updated as soon as its own is "
+            "ready. Pass update='block' to update after the backward pass, or max_layer_grad_norm= instead."
+        )
 
 
 def _adapt_scaler(scaler: GradScaler | None, model: nn.Module) -> GradScalerAdapter | None:
