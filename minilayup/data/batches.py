@@ -49,7 +49,7 @@ def tensors(batch: Any) -> list[Tensor]:
     return []
 
 
-def count_bytes(tensor: Tensor) -> int:
+def get_nbytes(tensor: Tensor) -> int:
     """Return the size of a dense tensor, or of a sparse tensor's values and indices."""
     return tensor._values().nbytes + tensor._indices().nbytes if tensor.is_sparse else tensor.nbytes
 

@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset, StackDataset, TensorDataset, default_collate
 
 from ..errors import ArgumentError
-from .batches import count_bytes, count_samples, map_leaves, map_tensors, tensors, to_device, upload
+from .batches import count_samples, get_nbytes, map_leaves, map_tensors, tensors, to_device, upload
 from .loaders import unpack_loader
 
 LABEL_KEYS = ("label", "labels", "y")
@@ -133,7 +133,7 @@ class Rows:
         """Keep a copy of the tensors on ``device`` until `release`, unless it would take more than ``max_bytes``."""
         if self.is_dataset or device in self._preloaded or device in self._device_copies:
             return
-        size = sum(count_bytes(tensor) for tensor in tensors(self.source) if tensor.device != device)
+        size = sum(get_nbytes(tensor) for tensor in tensors(self.source) if tensor.device != device)
         if size <= max_bytes:
             with suppress(torch.OutOfMemoryError):  # Another process took the memory first, so batches move singly.
                 self._preloaded[device] = self.to(device)

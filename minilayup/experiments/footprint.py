@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 
-from ..data.batches import tensors
+from ..data.batches import get_nbytes, tensors
 from ..errors import ArgumentError, check_type
 from ..methods.base import Method
 from ..runtime.copying import address, copy_model
@@ -117,10 +117,6 @@ def _get_storage_address(tensor: Tensor) -> int:
     return address(tensor) - int(tensor.storage_offset()) * tensor.element_size()
 
 
-def _count_bytes(grad: Tensor) -> int:
-    return grad._indices().nbytes + grad._values().nbytes if grad.is_sparse else grad.nbytes
-
-
 class _Held:
     """A wrapper for a saved tensor that counts as activation memory until autograd releases it."""
 
@@ -191,7 +187,7 @@ def gradient_memory(
     def on_accumulate(leaf: Tensor) -> None:
         nonlocal live_bytes, peak
         assert leaf.grad is not None
-        live_bytes += _count_bytes(leaf.grad)
+        live_bytes += get_nbytes(leaf.grad)
         peak = max(peak, live_bytes)
 
     def on_ready(index: int) -> None:
@@ -199,7 +195,7 @@ def gradient_memory(
 
     def on_update(index: int, grads: Grads) -> None:
         nonlocal live_bytes
-        live_bytes -= sum(_count_bytes(grad) for grad in grads if grad is not None)
+        live_bytes -= sum(get_nbytes(grad) for grad in grads if grad is not None)
         events.append((names[index], "written", live_bytes))
 
     handles = [leaf.register_post_accumulate_grad_hook(on_accumulate) for layer in leaves for leaf in layer]
@@ -263,7 +259,7 @@ def footprint(task: Task, method: Method, *, engine: Virtual | None = None, **op
         held = [reference() for reference in delivered]
         for other in views.values():
             held += [leaf.grad for leaves in other.leaves for leaf in leaves]
-        gradient_bytes = sum(_count_bytes(grad) for grad in held if grad is not None)
+        gradient_bytes = sum(get_nbytes(grad) for grad in held if grad is not None)
         gradient_peak = max(gradient_peak, gradient_bytes)
         combined_peak = max(combined_peak, gradient_bytes + saved.live)
 

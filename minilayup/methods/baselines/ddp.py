@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from ...data.batches import count_bytes
+from ...data.batches import get_nbytes
 from ...errors import ArgumentError, positive_int
 from ...runtime.clocks import VirtualClock
 from ...runtime.comm.pending import Reduction
@@ -170,5 +170,5 @@ def _count_unsent_bytes(grads: dict[Layer, Grads], sparse: Collection[str]) -> i
     for layer, layer_grads in grads.items():
         for name, tensor, grad in zip(layer.names, layer.tensors, layer_grads):
             if name in sparse:
-                unsent += tensor.nbytes - (0 if grad is None else count_bytes(grad))
+                unsent += tensor.nbytes - (0 if grad is None else get_nbytes(grad))
     return unsent

@@ -9,7 +9,6 @@ import minilayup as lu
 from minilayup.runtime import validation
 from minilayup.runtime.multinode.evaluation import RankClock, Status
 from minilayup.runtime.multinode.rank_state import assemble_rank
-from minilayup.runtime.multinode.serialization import pack
 
 
 @pytest.fixture
@@ -31,7 +30,7 @@ def test_rank_that_missed_the_last_progress_report_stops_asking_for_an_evaluatio
     rank.run.add_remote_progress(2, samples=11, updates=11, batches=11)
     assert rank.evaluator.is_due
     # The leader has heard of a twelfth batch, so it postpones the evaluation to the end of the run.
-    rank.mesh.decide.return_value = pack(list(Status([0, 0, 12], 0.0, is_due=True, is_finished=False)))
+    rank.mesh.agree.return_value = list(Status([0, 0, 12], 0.0, is_due=True, is_finished=False))
     rank.evaluator.on_pause()
     assert not rank.evaluator.is_due
 
