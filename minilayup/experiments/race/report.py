@@ -173,9 +173,9 @@ def _draw_events(axes: Axes, events: list[Event], first_lane: float, start: floa
         if kind in TICK_OFFSETS:
             axes.scatter(xs, ys, s=20, marker="|", color=color, label=label)
         else:
-            widths = [event.end - event.start for event in selected]
+            ends = [event.end - start for event in selected]
             hatch = "///" if kind == "forward" else ""
-            axes.barh(ys, widths, left=xs, height=0.5, color=color, hatch=hatch, label=label, linewidth=0)
+            plotting.draw_spans(axes, zip(ys, xs, ends), 0.5, facecolor=color, hatch=hatch, label=label, linewidth=0)
 
 
 def render_page(race: Sweep, opening: str = "", title: str = DEFAULT_TITLE) -> str:
