@@ -84,7 +84,7 @@ class Exchange:
         """Allocate the per-layer buffers that the exchange rule needs for a new replica."""
         if self.sends_steps:
             for layer in replica.layers:
-                layer.steps = memory.zeros(layer.flat.shape, layer.flat.dtype, layer.flat.device)
+                layer.steps = memory.zeros_like(layer.flat)
 
     def send(self, i: int, j: int, mine: Layer) -> Message | None:
         """Build the gossip message from worker ``i`` to worker ``j``, or return None to skip this send."""

@@ -161,7 +161,7 @@ def _format_rule(rule: SGD | AdamW) -> str:
 
 def _allocate_like(layer: Layer, memory: Memory) -> list[Tensor]:
     """Allocate one tensor of zeros per parameter of a layer, in a single buffer."""
-    return layer.over(memory.zeros(layer.flat.shape, layer.flat.dtype, layer.flat.device))
+    return layer.over(memory.zeros_like(layer.flat))
 
 
 class SGDState(NamedTuple):

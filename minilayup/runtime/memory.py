@@ -90,9 +90,13 @@ class Memory:
         self.buffers.append(buffer)
         return buffer
 
+    def zeros_like(self, tensor: Tensor) -> Tensor:
+        """Allocate contiguous zeros with the shape, dtype and device of ``tensor``."""
+        return self.zeros(tensor.shape, tensor.dtype, tensor.device)
+
     def clone(self, tensor: Tensor) -> Tensor:
         """Allocate a contiguous tensor whose initial values are those of ``tensor``."""
-        buffer = self.zeros(tensor.shape, tensor.dtype, tensor.device)
+        buffer = self.zeros_like(tensor)
         if self.fresh:
             buffer.copy_(tensor.detach())
         return buffer

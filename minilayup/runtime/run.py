@@ -319,7 +319,7 @@ class Run:
 
         The tensors are checkpointed, so allocate them together with the replicas, not in a training thread.
         """
-        return [self.memory.zeros(flat.shape, flat.dtype, flat.device) for flat in replica.flats]
+        return [self.memory.zeros_like(flat) for flat in replica.flats]
 
     def copy_of(self, replica: Replica) -> list[Tensor]:
         """Allocate a checkpointed copy of each layer's initial weights. See `zeros_like`."""

@@ -19,6 +19,7 @@ from torch import nn
 
 from ..errors import ArgumentError, check_type, choose, number, positive_int, warn
 from ..methods.base import Method
+from ..methods.baselines.backup_sgd import BackupSGD
 from ..methods.baselines.ddp import DDP
 from ..methods.pd_asgd import PDASGD
 from ..methods.sync_sgd import SyncSGD
@@ -246,7 +247,7 @@ def dry_run(plan: Plan) -> Plan:
         if traits.eval_batch_size is None:  # Otherwise that trial has scored a batch.
             check_score(plan.task, plan.model, size)
 
-    if traits.sparse and isinstance(method, SyncSGD):
+    if traits.sparse and isinstance(method, (SyncSGD, BackupSGD)):
         raise ArgumentError(
             f"'{traits.sparse[0]}' has sparse gradients, which {method.name} cannot all-reduce. "
             "Use a method that applies gradients locally, such as Hogwild, or create the layer with sparse=False."

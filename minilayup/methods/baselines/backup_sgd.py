@@ -47,11 +47,6 @@ class BackupSGD(Method):
         return 1
 
     def programs(self, run: Run) -> list[Program]:
-        if run.plan.traits.sparse:
-            raise ArgumentError(
-                f"'{run.plan.traits.sparse[0]}' has sparse gradients, which {self.name} cannot all-reduce. "
-                "Create the layer with sparse=False."
-            )
         replica = run.replica()
         run.budget.pause_every = self.workers  # A checkpoint within a step would drop a gradient.
         quorum = self.workers - self.backup

@@ -29,10 +29,7 @@ class StaleWeights:
         self._staleness = staleness
         self._readers = memory.integers(staleness)  # Index of the batch that reads each copy, or 0 if it is unused.
         self._versions = [memory.integers(len(layers)) for _ in range(staleness)]
-        self._flats = [
-            [memory.zeros(layer.flat.shape, layer.flat.dtype, layer.flat.device) for layer in layers]
-            for _ in range(staleness)
-        ]
+        self._flats = [[memory.zeros_like(layer.flat) for layer in layers] for _ in range(staleness)]
 
     def save(self, batch: Batch) -> None:
         """Copy the weights before the update of a batch that leaves the draining pipeline."""

@@ -32,7 +32,7 @@ class Inbox(PushSum):
         super().join(replica, memory)
         self._queued_masses[replica.worker] = memory.floats(len(replica.layers))
         for layer in replica.layers:
-            mean = memory.zeros(layer.flat.shape, layer.flat.dtype, layer.flat.device)
+            mean = memory.zeros_like(layer.flat)
             self._queued_means[replica.worker, layer.index] = mean
 
     def receive(self, i: int, j: int, theirs: Layer, message: Message) -> Message | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Collection
 from dataclasses import asdict, fields
 from typing import Any
@@ -103,8 +102,8 @@ class DistributedEvaluator(RankEvaluator):
         def evaluate_on_leader(reports: Collection[Any]) -> dict[str, Any]:
             nonlocal leader_result
             for report in reports:
-                for program, (events, count, staleness) in report["traces"].items():
-                    self.run.trace.absorb(program, (events, count, [Counter(histogram) for histogram in staleness]))
+                for program, exported in report["traces"].items():
+                    self.run.trace.absorb(program, exported)
             leader_result = compute_result(method, settings)
             leader_result.overflows += sum(report["overflows"] for report in reports)
             return self._encode_result(leader_result)
@@ -122,8 +121,7 @@ class DistributedEvaluator(RankEvaluator):
         traces = {}
         for program in run.trace.programs:
             if program.worker % run.workers == self._mesh.rank:
-                events, count, staleness = run.trace.export(program.index)
-                traces[program.index] = [events, count, [dict(histogram) for histogram in staleness]]
+                traces[program.index] = run.trace.export(program.index)
         loss_scale = run.replicas[self._mesh.rank].loss_scale
         return {"traces": traces, "overflows": loss_scale.overflows if loss_scale else 0}
 
