@@ -4,6 +4,7 @@ import copy
 import ctypes
 import io
 import json
+import multiprocessing
 import os
 import random
 import signal
@@ -54,21 +55,14 @@ def return_objects():
     return nn.Linear(2, 3), numpy.mean([0.25, 0.75]), lambda number: 2 * number
 
 
-class UnpicklableDataset(list):
-    """A dataset that doubles its items with a lambda, so only a forked ``DataLoader`` worker can use it."""
-
-    def __init__(self, numbers):
-        super().__init__(numbers)
-        self.transform = lambda number: 2 * number
-
-    def __getitem__(self, index):
-        return self.transform(super().__getitem__(index))
-
-
 def use_rngs_and_data_loader():
-    """Return draws from Python's and NumPy's RNGs, and the sum of a dataset loaded by a worker process."""
-    loader = torch.utils.data.DataLoader(UnpicklableDataset(range(8)), batch_size=4, num_workers=1)
-    return {"draws": [random.random(), float(numpy.random.rand())], "sum": sum(int(batch.sum()) for batch in loader)}
+    """Return draws from Python's and NumPy's RNGs, the sum that a worker process loads, and its start method."""
+    loader = torch.utils.data.DataLoader(range(8), batch_size=4, num_workers=1)
+    return {
+        "draws": [random.random(), float(numpy.random.rand())],
+        "sum": sum(int(batch.sum()) for batch in loader),
+        "start_method": multiprocessing.get_start_method(),
+    }
 
 
 def modify_model():

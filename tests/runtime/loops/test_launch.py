@@ -1,5 +1,6 @@
 """`lu.launch` sets up its processes as torchrun does."""
 
+import multiprocessing
 import signal
 from contextlib import contextmanager
 
@@ -22,7 +23,9 @@ def test_launch_returns_the_value_of_each_rank():
 
 def test_ranks_have_independent_rngs_and_can_start_data_loader_workers():
     first, second = lu.launch(loops.use_rngs_and_data_loader, 2)
-    assert first["sum"] == second["sum"] == 56
+    assert first["sum"] == second["sum"] == 28
+    # The first method is the platform's default. On Linux before Python 3.14, it is fork, which needs no pickling.
+    assert first["start_method"] == multiprocessing.get_all_start_methods()[0]
     assert set(first["draws"]).isdisjoint(second["draws"])
 
 
