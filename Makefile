@@ -49,13 +49,9 @@ test-grading: $(VENV)/.dev ## test the grader on submissions for every lesson
 test-hosts: $(VENV)/.dev ## test torchrun on three hosts; needs Linux, root and ip (Debian: apt install iproute2)
 	@$(PY) -m pytest -m hosts -rs tests/runtime/multinode $(ARGS)
 
-# To save time, the oldest versions run only these tests.
-MINIMUM_TESTS := tests/course/test_hosted_runtime.py tests/core tests/data tests/optimizers \
-  $(filter-out %/test_options.py %/test_from_core.py %/test_non_finite_norm.py %/test_saving_models.py, \
-    $(wildcard tests/test_*.py tests/runtime/test_*.py))
-
 test-minimum: .venv-minimum/.complete ## test the core and two notebooks with Colab's and Kaggle's versions; needs conda
-	@.venv-minimum/bin/python -m pytest $(PARALLEL) -m "minimum or not slow" $(MINIMUM_TESTS) $(ARGS)
+	@.venv-minimum/bin/python -m pytest $(PARALLEL) -m "minimum or not slow" \
+	  tests/course/test_hosted_runtime.py tests/core tests/data tests/optimizers tests/test_*.py tests/runtime/test_*.py $(ARGS)
 
 soak: $(VENV)/.dev ## run each method and engine with each fault, and check for leaks
 	@$(PY) tests/support/soak.py $(ARGS)
@@ -73,7 +69,7 @@ figures: $(VENV)/.lab ## update the lessons' images, quoted measurements and sto
 site: $(VENV)/.lab ## run the lessons and build them as interactive web pages in site/ (about 12 minutes)
 	@$(PY) -m minilayup course site site --run $(ARGS)
 
-results: $(VENV)/.lab ## repeat the measurements that the lessons quote (about an hour)
+results: $(VENV)/.lab ## repeat the measurements that the lessons quote (over an hour)
 	@for lesson in bench/lessons/lesson_*.py; do $(PY) $$lesson || exit 1; done
 
 bench: $(VENV)/.run ## run the benchmarks

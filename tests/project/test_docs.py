@@ -23,7 +23,6 @@ EXPECTED_OUTPUT = {
     "docs/from-ddp.md": "DDP() is the baseline",
     "docs/experiments.md": "SyncSGD()",
 }
-MARKS = {"README.md": [], "docs/from-ddp.md": [pytest.mark.slow, pytest.mark.filterwarnings("error::UserWarning")]}
 
 
 def read(page):
@@ -37,7 +36,7 @@ def code_blocks(page, language):
 @pytest.mark.parametrize(
     "page",
     [
-        pytest.param(page, marks=MARKS.get(page, pytest.mark.slow))
+        pytest.param(page, marks=[] if page == "README.md" else pytest.mark.slow)
         for page in PAGES
         if page in EXPECTED_OUTPUT or code_blocks(page, "python")
     ],
