@@ -9,6 +9,7 @@ from pathlib import Path
 
 from ..errors import ArgumentError
 from .lesson import LESSONS
+from .writing import explain_write_errors, write_file
 
 PACKAGE = Path(__file__).resolve().parents[1]
 DEFAULT_FOLDER = Path("minilayup-lessons")  # Where an installed package copies the notebooks.
@@ -67,19 +68,14 @@ def lesson_folder(chosen: Path | None = None) -> Path:
     files = (file for file in source.rglob("*") if file.suffix in (".ipynb", ".md", ".svg", ".png"))
     paths = [f"notebooks/{file.relative_to(source).as_posix()}" for file in files]
     paths += [f"notebooks/{file}" for file in list_project_files()]
-    try:
+    with explain_write_errors(folder):
         for path in paths:  # The list grows by the files that these link to.
             content = locate(path).read_bytes()
             if path.endswith((".ipynb", ".md")):
                 content = RELATIVE_LINK.sub(partial(_redirect, path, paths), content.decode()).encode()
             copy = folder / _place(path)
             if not (path.startswith("notebooks/") and copy.exists()):
-                copy.parent.mkdir(parents=True, exist_ok=True)
-                copy.write_bytes(content)
-    except OSError as error:
-        raise ArgumentError(
-            f"folder={str(folder)!r} cannot be written to ({error.strerror}). Choose another folder."
-        ) from None
+                write_file(copy, content)
     return folder
 
 

@@ -157,7 +157,7 @@ class Enrollment:
             if holders := self._by_handle.get(normalize_id(text)):  # One Anna's login may be another's first name.
                 students += holders + [self.students[id] for id in self.names.find_partial(text) if text.isalpha()]
             if students := students or self._find_by_name_and_number(text):
-                return list({student.id: student for student in students}.values())
+                return list(dict.fromkeys(students))
         return []
 
     def _find_by_name_and_number(self, label: str) -> list[Student]:
@@ -180,7 +180,7 @@ class Enrollment:
             return [self._by_description[split_words(text)]]
         students = [self.get_by_id(CANVAS, text.strip()), self.students.get(text.strip(" #"))]
         students += self.find_by_name(text) or self.find_by_label(text)
-        return list({student.id: student for student in students if student is not None}.values())
+        return list(dict.fromkeys(filter(None, students)))
 
     def list_platform_ids(self, system: str) -> dict[str, str]:
         """Map each student's ID to the ID that a platform's import needs. The roster's takes precedence."""

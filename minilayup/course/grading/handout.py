@@ -15,6 +15,7 @@ from ..hosted import make_standalone
 from ..lesson import LESSONS, Lesson, Numbers
 from ..notebook import serialize, source
 from ..origin import Origin, to_origin
+from ..writing import explain_write_errors, write_file
 from .instructions import format_instructions
 from .notebook import SEED_VERSION, SEED_VERSION_KEY
 from .parameters import derive_parameters
@@ -103,14 +104,9 @@ def write_new_files(folder: Path, files: Files) -> list[Path]:
         if path.exists():
             raise ArgumentError(f"{path} already exists and may contain someone's work. Choose another folder.")
 
-    try:
+    with explain_write_errors(folder):
         for path, content in zip(paths, files.values()):
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(content)
-    except OSError as error:
-        raise ArgumentError(
-            f"folder={str(folder)!r} cannot be written to ({error.strerror}). Choose another folder."
-        ) from None
+            write_file(path, content)
     return paths
 
 

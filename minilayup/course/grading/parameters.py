@@ -27,10 +27,7 @@ def find_parameterized_exercises() -> dict[str, Exercise]:
 
 def get_default_parameters() -> Numbers:
     """Return the default value of every exercise parameter as ``{exercise ID: {name: value}}``."""
-    return {
-        id: {name: parameter.own for name, parameter in exercise.asked.items()}
-        for id, exercise in find_parameterized_exercises().items()
-    }
+    return {id: exercise.asks for id, exercise in find_parameterized_exercises().items()}
 
 
 def read_parameters(file: str | Path) -> Numbers:

@@ -27,6 +27,7 @@ from ..figures import LayUpTimeline, Living
 from ..hosted import IMAGE_TYPES, is_generated
 from ..notebook import HARDWARE_PREFIX, source
 from ..origin import Origin, to_origin
+from ..writing import explain_write_errors, write_file
 from .downloads import find_previous_downloads, prepare_downloads, render_links
 from .markdown import extract_text, render_code, render_markdown
 from .outputs import Output, render_outputs, run_notebook
@@ -126,17 +127,12 @@ def build(
     if origin.location:
         contents |= prepare_downloads(files, origin, is_original)
 
-    try:
+    with explain_write_errors(folder):
         contents |= {name: file.read_bytes() for name, file in assets.items()}
         for name, content in contents.items():
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            (folder / name).write_bytes(content)
+            write_file(folder / name, content)
         for obsolete in previous_files - {folder / name for name in contents}:
             obsolete.unlink()
-    except OSError as error:
-        raise ArgumentError(
-            f"folder={str(folder)!r} cannot be written to ({error.strerror}). Choose another folder."
-        ) from None
     return [folder / name for name in pages]
 
 

@@ -22,7 +22,7 @@ def prepare_downloads(files: Sequence[Path], origin: Origin, is_original: bool) 
     for file in files:
         document = json.loads(file.read_text("utf-8"))
         make_standalone(document, file, origin, names, is_original)
-        document.setdefault("metadata", {})[MARKER] = True
+        document["metadata"][MARKER] = True
         document["metadata"].pop("widgets", None)
         downloads[file.name] = serialize(document)
     return downloads
