@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 
@@ -19,11 +20,12 @@ pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not install
 
 SECONDS = 14
 LAYER_BYTES = 64  # Stands for the figure's 100 MB.
+CONGESTED = {"slow": 3.5, "latency": 0.1, "bandwidth": 50}
 CASES = [
     {"slow": 2, "latency": 0.3, "bandwidth": 250},
     {"slow": 1, "latency": 0, "bandwidth": 1000},
     {"slow": 1, "latency": 1.7, "bandwidth": 450},
-    {"slow": 3.5, "latency": 0.1, "bandwidth": 50},
+    CONGESTED,
 ]
 each_case = pytest.mark.parametrize("case", CASES, ids=lambda case: "-".join(map(str, case.values())))
 each_exchange = pytest.mark.parametrize("exchange", ["layer", "model"])
@@ -108,7 +110,9 @@ def test_gossip_timeline_matches_virtual_clock(case, exchange, monkeypatch):
     calls = record_calls(monkeypatch, "send")
     method = (lu.LayUp if exchange == "layer" else WholeModelGossip)(2, probability=1.0)
     schedule = evaluate("scheduleLayUp", case, exchange)
-    assert_same_passes(schedule, train(method, case))
+    with pytest.warns(UserWarning, match="Gossip skipped") if case is CONGESTED else nullcontext():
+        result = train(method, case)
+    assert_same_passes(schedule, result)
     for worker in range(2):
         drawn = [[m["sent"], m["arrival"]] for m in schedule["messages"] + schedule["replies"] if m["worker"] == worker]
         drawn = sorted(times for times in drawn if times[0] < SECONDS)
@@ -118,10 +122,11 @@ def test_gossip_timeline_matches_virtual_clock(case, exchange, monkeypatch):
 
 
 def test_statistics_match_a_long_run():
-    case = CASES[3]
+    case = CONGESTED
     statistics = evaluate("summarize", case, "layer")
     ddp = train(lu.DDP(2), case, seconds=280)
-    layup = train(lu.LayUp(2, probability=1.0), case, seconds=280)
+    with pytest.warns(UserWarning, match="Gossip skipped"):
+        layup = train(lu.LayUp(2, probability=1.0), case, seconds=280)
     assert statistics["ddp"] == pytest.approx(ddp.samples / ddp.seconds, rel=0.05)
     assert statistics["layup"] == pytest.approx(layup.samples / 280, rel=0.05)
     assert statistics["waiting"] == pytest.approx(sum(ddp.waiting) / 2, abs=0.02)
