@@ -136,4 +136,8 @@ def add_old_members(cls: Any, renamed: Mapping[str, str]) -> None:
 
 def forwarding_property(name: str) -> property:
     """Return a property that reads and writes the attribute ``name``."""
-    return property(lambda self: getattr(self, name), lambda self, value: setattr(self, name, value))
+    return property(
+        lambda self: getattr(self, name),
+        lambda self, value: setattr(self, name, value),
+        doc=f"Former name of `{name}`.",
+    )

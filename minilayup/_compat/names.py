@@ -201,6 +201,7 @@ MOVED_NAMES = {
     },
     "course.lessons.student_method": {"Own": "StudentMethod", "run": "train_with_straggler"},
     "course.lessons.student_queues": {"NoPair": "InvalidReturn", "Written": "StudentPDASGD", "written": "check_queues"},
+    "course.lessons.thread_monitor": {"Problem": "course.lessons.checking:Problem"},
     "course.lessons.thread_stepper": {
         "Canceled": "course.lessons.thread_monitor:Aborted",
         "POLL_SECONDS": "course.lessons.thread_monitor:POLL_SECONDS",
@@ -486,10 +487,13 @@ MOVED_NAMES = {
         "source": "make_jitter_rng",
     },
     "runtime.results.plotting": {
+        "Bars": "_compat.figures.artists:Bars",
         "COLOURS": "COLORS",
         "DRAWING": "DRAW_LOCK",
         "Place": "Position",
         "alone": "to_standalone",
+        "line": "_compat.figures.artists:line",
+        "segments": "_compat.figures.artists:segments",
     },
     "runtime.results.result": {
         "NotKept": "MissingModel",

@@ -5,11 +5,28 @@ from __future__ import annotations
 import base64
 import html
 import io
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from matplotlib.figure import Figure as Canvas
 
 from ..errors import ArgumentError
-from ..runtime.results.plotting import DRAW_LOCK, PIXELS_PER_INCH, get_pixel_width
+from ..runtime.results.plotting import DRAW_LOCK, PIXELS_PER_INCH, get_pixel_width, use_style
+
+STYLE = {"axes.spines.top": False, "axes.spines.right": False, "legend.frameon": False}
+
+
+@contextmanager
+def open_canvas(height: float) -> Iterator[Canvas]:
+    """Yield a figure for a `Chart`, as wide as a notebook's column and ``height`` inches high. Draw in the block."""
+    with use_style(STYLE):
+        yield Canvas(figsize=(7.2, height), layout="constrained")
+
+
+def format_image(png: bytes, description: str, width: int) -> str:
+    """Return an ``<img>`` element that embeds a PNG, with alt text and a width in CSS pixels."""
+    source = f"data:image/png;base64,{base64.b64encode(png).decode()}"
+    return f'<img src="{source}" alt="{html.escape(description)}" width="{width}">'
 
 
 class Chart:
@@ -39,8 +56,7 @@ class Chart:
         return f"{self.description} {self.caption}".strip()
 
     def _repr_html_(self) -> str:
-        source = f"data:image/png;base64,{base64.b64encode(self.png).decode()}"
-        image = f'<img src="{source}" alt="{html.escape(self.description)}" width="{self._width}">'
+        image = format_image(self.png, self.description, self._width)
         return f"<p>{image}</p>" + (f"<p>{html.escape(self.caption)}</p>" if self.caption else "")
 
     def _repr_png_(self) -> bytes:

@@ -8,13 +8,13 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
-from matplotlib.figure import Figure as Canvas
 from torch import nn
 
 from ..runtime.engines.process_state import seeded
 from ..runtime.results import plotting
+from ..runtime.threads import preserve_torch_state
 from ..tasks import fashion_mnist
-from .chart import Chart
+from .chart import Chart, open_canvas
 
 Curve = tuple[Sequence[float], Sequence[float]]  # Seconds and test accuracies, as from `Result.curve`.
 
@@ -35,9 +35,8 @@ def measure_curve(train: Callable[[nn.Module, list[Any]], nn.Module], batches: i
         parts = torch.randint(len(task.train), (10, batches // 10, 64))
 
     seconds, scores = [0.0], [float(task.accuracy(model, test))]
-    num_threads = torch.get_num_threads()
-    torch.set_num_threads(1)
-    try:
+    with preserve_torch_state():
+        torch.set_num_threads(1)
         train(copy.deepcopy(model), list(map(task.train.batch, parts[0])))  # The first call imports and allocates.
         for part in parts:
             data = list(map(task.train.batch, part))
@@ -45,8 +44,6 @@ def measure_curve(train: Callable[[nn.Module, list[Any]], nn.Module], batches: i
             model = train(model, data)
             seconds.append(seconds[-1] + time.perf_counter() - start)
             scores.append(float(task.accuracy(model, test)))
-    finally:
-        torch.set_num_threads(num_threads)
     return seconds, scores
 
 
@@ -60,15 +57,12 @@ class Curves(Chart):
     """
 
     def __init__(self, curves: Mapping[str, Curve], unit: str = "s", note: str = "") -> None:
-        canvas = Canvas(figsize=(7.2, 3.0), layout="constrained")
-        axes = canvas.subplots()
         finals = []
-        for k, (name, (seconds, scores)) in enumerate(curves.items()):
-            plotting.line(axes, k, name).set_data(seconds, [100 * score for score in scores])
-            finals.append(f"{name}: {scores[-1]:.0%} after {seconds[-1]:.3g} {unit}.")
-        axes.relim()
-        axes.autoscale()
-        axes.set(xlabel=f"Time ({unit})", ylabel="Test accuracy (%)", xlim=0, ylim=(0, 100))
-        axes.spines[["top", "right"]].set_visible(False)
-        canvas.legend(loc="outside right upper", frameon=False)
+        with open_canvas(3.0) as canvas:
+            axes = canvas.subplots()
+            for k, (name, (seconds, scores)) in enumerate(curves.items()):
+                plotting.draw_curve(axes, k, seconds, [100 * score for score in scores], label=name)
+                finals.append(f"{name}: {scores[-1]:.0%} after {seconds[-1]:.3g} {unit}.")
+            axes.set(xlabel=f"Time ({unit})", ylabel="Test accuracy (%)", xlim=0, ylim=(0, 100))
+            canvas.legend(loc="outside right upper")
         super().__init__(canvas, "Test accuracy against time.", " ".join([note, *finals]).strip())

@@ -2,7 +2,7 @@
 
 A check is a function that maps an answer to a `Verdict`. It never reads the reference solution, never prints, and never
 depends on wall-clock time, the number of cores or exact floating-point values. The checks of lesson 04, for example,
-are in ``lessons/lesson_04.py``.
+are in ``lessons/lesson_04.py``, and ``lessons/checking.py`` has their building blocks.
 """
 
 from __future__ import annotations
@@ -270,18 +270,19 @@ def is_number(answer: Any) -> bool:
     return isinstance(answer, (int, float)) and not isinstance(answer, bool)
 
 
+def has_length(answer: Any, length: int) -> bool:
+    """Return whether an answer is a tuple or list of ``length`` items."""
+    return isinstance(answer, (tuple, list)) and len(answer) == length
+
+
 def is_method_with_rate(answer: Any) -> bool:
     """Return whether an answer has the form (method, learning rate)."""
-    return isinstance(answer, (tuple, list)) and len(answer) == 2 and isinstance(answer[0], Method)
+    return has_length(answer, 2) and isinstance(answer[0], Method)
 
 
 def are_counts(answer: Any, length: int) -> bool:
     """Return whether an answer is a tuple or list of ``length`` positive integers."""
-    return (
-        isinstance(answer, (tuple, list))
-        and len(answer) == length
-        and all(type(number) is int and number > 0 for number in answer)
-    )
+    return has_length(answer, length) and all(type(number) is int and number > 0 for number in answer)
 
 
 def has_same_weights(model: nn.Module, other: nn.Module, within: float = 0.0) -> bool:

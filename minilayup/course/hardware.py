@@ -22,6 +22,7 @@ from ..runtime.engines.in_process import Virtual
 from ..runtime.gpu.simulated import is_simulated
 from ..runtime.gpu.streams import get_device_name, get_free_memory, synchronize
 from ..runtime.results.result import Result
+from ..runtime.threads import preserve_torch_state
 from ..task import Task
 from ..train import train
 from .measurements import Measurement, Report, Statistics
@@ -253,14 +254,12 @@ def _time_passes(task: Task, batch_size: int, device: torch.device, repeats: int
         synchronize([device])
         return time.perf_counter()
 
-    with torch.random.fork_rng(devices=[]):
-        model = task.model().to(device)
     batch = task.train.batch_on(torch.arange(batch_size), device)
 
     times = []
-    num_threads = torch.get_num_threads()
-    torch.set_num_threads(1)
-    try:
+    with preserve_torch_state():
+        torch.set_num_threads(1)
+        model = task.model().to(device)
         for _ in range(1 + repeats):
             model.zero_grad()
             start = now()
@@ -268,7 +267,5 @@ def _time_passes(task: Task, batch_size: int, device: torch.device, repeats: int
             middle = now()
             loss.backward()
             times.append((middle - start, now() - middle))
-    finally:
-        torch.set_num_threads(num_threads)
 
     return list(map(median, zip(*times[1:])))  # The first step loads kernels and allocates memory.

@@ -12,10 +12,10 @@ from matplotlib.figure import Figure as Canvas
 
 from ..errors import ArgumentError, choose
 from ..runtime.gpu.simulated import is_simulated
-from ..runtime.results.plotting import COLORS, DRAW_LOCK
+from ..runtime.results.plotting import COLORS
 from ..runtime.results.result import Result
 from ..runtime.results.table import Table
-from .chart import Chart
+from .chart import Chart, open_canvas
 
 # Quantity: (name, unit, number format).
 QUANTITIES = {
@@ -77,8 +77,9 @@ class Report(Chart):
             raise ArgumentError("There is no run to report. Pass a list of results of hardware.run().")
         self.runs = list(runs)
         self.quantities = [choose("quantity", quantity, QUANTITIES) for quantity in quantities]
-        with DRAW_LOCK:
-            super().__init__(self._draw(), self._describe(), caption=" ".join(self._get_notes()))
+        with open_canvas(1.3 + 0.6 * len(self.runs)) as canvas:
+            self._draw(canvas)
+        super().__init__(canvas, self._describe(), caption=" ".join(self._get_notes()))
 
     def table(self) -> Table:
         """Return the plotted values as a table."""
@@ -125,8 +126,7 @@ class Report(Chart):
             sentences.append(f"{name} in {unit}: {'; '.join(values)}.")
         return " ".join(sentences)
 
-    def _draw(self) -> Canvas:
-        canvas = Canvas(figsize=(7.2, 1.3 + 0.6 * len(self.runs)), layout="constrained")
+    def _draw(self, canvas: Canvas) -> None:
         panels = canvas.subplots(1, len(self.quantities), sharey=True, squeeze=False)[0]
         styles: dict[str, dict[str, Any]] = {
             "measured": {"color": COLORS[0], "label": "measured on this machine"},
@@ -144,13 +144,11 @@ class Report(Chart):
             axes.margins(x=0.2)
             axes.locator_params("x", nbins=4)
             axes.set_xlim(left=0)
-            axes.spines[["top", "right"]].set_visible(False)
 
         labels = [textwrap.fill(run.label, 24) for run in self.runs]
         panels[0].set_yticks(range(len(labels)), labels, parse_math=False)
         panels[0].invert_yaxis()
-        canvas.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=2, frameon=False)
-        return canvas
+        canvas.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=2)
 
 
 def _format(statistics: Statistics, quantity: str) -> str:

@@ -123,7 +123,7 @@ def code_cells(path: Path) -> list[tuple[str, str]]:
 
 
 def lint_notebook(path: Path) -> list[str]:
-    """Check a lesson notebook against the rules in docs/lessons.md and return one message per violation."""
+    """Check a lesson notebook against the rules in docs/writing-a-lesson.md and return one message per violation."""
     notebook = json.loads(path.read_text("utf-8"))
     number = path.name[:2]
 

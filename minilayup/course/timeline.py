@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby, pairwise
 from statistics import median
 from typing import Any, NamedTuple
 
-import numpy as np
 from matplotlib.figure import Figure as Canvas
 from matplotlib.patches import Patch
 
 from ..errors import ArgumentError
 from ..runtime.gpu.simulated import is_simulated
-from ..runtime.results.plotting import COLORS, DRAW_LOCK
+from ..runtime.results.plotting import COLORS, draw_spans
 from ..runtime.results.result import Result
-from .chart import Chart
+from ..runtime.results.trace import Event, Trace
+from .chart import Chart, open_canvas
 from .measurements import Measurement
 
 WINDOW_STEPS = 4  # The chart spans this many steps of the slowest worker.
@@ -40,18 +40,25 @@ class Span(NamedTuple):
     end: float
 
 
+def merge_events(trace: Trace, kinds: Mapping[str, str]) -> Iterator[Event]:
+    """Join the per-layer events of each pass into one, and yield them thread by thread in order.
+
+    Args:
+        trace: A run's trace.
+        kinds: The kind of pass that each kind of event belongs to. Other events are left out.
+    """
+    events = [event for event in trace.events() if event.kind in kinds]
+    events.sort(key=lambda event: event.program)
+    for (_, kind, _), group in groupby(events, lambda event: (event.program, kinds[event.kind], event.batch)):
+        layers = list(group)
+        yield layers[0]._replace(kind=kind, end=max(event.end for event in layers))
+
+
 def extract_spans(result: Result) -> list[list[Span]]:
     """Return each thread's passes and straggler delays in order."""
-    events = [event for event in result.trace.events() if event.kind in STYLES]
-
-    lanes = []
-    for thread in range(result.threads):
-        own = (event for event in events if event.program == thread)
-        spans = []
-        for (kind, _), group in groupby(own, lambda event: (event.kind, event.batch)):
-            layers = list(group)
-            spans.append(Span(kind, layers[0].start, layers[-1].end))
-        lanes.append(spans)
+    lanes: list[list[Span]] = [[] for _ in range(result.threads)]
+    for event in merge_events(result.trace, {kind: kind for kind in STYLES}):
+        lanes[event.program].append(Span(event.kind, event.start, event.end))
     return lanes
 
 
@@ -78,8 +85,9 @@ class Timeline(Chart):
         slowest_step = max(_estimate_step(lane) for lanes in all_lanes for lane in lanes if lane)
         self.seconds = min(WINDOW_STEPS * slowest_step, *map(_get_duration, all_lanes))
         self.windows = [_cut_window(lanes, self.seconds) for lanes in all_lanes]
-        with DRAW_LOCK:
-            super().__init__(self._draw(), self._describe(), caption=self._explain_times())
+        with open_canvas(0.9 + 0.35 * len(self._runs) + 0.3 * sum(map(len, self.windows))) as canvas:
+            self._draw(canvas)
+        super().__init__(canvas, self._describe(), caption=self._explain_times())
 
     def _describe(self) -> str:
         sentences = [f"A timeline of {self._scale * self.seconds:,.0f} {self._unit} of each run."]
@@ -101,29 +109,25 @@ class Timeline(Chart):
             notes.append("These GPUs are simulated, so the times say nothing about real ones.")
         return " ".join(notes)
 
-    def _draw(self) -> Canvas:
+    def _draw(self, canvas: Canvas) -> None:
         rows = list(map(len, self.windows))
-        canvas = Canvas(figsize=(7.2, 0.9 + 0.35 * len(self._runs) + 0.3 * sum(rows)), layout="constrained")
         panels = canvas.subplots(len(rows), 1, sharex=True, squeeze=False, height_ratios=rows)[:, 0]
         for axes, (label, result), window in zip(panels, self._runs, self.windows):
             for worker, lane in enumerate(window):
                 for kind, style in STYLES.items():
-                    bars = [(span.start, span.end - span.start) for span in lane if span.kind == kind]
-                    axes.broken_barh(
-                        self._scale * np.reshape(bars, (-1, 2)), (worker - 0.35, 0.7), linewidth=0.5, **style
-                    )
+                    bars = [(worker, self._scale * start, self._scale * end) for own, start, end in lane if own == kind]
+                    draw_spans(axes, bars, height=0.7, linewidth=0.5, **style)
             axes.set_title(label, loc="left", fontweight="bold", fontsize=11, parse_math=False)
             row = "worker" if result.threads == result.workers else "thread"
             axes.set_yticks(range(len(window)), [f"{row} {worker}" for worker in range(len(window))])
             axes.set(xlim=(0, self._scale * self.seconds), ylim=(len(window) - 0.5, -0.5))
             axes.tick_params(left=False)
-            axes.spines[["top", "right", "left"]].set_visible(False)
+            axes.spines["left"].set_visible(False)
 
         panels[-1].set_xlabel(f"Time ({self._unit})")
         shown = {span.kind for window in self.windows for lane in window for span in lane}
         handles = [Patch(**style) for kind, style in STYLES.items() if kind in shown]
-        canvas.legend(handles=handles, loc="outside upper center", ncols=len(STYLES), frameon=False)
-        return canvas
+        canvas.legend(handles=handles, loc="outside upper center", ncols=len(STYLES))
 
 
 def _estimate_step(lane: Sequence[Span]) -> float:

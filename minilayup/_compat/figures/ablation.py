@@ -5,7 +5,7 @@ The figure displays virtual-clock measurements stored in ``data/results/lesson07
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import numpy as np
 from matplotlib.figure import SubFigure
@@ -14,8 +14,9 @@ from matplotlib.ticker import MaxNLocator, StrMethodFormatter
 from ...course.resources import stored
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .artists import BarChart, Bars, add_marks, line
 from .controls import Choice, Number, Prediction
-from .figure import Data, Figure
+from .figure import Data, Figure, to_columns, to_rows
 
 # Result key and label of each combination of (coupled, decoupled) and (block, layer).
 VARIANTS = {
@@ -72,12 +73,9 @@ class Ablation(Figure):
             "threads": int(threads),
             "weights": weights,
             "x": x,
-            "speed_up": [row["speed_up"] for row in rows],
-            "staleness": [row["staleness"] for row in rows],
+            **to_columns(rows, "speed_up", "staleness", "rate", "rates"),
             "memory": [row["activation_kB"] + copies * self._stored["activation"]["weights_kB"] for row in rows],
-            "rate": [row["rate"] for row in rows],
             "rate_std": [row["std"] for row in rows],
-            "rates": [row["rates"] for row in rows],
             "curves": [_summarize_curves(curves[f"t{threads}"][name], x) for name in names],
             "one": _summarize_curves(curves["one"], x),
             "lr": curves["lr"],
@@ -92,24 +90,14 @@ class Ablation(Figure):
         self._axes.set(ylabel="accuracy, %", ylim=(0, 85))
         self._axes.xaxis.set_major_locator(MaxNLocator(4))
         self._axes.xaxis.set_major_formatter(StrMethodFormatter("{x:,.0f}"))
-        self._means = [plotting.line(self._axes, k, marker="") for k in range(5)]
-        self._edges = [
-            [plotting.line(self._axes, k, marker="", linewidth=0.6) for _ in ("lowest", "highest")] for k in range(5)
-        ]
-        self._ends = [
-            self._axes.plot([], [], color=plotting.COLORS[k], marker=plotting.MARKERS[k])[0] for k in range(5)
-        ]
+        self._means = [line(self._axes, k, marker="") for k in range(5)]
+        self._edges = [[line(self._axes, k, marker="", linewidth=0.6) for _ in ("lowest", "highest")] for k in range(5)]
+        self._ends = [add_marks(self._axes, color=k, marker=plotting.MARKERS[k]) for k in range(5)]
         self._baseline_label = self._axes.text(0, 0, "one thread", va="top", ha="right")
 
-        self._panels = [rate, *below]
-        self._bars = [[plotting.Bars(axes, k) for k in range(4)] for axes in self._panels]
-        self._value_labels: list[list[Any]] = [
-            [axes.text(0, 0, "", va="center") for _ in range(4)] for axes in self._panels
-        ]
-        self._error = [rate.plot([], [], color=plotting.INK, linewidth=1.5)[0] for _ in range(4)]
+        self._charts = [BarChart(axes, [Bars(axes, k) for k in range(4)]) for axes in (rate, *below)]
+        self._error = [add_marks(rate, linewidth=1.5) for _ in range(4)]
         labels = list(VARIANTS.values())
-        for axes in self._panels:
-            axes.set(ylim=(3.6, -0.6), yticks=[], xticks=[])  # Each bar is labeled with its value.
         for axes in (rate, below[0]):
             axes.set_yticks(range(4), labels)
             axes.tick_params(left=False)
@@ -143,18 +131,17 @@ class Ablation(Figure):
     def _update_bars(self, data: Data) -> None:
         # Speedup is only relevant next to curves that are plotted against time.
         shows_time = data["x"] == "seconds"
-        self._panels[1].set_xlabel("times one thread" if shows_time else "choose seconds above")
+        self._charts[1].axes.set_xlabel("times one thread" if shows_time else "choose seconds above")
         speedups = data["speed_up"] if shows_time else [0.0] * 4
         series = [data["rate"], speedups, data["staleness"], data["memory"]]
         formats = [".3f", ".1f", ".1f", ".0f"]
 
-        for axes, bars, labels, values, spec in zip(self._panels, self._bars, self._value_labels, series, formats):
+        for chart, values, spec in zip(self._charts, series, formats):
             errors = data["rate_std"] if values is data["rate"] else [0.0] * 4
             top = max(value + error for value, error in zip(values, errors))
-            axes.set_xlim(0, 1.5 * top or 1)
+            chart.axes.set_xlim(0, 1.5 * top or 1)
             for k, value in enumerate(values):
-                bars[k].set([k], [0], [value])
-                labels[k].set(position=(value + errors[k] + 0.05 * top, k), text=f"{value:{spec}}" if top else "")
+                chart.set(k, value, f"{value:{spec}}" if top else "", gap=errors[k] + 0.05 * top)
 
         for k, (value, std) in enumerate(zip(data["rate"], data["rate_std"])):
             self._error[k].set_data([value - std, value + std], [k, k])
@@ -180,8 +167,8 @@ class Ablation(Figure):
         data = self.data()
         rows = [
             [name, f"{speed:.2f}", f"{tau:.2f}", f"{memory:.0f}", f"{rate:.4f} ± {std:.4f}", f"{curve['mean'][-1]:.1%}"]
-            for name, speed, tau, memory, rate, std, curve in zip(
-                *(data[k] for k in ("names", "speed_up", "staleness", "memory", "rate", "rate_std", "curves"))
+            for name, speed, tau, memory, rate, std, curve in to_rows(
+                data, "names", "speed_up", "staleness", "memory", "rate", "rate_std", "curves"
             )
         ]
         columns = ["method", "speed-up", "staleness", "kB in flight", "critical rate", f"accuracy at {data['lr']:g}"]

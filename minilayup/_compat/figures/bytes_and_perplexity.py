@@ -5,15 +5,16 @@ The figure displays virtual-clock measurements stored in ``data/results/lesson11
 
 from __future__ import annotations
 
+from statistics import fmean
 from typing import ClassVar, NamedTuple
 
 from matplotlib.figure import SubFigure
 
 from ...course.resources import stored
-from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .artists import add_marks, line
 from .controls import Choice, Number, Prediction
-from .figure import Data, Figure
+from .figure import Data, Figure, to_columns, to_rows
 
 
 class Series(NamedTuple):
@@ -88,11 +89,9 @@ class BytesAndPerplexity(Figure):
             "trained": trained,
             "cnn": is_cnn,
             "tested": tested,
-            "MB": [row["MB"] for row in rows.values()],
             "scores": scores,
             "means": [sum(seed_scores) / len(seed_scores) for seed_scores in scores],
-            "lr": [row["lr"] for row in rows.values()],
-            "drift": [row["drift"] for row in rows.values()],
+            **to_columns(rows.values(), "MB", "lr", "drift"),
             "table": None if is_cnn else self._stored["pairs_of_characters"],
         }
 
@@ -104,19 +103,12 @@ class BytesAndPerplexity(Figure):
         self._axes.set_xticks([0, 10, 30, 100, 200], ["0", "10", "30", "100", "200"])
         self._axes.minorticks_off()
 
-        self._dots = []
-        for series in SERIES.values():
-            (dots,) = self._axes.plot(
-                [],
-                [],
-                plotting.MARKERS[series.style],
-                color=plotting.COLORS[series.style],
-                markersize=6,
-                fillstyle=series.fill,
-            )
-            self._dots.append(dots)
+        self._dots = [
+            line(self._axes, series.style, linestyle="", markersize=6, fillstyle=series.fill)
+            for series in SERIES.values()
+        ]
         self._labels = [self._axes.text(0, 0, series.label) for series in SERIES.values()]
-        self._baseline = self._axes.plot([], [], color=plotting.INK, linewidth=0.8, linestyle=(0, (4, 3)))[0]
+        self._baseline = add_marks(self._axes, linewidth=0.8, linestyle=(0, (4, 3)))
         self._baseline_label = self._axes.text(0, 0, "a table of pairs of characters", va="bottom", ha="right")
 
     def update(self, data: Data) -> None:
@@ -130,9 +122,7 @@ class BytesAndPerplexity(Figure):
         self._axes.set_ylabel(f"{metric} (lower is better)")
         self._axes.set_title(f"{data['trained']}: {data['tested']}, three runs a method")
 
-        points = {
-            key: (sent_mb, seed_scores) for key, sent_mb, seed_scores in zip(data["keys"], data["MB"], data["scores"])
-        }
+        points = dict(zip(data["keys"], zip(data["MB"], data["scores"])))
         for key, dots, label in zip(SERIES, self._dots, self._labels):
             sent_mb, seed_scores = points.get(key, ([], []))
             dots.set_data(_separate_points(sent_mb, seed_scores, margin / 6), seed_scores)
@@ -153,8 +143,8 @@ class BytesAndPerplexity(Figure):
         """Describe the score and traffic of synchronous SGD, local SGD, LayUp and training without communication."""
         is_cnn = data["cnn"]
         parts = [
-            f"{mean:.1f}{' %' * is_cnn} with {name} ({sum(sent_mb) / len(sent_mb):.0f} MB)"
-            for key, name, mean, sent_mb in zip(*(data[key] for key in ("keys", "names", "means", "MB")))
+            f"{mean:.1f}{' %' * is_cnn} with {name} ({fmean(sent_mb):.0f} MB)"
+            for key, name, mean, sent_mb in to_rows(data, "keys", "names", "means", "MB")
             if key in ("sync", "local20", "layup", "alone")
         ]
         return f"{data['trained']}, {data['tested']}: {'test error' if is_cnn else 'perplexity'} {', '.join(parts)}."
@@ -167,13 +157,13 @@ class BytesAndPerplexity(Figure):
             [
                 name,
                 f"{lr:g}",
-                f"{sum(sent_mb) / len(sent_mb):.1f}",
+                f"{fmean(sent_mb):.1f}",
                 f"{mean:{spec}}",
                 ", ".join(f"{v:{spec}}" for v in seed_scores),
                 f"{drift:.1e}",
             ]
-            for name, lr, sent_mb, mean, seed_scores, drift in zip(
-                *(data[key] for key in ("names", "lr", "MB", "means", "scores", "drift"))
+            for name, lr, sent_mb, mean, seed_scores, drift in to_rows(
+                data, "names", "lr", "MB", "means", "scores", "drift"
             )
         ]
         score = "wrong, %" if data["cnn"] else "perplexity"
@@ -187,9 +177,9 @@ def _place_label(
     data: Data, sent_mb: list[float], scores: list[float], side: str, margin: float
 ) -> tuple[float, float]:
     """Return a label position on ``side`` of a method's points, avoiding the points of methods with similar traffic."""
-    x = sum(sent_mb) / len(sent_mb)
+    x = fmean(sent_mb)
     if side == "right":
-        return _shift(x, 1.25), sum(scores) / len(scores)
+        return _shift(x, 1.25), fmean(scores)
 
     nearby = []
     for other_mb, other_scores in zip(data["MB"], data["scores"]):

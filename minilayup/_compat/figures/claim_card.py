@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from itertools import zip_longest
 from typing import ClassVar
 
-import matplotlib
 from matplotlib.figure import Figure as Canvas
 from matplotlib.figure import SubFigure
 from matplotlib.ticker import FixedLocator, NullLocator
@@ -18,6 +17,7 @@ from ...course.figures.verdict import VERDICT_TEXT, describe_verdict, interval, 
 from ...course.resources import stored
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .artists import add_marks, line, unzip
 from .controls import Choice, Number, Prediction
 from .figure import Data, Figure
 
@@ -164,7 +164,7 @@ def summarize_ratios(ratios: Sequence[float | None], times: float) -> Data:
 
 def render_card(data: Data, caption: str) -> str:
     """Render a `ClaimCard` chart as an HTML ``<figure>``. See `CardArtists.update` for the contents of ``data``."""
-    with plotting.DRAW_LOCK, matplotlib.rc_context(plotting.STYLE):
+    with plotting.use_style():
         canvas = plotting.canvas(*ClaimCard.size)
         CardArtists(canvas).update(data)
     svg = plotting.render(canvas, caption, "Card")
@@ -185,10 +185,10 @@ class CardArtists:
         axes.axvline(1, color=plotting.COLORS[4], linewidth=0.8)
         self._claimed = axes.axvline(1, color=plotting.COLORS[1], linestyle="--")
         self._claimed_label = axes.text(1, 0, "claimed", va="bottom")
-        self._dots = plotting.line(axes, 0, linestyle="")
+        self._dots = line(axes, 0, linestyle="")
         self._missing_labels = [axes.text(0, 0, "never arrived", va="center", visible=False) for _ in range(8)]
-        self._span = axes.plot([], [], color=plotting.COLORS[2], linewidth=2, marker="|", markersize=12)[0]
-        self._mean = axes.plot([], [], "D", color=plotting.COLORS[2], markersize=8)[0]
+        self._span = add_marks(axes, color=2, linewidth=2, marker="|", markersize=12)
+        self._mean = add_marks(axes, "D", color=2, markersize=8)
         self._summary = [canvas.text(0.78, y, "", va="top") for y in (0.86, 0.68, 0.5, 0.32)]
 
     def update(self, data: Data) -> None:
@@ -201,7 +201,7 @@ class CardArtists:
         reached = [(ratio, y) for y, ratio in zip(ys, ratios) if ratio is not None]
         interval_y = ys[-1] + 1.3
 
-        self._dots.set_data([ratio for ratio, _ in reached], [y for _, y in reached])
+        self._dots.set_data(unzip(reached))
         self._span.set_data(span[1:], [interval_y] * len(span[1:]))
         self._mean.set_data(span[:1], [interval_y] * len(span[:1]))
         self._claimed.set_xdata([times, times])

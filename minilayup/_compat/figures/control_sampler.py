@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from matplotlib.figure import SubFigure
 
-from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .artists import line
 from .controls import Choice, Moves, Number, Prediction
 from .figure import Data, Figure
 
@@ -47,8 +47,8 @@ class ControlSampler(Figure):
         axes.spines["left"].set_visible(False)
         axes.set(xlim=(-2, 22), ylim=(-0.5, 1), yticks=[], xlabel="place", title="The walk")
         self._axes = axes
-        self._path = plotting.line(axes, 0)
-        self._end = plotting.line(axes, 1, markersize=11)
+        self._path = line(axes, 0)
+        self._end = line(axes, 1, markersize=11)
         self._label = axes.text(0, 0.45, "", ha="center")
 
     def update(self, data: Data) -> None:

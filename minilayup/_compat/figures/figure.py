@@ -16,24 +16,34 @@ import json
 import math
 import shlex
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any, ClassVar
 
-import matplotlib
 from matplotlib.figure import Figure as Canvas
 from matplotlib.figure import SubFigure
 
-from ...course.figures.saved import Snapshot
+from ...course.figures.saved import Snapshot, take_snapshot
 from ...errors import ArgumentError, choose
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .artists import add_marks
 from .controls import Control, Number, Prediction
 from .panel import Panel
 
 Data = dict[str, Any]
 
 STRIP_HEIGHT = 0.75  # Inches below the plot for the strip that compares the prediction with the outcome.
+
+
+def to_columns(rows: Collection[Data], *keys: str) -> Data:
+    """Return the list of the rows' values for each key."""
+    return {key: [row[key] for row in rows] for key in keys}
+
+
+def to_rows(columns: Data, *keys: str) -> Iterator[tuple[Any, ...]]:
+    """Iterate over the lists with these keys in parallel."""
+    return zip(*(columns[key] for key in keys))
 
 
 def _parse_number(text: str) -> float | str:
@@ -209,13 +219,8 @@ class Figure(ABC):
         try:
             if is_hidden:
                 self.set(**self.teaser)
-            canvas = self._update_canvas()
-            return Snapshot(
-                png=plotting.render_png(canvas),
-                description=f"{self.title}. {self.text()}",
-                width=plotting.get_pixel_width(canvas),
-                question=self.prediction.question if is_hidden and not self.teaser else "",
-            )
+            question = self.prediction.question if is_hidden and not self.teaser else ""
+            return take_snapshot(self._update_canvas(), f"{self.title}. {self.text()}", question)
         finally:
             self.set(**settings)
 
@@ -235,7 +240,7 @@ class Figure(ABC):
 
     def _update_canvas(self) -> Canvas:
         """Return the canvas, with the data for the current control values."""
-        with plotting.DRAW_LOCK, matplotlib.rc_context(plotting.STYLE):
+        with plotting.use_style():
             if self._canvas is None:
                 self._create_canvas()
             assert self._canvas is not None
@@ -266,8 +271,8 @@ class Figure(ABC):
         unit = answer.unit if isinstance(answer, Number) else ""
         axes.set_xlabel(f"{answer.label}, {unit}" if unit else answer.label)
 
-        self._prediction_marker = axes.plot([], [], "v", color=plotting.COLORS[1], markersize=9, clip_on=False)[0]
-        self._outcome_marker = axes.plot([], [], "o", color=plotting.COLORS[0], markersize=7, clip_on=False)[0]
+        self._prediction_marker = add_marks(axes, "v", color=1, markersize=9, clip_on=False)
+        self._outcome_marker = add_marks(axes, "o", color=0, markersize=7, clip_on=False)
         self._strip_figure = lower
 
     def _update_strip(self) -> None:

@@ -18,6 +18,7 @@ from ...runtime.results import plotting
 from ...runtime.results.plotting import Position
 from ...runtime.results.table import Table
 from ...topology import TOPOLOGIES, peers_of
+from .artists import add_marks, line, segments, unzip
 from .controls import Choice, Number, Prediction
 from .figure import Data, Figure
 
@@ -112,10 +113,8 @@ class GossipGraph(Figure):
         mean.set(title="Worker 0 in the mean model", ylabel="%", xlim=(0, STEPS + 8), ylim=(0, 75))
         mean.set_yticks([0, 20, 40, 60])
         fair = mean.axhline(FAIR_SHARE, color=plotting.COLORS[4], linestyle="--", linewidth=1.2, label="fair: 12.5 %")
-        self._mean = plotting.line(mean, 0, marker="", linewidth=2.2)
-        self._ends = plotting.line(
-            mean, 0, f"ends of {DRAWS} draws", marker="_", linestyle="", markersize=8, markeredgewidth=2
-        )
+        self._mean = line(mean, 0, marker="", linewidth=2.2)
+        self._ends = line(mean, 0, f"ends of {DRAWS} draws", marker="_", linestyle="", markersize=8, markeredgewidth=2)
         mean.legend(
             handles=[fair, self._ends],
             loc="upper right",
@@ -133,22 +132,22 @@ class GossipGraph(Figure):
         gap.set_ylim(MIN_SPREAD, 60)
         gap.set_yticks([0.01, 0.1, 1, 10], ["0.01", "0.1", "1", "10"])
         gap.minorticks_off()
-        self._gap = plotting.line(gap, 0, marker="", linewidth=2.2)
+        self._gap = line(gap, 0, marker="", linewidth=2.2)
 
     def _draw_graph(self, axes: Axes) -> None:
         axes.set(xlim=(-1.82, 1.82), ylim=(-1.9, 1.55))
         axes.axis("off")
         self._axes = axes
-        self._edges = axes.plot([], [], color=plotting.COLORS[4], linewidth=0.8)[0]
-        self._paths = axes.plot([], [], color=plotting.COLORS[3], linewidth=2.5)[0]
+        self._edges = add_marks(axes, color=4, linewidth=0.8)
+        self._paths = add_marks(axes, color=3, linewidth=2.5)
 
         style: dict[str, Any] = {"linestyle": "none", "markersize": 13}
         self._nodes = {
-            name: axes.plot([], [], plotting.MARKERS[k], color=plotting.COLORS[k], **style)[0]
+            name: add_marks(axes, plotting.MARKERS[k], color=k, **style)
             for name, k in (("less", 0), ("more", 1), ("fair", 2))
         }
-        self._in_flight = axes.plot([], [], "D", color=plotting.COLORS[3], markersize=7)[0]
-        self._lost = axes.plot([], [], "x", color=plotting.INK, markersize=10, markeredgewidth=2.5)[0]
+        self._in_flight = add_marks(axes, "D", color=3, markersize=7)
+        self._lost = add_marks(axes, "x", markersize=10, markeredgewidth=2.5)
         self._labels = [axes.text(0, 0, "", ha="center", va="center", fontsize=9) for _ in range(WORKERS)]
         legend = "● less than fair, ▲ nearly fair, ■ more, ◆ message, ✕ lost"
         axes.text(0, -1.85, legend, ha="center", fontsize=9)
@@ -157,11 +156,11 @@ class GossipGraph(Figure):
         """Update the nodes, the messages in flight and the two curves."""
         positions = _layout_nodes(data["graph"])
         edges = [(i, j) for i, peers in enumerate(peers_of(data["graph"], WORKERS)) for j in peers]
-        self._edges.set_data(*plotting.segments([(positions[i], positions[j]) for i, j in edges]))
+        self._edges.set_data(*segments([(positions[i], positions[j]) for i, j in edges]))
         values = data["values"]
         for category, nodes in self._nodes.items():
             members = [position for position, value in zip(positions, values) if _classify_share(value) == category]
-            nodes.set_data(*_unzip(members))
+            nodes.set_data(unzip(members))
 
         for i, (label, (x, y)) in enumerate(zip(self._labels, positions)):
             mass = f"\nmass {data['weights'][i]:.2f}" if data["rule"] == "push-sum" else ""
@@ -174,10 +173,10 @@ class GossipGraph(Figure):
                 label.set(position=(x - 0.16, y), ha="right")
 
         paths = [_trace_packet(packet, positions) for packet in data["letters"]]
-        self._paths.set_data(*plotting.segments(paths))
+        self._paths.set_data(*segments(paths))
         for artist, lost in ((self._in_flight, False), (self._lost, True)):
             heads = [end for (_, end), packet in zip(paths, data["letters"]) if packet["lost"] == lost]
-            artist.set_data(*_unzip(heads))
+            artist.set_data(unzip(heads))
         self._axes.set_title(data["did"])
 
         steps = range(len(data["means"]))
@@ -248,7 +247,3 @@ def _trace_packet(packet: Data, positions: list[Position]) -> tuple[Position, Po
     (to_x, to_y) = positions[packet["to"]]
     share = (1 + packet["age"]) / (1 + LATENCY)
     return (x, y), (x + share * (to_x - x), y + share * (to_y - y))
-
-
-def _unzip(positions: list[Position]) -> tuple[list[float], list[float]]:
-    return [x for x, _ in positions], [y for _, y in positions]

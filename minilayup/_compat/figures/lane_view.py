@@ -13,6 +13,7 @@ from matplotlib.figure import SubFigure
 from ...course.resources import stored
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .artists import Bars, add_marks, line, segments
 from .controls import Choice, Number, Prediction
 from .figure import Data, Figure
 from .lanes import LOADS, WINDOW_SECONDS, WORKERS, Pass, speed_ups
@@ -98,10 +99,10 @@ class LaneView(Figure):
         self._lanes = canvas.add_axes((0.105, 0.25, 0.55, 0.57))
         self._lanes.tick_params(left=False)
         self._bars = {
-            kind: plotting.Bars(self._lanes, k, kind, height=0.3 if hollow else 0.62, hollow=hollow)
+            kind: Bars(self._lanes, k, kind, height=0.3 if hollow else 0.62, hollow=hollow)
             for kind, (k, hollow) in BAR_STYLES.items()
         }
-        self._waits = self._lanes.plot([], [], color=plotting.INK, linestyle=":", label="waits for the device")[0]
+        self._waits = add_marks(self._lanes, ":", label="waits for the device")
         self._lanes.legend(loc="upper left", bbox_to_anchor=(-0.02, -0.21), ncols=4)
 
         self._speed = canvas.add_axes((0.74, 0.25, 0.25, 0.57))
@@ -109,8 +110,8 @@ class LaneView(Figure):
         self._speed.set_yticks(WORKERS)
         self._speed.plot([1, 4], [1, 4], color=plotting.COLORS[4], linestyle="--", linewidth=1)
         self._speed.text(2.45, 3.6, "scaling", ha="right", fontsize=9)
-        self._line = plotting.line(self._speed, 2, linestyle="-")
-        self._selection = self._speed.plot([], [], "o", color=plotting.INK, markersize=13, fillstyle="none")[0]
+        self._line = line(self._speed, 2, linestyle="-")
+        self._selection = add_marks(self._speed, "o", markersize=13, fillstyle="none")
         self._value = self._speed.text(0, 0, "", ha="center", fontweight="bold")
 
     def update(self, data: Data) -> None:
@@ -122,14 +123,13 @@ class LaneView(Figure):
 
         passes = [Pass(*fields) for fields in data["passes"]]
         for kind, bars in self._bars.items():
-            selected = [span for span in passes if span.kind == kind]
-            bars.set(
-                [rows[span.lane] for span in selected],
-                [max(0.0, span.start) for span in selected],
-                [min(data["shown"], span.end) for span in selected],
+            bars.set_spans(
+                (rows[span.lane], max(0.0, span.start), min(data["shown"], span.end))
+                for span in passes
+                if span.kind == kind
             )
         waits = [((start, rows[lane]), (end, rows[lane])) for lane, start, end in data["waits"]]
-        self._waits.set_data(*plotting.segments(waits))
+        self._waits.set_data(*segments(waits))
         lanes.set_title(f"{data['finished']} batches in {data['shown']:g} {data['unit']}")
         self._banner.set_text(data["banner"])
 

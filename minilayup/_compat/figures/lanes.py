@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from itertools import groupby, product
+from itertools import product
 from statistics import median
 from typing import Any, NamedTuple
 
@@ -20,6 +20,7 @@ import torch
 
 from ... import rules, tasks
 from ...course.figures.gpu_sharing import Sharing
+from ...course.timeline import merge_events
 from ...experiments.measure import shares
 from ...methods import Hogwild, Method
 from ...runtime.engines.in_process import Threads, Virtual
@@ -130,15 +131,11 @@ class PassTimer:
 
 def extract_thread_passes(trace: Trace) -> list[Pass]:
     """Return the `Pass` intervals of all threads in a `Trace`."""
-    events = [event for event in trace.events() if event.kind in KINDS]
-    events.sort(key=lambda event: (event.program, event.start, event.end))
-    passes = []
-    for (program, kind, batch), group in groupby(events, lambda event: (event.program, KINDS[event.kind], event.batch)):
-        layers = list(group)
-        start = layers[0].start
-        if layers[-1].end > start:
-            passes.append(Pass(f"thread {program}", kind, batch, start, max(event.end for event in layers)))
-    return passes
+    return [
+        Pass(f"thread {event.program}", event.kind, event.batch, event.start, event.end)
+        for event in merge_events(trace, KINDS)
+        if event.end > event.start
+    ]
 
 
 def record(task: Task, method: Method, engine: Engine | None = None, **options: Any) -> Data:

@@ -11,11 +11,10 @@ import threading
 from collections.abc import Mapping
 from typing import Any
 
-import matplotlib
 from matplotlib.ticker import MaxNLocator
 
 from ...course.figures import jupyter
-from ...course.figures.saved import SavedDisplay, Snapshot
+from ...course.figures.saved import SavedDisplay, Snapshot, take_snapshot
 from ...course.resources import alone
 from ...errors import number
 from ...methods import Method
@@ -25,6 +24,7 @@ from ...runtime.results import plotting
 from ...runtime.results.result import Result
 from ...task import Task
 from ...train import train
+from .artists import line
 from .controls import is_colab
 
 DRAW_EVERY = 0.5  # Seconds between redraws, each of which takes about 30 ms.
@@ -211,15 +211,15 @@ class LiveRun:
         self._box = w.VBox([title, buttons, self._plot, self._status])
         self._box.add_class("minilayup-live")
 
-        with plotting.DRAW_LOCK, matplotlib.rc_context(plotting.STYLE):
+        with plotting.use_style():
             self._canvas = plotting.canvas(7.2, 2.6)
             left, right = self._canvas.subplots(1, 2, gridspec_kw={"bottom": 0.2, "left": 0.1, "right": 0.98})
             left.set(title="Training loss", xlabel="seconds", xlim=(0, self.seconds))
             right.set(title="Staleness τ of the updates", xlabel="updates between read and write", ylim=(0, 1))
             right.xaxis.set_major_locator(MaxNLocator(integer=True, min_n_ticks=1))
             self._axes = left, right
-            self._curve = plotting.line(left, 0, marker="")
-            self._bars = plotting.line(right, 1)
+            self._curve = line(left, 0, marker="")
+            self._bars = line(right, 1)
 
     def _on_start(self, _: Any) -> None:
         try:
@@ -255,7 +255,7 @@ class LiveRun:
     def _take_snapshot(self) -> Snapshot:
         summary = "It has no result yet." if self.result is None else self.result.summary()
         description = f"Training loss and staleness in a live run of {self.method}. {summary}"
-        return Snapshot(plotting.render_png(self._canvas), description, plotting.get_pixel_width(self._canvas))
+        return take_snapshot(self._canvas, description)
 
     def _ipython_display_(self) -> None:
         self._display = jupyter.show(self._box, POLL_SCRIPT if is_colab() else "", self._take_snapshot())

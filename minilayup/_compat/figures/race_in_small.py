@@ -11,11 +11,11 @@ from ... import rules, tasks
 from ...course.resources import small_task
 from ...methods import Hogwild, LayUp, Method, SyncSGD
 from ...runtime.engines.in_process import Virtual
-from ...runtime.results import plotting
 from ...runtime.results.table import Table
 from ...train import train
+from .artists import Bars
 from .controls import Number, Prediction
-from .figure import Data, Figure
+from .figure import Data, Figure, to_rows
 
 METHODS: list[Method] = [SyncSGD(4), Hogwild(4), LayUp(4)]
 SECONDS = 60.0  # Virtual seconds: 20 batches per worker at 1 s forward and 2 s backward.
@@ -87,9 +87,9 @@ class RaceInSmall(Figure):
     def draw(self, canvas: SubFigure) -> None:
         """Create bar panels for the samples trained and the accuracy reached."""
         left, right = canvas.subplots(1, 2, sharey=True, gridspec_kw={"left": 0.13, "right": 0.98, "bottom": 0.2})
-        self._work = plotting.Bars(left, 0)
-        self._full = plotting.Bars(left, 4, hollow=True)
-        self._score = plotting.Bars(right, 2)
+        self._work = Bars(left, 0)
+        self._full = Bars(left, 4, hollow=True)
+        self._score = Bars(right, 2)
         self._work_labels = [left.text(0, 0, "", va="center") for _ in METHODS]
         self._score_labels = [right.text(0, 0, "", va="center") for _ in METHODS]
         self._left = left
@@ -121,7 +121,7 @@ class RaceInSmall(Figure):
         data = self.data()
         rows = [
             [name, f"{samples:,}", f"{kept:.0%}", f"{score:.1%}"]
-            for name, samples, kept, score in zip(*(data[k] for k in ("methods", "samples", "kept", "accuracy")))
+            for name, samples, kept, score in to_rows(data, "methods", "samples", "kept", "accuracy")
         ]
         title = f"{SECONDS:g} virtual s, 4 threads, worker 0 slower {self.controls['factor'].value:g} times, one seed"
         return Table(title, ["method", "samples", "of equal workers'", "accuracy"], rows)

@@ -13,10 +13,10 @@ from matplotlib.ticker import MaxNLocator
 
 from ...course.figures.forward_backward import VirtualRun, ideal, limits, virtual_run
 from ...course.resources import stored
-from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .artists import Bars, add_marks, line, segments
 from .controls import Number, Prediction
-from .figure import Data, Figure
+from .figure import Data, Figure, to_columns
 
 BACKWARDS = range(1, 7)
 SLACKS = [0, 4, 8]
@@ -138,8 +138,8 @@ class RatioMachine(Figure):
         cells = self._stored["real"]["cells"].values() if matches_stored else []
         cells = [cell for cell in cells if cell["forward"] == forward]
         return {
-            "measured": _to_columns([cell for cell in cells if cell["slack"] == slack], "backward"),
-            "measured_slack": _to_columns([cell for cell in cells if cell["backward"] == backward], "slack"),
+            "measured": _group_measurements([cell for cell in cells if cell["slack"] == slack], "backward"),
+            "measured_slack": _group_measurements([cell for cell in cells if cell["backward"] == backward], "slack"),
         }
 
     def draw(self, canvas: SubFigure) -> None:
@@ -169,13 +169,13 @@ class RatioMachine(Figure):
 
     def _create_series(self, axes: Any) -> dict[str, Any]:
         """Create one panel's closed-form, simulated and measured series, error bars and current-setting marker."""
-        spread = axes.plot([], [], "-", color=plotting.COLORS[1], linewidth=1.2)[0]
+        spread = add_marks(axes, "-", color=1, linewidth=1.2)
         return {
-            "closed": plotting.line(axes, 0, "closed form", marker="", linewidth=1.8),
-            "virtual": plotting.line(axes, 2, "virtual clock", linestyle="", markersize=6, markerfacecolor="none"),
-            "real": plotting.line(axes, 1, "real threads, 2 cores", linestyle="", markersize=5),
+            "closed": line(axes, 0, "closed form", marker="", linewidth=1.8),
+            "virtual": line(axes, 2, "virtual clock", linestyle="", markersize=6, markerfacecolor="none"),
+            "real": line(axes, 1, "real threads, 2 cores", linestyle="", markersize=5),
             "spread": spread,
-            "here": axes.plot([], [], "o", color=plotting.INK, markersize=13, markerfacecolor="none")[0],
+            "here": add_marks(axes, "o", markersize=13, markerfacecolor="none"),
         }
 
     def _draw_throughput(self) -> None:
@@ -185,11 +185,11 @@ class RatioMachine(Figure):
         axes.set_xticks(list(BACKWARDS))
         axes.yaxis.set_major_locator(MaxNLocator(4, steps=[1, 2, 5, 10]))
 
-        self._core_line = axes.plot([0.6, 6.4], [0, 0], color=plotting.COLORS[4], linewidth=1, linestyle=":")[0]
-        self._forward_line = axes.plot([0.6, 6.4], [0, 0], color=plotting.COLORS[4], linewidth=1, linestyle=":")[0]
-        above: dict[str, Any] = {"xytext": (0, 8), "textcoords": "offset points", "ha": "right", "fontsize": 9}
-        self._core_label = axes.annotate("", (6.4, 0), **above)
-        self._forward_label = axes.annotate("", (6.4, 0), **above)
+        self._limit_lines = [add_marks(axes, ":", color=4, linewidth=1) for _ in range(2)]  # Cores, forward threads.
+        self._limit_labels = [
+            axes.annotate("", (6.4, 0), xytext=(0, 8), textcoords="offset points", ha="right", fontsize=9)
+            for _ in range(2)
+        ]
         axes.legend(
             handles=[self._curve[kind] for kind in ("closed", "virtual", "real")],
             loc="upper left",
@@ -202,9 +202,9 @@ class RatioMachine(Figure):
 
     def _draw_utilization(self, axes: Any) -> None:
         self._bars = [
-            plotting.Bars(axes, 0, "computes"),
-            plotting.Bars(axes, 3, "waits for a core"),
-            plotting.Bars(axes, 4, "waits for work", hollow=True),
+            Bars(axes, 0, "computes"),
+            Bars(axes, 3, "waits for a core"),
+            Bars(axes, 4, "waits for work", hollow=True),
         ]
         axes.set(xlim=(0, 100), ylim=(1.6, -0.6), xlabel="% of a thread's time")
         axes.set_xticks([0, 50, 100])
@@ -276,20 +276,15 @@ class RatioMachine(Figure):
         cores = data["allowed"]["the cores"]
         forward = data["allowed"]["the forward threads"]
         core_count = self.settings["cores"]
-        lines = [
-            (self._core_line, self._core_label, cores, f"limit of {core_count} core{'s' * (core_count > 1)}"),
-            (self._forward_line, self._forward_label, forward, f"limit of {self.settings['forward']} forward"),
-        ]
-        for line, label, y, text in lines:
+        texts = [f"limit of {core_count} core{'s' * (core_count > 1)}", f"limit of {self.settings['forward']} forward"]
+        for limit, label, y, text in zip(self._limit_lines, self._limit_labels, (cores, forward), texts):
             is_visible = y < 0.72 * height
-            line.set_visible(is_visible)
-            label.set_visible(is_visible)
-            line.set_ydata([y, y])
+            limit.set(data=([0.6, 6.4], [y, y]), visible=is_visible)
+            label.set(text=text, visible=is_visible)
             label.xy = (6.4, y)
-            label.set_text(text)
 
         if abs(cores - forward) < 0.1 * height:  # The labels would overlap.
-            self._forward_label.set_visible(False)
+            self._limit_labels[1].set_visible(False)
 
     def read(self, data: Data) -> str:
         """Describe the throughput, its bottleneck, the batches in flight and the thread utilization."""
@@ -350,7 +345,7 @@ class RatioMachine(Figure):
         return Table(title, columns, rows)
 
 
-def _to_columns(cells: list[Data], x: str) -> Data:
+def _group_measurements(cells: list[Data], x: str) -> Data:
     """Convert stored runs into lists of values to plot against the setting named ``x``.
 
     Returns:
@@ -359,11 +354,11 @@ def _to_columns(cells: list[Data], x: str) -> Data:
     """
     timed = [cell for cell in cells if "speed_up" in cell]  # Runs were timed only while the machine was idle.
     return {
-        "speed": {key: [cell[key] for cell in timed] for key in (x, "speed_up", "low", "high")},
-        "counts": {key: [cell[key] for cell in cells] for key in (x, "staleness", "mb")},
+        "speed": to_columns(timed, x, "speed_up", "low", "high"),
+        "counts": to_columns(cells, x, "staleness", "mb"),
     }
 
 
 def _whiskers(xs: list[float], lows: list[float], highs: list[float]) -> tuple[list[float], list[float]]:
     """Return the x and y lists that draw vertical error bars as one line, with NaN between the bars."""
-    return plotting.segments(((x, low), (x, high)) for x, low, high in zip(xs, lows, highs))
+    return segments(((x, low), (x, high)) for x, low, high in zip(xs, lows, highs))

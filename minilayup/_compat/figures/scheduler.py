@@ -10,10 +10,10 @@ from matplotlib.figure import SubFigure
 from matplotlib.ticker import FixedLocator
 
 from ...course.figures.interleaving import ETA, START, WRITES, interleave
-from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .artists import Bars, add_marks, segments
 from .controls import Choice, Moves, Number, Prediction
-from .figure import Data, Figure
+from .figure import Data, Figure, to_columns
 
 STEPS = ("read", "compute", "write")
 MAX_MOVES = 18  # Enough for three updates per thread.
@@ -62,12 +62,7 @@ class Scheduler(Figure):
         lost = len(writes) - len(kept)
         stale = sum(step.staleness > 0 for step in writes)
         return {
-            "thread": [step.thread for step in steps],
-            "kind": [step.kind for step in steps],
-            "update": [step.update for step in steps],
-            "w": [step.w for step in steps],
-            "read": [step.read for step in steps],
-            "staleness": [step.staleness for step in steps],
+            **to_columns([step._asdict() for step in steps], "thread", "kind", "update", "w", "read", "staleness"),
             "written": len(writes),
             "lost": lost,
             "stale": stale,
@@ -96,14 +91,14 @@ class Scheduler(Figure):
         for row, thread in enumerate("BA"):
             axes.text(-0.2, row, thread, ha="right", va="center")
 
-        self._write_lines = [axes.plot([], [], ":", color=plotting.COLORS[k], linewidth=1.5)[0] for k in (0, 1)]
-        self._windows = [plotting.Bars(axes, k, height=0.44, hollow=True) for k in (0, 1)]
+        self._write_lines = [add_marks(axes, ":", color=k, linewidth=1.5) for k in (0, 1)]
+        self._windows = [Bars(axes, k, height=0.44, hollow=True) for k in (0, 1)]
         self._marks = {
-            (thread, kind): axes.plot([], [], marker, color=plotting.COLORS[k], markersize=size)[0]
+            (thread, kind): add_marks(axes, marker, color=k, markersize=size)
             for k, thread in enumerate("AB")
             for kind, marker, size in (("read", "o", 6), ("compute", ".", 4), ("write", "s", 7))
         }
-        self._crosses = axes.plot([], [], "x", color=plotting.INK, markersize=14, markeredgewidth=2)[0]
+        self._crosses = add_marks(axes, "x", markersize=14, markeredgewidth=2)
         self._notes = [axes.text(0, 0, "", ha="center", va="center", fontsize=9) for _ in range(MAX_MOVES)]
 
         for x, text in (
@@ -119,9 +114,9 @@ class Scheduler(Figure):
         """Create the curve of the shared weight and a reference curve for sequential updates."""
         axes.set(xlim=(0.3, MAX_MOVES + 0.7), ylim=(0, 88), yticks=[0, 32, 64])
         axes.xaxis.set_major_locator(FixedLocator([1, 6, 12, 18]))
-        self._sequential = axes.plot([], [], color=plotting.COLORS[4], linestyle="--", drawstyle="steps-post")[0]
-        self._w = axes.plot([], [], color=plotting.COLORS[2], drawstyle="steps-post", linewidth=2)[0]
-        self._dots = [axes.plot([], [], "s", color=plotting.COLORS[k], markersize=6)[0] for k in (0, 1)]
+        self._sequential = add_marks(axes, "--", color=4, drawstyle="steps-post")
+        self._w = add_marks(axes, color=2, drawstyle="steps-post", linewidth=2)
+        self._dots = [add_marks(axes, "s", color=k, markersize=6) for k in (0, 1)]
         self._values = [axes.text(0, 0, "", fontsize=9) for _ in range(MAX_MOVES // 3)]
         axes.text(
             MAX_MOVES + 0.7,
@@ -153,7 +148,9 @@ class Scheduler(Figure):
             positions = [x + 1 for x in range(count) if threads[x] == thread]
             starts = positions[::3]
             closes = [positions[min(i + 2, len(positions) - 1)] for i in range(0, len(positions), 3)]
-            self._windows[k].set([1 - k] * len(starts), [x - 0.4 for x in starts], [x + 0.4 for x in closes])
+            self._windows[k].set_spans((1 - k, start - 0.4, close + 0.4) for start, close in zip(starts, closes))
+            start, end = (1.22, -0.22) if thread == "A" else (-0.22, 1.22)
+            self._write_lines[k].set_data(*segments(((x, start), (x, end)) for x in positions[2::3]))
 
         lost = [x for x in range(count) if kinds[x] == "write" and data["update"][x] in data["lost_updates"]]
         self._crosses.set_data([x + 1 for x in lost], ["BA".index(threads[x]) for x in lost])
@@ -166,11 +163,6 @@ class Scheduler(Figure):
                 height = 1.45 if threads[x] == "A" else -0.45
             stale = x < count and data["staleness"][x] > 0
             note.set(position=(x + 1, height), text=text, fontweight="bold" if stale else "normal")
-
-        for k, thread in enumerate("AB"):
-            xs = [x + 1 for x in range(count) if (threads[x], kinds[x]) == (thread, "write")]
-            start, end = (1.22, -0.22) if thread == "A" else (-0.22, 1.22)
-            self._write_lines[k].set_data(*plotting.segments(((x, start), (x, end)) for x in xs))
 
     def _update_values(self, data: Data) -> None:
         threads = data["thread"]

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 from matplotlib.axes import Axes
@@ -20,6 +19,7 @@ from ...errors import ArgumentError, number, positive_int
 from ...experiments.theory import delay_border, delayed_descent
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .artists import add_marks, line
 from .controls import Number, Prediction
 from .figure import Data, Figure
 
@@ -145,8 +145,8 @@ class StalenessLab(Figure):
         self._draw_map(chart)
 
         path.axhline(0, color=plotting.INK, linewidth=0.6)
-        self._noisy = plotting.line(path, 1, marker="", linewidth=1.3)
-        self._delayed = plotting.line(path, 0, marker="", linewidth=2.2)
+        self._noisy = line(path, 1, marker="", linewidth=1.3)
+        self._delayed = line(path, 0, marker="", linewidth=2.2)
         path.set(xlabel="update", ylim=(-MAX_WEIGHT, MAX_WEIGHT + 1.3), yticks=range(-2, 3))
         path.xaxis.set_major_locator(MaxNLocator(4, integer=True))
         path.legend(
@@ -163,11 +163,9 @@ class StalenessLab(Figure):
     def _draw_map(self, chart: Axes) -> None:
         taus = range(MAX_DELAY + 1)
         for k, threshold in ((0, delay_border), (1, noise_border), (4, oscillation_threshold)):
-            style: dict[str, Any] = {
-                "linestyle": "-" if k == 0 else plotting.DASHES[k],
-                "linewidth": 2.2 if k == 0 else 1.3,
-            }
-            chart.plot(taus, [threshold(tau) for tau in taus], color=plotting.COLORS[k], **style)
+            plotting.draw_curve(
+                chart, k, taus, [threshold(tau) for tau in taus], marker="", linewidth=2.2 if k == 0 else 1.3
+            )
         chart.text(8.9, 0.102, "border", fontsize=9, fontweight="bold")
         chart.text(5.2, 0.75, "border if staleness were noise", fontsize=9)
         chart.text(-0.4, 0.0225, "▲ measured: a perceptron\nwith 1 to 16 workers", fontsize=9)
@@ -175,13 +173,8 @@ class StalenessLab(Figure):
             chart.text(x, y, text, fontsize=9, fontstyle="italic")
 
         rows = list(self._stored)
-        chart.plot(
-            [r["staleness"] for r in rows],
-            [2 * r["relative"] for r in rows],
-            plotting.MARKERS[2],
-            color=plotting.COLORS[2],
-            markersize=7,
-            linestyle="none",
+        plotting.draw_curve(
+            chart, 2, [r["staleness"] for r in rows], [2 * r["relative"] for r in rows], markersize=7, linestyle="none"
         )
         for row in rows:  # Error bars span the range of the seeds.
             low = 2 * min(row["relatives"])
@@ -191,17 +184,10 @@ class StalenessLab(Figure):
 
         if self._user_points:
             delays, rates = zip(*self._user_points)
-            chart.plot(
-                delays,
-                [2 * rate for rate in rates],
-                plotting.MARKERS[3],
-                color=plotting.COLORS[3],
-                markersize=8,
-                linestyle="none",
-            )
+            plotting.draw_curve(chart, 3, delays, [2 * rate for rate in rates], markersize=8, linestyle="none")
             chart.text(delays[-1] + 0.4, 2.1 * rates[-1], "yours", fontsize=9)
 
-        (self._selection,) = chart.plot([], [], "x", color=plotting.INK, markersize=10, markeredgewidth=2.5)
+        self._selection = add_marks(chart, "x", markersize=10, markeredgewidth=2.5)
         chart.set(
             title="Where the weight settles",
             xlabel="delay τ (updates)",

@@ -16,6 +16,7 @@ from matplotlib.figure import SubFigure
 from ...course.resources import stored
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .artists import Bars, add_marks, line, segments
 from .controls import Choice, Number, Prediction
 from .figure import Data, Figure
 from .measured_step import PHASES
@@ -109,7 +110,7 @@ class StepDissector(Figure):
         right = canvas.add_axes((0.765, 0.13, 0.22, 0.79))
         self._axes = (timeline, memory, right)
 
-        self._bars = {phase: plotting.Bars(timeline, k, height=0.7) for k, phase in enumerate(PHASES)}
+        self._bars = {phase: Bars(timeline, k, height=0.7) for k, phase in enumerate(PHASES)}
         self._totals = {phase: timeline.text(0, 0, "", ha="center", va="top", fontsize=9) for phase in PHASES[:2]}
         timeline.tick_params(left=False, bottom=False, labelbottom=False)
         timeline.tick_params("y", labelsize=9)
@@ -118,27 +119,27 @@ class StepDissector(Figure):
         memory.set(xlabel="milliseconds")
         memory.locator_params(nbins=5)
         memory.locator_params("y", nbins=2)
-        self._live = plotting.line(memory, 3, marker="", linestyle="-", drawstyle="steps-post", linewidth=2)
-        self._peak = memory.plot([], [], "v", color=plotting.COLORS[1], markersize=8)[0]
+        self._live = line(memory, 3, marker="", linestyle="-", drawstyle="steps-post", linewidth=2)
+        self._peak = add_marks(memory, "v", color=1, markersize=8)
         self._cursors = [
             axes.axvline(0, color=plotting.INK, linestyle=":", linewidth=1.4) for axes in (timeline, memory)
         ]
-        self._now = memory.plot([], [], "o", color=plotting.INK, markersize=6)[0]
+        self._now = add_marks(memory, "o", markersize=6)
         self._draw_ratios(right)
 
     def _draw_ratios(self, axes: Axes) -> None:
         """Create the panel with one labeled backward-to-forward ratio per model."""
         rows = len(self._names)
-        reference = plotting.segments(((2, k - 0.22), (2, k + 0.22)) for k in range(rows))
+        reference = segments(((2, k - 0.22), (2, k + 0.22)) for k in range(rows))
         axes.plot(*reference, color=plotting.COLORS[4], linestyle="--")
         axes.set(ylim=(rows - 0.3, -0.75), title="Backward ÷ forward", yticks=[])
         axes.set_xlabel("● time  ◇ operations")
         axes.spines["left"].set_visible(False)
 
-        self._spread = axes.plot([], [], "-", color=plotting.COLORS[0], linewidth=3)[0]
-        (self._flops,) = axes.plot([], [], "D", color=plotting.COLORS[3], markersize=6, markerfacecolor="none")
-        (self._others,) = axes.plot([], [], "o", color=plotting.COLORS[0], markersize=6)
-        (self._chosen,) = axes.plot([], [], "o", color=plotting.COLORS[0], markersize=10)
+        self._spread = add_marks(axes, "-", color=0, linewidth=3)
+        self._flops = add_marks(axes, "D", color=3, markersize=6, markerfacecolor="none")
+        self._others = add_marks(axes, "o", color=0, markersize=6)
+        self._chosen = add_marks(axes, "o", color=0, markersize=10)
         self._values = [axes.text(0, k - 0.44, "", va="center", fontsize=9) for k in range(rows)]
 
     def update(self, data: Data) -> None:

@@ -6,7 +6,8 @@ same times from a run's trace.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Any
 
 from matplotlib.figure import SubFigure
@@ -16,6 +17,7 @@ from ...experiments.measure import batch_intervals
 from ...runtime.results import observers, plotting
 from ...runtime.results.table import Table
 from ...runtime.results.trace import Trace
+from .artists import BarChart, Bars, add_top_legend
 from .controls import Number, Prediction
 from .figure import Data, Figure
 
@@ -105,7 +107,7 @@ class StragglerBench(Figure):
         free = schedule(n, factor, jitter, barrier=False)
         barriers = [max(end for _, end in spans) for spans in zip(*work)]
         waits = [[(end, release) for (_, end), release in zip(spans, barriers)] for spans in work]
-        waited = sum(min(SECONDS, stop) - min(SECONDS, start) for spans in waits for start, stop in spans)
+        waited = _sum_shown(chain(*waits))
         updates = done(barriers)
 
         data: Data = {
@@ -130,9 +132,9 @@ class StragglerBench(Figure):
         """Create the workers' timelines above, and the batch and update totals below."""
         lanes = canvas.add_axes((0.125, 0.375, 0.79, 0.495))
         self._lanes = lanes
-        self._work = plotting.Bars(lanes, 0, "computes", height=0.38)
-        self._waits = plotting.Bars(lanes, 1, "waits", height=0.1)
-        self._free = plotting.Bars(lanes, 4, "would compute if nobody waited", height=0.26, hollow=True)
+        self._work = Bars(lanes, 0, "computes", height=0.38)
+        self._waits = Bars(lanes, 1, "waits", height=0.1)
+        self._free = Bars(lanes, 4, "would compute if nobody waited", height=0.26, hollow=True)
         self._barriers = lanes.vlines(
             [], 0, 1, color=plotting.INK, linewidth=1.8, label="barrier: all write one update"
         )
@@ -144,43 +146,27 @@ class StragglerBench(Figure):
         style: dict[str, Any] = {"va": "center", "fontsize": 9, "clip_on": False}
         self._counts = [[lanes.text(SECONDS + 0.5, 0, "", **style) for _ in range(2)] for _ in range(MAX_WORKERS)]
         self._head = lanes.text(SECONDS + 3.4, 0, "batches\ndone", ha="right", va="bottom", fontsize=9)
-        canvas.legend(
-            handles=lanes.get_legend_handles_labels()[0],
-            loc="upper left",
-            bbox_to_anchor=(0.02, 1.0),
-            ncols=4,
-            fontsize=9,
-            handlelength=1.6,
-            columnspacing=1.4,
-            borderpad=0.2,
-        )
+        add_top_legend(canvas, lanes, ncols=4, handlelength=1.6, columnspacing=1.4)
 
         self._totals = []
         for left, width, title in ((0.2, 0.33, "Batches done"), (0.6, 0.33, "Updates made")):
             axes = canvas.add_axes((left, 0.05, width, 0.175))
-            axes.set(ylim=(2.6, -0.6))
-            axes.set_xticks([])
             axes.spines["bottom"].set_visible(False)
             axes.tick_params(axis="y", length=0)
             axes.set_title(title)
-            bars = [plotting.Bars(axes, 2), plotting.Bars(axes, 0), plotting.Bars(axes, 4, hollow=True)]
-            self._totals.append((axes, bars, [axes.text(0, k, "", va="center", fontsize=9) for k in range(3)]))
-        self._batch_axes, update_axes = (axes for axes, _, _ in self._totals)
-        update_axes.set_yticks([])
+            bars = [Bars(axes, 2), Bars(axes, 0), Bars(axes, 4, hollow=True)]
+            self._totals.append(BarChart(axes, bars, fontsize=9))
 
     def update(self, data: Data) -> None:
         """Redraw the workers' timelines, the barriers, and the batch and update totals."""
         n = data["workers"]
         barriers = data["barriers"]
         updates = data["updates"]
-        rows = [k for k in range(n) for _ in barriers]
-        spans = [span for lane in data["work"] for span in lane]
-        self._work.set([row - 0.2 for row in rows], *zip(*spans))
-        all_waits = [span for lane in data["waits"] for span in lane]
-        waits = [(row - 0.2, start, stop) for row, (start, stop) in zip(rows, all_waits) if stop > start]
-        self._waits.set(*(zip(*waits) if waits else ((), (), ())))
-        free = [(k + 0.2, start + GAP, stop - GAP) for k, lane in enumerate(data["free"]) for start, stop in lane]
-        self._free.set(*zip(*free))
+        self._work.set_spans((k - 0.2, start, stop) for k in range(n) for start, stop in data["work"][k])
+        self._waits.set_spans(
+            (k - 0.2, start, stop) for k in range(n) for start, stop in data["waits"][k] if stop > start
+        )
+        self._free.set_spans((k + 0.2, start + GAP, stop - GAP) for k in range(n) for start, stop in data["free"][k])
 
         bottom = max(n, 3) - 0.5
         top = -0.55
@@ -202,13 +188,12 @@ class StragglerBench(Figure):
         update_counts = [data["alone"], updates, data["free_batches"]]
         sizes = ["1 batch", f"{n} batches", "1 batch"]
         widest = max(batches)
-        for (axes, bars, texts), values in zip(self._totals, (batches, update_counts)):
-            axes.set_xlim(0, 1.5 * widest)
-            for k, (bar, text, value) in enumerate(zip(bars, texts, values)):
-                bar.set([k], [0], [value])
+        for chart, values in zip(self._totals, (batches, update_counts)):
+            chart.axes.set_xlim(0, 1.5 * widest)
+            for k, value in enumerate(values):
                 suffix = f", each of {sizes[k]}" if values is update_counts else ""
-                text.set(position=(value + 0.02 * widest, k), text=f"{value}{suffix}")
-        self._batch_axes.set_yticks(range(3), ["one worker alone", f"{n} with the barrier", f"{n} without it"])
+                chart.set(k, value, f"{value}{suffix}", gap=0.02 * widest)
+        self._totals[0].axes.set_yticks(range(3), ["one worker alone", f"{n} with the barrier", f"{n} without it"])
 
     def read(self, data: Data) -> str:
         """Describe the updates made with and without the barrier, and the time spent waiting."""
@@ -230,7 +215,7 @@ class StragglerBench(Figure):
         data = self.data()
         rows = []
         for k, (waits, free) in enumerate(zip(data["waits"], data["free_each"])):
-            waited = sum(min(SECONDS, stop) - min(SECONDS, start) for start, stop in waits)
+            waited = _sum_shown(waits)
             rows.append([f"worker {k}", str(data["updates"]), f"{waited:.1f}", str(free)])
         total = [
             f"{data['workers']} workers",
@@ -244,6 +229,11 @@ class StragglerBench(Figure):
             "are done"
         )
         return Table(title, ["", "with the barrier", "s waiting", "without it"], rows)
+
+
+def _sum_shown(spans: Iterable[tuple[float, float]]) -> float:
+    """Return the seconds of the spans that fall within the figure's time axis."""
+    return sum(min(SECONDS, stop) - min(SECONDS, start) for start, stop in spans)
 
 
 def done(ends: list[float]) -> int:

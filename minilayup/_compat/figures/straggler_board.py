@@ -5,15 +5,14 @@ The figure displays virtual-clock measurements stored in ``data/results/lesson09
 
 from __future__ import annotations
 
-from typing import Any
-
 from matplotlib.figure import SubFigure
 
 from ...course.resources import stored
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .artists import BarChart, Bars, add_top_legend, line
 from .controls import Choice, Prediction
-from .figure import Data, Figure
+from .figure import Data, Figure, to_columns, to_rows
 
 # These map each displayed option to its key in the stored results.
 FACTORS = {"as fast as the others": "x1", "10 times slower": "x10"}
@@ -83,12 +82,7 @@ class StragglerBoard(Figure):
             "seconds": settings["seconds"],
             "judged": settings["judged"],
             "target": settings["targets"][SHARDS[shares]],
-            "curve": [row["curve"] for row in rows],
-            "score": [row["score"] for row in rows],
-            "scores": [row["scores"] for row in rows],
-            "speed": [row["speed"] for row in rows],
-            "time": [row["time"] for row in rows],
-            "drift": [row["drift"] for row in rows],
+            **to_columns(rows, "curve", "score", "scores", "speed", "time", "drift"),
             "steps": steps[RULES[exchange]],
             "rules": {rule: {**cell[name], **steps[name]} for rule, name in RULES.items()},
             "lowest": lowest if scores[lowest] < max(scores.values()) - 0.02 else EQUAL,
@@ -108,43 +102,29 @@ class StragglerBoard(Figure):
             xlabel="virtual s; each curve: mean of the seeds", ylabel="accuracy, %", xlim=(0, seconds[-1]), ylim=(0, 85)
         )
         self._target = curves.axhline(0, color=plotting.INK, linewidth=0.8)
-        self._curves = [plotting.line(curves, k, name, markevery=(k, 5)) for k, name in enumerate(NAMES)]
-        canvas.legend(
-            handles=self._curves,
-            loc="upper left",
-            bbox_to_anchor=(0.02, 1.0),
-            ncols=5,
-            fontsize=9,
-            handlelength=2.6,
-            columnspacing=1.4,
-            borderpad=0.2,
-        )
+        self._curves = [line(curves, k, name, markevery=(k, 5)) for k, name in enumerate(NAMES)]
+        add_top_legend(canvas, curves, ncols=5, handlelength=2.6, columnspacing=1.4)
 
         drift.set(title="Drift", xlabel="layer", xlim=(-0.2, 2.2), yscale="log", ylim=(ZERO_DRIFT / 2, 0.6))
         drift.set_xticks(range(3), ["first", "second", "last"])
         drift.set_yticks([ZERO_DRIFT, 1e-3, 1e-2, 1e-1], ["0", "0.001", "0.01", "0.1"])
         drift.minorticks_off()
-        self._drift = [plotting.line(drift, k) for k in range(5)]
+        self._drift = [line(drift, k) for k in range(5)]
 
-        self._bars = [[plotting.Bars(axes, k) for k in range(5)] for axes in (speed, time)]
-        self._unreached = plotting.Bars(time, 4, hollow=True)
-        self._values: list[Any] = [[axes.text(0, k, "", va="center") for k in range(5)] for axes in (speed, time)]
-        self._panels = (speed, time)
+        self._charts = [BarChart(axes, [Bars(axes, k) for k in range(5)]) for axes in (speed, time)]
+        self._unreached = Bars(time, 4, hollow=True)
         self._time_axes = time
         speed.set(title="Speed", xlabel="samples/virtual s")
         time.set(xlabel="virtual s, median seed")
         self._resend_note = canvas.text(0.01, 0.005, "", fontsize=9)
         for axes in (speed, time, steps):
             axes.tick_params(axis="y", length=0)
-            axes.set_xticks([])
-        for axes in (speed, time):
-            axes.set(ylim=(4.6, -0.6), yticks=[])
         speed.set_yticks(range(5), NAMES)
 
-        steps.set(ylim=(3.6, -0.6))
+        steps.set(ylim=(3.6, -0.6), xticks=[])
         steps.set_yticks(range(4), [f"worker {k}" for k in range(4)])
-        self._executed = plotting.Bars(steps, 4, hollow=True)
-        self._effective = plotting.Bars(steps, 2, height=0.36)
+        self._executed = Bars(steps, 4, hollow=True)
+        self._effective = Bars(steps, 2, height=0.36)
         self._shares = [steps.text(0, k, "", va="center", ha="right") for k in range(4)]
         self._steps = steps
 
@@ -158,16 +138,14 @@ class StragglerBoard(Figure):
 
         self._time_axes.set_title(f"Time to {data['target']:.0%}")
         self._resend_note.set_text(RESEND_NOTE if data["messages"] == "half are lost" else "")
-        for axes, bars, labels, values in zip(self._panels, self._bars, self._values, (data["speed"], data["time"])):
+        for chart, values in zip(self._charts, (data["speed"], data["time"])):
             top = max(value or 0 for value in values) or 1
-            axes.set_xlim(0, 1.6 * top)
+            chart.axes.set_xlim(0, 1.6 * top)
             for k, value in enumerate(values):
-                bars[k].set([k], [0], [value or 0])
-                labels[k].set(x=(value or 0) + 0.05 * top, text="never" if value is None else f"{value:,.0f}")
+                chart.set(k, value or 0, "never" if value is None else f"{value:,.0f}", gap=0.05 * top)
 
-        unreached = [k for k, value in enumerate(data["time"]) if value is None]
         _, right = self._time_axes.get_xlim()
-        self._unreached.set(unreached, [0] * len(unreached), [right] * len(unreached))
+        self._unreached.set_spans((k, 0, right) for k, time in enumerate(data["time"]) if time is None)
 
         executed = data["steps"]["made"]
         effective = data["steps"]["counted"]
@@ -205,8 +183,8 @@ class StragglerBoard(Figure):
                 f"{min(scores):.1%} to {max(scores):.1%}",
                 *(f"{layer:.1e}" for layer in drift),
             ]
-            for name, speed, time, score, scores, drift in zip(
-                *(data[key] for key in ("names", "speed", "time", "score", "scores", "drift"))
+            for name, speed, time, score, scores, drift in to_rows(
+                data, "names", "speed", "time", "score", "scores", "drift"
             )
         ]
 

@@ -14,8 +14,8 @@ from typing import Any, ClassVar
 from matplotlib.figure import SubFigure
 from matplotlib.ticker import MaxNLocator
 
-from ...runtime.results import plotting
 from ...runtime.results.table import Table
+from .artists import Bars, add_marks, add_top_legend, unzip
 from .controls import Choice, Number, Prediction
 from .figure import Data, Figure
 
@@ -97,19 +97,15 @@ class UpdateWaterfall(Figure):
         self._left = left
         self._right = right
 
-        self._forward = plotting.Bars(left, 4, "thread 1: forward pass", hollow=True)
-        self._backward = plotting.Bars(left, 0, "thread 1: backward pass")
-        self._waits = plotting.Bars(left, 1, "gradient ready, waits for its write", height=0.34)
-        self._read_waits = plotting.Bars(left, 2, "written, waits for thread 2", height=0.2)
-        self._stale_reads = left.plot(
-            [], [], "^", color=plotting.INK, fillstyle="none", label="thread 2 reads, without it"
-        )[0]
-        self._fresh_reads = left.plot(
-            [], [], "^", color=plotting.COLORS[2], clip_on=False, label="thread 2 reads, first with it"
-        )[0]
-        self._age_waits = plotting.Bars(right, 1)
-        self._age_read_waits = plotting.Bars(right, 2)
-        self._saved = plotting.Bars(right, 4, hollow=True)
+        self._forward = Bars(left, 4, "thread 1: forward pass", hollow=True)
+        self._backward = Bars(left, 0, "thread 1: backward pass")
+        self._waits = Bars(left, 1, "gradient ready, waits for its write", height=0.34)
+        self._read_waits = Bars(left, 2, "written, waits for thread 2", height=0.2)
+        self._stale_reads = add_marks(left, "^", fillstyle="none", label="thread 2 reads, without it")
+        self._fresh_reads = add_marks(left, "^", color=2, clip_on=False, label="thread 2 reads, first with it")
+        self._age_waits = Bars(right, 1)
+        self._age_read_waits = Bars(right, 2)
+        self._saved = Bars(right, 4, hollow=True)
 
         left.set(xlabel="s, from the start of thread 1's step")
         for axes in (left, right):
@@ -120,17 +116,7 @@ class UpdateWaterfall(Figure):
         self._age_labels = [right.text(0, 0, "", va="center", fontsize=9) for _ in range(16)]
         self._headings = [left.text(0, 0, "", fontweight="bold") for _ in UPDATES]
         self._means = [right.text(0, 0, "", fontweight="bold") for _ in UPDATES]
-        canvas.legend(
-            handles=left.get_legend_handles_labels()[0],
-            loc="upper left",
-            bbox_to_anchor=(0.02, 1.0),
-            ncols=2,
-            fontsize=9,
-            handlelength=1.6,
-            columnspacing=1.5,
-            labelspacing=0.3,
-            borderpad=0.2,
-        )
+        add_top_legend(canvas, left, ncols=2, handlelength=1.6, columnspacing=1.5, labelspacing=0.3)
 
     def update(self, data: Data) -> None:
         """Update the timeline, the gradient ages (time from computed to first read) and their labels."""
@@ -156,7 +142,7 @@ class UpdateWaterfall(Figure):
             for time in (first - step, first, first + step):
                 if 0 <= time < fresh_read - step / 2:
                     stale_reads.append((time, row))
-        self._stale_reads.set_data([t for t, _ in stale_reads], [row for _, row in stale_reads])
+        self._stale_reads.set_data(unzip(stale_reads))
 
         self._age_waits.set(rows, [0] * len(rows), waits)
         self._age_read_waits.set(rows, waits, age)

@@ -25,9 +25,9 @@ from ...experiments.comparison import Comparison
 from ...methods import Method
 from ...rules import SGD
 from ...runtime.engines.preflight import check_seeds
-from ...runtime.results.plotting import COLORS, DRAW_LOCK
+from ...runtime.results.plotting import COLORS
 from ...runtime.results.result import Result
-from ..chart import Chart
+from ..chart import Chart, open_canvas
 from ..resources import stored
 from .verdict import VERDICT_TEXT, describe_verdict, half_width, interval, verdict
 
@@ -111,8 +111,8 @@ class Card:
 
     def chart(self) -> Chart:
         """Return a chart of each seed's speedup, their confidence interval and the claimed speedup."""
-        with DRAW_LOCK:
-            canvas = _draw_card(self)
+        with open_canvas(3.4) as canvas:
+            _draw_card(canvas, self)
         description = f"The speedup of {self.claim.better} over {self.claim.than} with each seed, and their mean."
         return Chart(canvas, description, caption=str(self))
 
@@ -128,9 +128,8 @@ def render_result(card: Card) -> str:
     return card.chart()._repr_html_()
 
 
-def _draw_card(card: Card) -> Canvas:
+def _draw_card(canvas: Canvas, card: Card) -> None:
     claim = card.claim
-    canvas = Canvas(figsize=(7.2, 3.4), layout="constrained")
     per_seed, summary = canvas.subplots(2, 1, sharex=True, height_ratios=[6, 1])
     per_seed.set_title(f"{claim.condition}: {VERDICT_TEXT[card.verdict]}", parse_math=False)
 
@@ -155,8 +154,7 @@ def _draw_card(card: Card) -> Canvas:
     for axes in (per_seed, summary):
         axes.axvline(1, color=COLORS[4], linewidth=0.8, label="equally fast")
         axes.axvline(claim.times, color=COLORS[1], linestyle="--", label=f"claimed: at least {claim.times:g}")
-        axes.spines[["top", "right"]].set_visible(False)
-    canvas.legend(*per_seed.get_legend_handles_labels(), loc="outside lower center", ncols=2, frameon=False)
+    canvas.legend(*per_seed.get_legend_handles_labels(), loc="outside lower center", ncols=2)
 
     summary.set_xscale("log", base=2)
     summary.set_xlim(min(shown) / 1.15, max(shown) * 1.15)
@@ -167,7 +165,6 @@ def _draw_card(card: Card) -> Canvas:
     summary.set_xlabel(
         f"Speedup of {claim.better} over {claim.than}, in {claim.metric} to the target", parse_math=False
     )
-    return canvas
 
 
 class Register:

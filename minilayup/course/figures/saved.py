@@ -12,6 +12,11 @@ import html
 import sys
 from typing import Any, NamedTuple
 
+from matplotlib.figure import Figure as Canvas
+
+from ...runtime.results.plotting import get_pixel_width, render_png
+from ..chart import format_image
+
 WIDGET_TYPE = "application/vnd.jupyter.widget-view+json"
 WIDGET_NOTE = "This is a static image. Run the cell to use its controls."
 
@@ -38,14 +43,17 @@ class Snapshot(NamedTuple):
 
     def to_html(self, note: str) -> str:
         """Return the image followed by a note, as HTML that Jupyter's sanitizer keeps."""
-        description = html.escape(self.description)
         if self.png is None:
-            return f"<p>{description}</p>"
-        source = f"data:image/png;base64,{base64.b64encode(self.png).decode()}"
-        image = f'<img src="{source}" alt="{description}" width="{self.width}">'
+            return f"<p>{html.escape(self.description)}</p>"
+        image = format_image(self.png, self.description, self.width)
         if self.question:
             image = f"<p>{html.escape(self.question)}</p><details><summary>Show the plot</summary>{image}</details>"
         return f"{image}<p>{html.escape(note)}</p>"
+
+
+def take_snapshot(canvas: Canvas, description: str, question: str = "") -> Snapshot:
+    """Render a Matplotlib figure as a `Snapshot`."""
+    return Snapshot(render_png(canvas), description, get_pixel_width(canvas), question)
 
 
 class SavedDisplay:

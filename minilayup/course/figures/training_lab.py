@@ -6,7 +6,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-import matplotlib
 from matplotlib.figure import Figure as Canvas
 
 from ...errors import Diverged
@@ -17,7 +16,7 @@ from ...train import train
 from ..resources import small_task
 from ..timeline import Timeline
 from . import jupyter
-from .saved import Snapshot
+from .saved import take_snapshot
 
 RATES = (0.005, 0.01, 0.02, 0.03, 0.05, 0.1, 0.2, 0.3, 0.5)
 MAX_LOSS = 3.0  # Guessing among ten classes has a loss of 2.3.
@@ -79,14 +78,14 @@ class TrainingLab:
         return f"{label}: {outcome}."
 
     def _draw(self) -> None:
-        with plotting.DRAW_LOCK, matplotlib.rc_context(plotting.STYLE):
+        with plotting.use_style():
             self._canvas = Canvas(figsize=(7.2, 3.8))
             panels = self._canvas.subplots(1, 2, sharey=True, gridspec_kw={"bottom": 0.42, "top": 0.97, "left": 0.08})
             for k, (label, points) in list(enumerate(self.runs))[-len(plotting.STYLES) :]:
                 losses = [point.loss for point in points]
                 for axes, name in zip(panels, ("samples", "seconds")):
                     xs = [getattr(point, name) for point in points]
-                    axes.plot(xs, losses, markersize=3, label=label, **plotting.get_line_style(k))
+                    plotting.draw_curve(axes, k, xs, losses, markersize=3, label=label)
             panels[0].set(xlabel="Samples", ylabel="Training loss", xlim=(0, self._samples), ylim=(0, MAX_LOSS))
             panels[1].set(xlabel="Time (virtual s)", xlim=0)
             panels[0].legend(loc="upper left", bbox_to_anchor=(-0.15, -0.22))
@@ -97,9 +96,7 @@ class TrainingLab:
 
         def run_and_save() -> str:
             description = self.run()
-            saved.update(
-                Snapshot(plotting.render_png(self._canvas), description, plotting.get_pixel_width(self._canvas))
-            )
+            saved.update(take_snapshot(self._canvas, description))
             return description
 
         button, status, on_click = jupyter.create_run_button("Train", run_and_save)

@@ -8,8 +8,6 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
-import matplotlib
-
 from ...experiments.race.report import STYLE
 from ...runtime.results import plotting
 from ...runtime.results.table import Table
@@ -78,7 +76,7 @@ def _plot_points(records: Sequence[StudentRecord], lessons: Collection[str]) -> 
     totals = range(max_points + 1)
     counts = Counter(record.points(lessons) for record in records)
 
-    with plotting.DRAW_LOCK, matplotlib.rc_context(plotting.STYLE):
+    with plotting.use_style():
         figure = plotting.canvas(7.2, 2.4)
         axes = figure.subplots()
         bars = axes.bar(totals, [counts[total] for total in totals], color=plotting.COLORS[0])
@@ -98,7 +96,7 @@ def _plot_hints(misconceptions: Sequence[Misconception]) -> str:
     labels = [f"{item.exercise}  " + textwrap.shorten(item.hint, 84, placeholder=" …") for item in misconceptions]
     counts = [item.students for item in misconceptions]
 
-    with plotting.DRAW_LOCK, matplotlib.rc_context(plotting.STYLE):
+    with plotting.use_style():
         figure = plotting.canvas(7.2, 0.6 + 0.46 * len(counts))
         axes = figure.subplots()
         bars = axes.barh(range(len(counts)), counts, color=plotting.COLORS[1], height=0.3)

@@ -14,12 +14,10 @@ import torch
 from torch import Tensor, nn
 
 from ...methods import Method
-from ...rules import SGD
-from ...runtime.engines.in_process import Virtual
 from ...runtime.results.result import Result
 from ...runtime.transport import Link
 from ...task import Task
-from ...train import train
+from .checking import simulate
 
 
 class Votes(nn.Module):
@@ -61,18 +59,16 @@ def hold(
         seed: The random seed.
         link: The simulated network link between workers.
     """
-    return train(
+    return simulate(
         ballot(method.workers),
         method,
+        lr=1.0,
         samples=samples,
         batch_size=1,
-        rule=SGD(lr=1.0),
-        engine=Virtual(),
         slow=slow,
         seed=seed,
         link=link,
-        progress=False,
-        evaluate_every=10**9,
+        trace=True,
     )
 
 

@@ -13,7 +13,8 @@ from torch.optim.sgd import sgd  # The SGD class would import the compiler, whic
 from ... import models, tasks
 from ...experiments.flops import count_flops
 from ...experiments.footprint import live_activations
-from ..exercise import Asked, Exercise, Mistake, Verdict, are_counts, is_number
+from ..exercise import Asked, Exercise, Mistake, are_counts, is_number
+from .checking import Problem, expects, flatten, is_within, require_function
 
 # -- 01.1: Peak activation memory --------------------------------------------------------------------------------------
 
@@ -36,17 +37,15 @@ def _mlp_task(width: int, hidden: int) -> tasks.Task:
     return tasks.Task(lambda: models.mlp(width, hidden), _batch(64), _batch(64), tasks.classification_loss)
 
 
-def _check_peak_memory(answer: Any, width: float, batch: float) -> Verdict:
+@expects("the activation memory in bytes at the start of the backward pass, within 1%")
+def _check_peak_memory(answer: Any, width: float, batch: float) -> str:
     """Check exercise 01.1, in which the student predicts the peak activation memory of an MLP.
 
     The answer is a number of bytes. It passes within 1% of the peak measured for two hidden layers of ``width`` units
     at batch size ``batch``.
     """
-    expected = "the activation memory in bytes at the start of the backward pass, within 1%"
     if not is_number(answer) or not answer >= 0 or math.isinf(answer):
-        return Verdict(
-            False, expected, f"{answer!r}, which is not a number of bytes", "Enter one number, such as 12_000."
-        )
+        raise Problem(f"{answer!r}, which is not a number of bytes", "Enter one number, such as 12_000.")
 
     task = _mlp_task(int(width), 2)
     correct = live_activations(task, task.model(), _batch(int(batch))).peak
@@ -55,8 +54,8 @@ def _check_peak_memory(answer: Any, width: float, batch: float) -> Verdict:
     loss = batch * FLOAT_BYTES * CLASSES
     images = batch * FLOAT_BYTES * INPUTS
     yours = f"{answer:,.0f} bytes"
-    if _is_close(answer, correct):
-        return Verdict(True, expected, yours)
+    if is_within(answer, correct, 0.01):
+        return yours
 
     shared_hint = "A ReLU's output and the next layer's input are the same piece of memory."
     input_hint = "Tensors that exist before the forward pass do not count as activations."
@@ -76,17 +75,13 @@ def _check_peak_memory(answer: Any, width: float, batch: float) -> Verdict:
         Mistake(correct / 1e6, "megabytes", "Give the answer in bytes."),
     ]
     nearest = min(mistakes, key=lambda mistake: abs(answer - mistake.answer))
-    if _is_close(answer, nearest.answer):
-        return Verdict(False, expected, f"{yours}, which counts {nearest.description}", nearest.hint)
+    if is_within(answer, nearest.answer, 0.01):
+        raise Problem(f"{yours}, which counts {nearest.description}", nearest.hint)
 
     factor = max(answer, correct) / max(1, min(answer, correct))
     direction = "too high" if answer > correct else "too low"
     hint = "List the saved tensors, and count each one once: batch size × features × 4 bytes."
-    return Verdict(False, expected, f"{yours}, {direction} by a factor of {factor:.2f}", hint)
-
-
-def _is_close(value: float, correct: float) -> bool:
-    return abs(value - correct) <= 0.01 * correct
+    raise Problem(f"{yours}, {direction} by a factor of {factor:.2f}", hint)
 
 
 # -- 01.2: Repairing SGD -----------------------------------------------------------------------------------------------
@@ -114,7 +109,7 @@ def _batches(steps: int) -> list[Tensor]:
 
 
 def _weights(model: nn.Module) -> Tensor:
-    return torch.cat([p.detach().flatten() for p in model.parameters()]).clone()
+    return flatten(model.parameters()).detach()
 
 
 def _trajectory(train: Train, case: _Case) -> list[Tensor]:
@@ -272,15 +267,14 @@ CASES = [
 ]
 
 
-def _check_sgd(answer: Any) -> Verdict:
+@expects("the weights of torch.optim.SGD after every step, with and without momentum and weight decay")
+def _check_sgd(answer: Any) -> str:
     """Check exercise 01.2, in which the student repairs an SGD training loop.
 
     The answer is the repaired function. It passes if its weights match those of `torch.optim.SGD` after every step,
     with and without momentum and weight decay.
     """
-    expected = "the weights of torch.optim.SGD after every step, with and without momentum and weight decay"
-    if not callable(answer):
-        return Verdict(False, expected, f"{answer!r}, which is not a function", "Submit the function sgd, without ().")
+    require_function(answer, "Submit the function sgd, without ().")
 
     for case in CASES:
         reference = _trajectory(_reference_sgd(), case)
@@ -294,8 +288,8 @@ def _check_sgd(answer: Any) -> Verdict:
             if _first_deviation(actual, _trajectory(mistake.answer, case)) is None:
                 description = mistake.description
                 hint = mistake.hint
-        return Verdict(False, expected, f"{case.name}, the first error is in step {step}: {description}", hint)
-    return Verdict(True, expected, "the same weights after every step")
+        raise Problem(f"{case.name}, the first error is in step {step}: {description}", hint)
+    return "the same weights after every step"
 
 
 def _first_deviation(actual: list[Tensor], reference: list[Tensor]) -> tuple[int, str, str] | None:
@@ -325,27 +319,22 @@ MAX_BYTES = 1_250_000
 MAX_WEIGHTS = 15_000_000
 
 
-def _check_mlp_design(answer: Any) -> Verdict:
+@expects(
+    f"an MLP with a backward-to-forward FLOP ratio of at least {MIN_BETA} and "
+    f"at most {MAX_BYTES:,} bytes of activations at batch size 64"
+)
+def _check_mlp_design(answer: Any) -> str:
     """Check exercise 01.3, in which the student designs an MLP with an expensive backward pass.
 
     The answer is (layer width, number of hidden layers). It passes if the ratio of backward to forward FLOPs is at
     least `MIN_BETA` and the activations take at most `MAX_BYTES` at batch size 64.
     """
-    expected = (
-        f"an MLP with a backward-to-forward FLOP ratio of at least {MIN_BETA} and "
-        f"at most {MAX_BYTES:,} bytes of activations at batch size 64"
-    )
     if not are_counts(answer, 2) or answer[1] > 200:
-        return Verdict(False, expected, f"{answer!r}", "Enter two integers (width, hidden), with hidden at most 200.")
+        raise Problem(f"{answer!r}", "Enter two integers (width, hidden), with hidden at most 200.")
 
     width, hidden = answer
     if INPUTS * width + (hidden - 1) * width**2 > MAX_WEIGHTS:
-        return Verdict(
-            False,
-            expected,
-            f"more than {MAX_WEIGHTS:,} weights",
-            "That model is too large to test. Start near (256, 3).",
-        )
+        raise Problem(f"more than {MAX_WEIGHTS:,} weights", "That model is too large to test. Start near (256, 3).")
 
     task = _mlp_task(width, hidden)
     beta = count_flops(task, task.model(), _batch(64)).beta
@@ -353,12 +342,14 @@ def _check_mlp_design(answer: Any) -> Verdict:
     yours = f"a FLOP ratio of {beta:.3f} and {peak:,} bytes of activations"
     if peak > MAX_BYTES:
         hint = "The activations need too much memory. They grow with width × hidden, and the weights do not count."
-    else:
+        raise Problem(yours, hint)
+    if beta < MIN_BETA:
         hint = (
             "The first layer has too large a share of the FLOPs, and it computes no input gradient. "
             "Its share falls as (hidden − 1) × width grows."
         )
-    return Verdict(beta >= MIN_BETA and peak <= MAX_BYTES, expected, yours, hint)
+        raise Problem(yours, hint)
+    return yours
 
 
 EXERCISES = [

@@ -11,15 +11,15 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from ... import rules, tasks
+from ... import tasks
 from ...methods import Hogwild, Method, SyncSGD
 from ...runtime.clocks import VirtualClock
 from ...runtime.engines.in_process import Virtual
 from ...runtime.engines.process_state import seeded
 from ...runtime.results.result import Result
 from ...runtime.threads import Deadlock, Program, ProgramError
-from ...train import train
-from ..exercise import Asked, Exercise, Mistake, Verdict, explain_error, has_same_weights, is_number
+from ..exercise import Asked, Exercise, Mistake, are_counts, explain_error, has_length, has_same_weights, is_number
+from .checking import Problem, expects, in_case, is_within, require_function, require_keys, simulate
 from .student_all_reduce import check_training_loop
 
 Batch = tuple[Tensor, Tensor]
@@ -45,17 +45,14 @@ def _simulate(batch_size: int, seconds: float, slow_2: float, slow_5: float) -> 
     """Return the correct answer to exercise 02.1, from virtual-clock runs with and without a barrier."""
 
     def run(method: Method) -> Result:
-        return train(
+        return simulate(
             tasks.quadratic(),
             method,
+            lr=0.01,
             seconds=seconds,
             batch_size=batch_size,
             engine=Virtual(jitter=0),
             slow={2: slow_2, 5: slow_5},
-            rule=rules.SGD(lr=0.01),
-            trace=False,
-            progress=False,
-            evaluate_every=10**9,
         )
 
     sync = run(SyncSGD(WORKERS))
@@ -119,7 +116,8 @@ def _mistakes(batch_size: int, seconds: float, slow: Sequence[float]) -> dict[st
     }
 
 
-def _check_throughput(answer: Any, rows: float, seconds: float, slow_2: float, slow_5: float) -> Verdict:
+@expects("; ".join(QUANTITIES.values()) + ", each within 1%")
+def _check_throughput(answer: Any, rows: float, seconds: float, slow_2: float, slow_5: float) -> str:
     """Check exercise 02.1, in which the student predicts the update count and throughput of six workers.
 
     Two of the workers are stragglers. The answer passes if each number is within 1% of the simulated value.
@@ -131,28 +129,24 @@ def _check_throughput(answer: Any, rows: float, seconds: float, slow_2: float, s
         slow_2: The slowdown factor of worker 2.
         slow_5: The slowdown factor of worker 5.
     """
-    expected = "; ".join(QUANTITIES.values()) + ", each within 1%"
-    if not isinstance(answer, dict) or set(answer) != set(QUANTITIES):
-        return Verdict(
-            False, expected, f"{answer!r}", f"Enter a dict with the keys {', '.join(map(repr, QUANTITIES))}."
-        )
+    require_keys(answer, QUANTITIES, f"Enter a dict with the keys {', '.join(map(repr, QUANTITIES))}.")
 
     for key, value in answer.items():
         if not is_number(value):
-            return Verdict(False, expected, f"{key}: {value!r}, which is not a number", "Enter three numbers.")
+            raise Problem(f"{key}: {value!r}, which is not a number", "Enter three numbers.")
 
     correct = _simulate(int(rows), seconds, slow_2, slow_5)
     for key, quantity in QUANTITIES.items():
         value = answer[key]
-        if abs(value - correct[key]) <= 0.01 * correct[key]:
+        if is_within(value, correct[key], 0.01):
             continue
         for wrong, description, hint in _mistakes(int(rows), seconds, (slow_2, slow_5))[key]:
-            if abs(value - wrong) <= 0.01 * wrong or (key == "updates" and value == int(wrong)):
-                return Verdict(False, expected, f"{quantity}: {value:g}, which is {description}", hint)
+            if is_within(value, wrong, 0.01) or (key == "updates" and value == int(wrong)):
+                raise Problem(f"{quantity}: {value:g}, which is {description}", hint)
         direction = "too high" if value > correct[key] else "too low"
         hint = "Draw a timeline: when does each worker finish its first batch, and when does it start its second?"
-        return Verdict(False, expected, f"{quantity}: {value:g}, {direction}", hint)
-    return Verdict(True, expected, ", ".join(f"{quantity}: {answer[key]:g}" for key, quantity in QUANTITIES.items()))
+        raise Problem(f"{quantity}: {value:g}, {direction}", hint)
+    return ", ".join(f"{quantity}: {answer[key]:g}" for key, quantity in QUANTITIES.items())
 
 
 # -- 02.2 --------------------------------------------------------------------------------------------------------------
@@ -314,53 +308,51 @@ CASES = [
 ]
 
 
-def _check_worker(answer: Any) -> Verdict:
+@expects("replicas that all equal one model trained on the global batch")
+def _check_worker(answer: Any) -> str:
     """Check exercise 02.2, in which the student implements a worker of synchronous SGD.
 
     The answer is the worker function. It passes if, in every test case, all replicas end with the weights of a single
     model trained on the workers' combined batches.
     """
-    expected = "replicas that all equal one model trained on the global batch"
-    if not callable(answer):
-        return Verdict(
-            False, expected, f"{answer!r}, which cannot be called", "Submit the function itself, without ()."
-        )
+    require_function(answer)
 
     for case in CASES:
-        if problem := _diagnose_worker(answer, case):
-            description, hint = problem
-            return Verdict(False, expected, f"{case.name}: {description}", hint)
-    return Verdict(True, expected, f"the same weights as with the global batch in all {len(CASES)} test cases")
+        with in_case(case.name):
+            _diagnose_worker(answer, case)
+    return f"the same weights as with the global batch in all {len(CASES)} test cases"
 
 
-def _diagnose_worker(worker: Worker, case: _Case) -> tuple[str, str] | None:
-    """Return (description, hint) if a student's worker function fails a test case, or None."""
+def _diagnose_worker(worker: Worker, case: _Case) -> None:
+    """Raise `Problem` if a student's worker function fails a test case."""
     try:
         replicas, barrier_calls = _train(worker, case.sizes, case.rounds, case.delays)
     except ProgramError as error:
         if isinstance(error.__cause__, Deadlock):
             hint = "Every worker must call meet() equally often, on every path through the loop."
-            return "deadlock: some workers wait at a barrier that the others never reach", hint
+            raise Problem("deadlock: some workers wait at a barrier that the others never reach", hint) from None
         verdict = explain_error(error)
-        return verdict.yours, f"Write to board before the barrier, and read from it afterward. {verdict.hint}".strip()
+        raise Problem(
+            verdict.yours, f"Write to board before the barrier, and read from it afterward. {verdict.hint}".strip()
+        ) from None
 
     if len(set(barrier_calls)) > 1:
         hint = "A worker that skips the barrier may read gradients that are missing or out of date."
-        return f"the workers call meet() unequally often: {barrier_calls}", hint
+        raise Problem(f"the workers call meet() unequally often: {barrier_calls}", hint)
     if all(_is_close(replica, _initial_model()) for replica in replicas):
-        return "the weights do not change", "Update the parameters in place."
+        raise Problem("the weights do not change", "Update the parameters in place.")
 
     reference = _train_reference("concatenate", case.sizes, case.rounds)
     if all(_is_close(replica, reference) for replica in replicas):
-        return None
+        return
 
     for mistake in WRONG_REDUCTIONS:
         if _is_close(replicas[0], _train_reference(mistake.answer, case.sizes, case.rounds)):
-            return mistake.description, mistake.hint
+            raise Problem(mistake.description, mistake.hint)
 
     if case.rounds == 1 and not _is_close(replicas[0], replicas[1]):
-        return "the replicas differ from each other", "Every worker must apply the gradients of all workers."
-    return case.description, case.hint
+        raise Problem("the replicas differ from each other", "Every worker must apply the gradients of all workers.")
+    raise Problem(case.description, case.hint)
 
 
 # -- 02.3 --------------------------------------------------------------------------------------------------------------
@@ -370,26 +362,26 @@ SETUP_SECONDS = 1.0  # Virtual seconds of fixed cost per batch.
 SAMPLE_SECONDS = 0.05  # Virtual seconds per sample.
 
 
-def _check_batch_sizes(answer: Any) -> Verdict:
+@expects(f"four batch sizes that sum to {GLOBAL_BATCH}, with which the workers wait for at most 2% of their time")
+def _check_batch_sizes(answer: Any) -> str:
     """Check exercise 02.3, in which the student divides a batch among four workers of different speeds.
 
     The answer is a list with one batch size per worker. It passes if the sizes sum to `GLOBAL_BATCH` and the workers
     spend at most 2% of their time waiting at the barrier.
     """
-    expected = f"four batch sizes that sum to {GLOBAL_BATCH}, with which the workers wait for at most 2% of their time"
-    if not isinstance(answer, (list, tuple)) or len(answer) != len(FACTORS):
-        return Verdict(False, expected, f"{answer!r}", "Enter a list of four integers, starting with worker 0.")
-    if any(isinstance(size, bool) or not isinstance(size, int) or size < 1 for size in answer):
-        return Verdict(False, expected, f"{answer!r}", "Each batch size must be a positive integer.")
+    if not has_length(answer, len(FACTORS)):
+        raise Problem(f"{answer!r}", "Enter a list of four integers, starting with worker 0.")
+    if not are_counts(answer, len(FACTORS)):
+        raise Problem(f"{answer!r}", "Each batch size must be a positive integer.")
     if sum(answer) != GLOBAL_BATCH:
-        return Verdict(False, expected, f"{sum(answer)} samples", f"The global batch must have {GLOBAL_BATCH} samples.")
+        raise Problem(f"{sum(answer)} samples", f"The global batch must have {GLOBAL_BATCH} samples.")
 
     seconds = [factor * (SETUP_SECONDS + SAMPLE_SECONDS * size) for factor, size in zip(FACTORS, answer)]
     slowest = max(seconds)
     waiting = 1 - sum(seconds) / (len(seconds) * slowest)
     yours = f"batch times {', '.join(f'{s:.2f}' for s in seconds)} s: a step of {slowest:.2f} s, {waiting:.1%} waiting"
     if waiting <= 0.02:
-        return Verdict(True, expected, yours)
+        return yours
 
     last = seconds.index(slowest)
     proportional = [GLOBAL_BATCH / factor / sum(1 / other for other in FACTORS) for factor in FACTORS]
@@ -401,7 +393,7 @@ def _check_batch_sizes(answer: Any) -> Verdict:
         hint = "A slower worker should get fewer samples, not more."
     else:
         hint = f"Worker {last} reaches the barrier last. Move some of its samples to the other workers."
-    return Verdict(False, expected, yours, hint)
+    raise Problem(yours, hint)
 
 
 EXERCISES = [

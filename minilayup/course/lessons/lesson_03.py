@@ -10,6 +10,7 @@ from typing import Any
 
 from ..exercise import Asked, Exercise, Verdict, explain_error, is_number
 from ..figures.interleaving import ETA, START, WRITES, interleave
+from .checking import Problem, expects, require_function, require_keys
 from .locking import Trial, Update
 
 ADD, STORE = WRITES
@@ -53,22 +54,21 @@ def _mistakes(start: float, moves: int) -> dict[tuple[str, float], str]:
     }
 
 
-def _check_interleavings(answer: Any, start: float, moves: float) -> Verdict:
+@expects("five numbers, {'a': …, 'b': …, 'c': …, 'd': …, 'e': …}")
+def _check_interleavings(answer: Any, start: float, moves: float) -> str:
     """Check exercise 03.1, in which the student predicts what happens when two threads update one weight.
 
     The answer is a dict with a number for each question, "a" to "e": a count of lost updates, a count of stale updates
     or the final weight. It passes if all five equal the simulated values.
     """
-    expected = "five numbers, {'a': …, 'b': …, 'c': …, 'd': …, 'e': …}"
     items = _items(int(moves))
-    if not isinstance(answer, dict) or set(answer) != set(items):
-        return Verdict(False, expected, f"{answer!r}", "Keep the stub's keys and fill in a number for each.")
+    require_keys(answer, items, "Keep the stub's keys and fill in a number for each.")
 
     wrong = []
     for item, (order, write, quantity) in items.items():
         value = answer[item]
         if not is_number(value):
-            return Verdict(False, expected, f"{item} is {value!r}, which is not a number", "Give one number per key.")
+            raise Problem(f"{item} is {value!r}, which is not a number", "Give one number per key.")
         steps = interleave(order, write)
         writes = [step for step in steps if step.kind == "write"]
         correct = {
@@ -80,22 +80,24 @@ def _check_interleavings(answer: Any, start: float, moves: float) -> Verdict:
             wrong.append(item)
 
     if not wrong:
-        return Verdict(True, expected, "all five are correct")
+        return "all five are correct"
 
     first = wrong[0]
     hints = _mistakes(start, int(moves))
     hint = hints.get((first, answer[first]), "write down the value that each thread reads, and w after each write")
     yours = f"{len(items) - len(wrong)} of 5 are correct; wrong: {', '.join(wrong)}"
-    return Verdict(False, expected, yours, f"{first}: {hint}.")
+    raise Problem(yours, f"{first}: {hint}.")
 
 
 # -- 03.2 --------------------------------------------------------------------------------------------------------------
 
 
 SCHEDULES = 40
+EXPECTED_UPDATE = "an update function without lost updates, stale updates, deadlock or unnecessary waiting"
 
 
-def _check_locking(answer: Any) -> Verdict:
+@expects(EXPECTED_UPDATE)
+def _check_locking(answer: Any) -> str | Verdict:
     """Check exercise 03.2, in which the student protects an update of two shared numbers with locks.
 
     The answer is a function ``update(i, j, w, locks, compute)``. It passes if no tested thread schedule causes a
@@ -103,22 +105,20 @@ def _check_locking(answer: Any) -> Verdict:
 
     The function is tested in a daemon thread, which can be abandoned if the function never returns.
     """
-    expected = "an update function without lost updates, stale updates, deadlock or unnecessary waiting"
-    if not callable(answer):
-        return Verdict(False, expected, f"{answer!r}, which is not a function", "Write answer_03_2 = update.")
+    require_function(answer, "Write answer_03_2 = update.")
 
     blocker = _find_blocking_name(answer)
     if blocker:
         hint = "The check runs on the virtual clock, which cannot schedule it. Use only the given locks."
-        return Verdict(False, expected, f"uses {blocker}", hint)
+        raise Problem(f"uses {blocker}", hint)
 
     verdicts: list[Verdict] = []
-    thread = threading.Thread(target=lambda: verdicts.append(_run_schedules(answer, expected)), daemon=True)
+    thread = threading.Thread(target=lambda: verdicts.append(_run_schedules(answer)), daemon=True)
     thread.start()
     thread.join(30)  # The schedules take under a second unless the answer blocks forever.
     if not verdicts:
         hint = "Use only the given locks. Restart the kernel to remove the blocked thread."
-        return Verdict(False, expected, "it blocks on something other than the given locks", hint)
+        raise Problem("it blocks on something other than the given locks", hint)
     return verdicts[0]
 
 
@@ -150,7 +150,8 @@ def _draw_pairs(rng: random.Random) -> list[tuple[int, int]]:
     return [(i, j) for i, j in draws]
 
 
-def _run_schedules(answer: Update, expected: str) -> Verdict:
+@expects(EXPECTED_UPDATE)
+def _run_schedules(answer: Update) -> str | Verdict:
     """Test a student's update function for deadlocks, lost or stale updates and unnecessary waiting."""
     updates = 0
     lost = 0
@@ -163,37 +164,37 @@ def _run_schedules(answer: Update, expected: str) -> Verdict:
             return explain_error(trial.error)
         if trial.problem:
             yours = f"{trial.problem} in schedule {seed} of {SCHEDULES}: {trial.details}"
-            return Verdict(False, expected, yours, HINTS[trial.problem])
+            raise Problem(yours, HINTS[trial.problem])
         updates += trial.updates
         lost += trial.lost
         stale += trial.stale
 
     if lost or stale:
         yours = f"of {updates} weight updates in {SCHEDULES} schedules, {lost} are lost and {stale} are stale"
-        return Verdict(False, expected, yours, HINTS["lost" if lost else "stale"])
+        raise Problem(yours, HINTS["lost" if lost else "stale"])
 
     disjoint = Trial(answer, [[(0, 1)] * 5, [(3, 2)] * 5], seed=None)
     if disjoint.seconds > 5.5:
         yours = f"two workers that share no weight take {disjoint.seconds:g} virtual seconds instead of 5"
-        return Verdict(False, expected, yours, HINTS["slow"])
+        raise Problem(yours, HINTS["slow"])
 
     yours = f"0 of {updates} updates are lost or stale in {SCHEDULES} schedules, and no worker waits unnecessarily"
-    return Verdict(True, expected, yours)
+    return yours
 
 
 # -- 03.3 --------------------------------------------------------------------------------------------------------------
 
 
-def _check_worst_order(answer: Any) -> Verdict:
+@expects("an order of nine A and nine B that loses as many updates as possible")
+def _check_worst_order(answer: Any) -> str:
     """Check exercise 03.3, in which the student interleaves two threads to lose as many updates as possible.
 
     The answer is a string of nine "A" and nine "B" that gives the order of the threads' steps. It passes if no other
     order loses more updates.
     """
-    expected = "an order of nine A and nine B that loses as many updates as possible"
     if not isinstance(answer, str) or sorted(answer) != ["A"] * 9 + ["B"] * 9:
         yours = f"{answer!r}" if not isinstance(answer, str) else f"{answer.count('A')} A and {answer.count('B')} B"
-        return Verdict(False, expected, yours, "Each thread makes three updates, which takes nine letters.")
+        raise Problem(yours, "Each thread makes three updates, which takes nine letters.")
 
     last = interleave(answer, STORE)[-1]
     lost = 6 - len(last.kept)
@@ -203,7 +204,10 @@ def _check_worst_order(answer: Any) -> Verdict:
         2: "Let a thread read early and write late.",
         3: "Alternating loses as many. The copy that is stored last can itself result from an earlier late store.",
     }
-    return Verdict(lost >= 4, expected, f"{lost} of 6 updates are lost, w is {last.w:g}", hints.get(lost, ""))
+    yours = f"{lost} of 6 updates are lost, w is {last.w:g}"
+    if lost in hints:
+        raise Problem(yours, hints[lost])
+    return yours
 
 
 EXERCISES = [

@@ -16,12 +16,11 @@ from torch import nn
 from ...errors import ArgumentError
 from ...experiments import theory
 from ...methods import Hogwild
-from ...rules import SGD
 from ...runtime.engines.in_process import Virtual
 from ...runtime.run import Diverged
-from ...train import train
-from ..exercise import Asked, Exercise, Verdict, is_number
+from ..exercise import Asked, Exercise, is_number
 from ..resources import small_task
+from .checking import Problem, expects, require_function, require_keys, simulate
 from .student_hogwild import check_hogwild
 
 CLOCK = Virtual(jitter=0.3)  # Workers start in phase. This jitter desynchronizes them within about ten batches.
@@ -119,17 +118,8 @@ def scores(lr: float, batch_size: int = BATCH, workers: int = 8) -> list[float]:
     accuracies = []
     for seed in range(3):
         try:
-            run = train(
-                small_task(),
-                Hogwild(workers),
-                samples=SAMPLES,
-                batch_size=batch_size,
-                rule=SGD(lr),
-                engine=CLOCK,
-                seed=seed,
-                trace=False,
-                evaluate_every=2 * SAMPLES,
-                progress=False,
+            run = simulate(
+                small_task(), Hogwild(workers), lr=lr, samples=SAMPLES, batch_size=batch_size, engine=CLOCK, seed=seed
             )
             accuracies.append(run.score)
         except Diverged:
@@ -152,15 +142,15 @@ def _max_stable_workers(scaled_lr: float) -> int:
     return next(n for n in itertools.count(1) if scaled_lr >= theory.delay_border(n))
 
 
-def _check_worker_count(answer: Any, curvature: float, lr: float) -> Verdict:
+@expects("the largest number of workers with which gradient descent converges")
+def _check_worker_count(answer: Any, curvature: float, lr: float) -> str:
     """Check exercise 04.1, in which the student predicts how many asynchronous workers can train stably.
 
     The answer is a worker count. It passes if it is the largest at which learning rate ``lr`` converges on a quadratic
     loss with the given ``curvature``.
     """
-    expected = "the largest number of workers with which gradient descent converges"
     if not is_number(answer) or answer != answer or answer < 1:
-        return Verdict(False, expected, f"{answer!r}, which is not a number of workers", "Give a positive integer.")
+        raise Problem(f"{answer!r}, which is not a number of workers", "Give a positive integer.")
 
     scaled_lr = curvature * lr
     correct = _max_stable_workers(scaled_lr)
@@ -168,7 +158,7 @@ def _check_worker_count(answer: Any, curvature: float, lr: float) -> Verdict:
     yours = f"n = {answer:g} gives τ = {tau:,} and a stability limit of {theory.delay_border(tau):.4f}"
     if answer == correct:
         limit = theory.delay_border(correct)
-        return Verdict(True, expected, f"{yours}; with one more worker it is {limit:.4f}, below ηh = {scaled_lr:g}")
+        return f"{yours}; with one more worker it is {limit:.4f}, below ηh = {scaled_lr:g}"
 
     if answer == correct - 1:
         hint = "You may have found the largest stable τ. How many workers does that staleness correspond to?"
@@ -181,7 +171,7 @@ def _check_worker_count(answer: Any, curvature: float, lr: float) -> Verdict:
     else:
         hint = "Compare the limit with the product ηh. Is it still above ηh with more workers?"
     outcome = "unstable" if answer > correct else "stable, but more workers are stable too"
-    return Verdict(False, expected, f"{yours}: {outcome}", hint)
+    raise Problem(f"{yours}: {outcome}", hint)
 
 
 # -- 04.2 --------------------------------------------------------------------------------------------------------------
@@ -190,16 +180,17 @@ ACCURACY_PARAMETERS = {"goal": Asked("reach {:g}%", 62, maximum=100)}
 BATCH_SIZES = (32, 64, 128, 256)
 
 
-def _check_learning_rate(answer: Any, goal: float) -> Verdict:
+@expects(
+    lambda goal: f"at least {goal:g}% test accuracy after {SAMPLES:,} samples on 8 workers, for each of three seeds"
+)
+def _check_learning_rate(answer: Any, goal: float) -> str:
     """Check exercise 04.2, in which the student tunes Hogwild! for eight workers.
 
     The answer is a dict with the keys "lr" and "batch_size". It passes if each of three seeds has at least ``goal``
     percent test accuracy after `SAMPLES` samples.
     """
-    expected = f"at least {goal:g}% test accuracy after {SAMPLES:,} samples on 8 workers, for each of three seeds"
     usage = f'Give {{"lr": …, "batch_size": …}}, with a positive learning rate and a batch size in {BATCH_SIZES}.'
-    if not isinstance(answer, dict) or set(answer) != {"lr", "batch_size"}:
-        return Verdict(False, expected, f"{answer!r}", usage)
+    require_keys(answer, {"lr", "batch_size"}, usage)
 
     lr = answer["lr"]
     size = answer["batch_size"]
@@ -210,7 +201,7 @@ def _check_learning_rate(answer: Any, goal: float) -> Verdict:
     summary = ", ".join(f"{score:.0%}" if score else "diverged" for score in accuracies)
     yours = f"learning rate {lr:g}, batch size {size}: {summary}"
     if min(accuracies) >= goal / 100:
-        return Verdict(True, expected, yours)
+        return yours
 
     if size > BATCH:
         hint = (
@@ -228,19 +219,18 @@ def _check_learning_rate(answer: Any, goal: float) -> Verdict:
         hint = "This is near or above the stability limit for eight workers. Estimate that limit and leave a margin."
     else:
         hint = "Training is stable but too slow to reach the target. Move closer to the stability limit."
-    return Verdict(False, expected, yours, hint)
+    raise Problem(yours, hint)
 
 
 # -- 04.3 --------------------------------------------------------------------------------------------------------------
-def _check_delayed_descent(answer: Any) -> Verdict:
+@expects("the trajectory of gradient descent with staleness tau, as in theory.delayed_descent")
+def _check_delayed_descent(answer: Any) -> str:
     """Check exercise 04.3, in which the student implements gradient descent with delayed gradients.
 
     The answer is a function ``(gradient_fn, start, lr, tau, steps)`` that returns the initial weights and those after
     each step. It passes if they match the reference for delays ``tau`` of 0, 2 and 6 updates.
     """
-    expected = "the trajectory of gradient descent with staleness tau, as in theory.delayed_descent"
-    if not callable(answer):
-        return Verdict(False, expected, f"{answer!r}, which is not a function", "Assign the function without ().")
+    require_function(answer)
 
     curvature = np.array([1.0, 0.5])
     lr = 0.3
@@ -251,15 +241,13 @@ def _check_delayed_descent(answer: Any) -> Verdict:
         trajectory = np.array([np.asarray(theta, dtype=float) for theta in returned])
         reference = _reference_trajectory(curvature, lr, tau, steps)
         if trajectory.shape != reference.shape:
-            return Verdict(
-                False,
-                expected,
+            raise Problem(
                 f"an array of shape {trajectory.shape} instead of {reference.shape} at tau = {tau}",
                 "Return the initial weights and the weights after each step.",
             )
         if not np.allclose(trajectory, reference, rtol=1e-6, atol=1e-9):
-            return Verdict(False, expected, *_diagnose_trajectory(trajectory, tau, curvature, lr, steps))
-    return Verdict(True, expected, "the trajectories match for tau = 0, 2 and 6")
+            raise Problem(*_diagnose_trajectory(trajectory, tau, curvature, lr, steps))
+    return "the trajectories match for tau = 0, 2 and 6"
 
 
 def _diagnose_trajectory(trajectory: Any, tau: int, curvature: Any, lr: float, steps: int) -> tuple[str, str]:

@@ -11,8 +11,9 @@ from torch import Tensor, nn
 from ...experiments.footprint import gradient_memory
 from ...runtime.engines.process_state import seeded
 from ...runtime.replica import trainable
-from ..exercise import Asked, Exercise, Mistake, Verdict, is_number
+from ..exercise import Asked, Exercise, Mistake
 from ..figures.browser import parse_state
+from .checking import Problem, expects, require_numbers
 from .student_hook import check_momentum_hook, check_repaired_hook
 from .update_timeline import compute_timeline
 
@@ -49,16 +50,14 @@ def _stack_peak(update: str, width: int) -> int:
     return peak
 
 
-def _check_peak_memory(answer: Any, width: float) -> Verdict:
+@expects("the exact peak gradient memory in bytes, as {'block': …, 'layer': …}")
+def _check_peak_memory(answer: Any, width: float) -> str:
     """Check exercise 05.1, in which the student predicts a model's peak gradient memory.
 
     The answer is a dict of byte counts: "block" for whole-model updates and "layer" for layer-wise updates. It passes
     if both equal the measured peaks.
     """
-    expected = "the exact peak gradient memory in bytes, as {'block': …, 'layer': …}"
-    has_keys = isinstance(answer, dict) and answer.keys() == {"block", "layer"}
-    if not has_keys or any(not is_number(v) for v in answer.values()):
-        return Verdict(False, expected, f"{answer!r}", "Give a dict with two byte counts, as in the stub.")
+    require_numbers(answer, ("block", "layer"), "Give a dict with two byte counts, as in the stub.")
 
     correct = {update: _stack_peak(update, int(width)) for update in ("block", "layer")}
     layers = list(trainable(Stack(int(width))))
@@ -99,51 +98,51 @@ def _check_peak_memory(answer: Any, width: float) -> Verdict:
             continue
         for wrong, description, hint in mistakes[update]:
             if abs(value - wrong) < 0.5:
-                return Verdict(False, expected, f"{update}: {value:,.0f} bytes, which is {description}", hint)
+                raise Problem(f"{update}: {value:,.0f} bytes, which is {description}", hint)
         direction = "too high" if value > correct[update] else "too low"
         hint = "List the gradients that exist at each point of the backward pass, and take the largest total."
-        return Verdict(False, expected, f"{update}: {value:,.0f} bytes, which is {direction}", hint)
-    return Verdict(True, expected, f"{answer['block']:,.0f} and {answer['layer']:,.0f} bytes")
+        raise Problem(f"{update}: {value:,.0f} bytes, which is {direction}", hint)
+    return f"{answer['block']:,.0f} and {answer['layer']:,.0f} bytes"
 
 
 # -- 05.3 --------------------------------------------------------------------------------------------------------------
 DEFAULT_TIMELINE = {"offset": 70, "layers": 6, "beta": 2}  # What a State line means if it omits a setting.
 
 
-def _check_middle_layers(answer: Any) -> Verdict:
+@expects("settings with 8 layers in which at least three layers gain, but neither layer 1 nor layer 8")
+def _check_middle_layers(answer: Any) -> str:
     """Check exercise 05.3, in which the student finds a case where only middle layers gain from layer-wise updates.
 
     The answer is a dict with "offset" and "beta". Earlier handouts ask for a State line of their `UpdateWaterfall`
     figure instead. It passes if a second thread reads the updates of at least three of eight layers sooner, but not
     those of the first or last layer.
     """
-    expected = "settings with 8 layers in which at least three layers gain, but neither layer 1 nor layer 8"
     settings: dict[str, Any]
     if isinstance(answer, str) and answer.split()[:1] == ["UpdateWaterfall"]:
         settings = DEFAULT_TIMELINE | parse_state(answer)
     elif isinstance(answer, dict) and {"offset", "beta"} <= answer.keys():
         settings = {"layers": 8} | answer
     else:
-        return Verdict(False, expected, f"{answer!r}", "Give a dict such as {'offset': 50, 'beta': 1}.")
+        raise Problem(f"{answer!r}", "Give a dict such as {'offset': 50, 'beta': 1}.")
 
     if settings["layers"] != 8:
-        return Verdict(False, expected, f"{settings['layers']} layers", "Set the number of layers to 8.")
+        raise Problem(f"{settings['layers']} layers", "Set the number of layers to 8.")
 
     timeline = compute_timeline(settings["offset"], settings["beta"], layers=8)
     gaining = [layer for layer, times in enumerate(timeline, start=1) if times.is_fresher]
     if not gaining:
         is_early = timeline[-1].other_read < timeline[-1].ready
         hint = f"Thread 2 must read a layer while its gradient waits. Start it {'later' if is_early else 'earlier'}."
-        return Verdict(False, expected, "no layer gains", hint)
+        raise Problem("no layer gains", hint)
 
     summary = f"layers {gaining[0]} to {gaining[-1]} gain" if len(gaining) > 1 else f"layer {gaining[0]} gains"
     if 8 in gaining:
         hint = "Layer 8 gains if thread 2 reads it before the whole-model update. Start thread 2 later."
-        return Verdict(False, expected, f"{summary}, including the last one", hint)
+        raise Problem(f"{summary}, including the last one", hint)
     if len(gaining) < 3:
         hint = "Gradients wait longer if the backward pass is longer. Raise beta, or start thread 2 a little earlier."
-        return Verdict(False, expected, f"{summary}, which is too few", hint)
-    return Verdict(True, expected, summary)
+        raise Problem(f"{summary}, which is too few", hint)
+    return summary
 
 
 EXERCISES = [

@@ -9,8 +9,9 @@ from typing import Any, NamedTuple
 
 from ...runtime.clocks import VirtualClock
 from ...runtime.threads import Deadlock, Program, ProgramError
-from ..exercise import Asked, Exercise, Verdict, is_number
+from ..exercise import Asked, Exercise, has_length
 from ..figures.forward_backward import VirtualRun, ideal, virtual_run
+from .checking import Problem, expects, is_within, require_function, require_keys, require_numbers
 
 SEEDS = range(3)
 
@@ -33,15 +34,14 @@ LAYOUT_PARAMETERS = {
 KEYS = ("batches/s", "in flight", "MB")
 
 
-def _check_prediction(answer: Any, backward_ms: float, slack: float, mb: float) -> Verdict:
+@expects("throughput, batches in flight and MB of activations, each within 6% of runs on the virtual clock")
+def _check_prediction(answer: Any, backward_ms: float, slack: float, mb: float) -> str:
     """Check exercise 06.1, in which the student predicts the throughput and memory use of PD-ASGD.
 
     The answer is a dict with the batches per second, the batches in flight and the megabytes of activations. It passes
     if each number is within 6% of the simulated value.
     """
-    expected = "throughput, batches in flight and MB of activations, each within 6% of runs on the virtual clock"
-    if not isinstance(answer, dict) or set(answer) != set(KEYS) or not all(map(is_number, answer.values())):
-        return Verdict(False, expected, f"{answer!r}", f"Give a dict with a number for each of {', '.join(KEYS)}.")
+    require_numbers(answer, KEYS, f"Give a dict with a number for each of {', '.join(KEYS)}.")
 
     t_f = FORWARD_MS / 1000
     t_b = backward_ms / 1000
@@ -51,16 +51,16 @@ def _check_prediction(answer: Any, backward_ms: float, slack: float, mb: float) 
     correct = {"batches/s": rate, "in flight": in_flight, "MB": mb * in_flight}
 
     yours = ", ".join(f"{answer[key]:g} {key}" for key in KEYS)
-    wrong = [key for key in KEYS if not abs(answer[key] - correct[key]) <= 0.06 * correct[key]]
+    wrong = [key for key in KEYS if not is_within(answer[key], correct[key], 0.06)]
     if not wrong:
-        return Verdict(True, expected, yours)
+        return yours
 
     hint = {
         "batches/s": _throughput_hint(answer["batches/s"], t_f, t_b),
         "in flight": _in_flight_hint(answer["in flight"], slack),
         "MB": "Each batch in flight keeps its activations until its backward pass has finished.",
     }[wrong[0]]
-    return Verdict(False, expected, f"{yours}; incorrect: {wrong[0]}", hint)
+    raise Problem(f"{yours}; incorrect: {wrong[0]}", hint)
 
 
 def _throughput_hint(predicted: float, t_f: float, t_b: float) -> str:
@@ -75,7 +75,7 @@ def _throughput_hint(predicted: float, t_f: float, t_b: float) -> str:
         (1 / (t_f + t_b), "That is the throughput of a single thread that runs both passes."),
     ]
     for value, hint in mistakes:
-        if abs(predicted - value) < 0.02 * value:
+        if is_within(predicted, value, 0.02):
             return hint
     return "Compute the batches per second of each thread group. The slower group is the bottleneck."
 
@@ -107,22 +107,21 @@ TARGETS = {
 }
 
 
-def _check_layouts(answer: Any) -> Verdict:
+@expects("(F, B, slack) for each machine that meets its limits on throughput, staleness and views")
+def _check_layouts(answer: Any) -> str:
     """Check exercise 06.2, in which the student configures PD-ASGD for two machines.
 
     The answer is a dict from machine name to (forward threads, backward threads, spare `View` objects). It passes if
     each simulated machine meets its throughput, memory and staleness limits in `TARGETS`.
     """
-    expected = "(F, B, slack) for each machine that meets its limits on throughput, staleness and views"
-    if not isinstance(answer, dict) or set(answer) != set(TARGETS):
-        return Verdict(False, expected, f"{answer!r}", 'Give {"4 cores": (F, B, slack), "2 cores": (F, B, slack)}.')
+    require_keys(answer, TARGETS, 'Give {"4 cores": (F, B, slack), "2 cores": (F, B, slack)}.')
     summaries = []
     for machine, layout in answer.items():
         summary, hint = _evaluate_layout(machine, layout)
         summaries.append(f"{machine}: {summary}")
         if hint:
-            return Verdict(False, expected, "; ".join(summaries), hint)
-    return Verdict(True, expected, "; ".join(summaries))
+            raise Problem("; ".join(summaries), hint)
+    return "; ".join(summaries)
 
 
 def _evaluate_layout(machine: str, layout: Any) -> tuple[str, str]:
@@ -133,7 +132,7 @@ def _evaluate_layout(machine: str, layout: Any) -> tuple[str, str]:
         meets all limits.
     """
     target = TARGETS[machine]
-    is_triple = isinstance(layout, (tuple, list)) and len(layout) == 3 and all(type(part) is int for part in layout)
+    is_triple = has_length(layout, 3) and all(type(part) is int for part in layout)
     if not is_triple or min(layout[:2]) < 1 or layout[2] < 0 or sum(layout) > 40:
         return f"{layout!r}", "Give three integers: F ≥ 1, B ≥ 1 and slack ≥ 0, with a sum of at most 40."
 
@@ -230,61 +229,47 @@ class Site:
         self.clock.run(programs, tick)
 
 
-def _check_view_pool(answer: Any) -> Verdict:
+@expects("all 60 batches trained once, at most 4 in flight, about 1 batch per virtual second, and no deadlock")
+def _check_view_pool(answer: Any) -> str:
     """Check exercise 06.3, in which the student connects forward and backward threads with queues.
 
     The answer is a function that takes a simulated run (`Site`) and returns a list of four thread functions. It passes
     if they backpropagate every batch once, with at most four in flight, at 0.85 or more batches per virtual second.
     """
-    expected = "all 60 batches trained once, at most 4 in flight, about 1 batch per virtual second, and no deadlock"
-    if not callable(answer):
-        return Verdict(False, expected, f"{answer!r}, which is not a function", "Pass the function itself, without ().")
+    require_function(answer)
 
     site = Site()
     bodies = answer(site)
     if not isinstance(bodies, list) or len(bodies) != site.forward + site.backward or not all(map(callable, bodies)):
-        return Verdict(False, expected, f"a function that returns {bodies!r}", "Return a list of four functions.")
+        raise Problem(f"a function that returns {bodies!r}", "Return a list of four functions.")
 
     try:
         site.run(bodies)
     except ProgramError as error:
         if isinstance(error.__cause__, ViewReused):
-            return Verdict(
-                False, expected, str(error.__cause__), "Return a view to its pool only after its backward pass."
-            )
+            raise Problem(str(error.__cause__), "Return a view to its pool only after its backward pass.") from None
         if isinstance(error.__cause__, Deadlock):
-            return Verdict(
-                False,
-                expected,
+            raise Problem(
                 f"Deadlock after {len(site.done)} of 60 batches: {error.__cause__}",
                 "Check the number of producers. A loop over a queue ends once that many threads have closed it.",
-            )
+            ) from None
         raise
 
     if sorted(site.done) != list(range(site.count)):
-        return Verdict(
-            False,
-            expected,
-            f"{len(set(site.done))} of 60 batches were trained",
-            "Each loss must be backpropagated once.",
-        )
+        raise Problem(f"{len(set(site.done))} of 60 batches were trained", "Each loss must be backpropagated once.")
     if site.peak > site.forward * site.each:
-        return Verdict(
-            False,
-            expected,
+        raise Problem(
             f"{site.peak} batches were in flight at once, each with its own activations",
             "Take views from a fixed pool, so that a forward thread waits when its pool is empty.",
         )
 
     rate = site.count / site.clock.ended
     if rate < 0.85:
-        return Verdict(
-            False,
-            expected,
+        raise Problem(
             f"{rate:.2f} batches per virtual second",
             "Two backward threads with 2 s per pass can finish 1 batch per second. What keeps them idle?",
         )
-    return Verdict(True, expected, f"60 batches, at most {site.peak} in flight, {rate:.2f} batches per virtual second")
+    return f"60 batches, at most {site.peak} in flight, {rate:.2f} batches per virtual second"
 
 
 EXERCISES = [

@@ -7,14 +7,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ... import rules
 from ...experiments import theory
 from ...methods import PDASGD, Hogwild, Method
 from ...runtime.engines.in_process import Virtual
 from ...runtime.run import Diverged
-from ...train import train
-from ..exercise import Asked, Exercise, Verdict, is_method_with_rate, is_number
+from ..exercise import Asked, Exercise, is_method_with_rate
 from ..resources import small_task, stored
+from .checking import Problem, expects, require_keys, require_number, simulate
 from .student_pd_asgd import check_pd_asgd
 from .student_queues import check_queues
 
@@ -22,16 +21,22 @@ ANSWERS = ("holds", "does not hold", "not shown")
 T_LIMIT = 2.36  # The two-sided 5% critical value of Student's t for eight pairs.
 LEGACY_T_LIMIT = 2.0  # Earlier handouts state this threshold, so answers based on it are accepted too.
 
-CLAIMS = {  # Paths into the stored results: (rates claimed to be larger, rates claimed to be smaller).
-    "a": ("threads.t12.hogwild_layer.rates", "threads.t12.hogwild_block.rates"),
-    "b": ("threads.t12.pdasgd.rates", "threads.t12.dasgd.rates"),
-    "c": ("threads.t12.pdasgd.rates", "threads.t12.hogwild_layer.rates"),
-    "d": ("threads.t3.hogwild_layer.rates", "threads.t3.hogwild_block.rates"),
-    "e": ("threads.t12.pdasgd_stashed.rates", "threads.t12.pdasgd.rates"),
+CLAIMS = {  # Keys of the stored results: (thread count, method whose rates are claimed to be larger, other method).
+    "a": ("t12", "hogwild_layer", "hogwild_block"),
+    "b": ("t12", "pdasgd", "dasgd"),
+    "c": ("t12", "pdasgd", "hogwild_layer"),
+    "d": ("t3", "hogwild_layer", "hogwild_block"),
+    "e": ("t12", "pdasgd_stashed", "pdasgd"),
 }
 
 
-def _check_relative_throughput(answer: Any, forward: float, backward: float, beta: float) -> Verdict:
+@expects(
+    lambda forward, backward, beta: (
+        f"the throughput of PD-ASGD with F:B = {forward:g}:{backward:g} divided by that of "
+        f"{forward + backward:g} Hogwild! threads, to within 0.03"
+    )
+)
+def _check_relative_throughput(answer: Any, forward: float, backward: float, beta: float) -> str:
     """Check exercise 07.1, in which the student predicts the throughput of PD-ASGD relative to Hogwild!.
 
     The answer is the ratio of the two throughputs at equal thread counts. It passes within 0.03 of the theoretical
@@ -41,14 +46,9 @@ def _check_relative_throughput(answer: Any, forward: float, backward: float, bet
     """
     threads = int(forward + backward)
     speedup = theory.speed_up(int(forward), int(backward), beta)
-    expected = (
-        f"the throughput of PD-ASGD with F:B = {forward:g}:{backward:g} divided by that of {threads} Hogwild! threads, "
-        "to within 0.03"
-    )
-    if not is_number(answer):
-        return Verdict(False, expected, f"{answer!r}, which is not a number", "Give one number, such as 1.5.")
+    require_number(answer, "Give one number, such as 1.5.")
     if abs(answer - speedup / threads) <= 0.03:
-        return Verdict(True, expected, f"{answer:g}")
+        return f"{answer:g}"
 
     if abs(answer - 1) <= 0.03:
         hint = "The ratio is 1 only if no thread ever waits. Can the backward threads keep up with the forward threads?"
@@ -62,7 +62,7 @@ def _check_relative_throughput(answer: Any, forward: float, backward: float, bet
         )
     else:
         hint = "Compute the throughput of each thread group. The slower one sets the throughput of PD-ASGD."
-    return Verdict(False, expected, f"{answer:g}", hint)
+    raise Problem(f"{answer:g}", hint)
 
 
 def _paired_test(larger: list[float], smaller: list[float], limit: float = T_LIMIT) -> str:
@@ -78,36 +78,29 @@ def _paired_test(larger: list[float], smaller: list[float], limit: float = T_LIM
     return "holds" if mean > 0 else "does not hold"
 
 
-def _check_claims(answer: Any) -> Verdict:
+@expects(
+    f"one of {', '.join(map(repr, ANSWERS))} for each of the claims a to e, "
+    f"by a paired t-test with a threshold of {T_LIMIT} standard errors"
+)
+def _check_claims(answer: Any) -> str:
     """Check exercise 07.2, in which the student judges five claims about maximum usable learning rates.
 
     The answer is a dict that maps each claim, "a" to "e", to one of `ANSWERS`. It passes if all five agree with a
     paired significance test on the stored results.
     """
-    expected = (
-        f"one of {', '.join(map(repr, ANSWERS))} for each of the claims a to e, "
-        f"by a paired t-test with a threshold of {T_LIMIT} standard errors"
-    )
-    if not isinstance(answer, dict) or set(answer) != set(CLAIMS):
-        return Verdict(False, expected, f"{answer!r}", "Give a dict with the keys 'a', 'b', 'c', 'd' and 'e'.")
+    require_keys(answer, CLAIMS, "Give a dict with the keys 'a', 'b', 'c', 'd' and 'e'.")
 
     unknown = [value for value in answer.values() if value not in ANSWERS]
     if unknown:
-        return Verdict(False, expected, f"{unknown[0]!r}, which is not an option", "Use one of the three strings.")
+        raise Problem(f"{unknown[0]!r}, which is not an option", "Use one of the three strings.")
 
-    results = stored("lesson07")
-
-    def look_up(path: str) -> list[float]:
-        value: Any = results
-        for key in path.split("."):
-            value = value[key]
-        return list(value)
-
-    correct = {claim: _paired_test(look_up(first), look_up(second)) for claim, (first, second) in CLAIMS.items()}
-    legacy = {
-        claim: _paired_test(look_up(first), look_up(second), LEGACY_T_LIMIT)
-        for claim, (first, second) in CLAIMS.items()
-    }
+    results = stored("lesson07")["threads"]
+    correct = {}
+    legacy = {}
+    for claim, (threads, *methods) in CLAIMS.items():
+        larger, smaller = (results[threads][method]["rates"] for method in methods)
+        correct[claim] = _paired_test(larger, smaller)
+        legacy[claim] = _paired_test(larger, smaller, LEGACY_T_LIMIT)
     wrong = [claim for claim in CLAIMS if answer[claim] not in (correct[claim], legacy[claim])]
     yours = f"{len(CLAIMS) - len(wrong)} of {len(CLAIMS)} are correct"
     for claim in CLAIMS:
@@ -115,7 +108,7 @@ def _check_claims(answer: Any) -> Verdict:
             yours += f" ({claim} with a threshold of two standard errors; with {T_LIMIT}, it is not shown)"
 
     if not wrong:
-        return Verdict(True, expected, yours)
+        return yours
 
     claim = wrong[0]
     if correct[claim] == "not shown":
@@ -124,7 +117,7 @@ def _check_claims(answer: Any) -> Verdict:
         hint = f"Claim {claim}: the two rows may overlap, but the test is paired. Use the per-seed differences."
     else:
         hint = f"Claim {claim}: check the sign of the mean difference. Judge by the learning rates, not by staleness."
-    return Verdict(False, expected, yours, hint)
+    raise Problem(yours, hint)
 
 
 SECONDS = 120.0
@@ -153,16 +146,16 @@ class _Outcome(NamedTuple):
 
 def _score_design(method: Method, lr: float, seed: int) -> _Outcome:
     """Train a design for `SECONDS` virtual seconds."""
-    result = train(
+    result = simulate(
         small_task(),
         method,
+        lr=lr,
         seconds=SECONDS,
         batch_size=BATCH_SIZE,
-        rule=rules.SGD(lr=lr),
         engine=Virtual(jitter=0.3),
         seed=seed,
-        progress=False,
         evaluate_every=320,
+        trace=True,
     )
     seconds, accuracies = result.curve("seconds")
     score = float(np.interp(np.arange(0.5, SECONDS), seconds, accuracies).mean())
@@ -198,23 +191,23 @@ def _design_hint(method: Method, lr: float, outcome: _Outcome) -> str:
     return "The method is a good choice, but it oscillates at this learning rate. Lower it."
 
 
-def _check_method_design(answer: Any) -> Verdict:
+@expects(
+    f"at most {THREADS} threads, at least {MIN_SAMPLES:,} samples, a mean staleness of at most {MAX_STALENESS:g}, "
+    f"and a score (test accuracy averaged over all {SECONDS:g} virtual seconds) of at least {TARGET:.0%}"
+)
+def _check_method_design(answer: Any) -> str:
     """Check exercise 07.3, in which the student chooses a method that trains quickly on at most six threads.
 
     The answer is (method, learning rate). It passes if the test accuracy, averaged over 120 virtual seconds and over
     the seeds, is at least `TARGET`, and the runs meet `MIN_SAMPLES` and `MAX_STALENESS`.
     """
-    expected = (
-        f"at most {THREADS} threads, at least {MIN_SAMPLES:,} samples, a mean staleness of at most {MAX_STALENESS:g}, "
-        f"and a score (test accuracy averaged over all {SECONDS:g} virtual seconds) of at least {TARGET:.0%}"
-    )
     if not is_method_with_rate(answer):
-        return Verdict(False, expected, f"{answer!r}", "Give (method, learning rate), such as (lu.Hogwild(6), 0.01).")
+        raise Problem(f"{answer!r}", "Give (method, learning rate), such as (lu.Hogwild(6), 0.01).")
 
     method, lr = answer
     if method.threads > THREADS:
         hint = "Forward and backward threads both count toward the limit."
-        return Verdict(False, expected, f"{method} with {method.threads} threads", hint)
+        raise Problem(f"{method} with {method.threads} threads", hint)
 
     try:
         runs = [_score_design(method, lr, seed) for seed in range(SCREENING_SEEDS)]
@@ -224,15 +217,15 @@ def _check_method_design(answer: Any) -> Verdict:
             mean = _average(runs)
     except Diverged:
         hint = "The learning rate is above the stability limit for this staleness. Lower one of the two."
-        return Verdict(False, expected, f"a run of {method} diverged", hint)
+        raise Problem(f"a run of {method} diverged", hint) from None
 
     yours = (
         f"{method}, learning rate {lr:g}: score {mean.score:.1%}, mean staleness {mean.staleness:.2f}, "
         f"{mean.samples:,.0f} samples per run ({len(runs)} seeds)"
     )
     if _is_efficient(mean) and mean.score >= TARGET:
-        return Verdict(True, expected, yours)
-    return Verdict(False, expected, yours, _design_hint(method, lr, mean))
+        return yours
+    raise Problem(yours, _design_hint(method, lr, mean))
 
 
 THROUGHPUT_PARAMETERS = {

@@ -11,8 +11,9 @@ from torch import Tensor, nn
 
 from ...task import Task
 from ...topology import peers_of
-from ..exercise import Asked, Exercise, Verdict, is_number
+from ..exercise import Asked, Exercise, has_length
 from ..figures.gossip_steps import Gossip, exchanges_to_agree
+from .checking import Problem, expects, require_number
 
 # -- Experiments -------------------------------------------------------------------------------------------------------
 
@@ -41,16 +42,15 @@ def tug_of_war(workers: int) -> Task:
 
 
 # -- 08.1 --------------------------------------------------------------------------------------------------------------
-def _check_lost_message(answer: Any, x0: float, x1: float, x2: float) -> Verdict:
+@expects("the value to which the three workers converge, to within 0.02")
+def _check_lost_message(answer: Any, x0: float, x1: float, x2: float) -> str:
     """Check exercise 08.1, in which the student predicts the result of push-sum after a lost message.
 
     Three workers start at ``x0``, ``x1`` and ``x2``. Worker 0 sends to worker 1, whose message to worker 2 is then
     lost. The answer is the value to which they converge. It passes within 0.02 of the simulated value.
     """
-    expected = "the value to which the three workers converge, to within 0.02"
     start = [x0, x1, x2]
-    if not is_number(answer):
-        return Verdict(False, expected, f"{answer!r}, which is not a number", "Submit one number, such as 4.5.")
+    require_number(answer, "Submit one number, such as 4.5.")
 
     gossip = Gossip("push-sum", "complete", 3, delay=0, lost=2, start=start)
     for pair in ((0, 1), (1, 2)):
@@ -58,7 +58,7 @@ def _check_lost_message(answer: Any, x0: float, x1: float, x2: float) -> Verdict
 
     state = gossip.state()
     if abs(answer - state.mean) <= 0.02:
-        return Verdict(True, expected, f"{answer:g}")
+        return f"{answer:g}"
 
     if abs(answer - sum(start) / 3) <= 0.02:
         hint = "That is the mean of the initial values. What did the lost message carry besides a number?"
@@ -68,14 +68,15 @@ def _check_lost_message(answer: Any, x0: float, x1: float, x2: float) -> Verdict
         hint = "That is the unweighted mean after the loss. Do all three values count the same in push-sum?"
     else:
         hint = "Write down each worker's value and mass after each message. The sender keeps half of its mass."
-    return Verdict(False, expected, f"{answer:g}", hint)
+    raise Problem(f"{answer:g}", hint)
 
 
 # -- 08.2 --------------------------------------------------------------------------------------------------------------
 SHARD_SIZES = [600, 200, 100, 100]
 
 
-def _check_weighted_exchange(answer: Any) -> Verdict:
+@expects("an exchange that conserves size_x·x + size_y·y, keeps concurrent updates and leads to consensus")
+def _check_weighted_exchange(answer: Any) -> str:
     """Check exercise 08.2, in which the student implements pairwise averaging weighted by shard size.
 
     The answer is a pair of functions: ``receive`` updates the receiver, and ``settle`` applies the reply to the sender.
@@ -83,21 +84,18 @@ def _check_weighted_exchange(answer: Any) -> Verdict:
 
     The exchange must conserve the weighted sum, even if the sender trains while it waits for the reply.
     """
-    expected = "an exchange that conserves size_x·x + size_y·y, keeps concurrent updates and leads to consensus"
-    if not (isinstance(answer, (tuple, list)) and len(answer) == 2 and all(map(callable, answer))):
-        return Verdict(False, expected, f"{answer!r}", "Submit both functions: (receive, settle).")
+    if not (has_length(answer, 2) and all(map(callable, answer))):
+        raise Problem(f"{answer!r}", "Submit both functions: (receive, settle).")
 
     receive, settle = answer
     for local_step in (0.0, 0.5):
         received = receive(1.0, 0.0, 600, 200)
         if not (isinstance(received, Collection) and len(received) == 2):
-            return Verdict(
-                False, expected, f"receive returns {received!r}", "Return two values: the new y and a reply."
-            )
+            raise Problem(f"receive returns {received!r}", "Return two values: the new y and a reply.")
         y, reply = tuple(received)
         x = settle(1.0 + local_step, reply)
         if x is None:
-            return Verdict(False, expected, "settle returns None", "Return the new value of x.")
+            raise Problem("settle returns None", "Return the new value of x.")
         before = 600 * (1.0 + local_step)
         after = 600 * x + 200 * y
         if abs(after - before) < 1e-6:
@@ -110,18 +108,16 @@ def _check_weighted_exchange(answer: Any) -> Verdict:
             hint = "Only one side moves. The sender must lose what the receiver gains, weighted by shard size."
         else:
             hint = "The worker with the larger shard should move less. What is the weighted mean of x and y?"
-        return Verdict(False, expected, yours, hint)
+        raise Problem(yours, hint)
 
     values = _simulate_exchanges(receive, settle)
     spread = max(values) - min(values)
     if spread > 1e-3:
-        return Verdict(
-            False,
-            expected,
+        raise Problem(
             f"the sum is conserved, but after 200 exchanges four workers are still {spread:.2g} apart",
             "Doing nothing also conserves the sum. The exchange must bring the two values closer together.",
         )
-    return Verdict(True, expected, f"workers with {SHARD_SIZES} samples converge to the weighted mean, {values[0]:.3f}")
+    return f"workers with {SHARD_SIZES} samples converge to the weighted mean, {values[0]:.3f}"
 
 
 def _simulate_exchanges(receive: Callable[..., Any], settle: Callable[..., Any]) -> list[float]:
@@ -141,27 +137,27 @@ MAX_DEGREE = 3
 MAX_EXCHANGES = 40
 
 
-def _check_graph(answer: Any) -> Verdict:
+@expects(
+    f"{WORKERS} workers with at most {MAX_DEGREE} neighbors each, whose consensus error falls to 1% within "
+    f"{MAX_EXCHANGES} exchanges per worker"
+)
+def _check_graph(answer: Any) -> str:
     """Check exercise 08.3, in which the student designs a communication graph for 16 workers.
 
     The answer is the graph. It passes if no worker has more than three neighbors and pairwise averaging shrinks the
     differences between replicas to 1% within `MAX_EXCHANGES` exchanges per worker.
     """
-    expected = (
-        f"{WORKERS} workers with at most {MAX_DEGREE} neighbors each, whose consensus error falls to 1% within "
-        f"{MAX_EXCHANGES} exchanges per worker"
-    )
     edges = {frozenset((i, j)) for i, peers in enumerate(peers_of(answer, WORKERS)) for j in peers}
     degree = max(sum(i in edge for edge in edges) for i in range(WORKERS))
     needed = exchanges_to_agree(answer, WORKERS)
     yours = f"up to {degree} neighbors, {needed:.0f} exchanges per worker"
     if degree > MAX_DEGREE:
-        return Verdict(False, expected, yours, "A worker has too many neighbors. Spread the edges more evenly.")
+        raise Problem(yours, "A worker has too many neighbors. Spread the edges more evenly.")
     if needed <= MAX_EXCHANGES:
-        return Verdict(True, expected, yours)
+        return yours
 
     hint = "The spectral gap is too small. How many hops separate the two workers that are farthest apart?"
-    return Verdict(False, expected, yours, hint)
+    raise Problem(yours, hint)
 
 
 CONSENSUS_PARAMETERS = {

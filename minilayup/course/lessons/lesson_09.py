@@ -6,14 +6,12 @@ import random
 from statistics import fmean
 from typing import Any
 
-from ... import rules
 from ...experiments import theory
 from ...methods import Method
-from ...runtime.engines.in_process import Virtual
 from ...runtime.run import Diverged
-from ...train import train
-from ..exercise import Asked, Exercise, Verdict, is_method_with_rate, is_number
+from ..exercise import Asked, Exercise, is_method_with_rate
 from ..resources import small_task
+from .checking import Problem, expects, require_numbers, simulate
 from .student_layup import check_layup
 from .student_layup_step import check_layup_step
 
@@ -25,7 +23,8 @@ QUANTITIES = {
 }
 
 
-def _check_shares(answer: Any, slow_2: float, slow_3: float) -> Verdict:
+@expects("; ".join(QUANTITIES.values()) + ": in percent, each to within 2 points")
+def _check_shares(answer: Any, slow_2: float, slow_3: float) -> str:
     """Check exercise 09.1, in which the student predicts a straggler's influence on the averaged model.
 
     The answer is a dict of percentages for worker 3: its share of the model's steps under pairwise averaging and under
@@ -33,11 +32,7 @@ def _check_shares(answer: Any, slow_2: float, slow_3: float) -> Verdict:
 
     Workers 0 and 1 run at full speed. ``slow_2`` and ``slow_3`` are the slowdown factors of workers 2 and 3.
     """
-    expected = "; ".join(QUANTITIES.values()) + ": in percent, each to within 2 points"
-    if not isinstance(answer, dict) or set(answer) != set(QUANTITIES) or not all(map(is_number, answer.values())):
-        return Verdict(
-            False, expected, f"{answer!r}", f"Submit a dict with a number for {', '.join(map(repr, QUANTITIES))}."
-        )
+    require_numbers(answer, QUANTITIES, f"Submit a dict with a number for {', '.join(map(repr, QUANTITIES))}.")
 
     speeds = [1.0, 1.0, 1 / slow_2, 1 / slow_3]
     correct = {rule: _last_percent(theory.progress_shares(speeds, rule)) for rule in ("average", "push-sum")}
@@ -49,8 +44,8 @@ def _check_shares(answer: Any, slow_2: float, slow_3: float) -> Verdict:
         hint = hints[0] if hints else "For each worker, write down its speed, its coefficient and their product."
         if 0 < answer[key] < 1:
             hint = "Give the answer in percent: 50, not 0.5."
-        return Verdict(False, expected, f"{quantity}: {answer[key]:g}%", hint)
-    return Verdict(True, expected, ", ".join(f"{key} {answer[key]:.3g}%" for key in QUANTITIES))
+        raise Problem(f"{quantity}: {answer[key]:g}%", hint)
+    return ", ".join(f"{key} {answer[key]:.3g}%" for key in QUANTITIES)
 
 
 def _mistakes(speeds: list[float]) -> dict[str, list[tuple[float, str]]]:
@@ -87,7 +82,13 @@ SECONDS = 300.0
 TARGET = 0.5
 
 
-def _check_method_design(answer: Any, megabytes: float) -> Verdict:
+@expects(
+    lambda megabytes: (
+        f"{TARGET:.0%} accuracy on each of three seeds after {SECONDS:g} virtual s, with at most {megabytes:g} MB "
+        "sent, on four workers of which one is 10 times slower"
+    )
+)
+def _check_method_design(answer: Any, megabytes: float) -> str:
     """Check exercise 09.2, in which the student chooses a method for a cluster with limited communication.
 
     The answer is (method, learning rate). It passes if each of three seeds has at least 50% test accuracy after 300
@@ -95,41 +96,23 @@ def _check_method_design(answer: Any, megabytes: float) -> Verdict:
 
     Four workers train on shards sorted by label, and one of them is 10 times slower.
     """
-    expected = (
-        f"{TARGET:.0%} accuracy on each of three seeds after {SECONDS:g} virtual s, with at most {megabytes:g} MB "
-        "sent, on four workers of which one is 10 times slower"
-    )
     if not is_method_with_rate(answer):
-        return Verdict(False, expected, f"{answer!r}", "Submit (method, learning rate), such as (lu.SyncSGD(4), 0.2).")
+        raise Problem(f"{answer!r}", "Submit (method, learning rate), such as (lu.SyncSGD(4), 0.2).")
 
     method, lr = answer
     if method.workers != 4 or method.threads != 4:
         yours = f"{method} with {method.workers} workers and {method.threads} threads"
-        return Verdict(False, expected, yours, "The cluster has four workers with one thread each.")
+        raise Problem(yours, "The cluster has four workers with one thread each.")
 
     task = small_task().skewed(1.0)
     scores = list[float]()
     for seed in range(3):
         try:
-            run = train(
-                task,
-                method,
-                seconds=SECONDS,
-                batch_size=32,
-                rule=rules.SGD(lr=lr),
-                seed=seed,
-                engine=Virtual(),
-                slow={3: 10},
-                trace=False,
-                progress=False,
-                evaluate_every=10**9,
-            )
+            run = simulate(task, method, lr=lr, seconds=SECONDS, batch_size=32, seed=seed, slow={3: 10})
         except Diverged as error:
-            return Verdict(False, expected, f"a run of {method} diverged", f"{error}")
+            raise Problem(f"a run of {method} diverged", f"{error}") from None
         if len(run.masses) != 4:
-            return Verdict(
-                False, expected, f"{method} shares one replica", "Each of the four machines has its own memory."
-            )
+            raise Problem(f"{method} shares one replica", "Each of the four machines has its own memory.")
         scores.append(run.score)
         sent = run.bytes_put / 1e6
         drift = run.points[-1].drift
@@ -138,10 +121,10 @@ def _check_method_design(answer: Any, megabytes: float) -> Verdict:
         if sent > megabytes:
             hint = f"{sent:.0f} MB exceeds the limit of {megabytes:g} MB. Fewer exchanges increase the drift. "
             hint += "How much drift can you afford?"
-            return Verdict(False, expected, yours, hint)
+            raise Problem(yours, hint)
         if scores[-1] < TARGET:
-            return Verdict(False, expected, yours, _low_accuracy_hint(run.samples_per_second, drift, lr, method))
-    return Verdict(True, expected, yours)
+            raise Problem(yours, _low_accuracy_hint(run.samples_per_second, drift, lr, method))
+    return yours
 
 
 def _low_accuracy_hint(speed: float, drift: float, lr: float, method: Method) -> str:
@@ -186,15 +169,15 @@ def _simulate_gossip(rule: Any, layers: int, seed: int) -> tuple[list[list[float
     return x, means
 
 
-def _check_push_sum(answer: Any) -> Verdict:
+@expects("replicas that converge to the mean of their initial values, in every layer")
+def _check_push_sum(answer: Any) -> str:
     """Check exercise 09.3, in which the student implements layer-wise push-sum, with one number per layer.
 
     The answer is a class with ``send`` and ``receive`` methods. It passes if four replicas converge to the mean of
     their initial values in every layer.
     """
-    expected = "replicas that converge to the mean of their initial values, in every layer"
     if not isinstance(answer, type) or not all(hasattr(answer, part) for part in ("send", "receive")):
-        return Verdict(False, expected, f"{answer!r}", "Submit the class itself, with send and receive methods.")
+        raise Problem(f"{answer!r}", "Submit the class itself, with send and receive methods.")
 
     for layers in (1, LAYERS):
         for seed in range(3):
@@ -203,15 +186,15 @@ def _check_push_sum(answer: Any) -> Verdict:
             spread = max(max(values) - min(values) for values in zip(*x))
             if not spread < 1e-3:
                 yours = f"{case}: two replicas are still {spread:.2g} apart"
-                return Verdict(False, expected, yours, "Does every message carry some mass?")
+                raise Problem(yours, "Does every message carry some mass?")
             errors = [abs(values[0] - mean) for values, mean in zip(zip(*x), means)]
             if max(errors) > 1e-3:
                 yours = f"{case}: at consensus, layer {errors.index(max(errors))} is {max(errors):.2g} from the mean"
                 hint = "A receiver with more mass must move less. Use the mass-weighted average."
                 if layers > 1:
                     hint = "Each layer must conserve its sum of mass × value. Does sending another layer change it?"
-                return Verdict(False, expected, yours, hint)
-    return Verdict(True, expected, f"the mean is conserved, with 1 layer and with {LAYERS}")
+                raise Problem(yours, hint)
+    return f"the mean is conserved, with 1 layer and with {LAYERS}"
 
 
 SLOWDOWN_PARAMETERS = {

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, NamedTuple
 
-from ... import rules, tasks
+from ... import tasks
 from ...runtime.engines.in_process import Virtual
-from ...train import train
-from ..exercise import Asked, Exercise, Verdict, are_counts, is_number
+from ..exercise import Asked, Exercise, are_counts, is_number
 from ..figures.gpu_sharing import Sharing
+from .checking import Problem, expects, is_within, require_function, require_numbers, simulate
 from .student_prefetch import check_prefetch
 
 
@@ -45,9 +46,11 @@ class PretendGPU:
 # -- 10.1 --------------------------------------------------------------------------------------------------------------
 BF16_PEAK = 312  # Peak TFLOP/s of an A100 in bfloat16, the format that the exercise uses.
 FP32_PEAK = 19.5
+_is_close = partial(is_within, fraction=0.03)  # Two significant digits suffice.
 
 
-def _check_mfu(answer: Any, forward: float, backward: float, rows: float, speed: float) -> Verdict:
+@expects("the MFU as a fraction, and the upper bound on the speedup from more workers on this GPU, within 3%")
+def _check_mfu(answer: Any, forward: float, backward: float, rows: float, speed: float) -> str:
     """Check exercise 10.1, in which the student computes a run's model FLOPs utilization (MFU).
 
     The student also gives the largest speedup that more workers on the same GPU could achieve. The answer passes if
@@ -60,9 +63,7 @@ def _check_mfu(answer: Any, forward: float, backward: float, rows: float, speed:
         rows: The batch size.
         speed: The throughput in samples per second.
     """
-    expected = "the MFU as a fraction, and the upper bound on the speedup from more workers on this GPU, within 3%"
-    if not isinstance(answer, dict) or set(answer) != {"mfu", "most"} or not all(map(is_number, answer.values())):
-        return Verdict(False, expected, f"{answer!r}", 'Use the form {"mfu": 0.5, "most": 2.0}.')
+    require_numbers(answer, {"mfu", "most"}, 'Use the form {"mfu": 0.5, "most": 2.0}.')
 
     mfu = answer["mfu"]
     speedup = answer["most"]
@@ -86,7 +87,7 @@ def _check_mfu(answer: Any, forward: float, backward: float, rows: float, speed:
         for wrong, mistake_hint in mistakes:
             if _is_close(mfu, wrong):
                 hint = mistake_hint
-        return Verdict(False, expected, yours, hint)
+        raise Problem(yours, hint)
     if not _is_close(speedup, 1 / correct):
         hint = "No number of workers can exceed the GPU's peak. By what factor is the run below it?"
         if speedup == 2:
@@ -95,12 +96,8 @@ def _check_mfu(answer: Any, forward: float, backward: float, rows: float, speed:
             hint = "One worker does not use the GPU fully, so the peak would allow more throughput."
         elif _is_close(speedup, 1 - correct) or _is_close(speedup, 1 + (1 - correct)):
             hint = "You took a difference. A speedup is a ratio: the peak divided by the achieved FLOP/s."
-        return Verdict(False, expected, yours, hint)
-    return Verdict(True, expected, yours)
-
-
-def _is_close(value: float, correct: float, within: float = 0.03) -> bool:  # Two significant digits suffice.
-    return abs(value - correct) <= within * abs(correct)
+        raise Problem(yours, hint)
+    return yours
 
 
 # -- 10.2 --------------------------------------------------------------------------------------------------------------
@@ -149,30 +146,29 @@ class _RecordingGPU(PretendGPU):
         self._warmup_ms = 0.0
 
 
-def _check_timing(answer: Any) -> Verdict:
+@expects("the steady-state time per step in milliseconds, within 10%, for each of three models")
+def _check_timing(answer: Any) -> str:
     """Check exercise 10.2, in which the student times a training step on a simulated GPU.
 
     The answer is a function ``(gpu, step)`` that returns milliseconds per step. It passes if it is within 10% of the
     steady-state time for each of three workloads.
     """
-    expected = "the steady-state time per step in milliseconds, within 10%, for each of three models"
-    if not callable(answer):
-        return Verdict(False, expected, f"{answer!r}, which is not a function", "Submit the function: ms_per_step.")
+    require_function(answer, "Submit the function: ms_per_step.")
 
     timings = []
     for workload in WORKLOADS:
         gpu = _RecordingGPU(workload)
         measured = answer(gpu, gpu.step)
         if not is_number(measured):
-            return Verdict(False, expected, f"{measured!r} instead of a number", "Return the milliseconds per step.")
-        if not _is_close(measured, max(workload.cpu_ms, workload.gpu_ms), 0.1):
+            raise Problem(f"{measured!r} instead of a number", "Return the milliseconds per step.")
+        if not is_within(measured, max(workload.cpu_ms, workload.gpu_ms), 0.1):
             yours = (
                 f"{measured:.3g} ms, for a step that takes {workload.cpu_ms:g} ms on the host "
                 f"and {workload.gpu_ms:g} ms on the GPU"
             )
-            return Verdict(False, expected, yours, _timing_hint(gpu.log))
+            raise Problem(yours, _timing_hint(gpu.log))
         timings.append(f"{measured:.3g} ms")
-    return Verdict(True, expected, ", ".join(timings))
+    return ", ".join(timings)
 
 
 def _timing_hint(log: list[str]) -> str:
@@ -208,40 +204,37 @@ SAMPLE_GB = 0.05  # Activations per sample.
 TARGET = 9_300  # Samples per second.
 
 
-def _check_gpu_sharing(answer: Any) -> Verdict:
+@expects(f"(workers, batch size) with at least {TARGET:,} samples/s and at most {MEMORY_GB:g} GB of memory")
+def _check_gpu_sharing(answer: Any) -> str:
     """Check exercise 10.3, in which the student chooses how workers share one GPU.
 
     The answer is (worker count, batch size). It passes if the simulated run fits in `MEMORY_GB` gigabytes and trains at
     least `TARGET` samples per second.
     """
-    expected = f"(workers, batch size) with at least {TARGET:,} samples/s and at most {MEMORY_GB:g} GB of memory"
     if not are_counts(answer, 2) or answer[0] > 64:
-        return Verdict(
-            False, expected, f"{answer!r}", "Give two integers, (workers, batch size), with at most 64 workers."
-        )
+        raise Problem(f"{answer!r}", "Give two integers, (workers, batch size), with at most 64 workers.")
 
     workers, batch_size = answer
     used_gb = FIXED_GB + workers * batch_size * SAMPLE_GB
     if used_gb > MEMORY_GB + 1e-9:
         hint = "Each worker stores the activations of its own batch. Reduce the batch size or the number of workers."
-        return Verdict(False, expected, f"{workers} × {batch_size} samples, which need {used_gb:.1f} GB", hint)
+        raise Problem(f"{workers} × {batch_size} samples, which need {used_gb:.1f} GB", hint)
 
     gpu_ms = LAUNCH_MS + SAMPLE_MS * batch_size
     clock = Virtual(forward=gpu_ms / 3, backward=2 * gpu_ms / 3, jitter=0)
-    run = train(
+    run = simulate(
         tasks.quadratic(),
         Sharing(workers, away=CPU_MS),
+        lr=1e-3,
         seconds=100 * gpu_ms,
         batch_size=1,
         engine=clock,
-        rule=rules.SGD(lr=1e-3),
-        evaluate_every=10**9,
-        progress=False,
+        trace=True,
     )
     throughput = 1e3 * batch_size * run.updates / run.seconds
     yours = f"{workers} × {batch_size} samples: {throughput:,.0f} samples/s, {used_gb:.1f} GB"
     if throughput >= TARGET:
-        return Verdict(True, expected, yours)
+        return yours
 
     if workers * gpu_ms < CPU_MS + gpu_ms:
         hint = "The GPU is idle while a batch is being loaded. What could run on it in the meantime?"
@@ -249,7 +242,7 @@ def _check_gpu_sharing(answer: Any) -> Verdict:
         hint = "The GPU is already always busy. More workers mean smaller batches, and each batch has a fixed cost."
     else:
         hint = "The GPU is always busy, but it spends too much of its time on the fixed cost per batch."
-    return Verdict(False, expected, yours, hint)
+    raise Problem(yours, hint)
 
 
 MFU_PARAMETERS = {

@@ -12,7 +12,8 @@ from torch import Tensor, nn
 from ...methods import DiLoCo, LayUp, LocalSGD, Method, SyncSGD
 from ...runtime.transport import Link
 from ...tasks import language_model_loss
-from ..exercise import Asked, Exercise, Verdict, is_number
+from ..exercise import Asked, Exercise, is_number
+from .checking import Problem, expects, is_within, require_function, require_numbers
 
 # -- Benchmark settings ------------------------------------------------------------------------------------------------
 WORKERS = 4
@@ -57,20 +58,23 @@ def _traffic_hint(ratio: float, workers: float, steps: float) -> str:
         (steps, f"That is an all-reduce at every step. How many are needed with {steps:g} local steps per round?"),
         (2, "That is twice the volume. Count each message once. In what fraction of steps does LayUp gossip?"),
     ]
-    hints = [hint for wrong, hint in mistakes if abs(ratio / wrong - 1) <= 0.02]
+    hints = [hint for wrong, hint in mistakes if is_within(ratio, wrong, 0.02)]
     return hints[0] if hints else "Multiply the model's size in bytes by the number of copies that are sent."
 
 
-def _check_traffic(answer: Any, workers: float, weights: float, batches: float, steps: float) -> Verdict:
+@expects(
+    lambda workers, weights, batches, steps: (
+        f"the gigabytes that all {workers:g} workers send in total, for 'sync', 'local' and 'layup', within 2%"
+    )
+)
+def _check_traffic(answer: Any, workers: float, weights: float, batches: float, steps: float) -> str:
     """Check exercise 11.1, in which the student predicts the traffic of synchronous SGD, local SGD and LayUp.
 
     The answer is a dict of the gigabytes that all workers send, with the keys "sync", "local" and "layup". It passes if
     each number is within 2% of the correct value.
     """
-    expected = f"the gigabytes that all {workers:g} workers send in total, for 'sync', 'local' and 'layup', within 2%"
     correct = _gigabytes_sent(workers, weights, batches, steps)
-    if not isinstance(answer, dict) or set(answer) != set(correct) or not all(map(is_number, answer.values())):
-        return Verdict(False, expected, f"{answer!r}", "Give a dict with three numbers: 'sync', 'local' and 'layup'.")
+    require_numbers(answer, correct, "Give a dict with three numbers: 'sync', 'local' and 'layup'.")
 
     yours = ", ".join(f"{name} {value:,.6g}" for name, value in answer.items())
     for name, gigabytes in correct.items():
@@ -80,8 +84,8 @@ def _check_traffic(answer: Any, workers: float, weights: float, batches: float, 
         hint = _traffic_hint(ratio, workers, steps)
         if ratio == 0:
             hint = "Not waiting is not the same as not sending. Asynchronous workers still exchange their weights."
-        return Verdict(False, expected, yours, f"Check '{name}'. {hint}")
-    return Verdict(True, expected, yours)
+        raise Problem(yours, f"Check '{name}'. {hint}")
+    return yours
 
 
 # -- 11.2 --------------------------------------------------------------------------------------------------------------
@@ -96,7 +100,8 @@ class BigramModel(nn.Module):
         return F.embedding(tokens, self.table)
 
 
-def _check_perplexity(answer: Any) -> Verdict:
+@expects("the exponential of the mean loss over all tokens, for any batch size")
+def _check_perplexity(answer: Any) -> str:
     """Check exercise 11.2, in which the student computes a language model's perplexity in batches.
 
     The answer is a function ``(model, sequences, batch_size)``. It passes if it returns the perplexity of the whole
@@ -105,9 +110,7 @@ def _check_perplexity(answer: Any) -> Verdict:
     One of the three batch sizes tested leaves a partial last batch. About half of the sequences count upward, as the
     model predicts, and the rest are random.
     """
-    expected = "the exponential of the mean loss over all tokens, for any batch size"
-    if not callable(answer):
-        return Verdict(False, expected, f"{answer!r}, which is not a function", "Submit the function: perplexity.")
+    require_function(answer, "Submit the function: perplexity.")
 
     model = BigramModel()
     generator = torch.Generator().manual_seed(0)
@@ -120,8 +123,8 @@ def _check_perplexity(answer: Any) -> Verdict:
     correct = math.exp(sum(losses) / 50)
     by_size = {size: float(answer(model, sequences, size)) for size in (50, 10, 7)}
     yours = ", ".join(f"{value:.2f} with batch size {size}" for size, value in by_size.items())
-    if all(abs(value - correct) < 1e-3 * correct for value in by_size.values()):
-        return Verdict(True, expected, yours)
+    if all(is_within(value, correct, 1e-3) for value in by_size.values()):
+        return yours
 
     if abs(by_size[50] - correct) > 1e-3 * correct:
         hint = "The result is wrong even with all sequences in one batch. "
@@ -135,7 +138,7 @@ def _check_perplexity(answer: Any) -> Verdict:
         hint = "Accuracies can be averaged over batches, but the mean of exponentials is not exp of the mean."
     else:
         hint = "Equal batches work. With batch size 7, the last batch has a single sequence. What is its weight?"
-    return Verdict(False, expected, yours, hint)
+    raise Problem(yours, hint)
 
 
 # -- 11.3 --------------------------------------------------------------------------------------------------------------
@@ -152,24 +155,24 @@ def _wait_fraction(steps: float) -> float:
     return all_reduce_seconds / (all_reduce_seconds + steps * BATCH_SECONDS)
 
 
-def _check_local_steps(answer: Any) -> Verdict:
+@expects(f"the smallest number of local steps H for which all-reduces take at most {MAX_WAIT:.0%} of the time")
+def _check_local_steps(answer: Any) -> str:
     """Check exercise 11.3, in which the student chooses how often local SGD synchronizes.
 
     The answer is the number of local steps between all-reduces. It passes if it is the smallest for which communication
     takes at most 10% of the time.
     """
-    expected = f"the smallest number of local steps H for which all-reduces take at most {MAX_WAIT:.0%} of the time"
     if not is_number(answer) or not 1 <= answer < math.inf or answer != int(answer):
-        return Verdict(False, expected, f"{answer!r}, which is not a number of steps", "Give one positive integer.")
+        raise Problem(f"{answer!r}, which is not a number of steps", "Give one positive integer.")
     yours = f"H = {answer:g}: all-reduces take {_wait_fraction(answer):.1%} of the time"
     if _wait_fraction(answer) > MAX_WAIT:
         hint = "That is too much. How long does one all-reduce take, and how many steps take nine times as long?"
-        return Verdict(False, expected, yours, hint)
+        raise Problem(yours, hint)
     if _wait_fraction(answer - 1) <= MAX_WAIT:
         hint = f"Fewer steps also meet the limit: H = {answer - 1:g} gives {_wait_fraction(answer - 1):.1%}. "
         hint += "The limit is a fraction of the total time, and all links of the ring send at once."
-        return Verdict(False, expected, yours, hint)
-    return Verdict(True, expected, f"{yours}; with one step fewer, {_wait_fraction(answer - 1):.1%}")
+        raise Problem(yours, hint)
+    return f"{yours}; with one step fewer, {_wait_fraction(answer - 1):.1%}"
 
 
 TRAFFIC_PARAMETERS = {

@@ -10,20 +10,22 @@ from ...runtime.engines.in_process import Virtual
 from ...runtime.run import Diverged
 from ...tasks import fashion_mnist
 from ...train import train
-from ..exercise import Asked, Exercise, Verdict, is_method_with_rate, is_number
+from ..exercise import Asked, Exercise, is_method_with_rate
+from .checking import Problem, expects, require_number
 from .student_blocks import check_block_learning
 
 
 # -- 12.1 --------------------------------------------------------------------------------------------------------------
-def _check_bubble(answer: Any, blocks: float, parts: float) -> Verdict:
+@expects(
+    lambda blocks, parts: f"the fraction of the time that each of {blocks:g} stages is idle, from 0 to 1, within 0.005"
+)
+def _check_bubble(answer: Any, blocks: float, parts: float) -> str:
     """Check exercise 12.1, in which the student predicts the idle time of a synchronous pipeline.
 
     The answer is the fraction of the time that a stage waits, given ``blocks`` stages and ``parts`` micro-batches. It
     passes within 0.005 of the exact fraction.
     """
-    expected = f"the fraction of the time that each of {blocks:g} stages is idle, from 0 to 1, within 0.005"
-    if not is_number(answer):
-        return Verdict(False, expected, f"{answer!r}, which is not a number", "Give a number from 0 to 1, such as 0.5.")
+    require_number(answer, "Give a number from 0 to 1, such as 0.5.")
 
     # The forward phase, in units of one micro-batch passing through one stage.
     idle = blocks - 1
@@ -33,7 +35,7 @@ def _check_bubble(answer: Any, blocks: float, parts: float) -> Verdict:
         return bool(abs(answer - fraction) <= 0.005)
 
     if is_close(idle / steps):
-        return Verdict(True, expected, f"{answer:.3g}")
+        return f"{answer:.3g}"
 
     if is_close(0):
         hint = "All stages are busy only while the pipeline is full. What does the last stage do while it fills?"
@@ -49,7 +51,7 @@ def _check_bubble(answer: Any, blocks: float, parts: float) -> Verdict:
         hint = "A fraction of the time lies between 0 (never idle) and 1 (always idle)."
     else:
         hint = "Draw a row per stage and a column per time slot. When does the last micro-batch leave the pipeline?"
-    return Verdict(False, expected, f"{answer:g}", hint)
+    raise Problem(f"{answer:g}", hint)
 
 
 PIPELINE_PARAMETERS = {
@@ -69,23 +71,23 @@ EVALUATE_EVERY = 640
 SEEDS = (0, 1)  # A single seed could pass by chance.
 
 
-def _check_method_design(answer: Any) -> Verdict:
+@expects(
+    f"{TARGET:.0%} within {SECONDS:g} virtual seconds on each of two seeds, with at most {THREADS} threads "
+    f"and {MEGABYTES:g} MB"
+)
+def _check_method_design(answer: Any) -> str:
     """Check exercise 12.3, in which the student chooses a method under thread, memory and time limits.
 
     The answer is (method, learning rate). It passes if each of two seeds reaches 77% test accuracy within 100 virtual
     seconds, using at most four threads and `MEGABYTES` MB.
     """
-    expected = (
-        f"{TARGET:.0%} within {SECONDS:g} virtual seconds on each of two seeds, with at most {THREADS} threads "
-        f"and {MEGABYTES:g} MB"
-    )
     if not is_method_with_rate(answer):
-        return Verdict(False, expected, f"{answer!r}", "Give (method, learning rate), such as (lu.Hogwild(4), 0.05).")
+        raise Problem(f"{answer!r}", "Give (method, learning rate), such as (lu.Hogwild(4), 0.05).")
 
     method, lr = answer
     if method.threads > THREADS:
         hint = f"The thread limit is exceeded. Use at most {THREADS} workers or stages."
-        return Verdict(False, expected, f"{method} with {method.threads} threads", hint)
+        raise Problem(f"{method} with {method.threads} threads", hint)
 
     task = fashion_mnist("cnn")
     yours = f"{method}, learning rate {lr:g}"
@@ -98,7 +100,7 @@ def _check_method_design(answer: Any) -> Verdict:
         if peak_bytes > MEGABYTES * 1e6:
             cause = "weights and their copies" if memory.kept > memory.together else "activations of in-flight batches"
             hint = f"The memory limit is exceeded, mostly because of {cause}. Which methods store fewer of them?"
-            return Verdict(False, expected, yours, hint)
+            raise Problem(yours, hint)
         for seed in SEEDS:
             run = train(
                 task,
@@ -119,10 +121,10 @@ def _check_method_design(answer: Any) -> Verdict:
                 reason = "Throughput is low: the method has too few threads, or they are often idle."
             else:
                 reason = "Throughput is high enough, so try another learning rate."
-            return Verdict(False, expected, yours, f"The time limit is exceeded. {reason}")
+            raise Problem(yours, f"The time limit is exceeded. {reason}")
     except Diverged as error:
-        return Verdict(False, expected, f"{yours}: a run diverged", f"{error}")
-    return Verdict(True, expected, yours)
+        raise Problem(f"{yours}: a run diverged", f"{error}") from None
+    return yours
 
 
 EXERCISES = [

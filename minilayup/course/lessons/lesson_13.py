@@ -13,12 +13,10 @@ from torch import Tensor, nn
 
 from ...experiments import theory
 from ..exercise import Asked, Exercise, Mistake, Verdict, explain_error, is_number, to_builtin
+from .checking import Problem, expects, flatten, is_within, require_function
 
 TOLERANCE = 0.02  # Relative, for every numeric answer.
-
-
-def _is_close(answer: float, correct: float) -> bool:
-    return math.isfinite(correct) and abs(answer - correct) <= TOLERANCE * abs(correct)
+_is_close = partial(is_within, fraction=TOLERANCE)
 
 
 def _is_positive(answer: Any) -> bool:
@@ -41,19 +39,19 @@ VARIANCE_PARAMETERS = {  # Every combination is stable, even with one more worke
 }
 
 
-def _check_variance(answer: Any, workers: float, curvature: float, lr: float) -> Verdict:
+@expects(f"the stationary variance of θ, within {TOLERANCE:.0%}")
+def _check_variance(answer: Any, workers: float, curvature: float, lr: float) -> str:
     """Check exercise 13.1, in which the student predicts the stationary variance of asynchronous SGD."""
-    expected = f"the stationary variance of θ, within {TOLERANCE:.0%}"
     tau = int(workers) - 1
     noise = SAMPLE_NOISE / math.sqrt(BATCH_SIZE)
     correct = theory.delayed_variance(lr, curvature, noise, tau)
     if answer == correct == math.inf:  # An instructor's parameters may exceed the stability limit.
-        return Verdict(True, expected, "infinity, because this learning rate is unstable")
+        return "infinity, because this learning rate is unstable"
     if not _is_positive(answer):
-        return Verdict(False, expected, f"{answer!r}", "Give one positive, finite number.")
+        raise Problem(f"{answer!r}", "Give one positive, finite number.")
     if _is_close(answer, correct):
         factor = correct / theory.delayed_variance(lr, curvature, noise, 0)
-        return Verdict(True, expected, f"{answer:g}, which is {factor:.1f} times the variance without staleness")
+        return f"{answer:g}, which is {factor:.1f} times the variance without staleness"
 
     ignores_delay = "A stale gradient is correlated with the weight. Use the exact formula, which contains τ."
     mistakes = [
@@ -88,10 +86,8 @@ def _check_variance(answer: Any, workers: float, curvature: float, lr: float) ->
         Mistake(curvature * correct / 2, "the noise floor of the loss", "Give the variance of θ, not the mean loss."),
     ]
     if mistake := _find_mistake(answer, mistakes):
-        return Verdict(False, expected, f"{answer:g}, which is {mistake.description}", mistake.hint)
-    return Verdict(
-        False,
-        expected,
+        raise Problem(f"{answer:g}, which is {mistake.description}", mistake.hint)
+    raise Problem(
         f"{answer:g}, which is too {'large' if answer > correct else 'small'}",
         "Find τ, σ and a first, then φ and ψ in radians. Keep three significant digits.",
     )
@@ -124,10 +120,6 @@ class _Problem(NamedTuple):
     tau: int
 
 
-def _flatten(tensors: Iterable[Tensor]) -> Tensor:
-    return torch.cat([tensor.flatten() for tensor in tensors])
-
-
 def _create_problems() -> list[_Problem]:
     """Create problems whose second-largest eigenvalue is at most 0.6 times the largest, in absolute value."""
     randn = partial(torch.randn, generator=torch.Generator().manual_seed(0))
@@ -137,7 +129,7 @@ def _create_problems() -> list[_Problem]:
 
     def quadratic(dominant: float, *weights: Tensor) -> Tensor:
         eigenvalues = torch.cat([torch.tensor([dominant]), torch.linspace(0.05, 0.6, 14) * abs(dominant)])
-        loss: Tensor = (eigenvalues * (basis @ _flatten(weights)).square()).sum() / 2
+        loss: Tensor = (eigenvalues * (basis @ flatten(weights)).square()).sum() / 2
         return loss
 
     def network(hidden: Tensor, bias: Tensor, output: Tensor) -> Tensor:
@@ -157,7 +149,7 @@ def _compute_hessian(problem: _Problem) -> tuple[Tensor, list[Tensor]]:
     def flat_loss(theta: Tensor) -> Tensor:
         return problem.loss(*(part.view_as(weight) for part, weight in zip(theta.split(sizes), problem.weights)))
 
-    hessian = torch.autograd.functional.hessian(flat_loss, _flatten(problem.weights))
+    hessian = torch.autograd.functional.hessian(flat_loss, flatten(problem.weights))
     return hessian, [rows.split(sizes, dim=1)[k] for k, rows in enumerate(hessian.split(sizes))]
 
 
@@ -165,14 +157,13 @@ def _spectral_norm(matrix: Tensor) -> float:
     return float(torch.linalg.eigvalsh(matrix).abs().max())
 
 
-def _check_kappa(answer: Any) -> Verdict:
+@expects(f"κ = αητ within {TOLERANCE:.0%}, where α is the largest absolute eigenvalue of the Hessian")
+def _check_kappa(answer: Any) -> str | Verdict:
     """Check exercise 13.2, in which the student measures κ by power iteration.
 
     The answer is a function ``(loss, parameters, lr, tau)`` that returns κ and leaves the parameters unchanged.
     """
-    expected = f"κ = αητ within {TOLERANCE:.0%}, where α is the largest absolute eigenvalue of the Hessian"
-    if not callable(answer):
-        return Verdict(False, expected, f"{answer!r}, which is not a function", "Submit the function itself.")
+    require_function(answer)
 
     with torch.random.fork_rng(devices=[]), torch.enable_grad():
         torch.default_generator.manual_seed(0)  # The student's start vector is random.
@@ -189,11 +180,11 @@ def _check_kappa(answer: Any) -> Verdict:
 
             if not all(map(torch.equal, parameters, problem.weights)):
                 hint = "A measurement must not change the model. Keep the vector in tensors of its own."
-                return Verdict(False, expected, f"on {problem.name}, it modifies the parameters", hint)
+                raise Problem(f"on {problem.name}, it modifies the parameters", hint)
             if fault := _diagnose_kappa(to_builtin(kappa), problem):
                 description, hint = fault
-                return Verdict(False, expected, f"on {problem.name}, it returns {description}", hint)
-    return Verdict(True, expected, "correct on a convex quadratic, a saddle and a small network")
+                raise Problem(f"on {problem.name}, it returns {description}", hint)
+    return "correct on a convex quadratic, a saddle and a small network"
 
 
 def _diagnose_kappa(kappa: Any, problem: _Problem) -> tuple[str, str] | None:
@@ -210,7 +201,7 @@ def _diagnose_kappa(kappa: Any, problem: _Problem) -> tuple[str, str] | None:
         return None
 
     weights = [weight.clone().requires_grad_() for weight in problem.weights]
-    gradient = _flatten(torch.autograd.grad(problem.loss(*weights), weights))
+    gradient = flatten(torch.autograd.grad(problem.loss(*weights), weights))
     scale = problem.lr * problem.tau
     uses_magnitude = "Negative curvature changes the gradient too. α is the largest absolute eigenvalue."
     mistakes = [
@@ -253,20 +244,20 @@ def _compute_floor(lr: float) -> float:
     return FLOOR_CURVATURE * theory.delayed_variance(lr, FLOOR_CURVATURE, noise=1, tau=FLOOR_TAU) / 2
 
 
-def _check_floor(answer: Any) -> Verdict:
+@expects(f"the learning rate whose noise floor is {FLOOR:g}, within {TOLERANCE:.0%} of that floor")
+def _check_floor(answer: Any) -> str:
     """Check exercise 13.3, in which the student finds the largest learning rate for a given noise floor."""
-    expected = f"the learning rate whose noise floor is {FLOOR:g}, within {TOLERANCE:.0%} of that floor"
     if not _is_positive(answer):
-        return Verdict(False, expected, f"{answer!r}", "Give one positive, finite number.")
+        raise Problem(f"{answer!r}", "Give one positive, finite number.")
 
     floor = _compute_floor(answer)
     if floor == math.inf:
         hint = "Search only below the stability limit. It applies to η·h, not to η."
-        return Verdict(False, expected, f"η = {answer:g}, which diverges", hint)
+        raise Problem(f"η = {answer:g}, which diverges", hint)
 
     yours = f"η = {answer:g}, whose noise floor is {floor:.3g}"
     if _is_close(floor, FLOOR):
-        return Verdict(True, expected, yours)
+        return yours
 
     if _is_close(answer, 4 * FLOOR):
         hint = "That solves the SDE's formula, which ignores staleness. Use the exact variance."
@@ -276,7 +267,7 @@ def _check_floor(answer: Any) -> Verdict:
         hint = "The floor is too high. It grows with η, so bisect between 0 and your answer."
     else:
         hint = "This meets the target, but so does a larger learning rate, which gets there sooner."
-    return Verdict(False, expected, yours, hint)
+    raise Problem(yours, hint)
 
 
 # -- 13.4 --------------------------------------------------------------------------------------------------------------
@@ -284,18 +275,18 @@ DRIFT_WORKERS = 8
 LOCAL_STEPS = 16
 
 
-def _check_probability(answer: Any) -> Verdict:
+@expects(f"the probability at which LayUp's drift equals that of local SGD, within {TOLERANCE:.0%}")
+def _check_probability(answer: Any) -> str:
     """Check exercise 13.4, in which the student chooses LayUp's exchange probability for a drift budget."""
-    expected = f"the probability at which LayUp's drift equals that of local SGD, within {TOLERANCE:.0%}"
     if not _is_positive(answer) or answer > 1:
-        return Verdict(False, expected, f"{answer!r}", "Give one probability, above 0 and at most 1.")
+        raise Problem(f"{answer!r}", "Give one probability, above 0 and at most 1.")
 
     budget = theory.local_sgd_drift(1, 1, DRIFT_WORKERS, LOCAL_STEPS)
     ratio = theory.layup_drift(1, 1, DRIFT_WORKERS, answer) / budget
     equal_bytes = (1 - 1 / DRIFT_WORKERS) / LOCAL_STEPS
     yours = f"p = {answer:g}: {ratio:.2f} times the drift of local SGD, for {answer / equal_bytes:.2f} times its bytes"
     if _is_close(ratio, 1):
-        return Verdict(True, expected, yours)
+        return yours
 
     if _is_close(answer, 1 / LOCAL_STEPS):
         hint = "Averaging one pair removes less drift than averaging all replicas. Equate the two drift formulas."
@@ -305,7 +296,7 @@ def _check_probability(answer: Any) -> Verdict:
         hint = "The drift exceeds the budget, so the workers must exchange more often."
     else:
         hint = "This is within the budget, but so is a smaller probability, which sends less."
-    return Verdict(False, expected, yours, hint)
+    raise Problem(yours, hint)
 
 
 EXERCISES = [

@@ -8,28 +8,27 @@ from typing import Any
 
 import numpy as np
 
-from ..exercise import Asked, Exercise, Verdict, is_number
+from ..exercise import Asked, Exercise, is_number
 from ..figures.claims import SEEN, Claim, Register, measure
 from ..figures.verdict import describe_verdict, half_width, verdict
+from .checking import Problem, expects, require_function
 
 
 # -- 99.1 --------------------------------------------------------------------------------------------------------------
-def _check_seed_count(answer: Any, claimed: float, true: float, deviation: float) -> Verdict:
+@expects("the smallest number of seeds for which the interval's half-width is at most ln(claimed / true)")
+def _check_seed_count(answer: Any, claimed: float, true: float, deviation: float) -> str:
     """Check exercise 99.1, in which the student computes how many seeds are needed to tell two speedups apart.
 
     The answer is a seed count. It passes if it is the smallest whose 95% confidence interval is narrow enough to tell
     the ``claimed`` speedup from the ``true`` one.
     """
-    expected = "the smallest number of seeds for which the interval's half-width is at most ln(claimed / true)"
     if not is_number(answer) or not 1 <= answer < 1e6 or answer != int(answer):
-        return Verdict(False, expected, f"{answer!r}, which is not a number of seeds", "Give a positive integer.")
+        raise Problem(f"{answer!r}, which is not a number of seeds", "Give a positive integer.")
 
     seeds = int(answer)
     distance = abs(math.log(claimed / true))
     if seeds == 1:
-        return Verdict(
-            False,
-            expected,
+        raise Problem(
             "1 seed, which gives no confidence interval",
             "A single pair of runs does not show how much the speedup varies between seeds.",
         )
@@ -43,10 +42,10 @@ def _check_seed_count(answer: Any, claimed: float, true: float, deviation: float
             hint = "The interval shrinks as 1/√n, so halving it takes four times as many seeds, not twice as many."
         else:
             hint = "Compute the half-width for increasing n, and continue until it is small enough."
-        return Verdict(False, expected, yours, hint)
+        raise Problem(yours, hint)
     if half_width(deviation, seeds - 1) <= distance:
-        return Verdict(False, expected, yours, "That is enough, but fewer are enough too. Find the smallest number.")
-    return Verdict(True, expected, yours)
+        raise Problem(yours, "That is enough, but fewer are enough too. Find the smallest number.")
+    return yours
 
 
 # -- 99.2 --------------------------------------------------------------------------------------------------------------
@@ -57,39 +56,39 @@ FIRST_SEED = 1000  # The check uses its own seeds, so cherry-picking seeds does 
 OUTCOMES = {"reached": "holds", "not reached": "does not hold"}
 
 
-def _check_two_conditions(answer: Any) -> Verdict:
+@expects("one claim whose threshold is reached under one condition and not reached under another")
+def _check_two_conditions(answer: Any) -> str:
     """Check exercise 99.2, in which the student shows that a speedup depends on the experimental condition.
 
     The answer is a dict that maps "reached" and "not reached" to two `Claim` objects, which may differ only in
     condition and seeds. It passes if runs with unseen seeds give both predicted outcomes.
     """
-    expected = "one claim whose threshold is reached under one condition and not reached under another"
     if not isinstance(answer, dict) or set(answer) not in (set(OUTCOMES), set(OUTCOMES.values())):
-        return Verdict(False, expected, f"{answer!r}", 'Give {"reached": Claim(…), "not reached": Claim(…)}.')
+        raise Problem(f"{answer!r}", 'Give {"reached": Claim(…), "not reached": Claim(…)}.')
     if not all(isinstance(claim, Claim) for claim in answer.values()):
-        return Verdict(False, expected, f"{answer!r}", "Both values must be claims. Create them with claims.Claim(…).")
+        raise Problem(f"{answer!r}", "Both values must be claims. Create them with claims.Claim(…).")
 
     by_verdict = {str(OUTCOMES.get(key, key)): claim for key, claim in answer.items()}
     first, second = by_verdict.values()
     if replace(first, condition=second.condition, seeds=second.seeds) != second:
         hint = "Only the condition and the seeds may differ. Another threshold, metric or method makes another claim."
-        return Verdict(False, expected, f"two different claims: {first}; {second}", hint)
+        raise Problem(f"two different claims: {first}; {second}", hint)
     if first.condition == second.condition:
         hint = "Choose two different conditions. Which ones does claims.conditions() offer?"
-        return Verdict(False, expected, f"the condition {first.condition!r} twice", hint)
+        raise Problem(f"the condition {first.condition!r} twice", hint)
 
     for claim in by_verdict.values():
         if not MIN_SEEDS <= len(claim.seeds) <= MAX_SEEDS:
             hint = f"Register {MIN_SEEDS} to {MAX_SEEDS} seeds. Fewer give no useful interval, and more take too long."
-            return Verdict(False, expected, f"{len(claim.seeds)} seeds for {claim.condition!r}", hint)
+            raise Problem(f"{len(claim.seeds)} seeds for {claim.condition!r}", hint)
         if seen := sorted(set(claim.seeds) & set(SEEN)):
             yours = f"seeds {seen}, which were used for the stored results or to tune the learning rates"
             hint = "The runs that suggested a claim cannot also test it. Choose fresh seeds."
-            return Verdict(False, expected, yours, hint)
-    return _replicate(expected, by_verdict)
+            raise Problem(yours, hint)
+    return _replicate(by_verdict)
 
 
-def _replicate(expected: str, by_verdict: dict[str, Claim]) -> Verdict:
+def _replicate(by_verdict: dict[str, Claim]) -> str:
     """Measure both of a student's speedup claims with fresh seeds, and compare the verdicts with the predicted ones."""
     register = Register()
     summaries = []
@@ -112,7 +111,9 @@ def _replicate(expected: str, by_verdict: dict[str, Claim]) -> Verdict:
             hint = f"The verdict for {claim.condition!r} is the opposite of yours. Compare the stored speedups again."
 
     yours = f"replicated with seeds from {FIRST_SEED}. {' '.join(summaries)}"
-    return Verdict(not hint, expected, yours, hint)
+    if hint:
+        raise Problem(yours, hint)
+    return yours
 
 
 # -- 99.3 --------------------------------------------------------------------------------------------------------------
@@ -121,17 +122,14 @@ EFFECT = 1.3
 DEVIATION = 0.2
 
 
-def _check_significance_test(answer: Any) -> Verdict:
+@expects(f"a false positive rate of at most 5% and a power of at least 95%, over {SIMULATIONS} simulated experiments")
+def _check_significance_test(answer: Any) -> str:
     """Check exercise 99.3, in which the student implements a significance test for a claimed speedup.
 
     The answer is a function ``(measure, claimed)`` that returns whether the claim holds, where ``measure(seed)`` gives
     one speedup. It passes if it accepts at most 5% of simulated false claims and at least 95% of true ones.
     """
-    expected = (
-        f"a false positive rate of at most 5% and a power of at least 95%, over {SIMULATIONS} simulated experiments"
-    )
-    if not callable(answer):
-        return Verdict(False, expected, f"{answer!r}, which is not a function", "Give the function's name, without ().")
+    require_function(answer)
 
     rng = np.random.default_rng(99)
 
@@ -146,7 +144,7 @@ def _check_significance_test(answer: Any) -> Verdict:
     power = acceptance_rate(1.5 * EFFECT)
     yours = f"a false positive rate of {false_positives:.1%} and a power of {power:.1%}"
     if false_positives <= 0.05 and power >= 0.95:
-        return Verdict(True, expected, yours)
+        return yours
 
     if false_positives > 0.3:
         hint = "That is no better than a coin flip. Compare the threshold with the interval's lower end, not the mean."
@@ -154,7 +152,7 @@ def _check_significance_test(answer: Any) -> Verdict:
         hint = "Each test is another chance of a false positive. How often do you test, and when do you stop?"
     else:
         hint = "The test has too little power: it misses real speedups. It may use all 20 seeds."
-    return Verdict(False, expected, yours, hint)
+    raise Problem(yours, hint)
 
 
 SEED_PARAMETERS = {

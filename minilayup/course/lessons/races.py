@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from ...runtime.results.result import Result
 from ...task import Task
+from .checking import flatten
 
 
 class ThreadTiming(NamedTuple):
@@ -178,7 +179,7 @@ def countable(task: Task) -> Task:
 
 def lost_updates(run: Result) -> float:
     """Return the fraction of element updates that were lost in a run on a `countable` task."""
-    weights = torch.cat([parameter.detach().double().flatten() for parameter in run.model.parameters()])
+    weights = flatten(run.model.parameters()).detach().double()
     return 1 - (weights.mean().item() / -LR) / run.updates
 
 

@@ -21,13 +21,13 @@ from torch.nn.utils import parameters_to_vector
 
 from ...errors import ArgumentError, WorkerLost
 from ...runtime.engines.process_state import seeded
-from ..exercise import TIMEOUT_HINT, Mistake, Verdict, explain_error
+from ..exercise import TIMEOUT_HINT, Mistake, explain_error
+from .checking import Problem, expects, in_case, is_close, require_function
 from .lockstep import Lockstep, PeerFailed, Violation, locate_caller
 from .ranks import call_in_ranks, serialize
 
 WORLD_SIZE = 2
 LR = 0.3
-TOLERANCE = 1e-5
 TIME_LIMIT = 60  # Seconds. It only ends infinite loops: a correct answer computes for milliseconds.
 EXPECTED = "on both ranks, the weights that DistributedDataParallel computes from the same models and batches"
 
@@ -136,79 +136,74 @@ CASES = [
 ]
 
 
-def check_training_loop(answer: Any) -> Verdict:
+@expects(EXPECTED)
+def check_training_loop(answer: Any) -> str:
     """Check exercise 02.4, in which the student implements data-parallel SGD with ``torch.distributed``.
 
     The answer is a function ``train(model, batches, lr)``, which runs in two processes that form a Gloo group. It
     passes if both replicas end with the weights of DistributedDataParallel in every one of the `CASES`.
     """
-    if problem := _find_static_problem(answer):
-        return Verdict(False, EXPECTED, *problem)
+    _check_function(answer)
 
     try:
         payload = serialize(answer)
     except ArgumentError as error:
-        return Verdict(False, EXPECTED, "a function that uses an unpicklable global variable", str(error))
+        raise Problem("a function that uses an unpicklable global variable", str(error)) from None
 
     try:
         reports = [report for report, _ in call_in_ranks(_run_answer, WORLD_SIZE, payload)]
     except WorkerLost:
         hint = f"Let your function return normally, without ending its process. {TIMEOUT_HINT}"
-        return Verdict(False, EXPECTED, "a rank's process ended before your function returned", hint)
+        raise Problem("a rank's process ended before your function returned", hint) from None
 
     if any(report["is_stub"] for report in reports):
         raise NotImplementedError
     if problems := [report["problem"] for report in reports if report["problem"]]:
         # If one rank fails inside a collective, Gloo reports "Connection closed by peer" on the other.
-        return Verdict(False, EXPECTED, *min(problems, key=lambda problem: "by peer" in problem[0]))
+        raise Problem(*min(problems, key=lambda problem: "by peer" in problem[0]))
 
     for index, case in enumerate(CASES):
         replicas = [report["weights"][index] for report in reports]
-        if problem := _diagnose(case, replicas, _get_ddp_weights()[index]):
-            description, hint = problem
-            return Verdict(False, EXPECTED, f"{case.name}: {description}", hint)
-    return Verdict(True, EXPECTED, f"both ranks match DistributedDataParallel in all {len(CASES)} test cases")
+        with in_case(case.name):
+            _diagnose(case, replicas, _get_ddp_weights()[index])
+    return f"both ranks match DistributedDataParallel in all {len(CASES)} test cases"
 
 
-def _find_static_problem(answer: Any) -> tuple[str, str] | None:
-    """Return (description, hint) if an answer can be rejected without starting a process, or None."""
-    if not callable(answer):
-        return f"{answer!r}, which is not a function", "Submit the function itself, without ()."
+def _check_function(answer: Any) -> None:
+    """Raise `Problem` if an answer can be rejected without starting a process."""
+    require_function(answer)
     try:
         inspect.signature(answer).bind("model", "batches", "lr")
     except (TypeError, ValueError):
-        return "a function with another signature", "The check calls train(model, batches, lr)."
+        raise Problem("a function with another signature", "The check calls train(model, batches, lr).") from None
     if inspect.isfunction(answer) and not answer.__code__.co_names and not answer.__code__.co_freevars:
-        return "a function that does nothing", "Start with a training loop for one process, then add the collectives."
-    return None
+        raise Problem(
+            "a function that does nothing", "Start with a training loop for one process, then add the collectives."
+        )
 
 
-def _diagnose(case: _Case, replicas: Sequence[Tensor], reference: Tensor) -> tuple[str, str] | None:
-    """Return (description, hint) if the ranks' final weights differ from the reference, or None."""
-    if all(_is_close(weights, reference) for weights in replicas):
-        return None
+def _diagnose(case: _Case, replicas: Sequence[Tensor], reference: Tensor) -> None:
+    """Raise `Problem` if the ranks' final weights differ from the reference."""
+    if all(is_close(weights, reference) for weights in replicas):
+        return
 
     for mistake in case.mistakes:
-        if all(map(_is_close, replicas, _simulate(case, **mistake.answer))):
-            return mistake.description, mistake.hint
+        if all(map(is_close, replicas, _simulate(case, **mistake.answer))):
+            raise Problem(mistake.description, mistake.hint)
 
-    if _is_close(replicas[0], reference):
+    if is_close(replicas[0], reference):
         hint = "Both ranks need the result. reduce delivers it to one rank, and all_reduce to all of them."
-        return "rank 0 is correct, but rank 1 is not", hint
+        raise Problem("rank 0 is correct, but rank 1 is not", hint)
 
     parameters = dict(_create_model(0).named_parameters())
     sizes = [parameter.numel() for parameter in parameters.values()]
     parts = zip(parameters, replicas[0].split(sizes), reference.split(sizes))
-    wrong = [name for name, actual, correct in parts if not _is_close(actual, correct)]
+    wrong = [name for name, actual, correct in parts if not is_close(actual, correct)]
     if len(wrong) < len(parameters):
-        return f"only some parameters are wrong: {', '.join(wrong)}", "Treat every parameter in the same way."
+        raise Problem(f"only some parameters are wrong: {', '.join(wrong)}", "Treat every parameter in the same way.")
 
-    state = "are equal, but differ from the reference" if _is_close(*replicas) else "differ from each other"
-    return f"the replicas {state}", case.hint
-
-
-def _is_close(first: Tensor, second: Tensor) -> bool:
-    return torch.allclose(first, second, rtol=0, atol=TOLERANCE)
+    state = "are equal, but differ from the reference" if is_close(*replicas) else "differ from each other"
+    raise Problem(f"the replicas {state}", case.hint)
 
 
 def _create_model(seed: int) -> nn.Module:

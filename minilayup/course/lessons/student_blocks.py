@@ -13,8 +13,8 @@ from torch import Tensor, nn
 
 from ...runtime.engines.process_state import seeded
 from ...runtime.threads import preserve_torch_state
-from ..exercise import Verdict
 from ..resources import small_task
+from .checking import Problem, expects, flatten, require_function
 
 Learn = Callable[[Sequence[nn.Module], Sequence[nn.Linear], Tensor, Tensor], Any]
 
@@ -63,7 +63,7 @@ def _flat_gradients(layers: Sequence[nn.Module]) -> list[Tensor]:
     flattened = []
     for layer in layers:
         grads = [torch.zeros_like(p) if p.grad is None else p.grad for p in layer.parameters()]
-        flattened.append(torch.cat([grad.flatten() for grad in grads]))
+        flattened.append(flatten(grads))
     return flattened
 
 
@@ -85,15 +85,14 @@ def _learn_by_imitation(blocks: Sequence[nn.Module], feedback: Sequence[nn.Linea
         F.mse_loss(layer(F.one_hot(y, layer.in_features).float()), x).backward()
 
 
-def check_block_learning(answer: Any) -> Verdict:
+@expects("the gradient of each local loss in its own stage and feedback layer, and unchanged weights")
+def check_block_learning(answer: Any) -> str:
     """Check exercise 12.2, in which the student implements block-local learning.
 
     The answer is a function ``(stages, feedback, x, y)``. It passes if it changes no weights and leaves the gradient of
     each stage's local loss in the ``.grad`` of that stage and its feedback layer.
     """
-    expected = "the gradient of each local loss in its own stage and feedback layer, and unchanged weights"
-    if not callable(answer):
-        return Verdict(False, expected, f"{answer!r}, which is not a function", "Give the function's name, without ().")
+    require_function(answer)
 
     with seeded(3):
         net = BlockNet(6, 9, 8, 4)
@@ -103,36 +102,38 @@ def check_block_learning(answer: Any) -> Verdict:
     with preserve_torch_state():
         torch.set_num_threads(1)  # Matrices this small are slower on several cores.
         try:
-            yours, hint = _diagnose(answer, net, x, y)
+            _diagnose(answer, net, x, y)
         except RuntimeError as error:
             for phrase, (yours, hint) in AUTOGRAD_ERRORS.items():
                 if phrase in str(error):
-                    return Verdict(False, expected, yours, hint)
+                    raise Problem(yours, hint) from None
             raise
-        if yours:
-            return Verdict(False, expected, yours, hint)
-        return Verdict(True, expected, f"all gradients are correct. {_compare_with_backprop(answer)}")
+        return f"all gradients are correct. {_compare_with_backprop(answer)}"
 
 
-def _diagnose(learn: Learn, net: BlockNet, x: Tensor, y: Tensor) -> tuple[str, str]:
-    """Return (description, hint) for the first error in a student's gradients, or two empty strings."""
+def _diagnose(learn: Learn, net: BlockNet, x: Tensor, y: Tensor) -> None:
+    """Raise `Problem` for the first error in a student's gradients."""
     actual = net.with_gradients(learn, x, y)
     if not all(map(torch.equal, actual.weights(), net.weights())):
-        return "the weights have changed", "Only compute the gradients. The caller takes the optimizer step."
+        raise Problem("the weights have changed", "Only compute the gradients. The caller takes the optimizer step.")
 
     block_grads = _flat_gradients(actual.blocks)
     feedback_grads = _flat_gradients(actual.feedback)
     block_learns = [bool(grad.any()) for grad in block_grads]
     feedback_learns = [bool(grad.any()) for grad in feedback_grads]
     if not any(block_learns + feedback_learns):
-        return "no parameter has a gradient", "Each stage needs a loss. Which call computes a loss's gradients?"
+        raise Problem("no parameter has a gradient", "Each stage needs a loss. Which call computes a loss's gradients?")
     if not block_learns[-1]:
-        return "the last stage has no gradient", "Its outputs are already logits, so it needs no feedback layer."
+        raise Problem(
+            "the last stage has no gradient", "Its outputs are already logits, so it needs no feedback layer."
+        )
     if not any(block_learns[:-1] + feedback_learns):
-        return "only the last stage has a gradient", "Each other stage needs a local loss, from its feedback layer."
+        raise Problem(
+            "only the last stage has a gradient", "Each other stage needs a local loss, from its feedback layer."
+        )
     if not all(block_learns):
         hint = "Is its output detached before the loss? Then the gradient cannot reach the stage's parameters."
-        return f"stages[{block_learns.index(False)}] has no gradient", hint
+        raise Problem(f"stages[{block_learns.index(False)}] has no gradient", hint)
 
     for k in range(len(block_grads) - 1):
         perturbed = copy.deepcopy(net)
@@ -141,36 +142,32 @@ def _diagnose(learn: Learn, net: BlockNet, x: Tensor, y: Tensor) -> tuple[str, s
         perturbed_grads = _flat_gradients(perturbed.with_gradients(learn, x, y).blocks)
         if not torch.allclose(perturbed_grads[k], block_grads[k], rtol=1e-3, atol=1e-6):
             hint = f"The gradient of stages[{k}] depends on later stages' weights. Which input is not detached?"
-            return "a gradient crosses a stage boundary", hint
+            raise Problem("a gradient crosses a stage boundary", hint)
 
     if not all(feedback_learns):
         hint = "The local loss also trains the feedback weights. Are they detached?"
-        return f"feedback[{feedback_learns.index(False)}] has no gradient", hint
+        raise Problem(f"feedback[{feedback_learns.index(False)}] has no gradient", hint)
 
     imitation_grads = _flat_gradients(net.with_gradients(_learn_by_imitation, x, y).feedback)
     if all(map(_scale_factor, feedback_grads, imitation_grads)):
         hint = "They must classify the output: output @ feedback[k].weight gives logits. Which loss takes logits?"
-        return "the feedback layers are trained to reproduce the stages' outputs", hint
+        raise Problem("the feedback layers are trained to reproduce the stages' outputs", hint)
 
     reference = net.with_gradients(_learn_correctly, x, y)
-    return (
-        _compare_gradients("stages", block_grads, reference.blocks)
-        or _compare_gradients("feedback", feedback_grads, reference.feedback)
-        or ("", "")
-    )
+    _compare_gradients("stages", block_grads, reference.blocks)
+    _compare_gradients("feedback", feedback_grads, reference.feedback)
 
 
-def _compare_gradients(label: str, grads: list[Tensor], reference: Sequence[nn.Module]) -> tuple[str, str] | None:
-    """Return (description, hint) for the first gradient that differs from the reference, or None."""
+def _compare_gradients(label: str, grads: list[Tensor], reference: Sequence[nn.Module]) -> None:
+    """Raise `Problem` for the first gradient that differs from the reference."""
     for k, (grad, correct) in enumerate(zip(grads, _flat_gradients(reference))):
         if torch.allclose(grad, correct, rtol=1e-3, atol=1e-6):
             continue
         if factor := _scale_factor(grad, correct):
             hint = "backward() accumulates into .grad, so call it once per loss. Each loss is a mean over the batch."
-            return f"the gradient of {label}[{k}] is {factor:.3g} times the correct one", hint
+            raise Problem(f"the gradient of {label}[{k}] is {factor:.3g} times the correct one", hint)
         hint = "The local loss is the plain cross-entropy of the stage's logits. What else does yours contain?"
-        return f"the gradient of {label}[{k}] points in the wrong direction", hint
-    return None
+        raise Problem(f"the gradient of {label}[{k}] points in the wrong direction", hint)
 
 
 def _scale_factor(vector: Tensor, reference: Tensor) -> float:

@@ -17,14 +17,15 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from ...runtime.threads import preserve_torch_state
 from ..exercise import Verdict, explain_error
-from .thread_monitor import Aborted, Problem
+from .checking import Problem, flatten, is_close
+from .thread_monitor import Aborted
 from .thread_stepper import ThreadStepper
 
 SIGNATURE = "hogwild(model, loss_fn, batches, lr, num_threads)"
 EXPECTED = "concurrent threads with private gradients that apply each batch's update to the shared weights, lock-free"
 CASES = ((3, 10, 0.05), (2, 5, 0.125))  # (threads, batches, learning rate). The batches do not divide evenly.
-TOLERANCE = 1e-5
 
 SHARED_GRAD = Problem(
     "several threads call backward() on the same parameters, so they share .grad",
@@ -156,13 +157,10 @@ class _Trial:
 
     def run(self, answer: Callable[..., object]) -> BaseException | None:
         """Train with the student's function, and return its first problem or exception, if any."""
-        intra_op_threads = torch.get_num_threads()
-        try:
+        with preserve_torch_state():
             self.stepper.run(
                 partial(answer, self._model, self._loss_fn, list(self._batches), self._lr, self._num_threads)
             )
-        finally:
-            torch.set_num_threads(intra_op_threads)
         if self.stepper.error is not None:
             return self.stepper.error
         return self._check_batches() or self._check_weights()
@@ -226,7 +224,7 @@ class _Trial:
             self.stepper.fail(SHARED_GRAD)
         step = self._current.get(threading.current_thread())
         # A hook of the student's may have applied and cleared the gradient already.
-        if step and leaf.grad is not None and leaf.grad.any() and not _is_close(leaf.grad, step.gradients[index]):
+        if step and leaf.grad is not None and leaf.grad.any() and not is_close(leaf.grad, step.gradients[index]):
             self.stepper.fail(ACCUMULATED_GRAD)
 
     def _on_progress(self) -> None:
@@ -263,9 +261,9 @@ class _Trial:
             -self._lr * torch.stack([step.gradients[index] / (step.scale or 1.0) for step in self._steps]).sum(0)
             for index in range(len(changes))
         ]
-        change = _flatten(changes)
-        expected = _flatten(updates)
-        if _is_close(change, expected):
+        change = flatten(changes)
+        expected = flatten(updates)
+        if is_close(change, expected):
             return None
 
         if not all(tensor.any() for tensor in changes):
@@ -274,18 +272,10 @@ class _Trial:
                 "Apply each gradient to the shared storage. An optimizer must hold the parameters whose .grad is set.",
             )
         factor = (change @ expected / (expected @ expected)).item()
-        if _is_close(change, factor * expected):
+        if is_close(change, factor * expected):
             hint = "Subtract lr times each batch's gradient. Unlike synchronous SGD, Hogwild! does not average."
             return Problem(f"the weights change by {factor:.3g} times the sum of the SGD updates", hint)
         return Problem(
             "the weights do not change by the sum of the SGD updates, so some updates are lost or altered",
             "Use plain SGD, and subtract from the current weights in place. Storing an old copy erases other updates.",
         )
-
-
-def _flatten(tensors: list[Tensor]) -> Tensor:
-    return torch.cat([tensor.flatten() for tensor in tensors])
-
-
-def _is_close(first: Tensor, second: Tensor) -> bool:
-    return torch.allclose(first, second, rtol=0, atol=TOLERANCE)

@@ -10,7 +10,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...runtime.engines.process_state import seeded
-from ..exercise import Verdict, explain_error, has_same_weights
+from ..exercise import explain_error, has_same_weights
+from .checking import Problem, expects, in_case, require_function
 
 LR = 0.1
 MOMENTUM = 0.9
@@ -50,6 +51,9 @@ def _train(
 
     Returns:
         The model, and the peak bytes held in ``.grad`` during the last backward pass.
+
+    Raises:
+        Problem: If ``install`` uses the wrong kind of hook.
     """
     with seeded(1):
         model = TiedNet(tied)
@@ -78,19 +82,22 @@ def _train(
             loss.backward()
         if optimizer is not None:
             optimizer.step()
+    if any(p._backward_hooks for p in parameters):
+        raise Problem(
+            "uses register_hook, which runs before .grad is set",
+            "That hook receives the gradient, and its return value replaces it. "
+            "Use register_post_accumulate_grad_hook, which receives the parameter.",
+        )
     return model, max(live_bytes)
 
 
-def _gradient_bytes(install: Install, batches: int) -> tuple[int, int]:
-    """Train with a student's hooks and measure how much gradient memory is in use at once.
-
-    Returns:
-        A tuple ``(peak, total)`` in bytes. ``peak`` is the most that the ``.grad`` tensors held at any one time.
-        ``total`` is what they would hold if every parameter had a gradient, so ``peak < total`` means that the hooks
-        free gradients early.
-    """
+def _check_gradient_memory(install: Install, batches: int, mistake: str) -> str:
+    """Describe the peak gradient memory of a student's hooks, and report ``mistake`` if they free nothing early."""
     model, peak = _train(install, tied=False, batches=batches, parts=1)
-    return peak, sum(p.nbytes for p in model.parameters())
+    total = sum(p.nbytes for p in model.parameters())
+    if peak >= total:
+        raise Problem(mistake, "Update each parameter in its own hook, not all of them in the last hook.")
+    return f"at most {peak} of {total} bytes in .grad"
 
 
 class _Case(NamedTuple):
@@ -148,23 +155,15 @@ CASES = [
 ]
 
 
-WRONG_HOOK_FEEDBACK = (
-    "uses register_hook, which runs before .grad is set",
-    "That hook receives the gradient, and its return value replaces it. "
-    "Use register_post_accumulate_grad_hook, which receives the parameter.",
-)
-
-
-def check_repaired_hook(answer: Any) -> Verdict:
+@expects("weights bitwise equal to torch.optim.SGD's, with each gradient applied and freed in backward()")
+def check_repaired_hook(answer: Any) -> str:
     """Check exercise 05.2, in which the student repairs hooks that apply SGD during the backward pass.
 
     The answer is a function ``(model, lr, parts)`` that installs the hooks, where ``parts`` counts micro-batches. It
     passes if training matches `torch.optim.SGD` bit for bit, frees every gradient and never holds all gradients at
     once.
     """
-    expected = "weights bitwise equal to torch.optim.SGD's, with each gradient applied and freed in backward()"
-    if not callable(answer):
-        return Verdict(False, expected, f"{answer!r}, which is not a function", "Pass the function itself, without ().")
+    require_function(answer)
 
     for case in CASES:
         try:
@@ -174,63 +173,47 @@ def check_repaired_hook(answer: Any) -> Verdict:
         except (RuntimeError, TypeError, AttributeError) as error:
             verdict = explain_error(error)
             hint = f"{case.hint} {verdict.hint}" if case.tied or case.parts > 1 else verdict.hint
-            return Verdict(False, expected, f"{case.name}: {verdict.yours}", hint.strip())
-        if any(p._backward_hooks for p in model.parameters()):
-            return Verdict(False, expected, *WRONG_HOOK_FEEDBACK)
+            raise Problem(f"{case.name}: {verdict.yours}", hint.strip()) from None
 
         untrained, _ = _train(answer, case.tied, batches=0, parts=case.parts)
         if has_same_weights(model, untrained):
             hint = "Which line changes a parameter, and in which backward() call is it reached?"
-            return Verdict(False, expected, f"{case.name}: no weight is ever updated", hint)
+            raise Problem(f"{case.name}: no weight is ever updated", hint)
 
         reference, _ = _train(None, case.tied, case.batches, case.parts)
         if not has_same_weights(model, reference):
-            return Verdict(False, expected, f"{case.name}: {case.description}", case.hint)
+            raise Problem(f"{case.name}: {case.description}", case.hint)
         if any(p.grad is not None for p in model.parameters()):
             hint = "The weights are correct, but no memory is saved. Set .grad to None after the update."
-            return Verdict(False, expected, f"{case.name}: gradients are not freed after the update", hint)
+            raise Problem(f"{case.name}: gradients are not freed after the update", hint)
 
-    peak, total = _gradient_bytes(answer, batches=2)
-    if peak >= total:
-        hint = "Update each parameter in its own hook, not all of them in the last hook."
-        return Verdict(False, expected, "a whole-model update: all gradients exist at once", hint)
-    return Verdict(True, expected, f"bitwise equal in {len(CASES)} cases; at most {peak} of {total} bytes in .grad")
+    memory = _check_gradient_memory(answer, batches=2, mistake="a whole-model update: all gradients exist at once")
+    return f"bitwise equal in {len(CASES)} cases; {memory}"
 
 
-def check_momentum_hook(answer: Any) -> Verdict:
+@expects("the weights of torch.optim.SGD with momentum, with each gradient applied and freed in its own hook")
+def check_momentum_hook(answer: Any) -> str:
     """Check exercise 05.4, in which the student writes hooks that apply SGD with momentum in ``backward()``.
 
     The answer is a function ``(model, lr, momentum)`` that installs the hooks. It passes if training matches
     `torch.optim.SGD`, frees every gradient and never holds all gradients at once.
     """
-    expected = "the weights of torch.optim.SGD with momentum, with each gradient applied and freed in its own hook"
-    if not callable(answer):
-        return Verdict(False, expected, f"{answer!r}, which is not a function", "Pass the function itself, without ().")
+    require_function(answer)
 
     def install(model: nn.Module, lr: float, parts: int) -> None:
         answer(model, lr, MOMENTUM)
 
     for tied, batches, case in ((False, 1, "one batch"), (False, 4, "four batches"), (True, 4, "a tied weight")):
         model, _ = _train(install, tied, batches, parts=1)
-        if any(p._backward_hooks for p in model.parameters()):
-            return Verdict(False, expected, *WRONG_HOOK_FEEDBACK)
-        yours, hint = _diagnose(model, tied, batches)
-        if yours:
-            return Verdict(False, expected, f"{case}: {yours}", hint)
+        with in_case(case):
+            _diagnose(model, tied, batches)
 
-    peak, total = _gradient_bytes(install, batches=4)
-    if peak >= total:
-        hint = "Update each parameter in its own hook, not all of them in the last hook."
-        return Verdict(False, expected, "all gradients exist at once, as with optimizer.step()", hint)
-    return Verdict(True, expected, f"the weights of torch.optim.SGD; at most {peak} of {total} bytes in .grad")
+    memory = _check_gradient_memory(install, batches=4, mistake="all gradients exist at once, as with optimizer.step()")
+    return f"the weights of torch.optim.SGD; {memory}"
 
 
-def _diagnose(model: nn.Module, tied: bool, batches: int) -> tuple[str, str]:
-    """Compare a model trained by a student's hooks with one trained by SGD with momentum.
-
-    Returns:
-        A description of the mistake and a hint for the student. Both are empty if there is no mistake.
-    """
+def _diagnose(model: nn.Module, tied: bool, batches: int) -> None:
+    """Raise `Problem` if a model trained by a student's hooks differs from one trained by SGD with momentum."""
 
     def matches_sgd(momentum: float, batches: int) -> bool:
         reference, _ = _train(None, tied, batches, parts=1, momentum=momentum)
@@ -238,13 +221,19 @@ def _diagnose(model: nn.Module, tied: bool, batches: int) -> tuple[str, str]:
 
     if matches_sgd(momentum=0, batches=0):
         hint = "Register the hook, and update the parameter in place. `w = w - …` only rebinds a local name."
-        return "no weight is ever updated", hint
+        raise Problem("no weight is ever updated", hint)
     if any(p.grad is not None for p in model.parameters()):
-        return "gradients remain after the backward pass", "Set .grad to None, or the next backward() adds to it."
+        raise Problem(
+            "gradients remain after the backward pass", "Set .grad to None, or the next backward() adds to it."
+        )
     if matches_sgd(MOMENTUM, batches):
-        return "", ""
+        return
     if batches == 1:
-        return "the first step already differs", "After the first step, each v equals its own parameter's gradient."
+        raise Problem(
+            "the first step already differs", "After the first step, each v equals its own parameter's gradient."
+        )
     if matches_sgd(momentum=0, batches=batches):
-        return "the result is that of SGD without momentum", "Keep each v between batches, outside the hook."
-    return "the first step is correct, but later ones are not", "Store a separate v for each parameter, and update it."
+        raise Problem("the result is that of SGD without momentum", "Keep each v between batches, outside the hook.")
+    raise Problem(
+        "the first step is correct, but later ones are not", "Store a separate v for each parameter, and update it."
+    )

@@ -17,7 +17,8 @@ from ...methods import SyncSGD
 from ...runtime.replica import Layer
 from ...runtime.run import Diverged, Run
 from ...runtime.threads import Program
-from ..exercise import Verdict, explain_error
+from ..exercise import explain_error
+from .checking import Problem, expects, require_function
 from .student_method import SECONDS, SLOW, WORKERS, StudentMethod, train_with_straggler
 
 TARGET = 0.65
@@ -173,18 +174,17 @@ def sync_times() -> list[float]:
     ]
 
 
-def check_layup(answer: Any) -> Verdict:
+@expects(
+    "each layer is updated once and sent to a random peer during the backward pass; with one worker "
+    f"{SLOW:g} times slower, {TARGET:.0%} accuracy is reached {MIN_SPEEDUP:g} times as fast as by synchronous SGD"
+)
+def check_layup(answer: Any) -> str:
     """Check exercise 09.4, in which the student implements LayUp's worker loop.
 
     The answer is the worker function. It passes if its layer updates and sends follow LayUp and, with one straggler, it
     reaches 65% test accuracy at least `MIN_SPEEDUP` times as fast as synchronous SGD.
     """
-    expected = (
-        "each layer is updated once and sent to a random peer during the backward pass; with one worker "
-        f"{SLOW:g} times slower, {TARGET:.0%} accuracy is reached {MIN_SPEEDUP:g} times as fast as by synchronous SGD"
-    )
-    if not callable(answer):
-        return Verdict(False, expected, f"{answer!r}", "Submit the function itself: my_layup, without ().")
+    require_function(answer, "Submit the function itself: my_layup, without ().")
 
     times = []
     for seed in range(SEEDS):
@@ -193,21 +193,21 @@ def check_layup(answer: Any) -> Verdict:
             result = train_with_straggler(method, SECONDS, seed, target=TARGET)
         except InvalidCall as error:
             description, hint = error.args
-            return Verdict(False, expected, description, f"{hint} {explain_error(error).hint}".strip())
+            raise Problem(description, f"{hint} {explain_error(error).hint}".strip()) from None
         except Diverged as error:
             yours, hint = diagnose_calls(method.calls) or (f"{error}", "Is the update scaled correctly?")
-            return Verdict(False, expected, yours, hint)
+            raise Problem(yours, hint) from None
         if not method.calls:
             raise NotImplementedError  # The notebook's stub makes no calls.
         if problem := diagnose_calls(method.calls):
-            return Verdict(False, expected, *problem)
+            raise Problem(*problem)
         times.append(result.to_target(TARGET))
 
     student_seconds = fmean(times)
     sync_seconds = fmean(sync_times())
     if MIN_SPEEDUP * student_seconds <= sync_seconds:
         summary = f"{TARGET:.0%} after {student_seconds:.0f} virtual s; synchronous SGD needs {sync_seconds:.0f} s"
-        return Verdict(True, expected, f"{summary}, {sync_seconds / student_seconds:.1f} times as long")
+        return f"{summary}, {sync_seconds / student_seconds:.1f} times as long"
 
     if math.isfinite(student_seconds):
         outcome = f"after {student_seconds:.0f} virtual s"
@@ -218,7 +218,5 @@ def check_layup(answer: Any) -> Verdict:
         f"{TARGET:.0%} {outcome}; synchronous SGD after {sync_seconds:.0f} s; {result.samples_per_second:.0f} samples/s"
     )
     if result.samples_per_second < 25:
-        return Verdict(False, expected, yours, "The workers wait for the straggler. Remove any barrier or all-reduce.")
-    return Verdict(
-        False, expected, yours, "Throughput is fine. How often do workers exchange, and are the updates unscaled?"
-    )
+        raise Problem(yours, "The workers wait for the straggler. Remove any barrier or all-reduce.")
+    raise Problem(yours, "Throughput is fine. How often do workers exchange, and are the updates unscaled?")

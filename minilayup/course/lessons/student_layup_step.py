@@ -21,7 +21,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from ...runtime.engines.process_state import seeded
 from ..exercise import TIMEOUT_HINT, Verdict, explain_error
-from .thread_monitor import Aborted, Problem, ThreadMonitor, describe_place
+from .checking import Problem, expects, is_close, require_function
+from .thread_monitor import Aborted, ThreadMonitor, describe_place
 
 WORKERS = 3
 LR = 0.3
@@ -122,21 +123,17 @@ class Cluster:
             raise Problem(f"the step is blocked{describe_place(thread)}", hint)
 
 
-def check_layup_step(answer: Any) -> Verdict:
+@expects(EXPECTED)
+def check_layup_step(answer: Any) -> str | Verdict:
     """Check exercise 09.5, in which the student implements a LayUp step in plain PyTorch.
 
     The answer is a function ``(i, replicas, lr)`` that returns worker i's step function ``(x, y, peer)``. It passes if
     every parameter follows LayUp's update and exchange equations during the backward pass, even if another worker
     writes to the replica in the middle of that pass.
     """
-    if not callable(answer):
-        return Verdict(False, EXPECTED, f"{answer!r}", "Submit the function itself: make_layup_step, without ().")
+    require_function(answer, "Submit the function itself: make_layup_step, without ().")
 
-    try:
-        cluster = Cluster(answer)
-    except Problem as mistake:
-        return Verdict(False, EXPECTED, *mistake.args)
-
+    cluster = Cluster(answer)
     initial_hooks = cluster.count_hooks()
     case = ""
     try:
@@ -156,12 +153,12 @@ def check_layup_step(answer: Any) -> Verdict:
     except Problem as mistake:
         description, hint = mistake.args
         hint = _diagnose_hook_count(cluster, initial_hooks) or hint
-        return Verdict(False, EXPECTED, f"{case}: {description}", hint)
+        raise Problem(f"{case}: {description}", hint) from None
     except Exception as error:
         verdict = explain_error(error)
         advice = _diagnose_hook_count(cluster, initial_hooks) or _diagnose_error(error)
         return Verdict(False, verdict.expected, f"{case}: {verdict.yours}", f"{advice} {verdict.hint}".strip())
-    return Verdict(True, EXPECTED, f"{len(SCHEDULE)} consecutive and 2 overlapping steps match LayUp, layer by layer")
+    return f"{len(SCHEDULE)} consecutive and 2 overlapping steps match LayUp, layer by layer"
 
 
 def _check_step(cluster: Cluster, worker: int, peer: int | None, previous: dict[int, Tensor]) -> dict[int, Tensor]:
@@ -178,14 +175,14 @@ def _check_step(cluster: Cluster, worker: int, peer: int | None, previous: dict[
         hint = "The step must compute the loss with replicas[i], and then call loss.backward()."
         raise Problem(f"replica {worker} received no gradients", hint)
     gradients = _compute_gradients(before[worker], cluster.batches[worker])
-    if not all(_is_close(record.gradients[index], gradient) for index, gradient in enumerate(gradients)):
+    if not all(is_close(record.gradients[index], gradient) for index, gradient in enumerate(gradients)):
         hint = "Use the loss F.cross_entropy(model(x), y), and leave the weights alone until the backward pass."
         raise Problem("the gradients are not those of the replica's cross-entropy loss", hint)
 
     for index in reversed(range(len(NAMES))):
         old = [weights[index] for weights in before]
         new = [weights[index] for weights in after]
-        if not all(map(_is_close, new, _apply_layup(old, gradients[index], worker, peer))):
+        if not all(map(is_close, new, _apply_layup(old, gradients[index], worker, peer))):
             if peer is None:
                 description, hint = _diagnose_update(old, new, gradients[index], previous.get(index), worker)
             else:
@@ -208,10 +205,10 @@ def _check_timing(record: StepRecord, before: Weights, after: Weights, worker: i
     """Check that each layer had its final values, in all replicas, before the backward pass left that layer."""
     for first, snapshot in record.snapshots.items():
         for index in range(first, len(NAMES)):
-            if _is_close(snapshot[worker][index], before[worker][index]):
+            if is_close(snapshot[worker][index], before[worker][index]):
                 hint = "That is a whole-model update. Update each parameter in its own hook, which backward() calls."
                 raise Problem(f"{NAMES[index]} is not yet updated when the backward pass leaves its layer", hint)
-            if not all(_is_close(then[index], now[index]) for then, now in zip(snapshot, after)):
+            if not all(is_close(then[index], now[index]) for then, now in zip(snapshot, after)):
                 hint = "That is a whole-model exchange. Average each parameter in its hook, right after its update."
                 raise Problem(f"{NAMES[index]} is not yet averaged when the backward pass leaves its layer", hint)
 
@@ -240,9 +237,9 @@ def _check_concurrent_steps(cluster: Cluster) -> None:
             expected = _apply_layup(expected, gradient, worker, peer)
 
         actual = [weights[index] for weights in after]
-        if all(map(_is_close, actual, expected)):
+        if all(map(is_close, actual, expected)):
             continue
-        if _is_close(torch.stack(actual).sum(0), torch.stack(expected).sum(0)):
+        if is_close(torch.stack(actual).sum(0), torch.stack(expected).sum(0)):
             hint = "Do the workers share a variable, such as a global peer? Each needs its own; see nonlocal."
             raise Problem(f"{name} is averaged with the wrong replica", hint)
         hint = "A copy from before the backward pass is out of date by now. Read both tensors inside the hook."
@@ -278,15 +275,15 @@ def _diagnose_update(
     old: list[Tensor], new: list[Tensor], gradient: Tensor, previous: Tensor | None, worker: int
 ) -> tuple[str, str]:
     """Return (description, hint) for a parameter that is wrong after a step without a peer."""
-    if any(not _is_close(old[other], new[other]) for other in range(WORKERS) if other != worker):
+    if any(not is_close(old[other], new[other]) for other in range(WORKERS) if other != worker):
         return "changes in another replica", "With peer=None there is no exchange. Does the hook see an earlier peer?"
 
     change = new[worker] - old[worker]
-    if _is_close(new[worker], old[worker]):
+    if is_close(new[worker], old[worker]):
         return "is not updated", "Does it have a hook? Update in place: p = p - … only rebinds the name p."
-    if _is_close(change, LR * gradient):
+    if is_close(change, LR * gradient):
         return "moves along the gradient", "Check the sign: SGD subtracts lr times the gradient."
-    if previous is not None and _is_close(change, -LR * (gradient + previous)):
+    if previous is not None and is_close(change, -LR * (gradient + previous)):
         hint = "backward() adds to .grad, so clear the gradient after using it."
         return "is updated with the sum of this gradient and the previous one", hint
     return "does not change by −lr × gradient", "Apply exactly one plain SGD step, with the given learning rate."
@@ -297,13 +294,13 @@ def _diagnose_exchange(
 ) -> tuple[str, str]:
     """Return (description, hint) for a parameter that is wrong after a step with a peer."""
     (other,) = set(range(WORKERS)) - {worker, peer}
-    if not _is_close(old[other], new[other]):
+    if not is_close(old[other], new[other]):
         return f"changes in replica {other}", "Average only with replicas[peer], using the peer of the current step."
 
     for own, theirs, description, hint in _list_wrong_exchanges(old[worker], old[peer], LR * gradient, peer):
-        if _is_close(new[worker], own) and _is_close(new[peer], theirs):
+        if is_close(new[worker], own) and is_close(new[peer], theirs):
             return description, hint
-    if _is_close(new[worker] + new[peer], old[worker] - LR * gradient + old[peer]):
+    if is_close(new[worker] + new[peer], old[worker] - LR * gradient + old[peer]):
         return "differs between the two replicas afterward", "The sum is conserved, but each must move exactly halfway."
     return "changes the sum of the two replicas", "One replica must gain exactly what the other one loses."
 
@@ -386,7 +383,3 @@ def _apply_layup(copies: list[Tensor], gradient: Tensor, worker: int, peer: int 
     if peer is not None:
         result[worker] = result[peer] = (result[worker] + result[peer]) / 2
     return result
-
-
-def _is_close(a: Tensor, b: Tensor) -> bool:
-    return a.shape == b.shape and torch.allclose(a, b, rtol=0, atol=1e-5)

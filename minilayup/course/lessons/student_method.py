@@ -9,15 +9,13 @@ from functools import partial
 from typing import Any
 
 from ...methods import Method, SyncSGD
-from ...rules import SGD
-from ...runtime.engines.in_process import Virtual
 from ...runtime.replica import Replica
 from ...runtime.results.result import Result
 from ...runtime.run import Run
 from ...runtime.threads import Program, ProgramError
-from ...train import train
 from ..curves import Curves
 from ..resources import small_task
+from .checking import simulate
 
 WORKERS = 4
 SLOW = 4.0  # The slowdown factor of the last worker.
@@ -61,18 +59,15 @@ def train_with_straggler(
     rng_state = random.getstate()
     random.seed(seed)  # A student's code may draw peers from the global RNG.
     try:
-        return train(
+        return simulate(
             small_task().skewed(0.75),
             method,
+            lr=0.2,
             seconds=seconds,
             batch_size=32,
-            rule=SGD(lr=0.2),
             seed=seed,
             target=target,
-            engine=Virtual(),
             slow={3: slow},
-            trace=False,
-            progress=False,
             evaluate_every=640,
         )
     except ProgramError as error:

@@ -16,7 +16,8 @@ import torch
 from torch import Tensor, nn
 
 from ..exercise import Verdict, explain_error, locate_line
-from .thread_monitor import Aborted, Problem, ThreadMonitor
+from .checking import Problem, expects, in_case, require_function
+from .thread_monitor import Aborted, ThreadMonitor
 
 BATCHES = 24
 LAYERS = 3
@@ -312,30 +313,28 @@ def _explain(error: BaseException) -> Verdict:
     return Verdict(False, verdict.expected, verdict.yours, f"{verdict.hint}. {advice}")
 
 
-def check_pd_asgd(answer: Any) -> Verdict:
+@expects(EXPECTED)
+def check_pd_asgd(answer: Any) -> str | Verdict:
     """Check exercise 07.5, in which the student implements PD-ASGD in plain PyTorch.
 
     The answer is a function ``(model, loss_fn, batches, lr, num_forward, num_backward, slack)`` that trains the model
     in place. It passes if it behaves as `EXPECTED` describes in each of the `CASES`.
     """
-    if not callable(answer):
-        return Verdict(False, EXPECTED, f"{answer!r}, which is not a function", "Pass the function itself, without ().")
+    require_function(answer)
 
     trials = [Trial(case) for case in CASES]
-    try:
-        # Check every case for decoupling first. If the passes share a lock, the number of batches in flight depends on
-        # which thread acquires it, and only a case with several forward threads exposes the lock itself.
-        for trial in trials:
+    # Check every case for decoupling first. If the passes share a lock, the number of batches in flight depends on
+    # which thread acquires it, and only a case with several forward threads exposes the lock itself.
+    for trial in trials:
+        with in_case(f"with {trial.case}"):
             trial.run(answer)
             if trial.monitor.error is not None:
                 return _explain(trial.monitor.error)
             _require_decoupling(trial)
-        for trial in trials:
+    for trial in trials:
+        with in_case(f"with {trial.case}"):
             _require_bound(trial)
             _require_shutdown(trial)
             if trial.case.backward == 1:  # With more backward threads, lock-free updates may overwrite each other.
                 _require_updates(trial)
-    except Problem as problem:
-        description, hint = problem.args
-        return Verdict(False, EXPECTED, f"with {trial.case}: {description}", hint)
-    return Verdict(True, EXPECTED, f"all of this holds with {'; '.join(map(str, CASES))}")
+    return f"all of this holds with {'; '.join(map(str, CASES))}"

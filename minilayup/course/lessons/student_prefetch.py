@@ -7,12 +7,12 @@ from typing import Any
 from unittest import mock
 
 import torch
-from matplotlib.figure import Figure as Canvas
 from torch import Tensor
 
-from ..chart import Chart
-from ..exercise import Verdict
-from .stream_model import COPY_MS, DEVICE, Operation, Problem, StreamModel, get_values
+from ..chart import Chart, open_canvas
+from . import stream_model
+from .checking import Problem, expects, require_function
+from .stream_model import COPY_MS, DEVICE, Operation, StreamModel, get_values
 
 BATCHES = 10
 STEP_MS = 4.0
@@ -46,47 +46,40 @@ BLOCKING_HINTS = {
 Prefetch = Callable[[Any, torch.device, Iterable[Tensor]], Any]
 
 
-class _Failure(Exception):
-    """A mistake in the student's answer. The arguments are its description and a hint."""
-
-
-def check_prefetch(answer: Any) -> Verdict:
+@expects(EXPECTED)
+def check_prefetch(answer: Any) -> str:
     """Check exercise 10.4, in which the student overlaps copies to the GPU with training steps.
 
     The answer is a generator function ``(cuda, device, batches)``. Two training loops consume it. One never waits for
     the GPU, which exposes races. The other reads the loss after every step, which exposes copies that start too late.
     """
-    if not callable(answer):
-        return Verdict(False, EXPECTED, f"{answer!r}, which is not a function", "Submit the function: prefetch.")
+    require_function(answer, "Submit the function: prefetch.")
 
-    try:
-        for reads_loss in (False, True):
-            cuda = _train(answer, BATCHES, reads_loss)
-            _check_overlap(cuda, reads_loss)
-        _train(answer, 1, reads_loss=False)
-    except _Failure as failure:
-        return Verdict(False, EXPECTED, *failure.args)
-    return Verdict(True, EXPECTED, f"no race; {_describe_time(cuda)}")
+    for reads_loss in (False, True):
+        cuda = _train(answer, BATCHES, reads_loss)
+        _check_overlap(cuda, reads_loss)
+    _train(answer, 1, reads_loss=False)
+    return f"no race; {_describe_time(cuda)}"
 
 
 def plot_prefetch(prefetch: Prefetch) -> Chart:
     """Plot when each stream of the `StreamModel` works in a training loop over a generator that passes the check."""
     cuda = _train(prefetch, BATCHES, reads_loss=True)
-    canvas = Canvas(figsize=(7.2, 1.8), layout="constrained")
-    axes = canvas.subplots()
-    for name, ms, color in (("a copy", COPY_MS, "#9ED9C9"), (STEP, STEP_MS, "#9EC9E2")):
-        for batch, operation in enumerate(operation for operation in cuda.operations if operation.name == name):
-            lane = f"side stream {operation.stream} (copies)" if operation.stream else "default stream (steps)"
-            bar = axes.barh(lane, ms, left=operation.done.ms - ms, color=color, edgecolor="black")
-            axes.bar_label(bar, [str(batch)], label_type="center")
-    axes.set(xlabel="Time (ms), simulated. Each bar shows its batch.", xlim=(0, SERIAL_MS))
+    with open_canvas(1.8) as canvas:
+        axes = canvas.subplots()
+        for name, ms, color in (("a copy", COPY_MS, "#9ED9C9"), (STEP, STEP_MS, "#9EC9E2")):
+            for batch, operation in enumerate(operation for operation in cuda.operations if operation.name == name):
+                lane = f"side stream {operation.stream} (copies)" if operation.stream else "default stream (steps)"
+                bar = axes.barh(lane, ms, left=operation.done.ms - ms, color=color, edgecolor="black")
+                axes.bar_label(bar, [str(batch)], label_type="center")
+        axes.set(xlabel="Time (ms), simulated. Each bar shows its batch.", xlim=(0, SERIAL_MS))
     return Chart(
         canvas, "A timeline of the copies and the training steps on their streams.", f"{_describe_time(cuda)}."
     )
 
 
 def _train(prefetch: Prefetch, count: int, reads_loss: bool) -> StreamModel:
-    """Run a training loop over ``count`` batches, and raise `_Failure` at the first race or wrong batch."""
+    """Run a training loop over ``count`` batches, and raise `Problem` at the first race or wrong batch."""
     cuda = StreamModel()
     expected = torch.arange(count * 6.0).reshape(count, 2, 3)
     batches = [cuda.pin(batch.clone()) for batch in expected]
@@ -94,15 +87,15 @@ def _train(prefetch: Prefetch, count: int, reads_loss: bool) -> StreamModel:
     with mock.patch.multiple(torch.cuda, **{name: getattr(cuda, name) for name in CUDA_FUNCTIONS}), cuda:
         output = prefetch(cuda, DEVICE, _Loader(batches))
         if not isinstance(output, Iterable) or isinstance(output, Tensor):
-            raise _Failure(f"a function that returns {type(output).__name__}", "Use yield to provide each batch.")
+            raise Problem(f"a function that returns {type(output).__name__}", "Use yield to provide each batch.")
 
         for batch in output:
             _check_problems(cuda)
             if not isinstance(batch, Tensor) or not batch.is_cuda:
                 name = "a host tensor" if isinstance(batch, Tensor) else type(batch).__name__
-                raise _Failure(f"yielded {name}", "Yield the GPU tensor that the copy returns, and nothing else.")
+                raise Problem(f"yielded {name}", "Yield the GPU tensor that the copy returns, and nothing else.")
             if cuda.current_stream() is not cuda.default_stream():
-                raise _Failure(
+                raise Problem(
                     "the training step runs on your side stream",
                     "A with block stays active while its generator is paused. Move the yield out of it.",
                 )
@@ -110,7 +103,7 @@ def _train(prefetch: Prefetch, count: int, reads_loss: bool) -> StreamModel:
             step = cuda.launch(STEP, STEP_MS, reads=[batch], has_workspace=True)
             _check_problems(cuda)
             if received == count or not torch.equal(get_values(batch), expected[received]):
-                raise _Failure(
+                raise Problem(
                     f"step {received} of {count} received the wrong batch",
                     "Yield each batch exactly once, in order. Does the next copy replace it before it is yielded?",
                 )
@@ -121,7 +114,7 @@ def _train(prefetch: Prefetch, count: int, reads_loss: bool) -> StreamModel:
 
     _check_problems(cuda)
     if received < count:
-        raise _Failure(
+        raise Problem(
             f"yielded {received} of {count} batches",
             "If you copy one batch ahead, the last one is still waiting when the loop ends. Yield it too.",
         )
@@ -145,16 +138,16 @@ def _check_problems(cuda: StreamModel) -> None:
     if cuda.problems:
         problem = cuda.problems[0]
         if problem.kind in BLOCKING_HINTS:
-            raise _Failure(f"{problem.description}, in {problem.line}", BLOCKING_HINTS[problem.kind])
-        raise _Failure(problem.description, _explain_race(problem))
+            raise Problem(f"{problem.description}, in {problem.line}", BLOCKING_HINTS[problem.kind])
+        raise Problem(problem.description, _explain_race(problem))
     if cuda.peak_tensors > MAX_TENSORS:
-        raise _Failure(
+        raise Problem(
             f"more than {MAX_TENSORS} batches on the GPU at once",
             "A real dataset does not fit in GPU memory. Copy one batch ahead, and keep no batch that you have yielded.",
         )
 
 
-def _explain_race(problem: Problem) -> str:
+def _explain_race(problem: stream_model.Problem) -> str:
     if problem.kind == "read":
         return "Streams are unordered. Before you yield a batch, make the compute stream wait for that batch's copy."
     if problem.kind == "write":
@@ -172,7 +165,7 @@ def _check_overlap(cuda: StreamModel, reads_loss: bool) -> None:
     if steps[-1].done.ms <= ALLOWED_MS:
         return
     loop = "that calls loss.item() after every step" if reads_loss else "that never waits for the GPU"
-    raise _Failure(f"in a loop {loop}, {_describe_time(cuda)}", _explain_lost_overlap(cuda, steps, reads_loss))
+    raise Problem(f"in a loop {loop}, {_describe_time(cuda)}", _explain_lost_overlap(cuda, steps, reads_loss))
 
 
 def _describe_time(cuda: StreamModel) -> str:

@@ -6,16 +6,15 @@ import traceback
 from collections.abc import Callable
 from typing import Any
 
-from ... import rules
 from ...core import hooks
 from ...experiments.measure import in_flight
 from ...methods import PDASGD
 from ...runtime.engines.in_process import Virtual
 from ...runtime.run import Run
 from ...runtime.threads import Deadlock, Program, ProgramError
-from ...train import train
-from ..exercise import Verdict
+from ..exercise import has_length
 from ..resources import small_task
+from .checking import Problem, expects, require_function, simulate
 
 BATCHES = 60
 BATCH_SIZE = 32
@@ -34,77 +33,71 @@ class StudentPDASGD(PDASGD):
 
     def programs(self, run: Run) -> list[Program]:
         bodies = self.answer(run)
-        if not isinstance(bodies, (tuple, list)) or len(bodies) != 2 or not all(map(callable, bodies)):
+        if not has_length(bodies, 2) or not all(map(callable, bodies)):
             raise InvalidReturn(f"a function that returns {bodies!r}")
         forward, backward = bodies
         return [Program(0, forward, "forward"), Program(1, backward, "backward"), Program(2, backward, "backward")]
 
 
-def _diagnose_error(error: BaseException | None) -> tuple[str, str] | None:
-    """Return (description, hint) if an exception in a student's thread indicates a known mistake, or None."""
+def _diagnose_error(error: BaseException | None) -> None:
+    """Raise `Problem` if an exception in a student's thread indicates a known mistake."""
     if isinstance(error, Deadlock):
-        return (
+        raise Problem(
             "deadlock: every remaining thread is waiting on a queue",
             "Close `ready` after the last batch, and return each view to `free` after its backward pass.",
         )
     if isinstance(error, EOFError):
-        return "a thread called get() on a closed, empty queue", "Use `for … in ready`, which ends by itself."
+        raise Problem("a thread called get() on a closed, empty queue", "Use `for … in ready`, which ends by itself.")
 
     # The gradient hooks raise when a layer receives gradients twice, which happens if two batches share a view.
     if isinstance(error, RuntimeError) and traceback.extract_tb(error.__traceback__)[-1].filename == hooks.__file__:
-        return (
+        raise Problem(
             "a view received a new batch while its previous batch was still in flight",
             "Return a view to `free` only after its backward pass has finished.",
         )
-    return None
 
 
-def check_queues(answer: Any) -> Verdict:
+@expects(f"{BATCHES} batches trained once each, at most {MAX_IN_FLIGHT} in flight, and three busy threads")
+def check_queues(answer: Any) -> str:
     """Check exercise 07.4, in which the student implements the forward and backward threads of PD-ASGD.
 
     The answer is a function that takes a `Run` and returns the thread functions (forward, backward). It passes if all
     batches are trained, at most `MAX_IN_FLIGHT` are in flight, and three threads are at least 2.4 times as fast as one.
     """
-    expected = f"{BATCHES} batches trained once each, at most {MAX_IN_FLIGHT} in flight, and three busy threads"
-    if not callable(answer):
-        return Verdict(False, expected, f"{answer!r}, which is not a function", "Pass the function itself, without ().")
+    require_function(answer)
 
     method = type("StudentPDASGD", (StudentPDASGD,), {"answer": staticmethod(answer)})(forward=1, backward=2)
     try:
-        result = train(
+        result = simulate(
             small_task(),
             method,
+            lr=0.05,
             samples=BATCHES * BATCH_SIZE,
             batch_size=BATCH_SIZE,
-            rule=rules.SGD(lr=0.05),
-            progress=False,
             engine=Virtual(backward=BETA, jitter=0.0),
-            evaluate_every=10**9,
+            trace=True,
         )
     except InvalidReturn as error:
-        return Verdict(False, expected, str(error), "Return the two functions: forward, backward.")
+        raise Problem(str(error), "Return the two functions: forward, backward.") from None
     except ProgramError as error:
-        if problem := _diagnose_error(error.__cause__):
-            return Verdict(False, expected, *problem)
+        _diagnose_error(error.__cause__)
         raise
 
     completed = len({event.batch for event in result.trace.events("write")})
     if completed == 0:
         hint = "The forward thread must queue a view with its loss, and a backward thread must call view.backward."
-        return Verdict(False, expected, "no batch was trained", hint)
+        raise Problem("no batch was trained", hint)
     if completed < BATCHES:
         hint = "Every loss must reach a backward thread."
-        return Verdict(False, expected, f"{completed} of {BATCHES} batches were trained", hint)
+        raise Problem(f"{completed} of {BATCHES} batches were trained", hint)
 
     peak = max(in_flight(result.trace, 0.0, result.seconds))
     if peak > MAX_IN_FLIGHT:
         hint = "Take each view from `free`, so that the forward thread waits when all of them are in use."
-        return Verdict(False, expected, f"{peak} batches were in flight at once", hint)
+        raise Problem(f"{peak} batches were in flight at once", hint)
 
     speedup = BATCHES * (1 + BETA) / result.seconds
     if speedup < 2.4:
         hint = "All three threads can compute at once. Leave the backward passes to the backward threads."
-        return Verdict(False, expected, f"three threads are {speedup:.1f} times as fast as one", hint)
-    return Verdict(
-        True, expected, f"at most {peak} batches in flight; three threads are {speedup:.1f} times as fast as one"
-    )
+        raise Problem(f"three threads are {speedup:.1f} times as fast as one", hint)
+    return f"at most {peak} batches in flight; three threads are {speedup:.1f} times as fast as one"

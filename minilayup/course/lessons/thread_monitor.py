@@ -41,10 +41,6 @@ class Aborted(BaseException):
     """An exception that ends a monitored thread. ``except Exception`` in a student's code does not catch it."""
 
 
-class Problem(Exception):
-    """A mistake in a student's code. Its arguments are a description and a hint."""
-
-
 class _VisibleLock(threading.BoundedSemaphore):
     """A replacement for `threading.Lock` that blocks in `threading.Condition.wait`, where the monitor sees it."""
 

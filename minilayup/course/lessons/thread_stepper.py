@@ -15,7 +15,8 @@ from types import FrameType
 from typing import Any
 
 from ..exercise import LIBRARY_PATHS, TIMEOUT_HINT
-from .thread_monitor import Problem, ThreadMonitor, describe_place
+from .checking import Problem
+from .thread_monitor import ThreadMonitor, describe_place
 
 BLOCKED_POLLS = 40  # Fewer than the monitor's default, because a thread that computes counts as progress here.
 BLOCKED_POLLS_AFTER_FAILURE = 1  # The verdict is known by then, and the threads only need to finish.

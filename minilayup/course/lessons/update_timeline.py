@@ -8,11 +8,9 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from matplotlib.figure import Figure as Canvas
-
 from ...errors import number, positive_int
-from ...runtime.results.plotting import COLORS, DRAW_LOCK
-from ..chart import Chart
+from ...runtime.results.plotting import COLORS
+from ..chart import Chart, open_canvas
 
 EPSILON = 1e-9  # A read at the same instant as an update sees the update.
 
@@ -60,8 +58,7 @@ def plot_timeline(offset: float = 50, beta: float = 2, layers: int = 8) -> Chart
     reads, ready, _, _ = zip(*timeline)
     fresher = [row for row, times in zip(rows, timeline) if times.is_fresher]
 
-    with DRAW_LOCK:
-        canvas = Canvas(figsize=(7.2, 3.8), layout="constrained")
+    with open_canvas(3.8) as canvas:
         axes = canvas.subplots()
         starts = [time - beta / layers for time in ready]
         waits = [1 + beta - time for time in ready]
@@ -72,16 +69,14 @@ def plot_timeline(offset: float = 50, beta: float = 2, layers: int = 8) -> Chart
         ]
         handles.append(axes.axvline(1 + beta, color=COLORS[1], linestyle="--", label="whole-model update"))
         for is_fresher, fill, label in ((True, "black", "gains"), (False, "white", "no gain")):
-            points = [(times.other_read, row) for row, times in zip(rows, timeline) if times.is_fresher == is_fresher]
-            x = [time for time, _ in points]
-            y = [row for _, row in points]
+            y = [row for row in rows if (row in fresher) == is_fresher]
+            x = [timeline[row - 1].other_read for row in y]
             handles += axes.plot(
                 x, y, "^", color="black", markerfacecolor=fill, markersize=8, label=f"thread 2 reads: {label}"
             )
         axes.set(xlabel="Time since the start of thread 1's step (s)", ylabel="Layer (1 = input)", yticks=rows)
         axes.set_xlim(0, 1.03 * max(1 + beta, timeline[-1].other_read))
-        axes.spines[["top", "right"]].set_visible(False)
-        canvas.legend(handles=handles, loc="outside upper center", ncols=3, frameon=False)
+        canvas.legend(handles=handles, loc="outside upper center", ncols=3)
 
     description = (
         f"Timeline of one step with {layers} layers. The last layer's gradient is ready first and waits longest for a "

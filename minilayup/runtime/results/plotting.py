@@ -5,21 +5,23 @@ from __future__ import annotations
 import base64
 import html
 import io
-import math
 import re
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import matplotlib
 from matplotlib.axes import Axes
 from matplotlib.collections import PolyCollection
+from matplotlib.colors import to_rgb
 from matplotlib.figure import Figure as Canvas
 from matplotlib.lines import Line2D
 
 from ..engines.process_state import is_in_kernel
 
 Position = tuple[float, float]  # (x, y)
+Spans = Iterable[tuple[float, float, float]]  # The (row, start, end) of each bar of a timeline.
 
 # The Okabe-Ito colors with at least 3:1 contrast on both theme backgrounds. Its yellow, orange and sky blue fail on
 # white. Each color has its own marker, dash and hatch, so that no series is identified by color alone.
@@ -65,6 +67,13 @@ STYLE: dict[Any, Any] = {
 }
 
 
+@contextmanager
+def use_style(style: dict[Any, Any] = STYLE) -> Iterator[None]:
+    """Apply Matplotlib settings within a block, during which no other thread draws."""
+    with DRAW_LOCK, matplotlib.rc_context(style):
+        yield
+
+
 def canvas(width: float = 7.2, height: float = 3.6) -> Canvas:
     """Create an empty figure, sized in inches. The default width fills a notebook column with 13-pixel text."""
     return Canvas(figsize=(width, height))
@@ -89,7 +98,7 @@ def render(figure: Canvas, label: str, prefix: str = "m", upper: float = 1.0) ->
 def render_png(figure: Canvas) -> bytes:
     """Render a figure as a PNG with a white background, with one pixel per CSS pixel."""
     buffer = io.BytesIO()
-    with DRAW_LOCK, matplotlib.rc_context(STYLE):
+    with use_style():
         figure.savefig(buffer, format="png", dpi=PIXELS_PER_INCH, facecolor=BACKGROUNDS["light"])
     return buffer.getvalue()
 
@@ -114,7 +123,7 @@ def render_svg(figure: Canvas, label: str, prefix: str = "m", upper: float = 1.0
         return f'viewBox="0 0 {width} {float(height) * upper:g}"'
 
     buffer = io.StringIO()
-    with DRAW_LOCK, matplotlib.rc_context(STYLE):
+    with use_style():
         figure.savefig(buffer, format="svg", metadata={"Date": None, "Creator": None})
     text = buffer.getvalue()
 
@@ -148,55 +157,33 @@ def get_line_style(k: int) -> dict[str, Any]:
     return {"color": COLORS[index], "marker": MARKERS[index], "linestyle": DASHES[(index + cycle) % len(DASHES)]}
 
 
-def line(axes: Axes, k: int, label: str = "", **options: Any) -> Line2D:
-    """Add an empty plot line with the ``k``-th color, marker and dash pattern. Fill it with ``set_data``."""
-    return axes.plot([], [], **{**get_line_style(k), "markersize": 5, "label": label, **options})[0]
+def draw_curve(axes: Axes, k: int, xs: Sequence[float], ys: Sequence[float], **options: Any) -> Line2D:
+    """Plot a curve in the ``k``-th line style. The ``options`` of `Axes.plot` override it."""
+    return axes.plot(xs, ys, **{**get_line_style(k), "markersize": 5, **options})[0]
 
 
-def segments(pairs: Iterable[tuple[Position, Position]]) -> tuple[list[float], list[float]]:
-    """Convert (start, end) pairs to NaN-separated x and y lists, so that one ``Line2D`` can draw all the segments."""
-    points = [point for start, end in pairs for point in (start, end, (math.nan, math.nan))]
-    return [x for x, _ in points], [y for _, y in points]
+def draw_spans(axes: Axes, spans: Spans, height: float, **style: Any) -> PolyCollection:
+    """Draw the bars of a timeline as one artist, which is fast even for thousands. The caller sets the axis limits."""
+    bars = PolyCollection(to_rectangles(spans, height), **style)
+    axes.add_collection(bars, autolim=False)
+    return bars
 
 
-class Bars:
-    """A set of movable horizontal bars in one style, such as the busy or idle intervals of a timeline.
-
-    All bars form a single Matplotlib artist, so redrawing is fast.
-
-    Args:
-        axes: The axes to draw on.
-        k: Index of the color and hatch.
-        label: Legend label.
-        height: Height of each bar, in data coordinates.
-        hollow: Whether to draw outlines only, as for idle time or hypothetical work.
-    """
-
-    def __init__(self, axes: Axes, k: int, label: str = "", height: float = 0.6, hollow: bool = False) -> None:
-        style: dict[str, Any] = {"edgecolors": COLORS[k], "linewidths": 1.0, "label": label}
-        style |= {"facecolors": "none"} if hollow else {"facecolors": COLORS[k]}
-        if HATCHES[k] and not hollow:
-            style |= {"hatch": HATCHES[k], "edgecolors": INK}
-        self._bars = PolyCollection([], **style)
-        self._height = height
-        axes.add_collection(self._bars, autolim=False)
-
-    def set(self, rows: Sequence[float], starts: Sequence[float], ends: Sequence[float]) -> None:
-        """Replace all bars. Bar i spans ``starts[i]`` to ``ends[i]`` and is centered at ``y = rows[i]``."""
-        rectangles = []
-        for row, start, end in zip(rows, starts, ends):
-            bottom = row - self._height / 2
-            top = row + self._height / 2
-            rectangles.append([(start, bottom), (start, top), (end, top), (end, bottom)])
-        self._bars.set_verts(rectangles)
+def to_rectangles(spans: Spans, height: float) -> list[list[Position]]:
+    """Return the corners of horizontal bars that are centered on their rows."""
+    rectangles = []
+    for row, start, end in spans:
+        bottom = row - height / 2
+        top = row + height / 2
+        rectangles.append([(start, bottom), (start, top), (end, top), (end, bottom)])
+    return rectangles
 
 
 def contrast(color: str, background: str) -> float:
     """Return the WCAG 2 contrast ratio, from 1 to 21, of two colors given as "#rrggbb"."""
 
     def luminance(text: str) -> float:
-        channels = [int(text[i : i + 2], 16) / 255 for i in (1, 3, 5)]
-        r, g, b = (c / 12.92 if c <= 0.04045 else ((c + 0.055) / 1.055) ** 2.4 for c in channels)
+        r, g, b = (c / 12.92 if c <= 0.04045 else ((c + 0.055) / 1.055) ** 2.4 for c in to_rgb(text))
         return 0.2126 * r + 0.7152 * g + 0.0722 * b
 
     lighter, darker = sorted((luminance(color), luminance(background)), reverse=True)

@@ -189,13 +189,11 @@ class Result:
                 return positions[0]
             fraction = min(1.0, (target - scores[index - 1]) / (score - scores[index - 1]))
             start, end = positions[index - 1 : index + 1]
-            if x != "seconds":
-                return start + fraction * (end - start)
             if math.isinf(end):
                 return end
-            # The averaging is charged in full, wherever between two evaluations the target is met.
-            before, after = (point.averaging_seconds for point in self.points[index - 1 : index + 1])
-            start += max(0.0, after - before)
+            if x == "seconds":  # The averaging is charged in full, wherever between two evaluations the target is met.
+                before, after = (point.averaging_seconds for point in self.points[index - 1 : index + 1])
+                start += max(0.0, after - before)
             return start + fraction * (end - start)
         return math.inf
 

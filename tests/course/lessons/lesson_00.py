@@ -34,7 +34,7 @@ MUTANTS = {
             lambda: lu.train(task, lu.Hogwild(3), slow={1: 4.0}, engine="virtual", **settings),
             "numbered from 0",
         ),
-        "the result of the call": (lu.train(task, lu.Hogwild(3), engine="virtual", **settings), "cannot be called"),
+        "the result of the call": (lu.train(task, lu.Hogwild(3), engine="virtual", **settings), "not a function"),
         "a synchronous method": (
             lambda: lu.train(task, lu.SyncSGD(3), slow={0: 4.0}, engine="virtual", **settings),
             "SyncSGD",

@@ -152,7 +152,7 @@ MUTANTS = {
         "one rank skips the barrier": (worker(by_batch_size, skips=True), "unequally often"),
         "reads before the barrier": (reads_too_early, "before the barrier"),
         "nothing is written": (worker(lambda sizes: [0.0] * len(sizes)), "do not change"),
-        "a string": ("answer", "cannot be called"),
+        "a string": ("answer", "not a function"),
     },
     "02.3": {
         "equal batches": ([60, 60, 60, 60], "equal batches"),

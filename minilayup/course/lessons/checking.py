@@ -1,0 +1,118 @@
+"""Building blocks of the lessons' checks.
+
+A check raises `Problem` at the first mistake, and otherwise returns a description of the correct answer::
+
+    @expects("the number of cores")
+    def check_cores(answer):
+        require_number(answer, "Give one number, such as 4.")
+        if answer != 2:
+            raise Problem(f"{answer:g} cores", "Count them again.")
+        return "2 cores"
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
+from functools import wraps
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ...methods import Method
+from ...rules import SGD
+from ...runtime.results.result import Result
+from ...task import Task
+from ...train import train
+from ..exercise import Verdict, is_number
+
+Check = Callable[..., Verdict]
+
+
+class Problem(Exception):
+    """A mistake in a student's answer. Its arguments are a description and a hint."""
+
+
+def expects(expected: str | Callable[..., str]) -> Callable[[Callable[..., str | Verdict]], Check]:
+    """Return a decorator that turns a function's `Problem` or returned description into a `Verdict`.
+
+    The function may also return a verdict of its own, such as that of `explain_error`.
+
+    Args:
+        expected: A description of a correct answer, or a function from the exercise's parameters to one.
+    """
+
+    def decorate(function: Callable[..., str | Verdict]) -> Check:
+        @wraps(function)
+        def check(answer: Any, *args: float, **kwargs: float) -> Verdict:
+            goal = expected(*args, **kwargs) if callable(expected) else expected
+            try:
+                outcome = function(answer, *args, **kwargs)
+            except Problem as problem:
+                return Verdict(False, goal, *problem.args)
+            return Verdict(True, goal, outcome) if isinstance(outcome, str) else outcome
+
+        return check
+
+    return decorate
+
+
+@contextmanager
+def in_case(name: str) -> Iterator[None]:
+    """Put the name of a test case before the description of any `Problem` that the block raises."""
+    try:
+        yield
+    except Problem as problem:
+        description, hint = problem.args
+        raise Problem(f"{name}: {description}", hint) from None
+
+
+def require_function(answer: Any, hint: str = "Submit the function itself, without ().") -> None:
+    """Raise `Problem` unless an answer can be called."""
+    if not callable(answer):
+        raise Problem(f"{answer!r}, which is not a function", hint)
+
+
+def require_number(answer: Any, hint: str) -> None:
+    """Raise `Problem` unless an answer is an int or a float."""
+    if not is_number(answer):
+        raise Problem(f"{answer!r}, which is not a number", hint)
+
+
+def require_keys(answer: Any, keys: Collection[str], hint: str) -> None:
+    """Raise `Problem` unless an answer is a dict with exactly these keys."""
+    if not isinstance(answer, dict) or set(answer) != set(keys):
+        raise Problem(repr(answer), hint)
+
+
+def require_numbers(answer: Any, keys: Collection[str], hint: str) -> None:
+    """Raise `Problem` unless an answer is a dict with exactly these keys and a number for each."""
+    require_keys(answer, keys, hint)
+    if not all(map(is_number, answer.values())):
+        raise Problem(repr(answer), hint)
+
+
+def is_within(value: float, correct: float, fraction: float) -> bool:
+    """Return whether a value differs from a finite, correct one by at most this fraction of it."""
+    return math.isfinite(correct) and abs(value - correct) <= fraction * abs(correct)
+
+
+def is_close(first: Tensor, second: Tensor) -> bool:
+    """Return whether two tensors are equal except for float32 rounding."""
+    return first.shape == second.shape and torch.allclose(first, second, rtol=0, atol=1e-5)
+
+
+def flatten(tensors: Iterable[Tensor]) -> Tensor:
+    """Concatenate tensors of any shapes into a new vector."""
+    return torch.cat([tensor.flatten() for tensor in tensors])
+
+
+def simulate(task: Task, method: Method, lr: float, **options: Any) -> Result:
+    """Train with SGD on the virtual clock, by default without tracing or intermediate evaluations.
+
+    The ``options`` are further arguments of `minilayup.train`.
+    """
+    defaults: dict[str, Any] = {"engine": "virtual", "trace": False, "evaluate_every": 10**9}
+    return train(task, method, rule=SGD(lr), progress=False, **defaults | options)
