@@ -234,6 +234,7 @@ TASK_CASES = [
     case(
         "sparse", partial(train, make_task(Sparse), lu.SyncSGD(2)), "'table.weight'", "sparse gradients", "sparse=False"
     ),
+    case("sparse backup", partial(train, make_task(Sparse), lu.BackupSGD(2)), "sparse gradients", "BackupSGD"),
     case(
         "weight_norm",
         partial(train, make_task(make_legacy_weight_norm_model)),

@@ -16,6 +16,7 @@ from .straggler_bench import StragglerBench
 from .straggler_board import StragglerBoard
 from .update_waterfall import UpdateWaterfall
 
+#: The Matplotlib figures of earlier releases, by lesson.
 FIGURES: dict[str, type[Figure]] = {
     "00": RaceInSmall,
     "00 sampler": ControlSampler,
@@ -32,4 +33,3 @@ FIGURES: dict[str, type[Figure]] = {
     "11": BytesAndPerplexity,
     "99": ClaimCard,
 }
-"""The Matplotlib figures of earlier releases, by lesson number."""

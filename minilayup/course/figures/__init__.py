@@ -19,6 +19,7 @@ from .step_profile import StepProfile
 from .traffic_tradeoff import TrafficTradeoff
 from .training_lab import TrainingLab
 
+#: The browser figures, by lesson.
 LIVING: dict[str, type[Living]] = {
     "00": Race,
     "01": StepProfile,
@@ -37,7 +38,6 @@ LIVING: dict[str, type[Living]] = {
     "13": Stationary,
     "99": ClaimSweep,
 }
-"""The browser figures by lesson number."""
 
 __all__ = [
     "FIGURES",
