@@ -184,6 +184,7 @@ def test_old_pytorch_is_a_problem(monkeypatch: pytest.MonkeyPatch, version: str,
 
 
 def test_gpu_check_reports_driver_and_device_support(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.version, "cuda", "13.0")  # A CPU build gets other advice.
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(shutil, "which", lambda name: None)
