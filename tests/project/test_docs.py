@@ -23,6 +23,7 @@ EXPECTED_OUTPUT = {
     "docs/from-ddp.md": "DDP() is the baseline",
     "docs/experiments.md": "SyncSGD()",
 }
+MARKS = {"README.md": [], "docs/from-ddp.md": [pytest.mark.slow, pytest.mark.filterwarnings("error:Gossip skipped")]}
 
 
 def read(page):
@@ -36,7 +37,7 @@ def code_blocks(page, language):
 @pytest.mark.parametrize(
     "page",
     [
-        pytest.param(page, marks=[] if page == "README.md" else pytest.mark.slow)
+        pytest.param(page, marks=MARKS.get(page, pytest.mark.slow))
         for page in PAGES
         if page in EXPECTED_OUTPUT or code_blocks(page, "python")
     ],
