@@ -163,6 +163,6 @@ class ThreadStepper(ThreadMonitor):
 
     def _get_progress(self) -> object:
         """Also count a moving thread as progress, so that a long computation is not mistaken for a lock."""
-        frames = sys._current_frames()
-        own = [frames.get(thread.ident or 0) for thread in self.running]
+        # A variable for all frames would include this one, and that cycle would keep the students' frames alive.
+        own = [sys._current_frames().get(thread.ident or 0) for thread in self.running]
         return super()._get_progress(), [(frame.f_code, frame.f_lasti) for frame in own if frame]

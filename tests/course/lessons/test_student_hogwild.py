@@ -6,6 +6,7 @@ import copy
 import itertools
 import queue
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from multiprocessing.pool import ThreadPool
@@ -15,6 +16,7 @@ import torch
 
 from minilayup import course
 from minilayup.course.lessons import thread_stepper
+from minilayup.course.lessons.thread_stepper import ThreadStepper
 from tests.course.lessons.lesson_04 import make_hogwild, make_view, start_and_join, update_in_place
 
 pytestmark = pytest.mark.usefixtures("no_leaked_threads")
@@ -125,6 +127,18 @@ def join_with_timeout(threads):
 def test_correct_styles_pass(answer):
     verdict = grade(answer)
     assert verdict.passed, str(verdict)
+
+
+def test_reading_the_progress_leaves_no_reference_cycle():
+    """Python 3.14 prints a BufferError if it collects a cycle with the frames of a ``ThreadPool``."""
+    stepper = ThreadStepper(2, lambda: None)
+
+    def poll():
+        local = torch.zeros(1)
+        stepper._get_progress()
+        return weakref.ref(local)
+
+    assert poll()() is None
 
 
 def test_functional_call_on_a_shared_module_fails():
