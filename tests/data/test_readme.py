@@ -3,6 +3,8 @@
 import re
 from pathlib import Path
 
+from minilayup.data.datasets import SHAKESPEARE_FILE
+
 ROOT = Path(__file__).parents[2]
 DATA = ROOT / "data"
 README = (DATA / "README.md").read_text(encoding="utf-8")
@@ -11,6 +13,8 @@ README = (DATA / "README.md").read_text(encoding="utf-8")
 def test_every_stored_file_is_listed():
     patterns = re.findall(r"`([\w*./]+)`", README)
     files = [path for path in [*DATA.glob("[!.]*"), *DATA.glob("results/[!.]*")] if path.is_file()]
+    downloads = [*DATA.glob("*.tar.gz"), DATA / SHAKESPEARE_FILE]  # download=True saves them here by default.
+    files = [path for path in files if path not in downloads]
     assert [path.name for path in files if not any(map(path.match, patterns))] == ["README.md"]
 
 
