@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 
 import node
 import pytest
 import torch
+from common import warns_if
 from torch import nn
 
 import minilayup as lu
@@ -110,7 +110,7 @@ def test_gossip_timeline_matches_virtual_clock(case, exchange, monkeypatch):
     calls = record_calls(monkeypatch, "send")
     method = (lu.LayUp if exchange == "layer" else WholeModelGossip)(2, probability=1.0)
     schedule = evaluate("scheduleLayUp", case, exchange)
-    with pytest.warns(UserWarning, match="Gossip skipped") if case is CONGESTED else nullcontext():
+    with warns_if(case is CONGESTED, "Gossip skipped"):
         result = train(method, case)
     assert_same_passes(schedule, result)
     for worker in range(2):
