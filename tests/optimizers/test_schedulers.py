@@ -15,6 +15,8 @@ from minilayup.optimizers import resolve_optimizer, schedulers
 
 from .common import assert_same_weights, make_model, muon_with_adamw, train_plain, train_with_rule, two_groups
 
+pytestmark = pytest.mark.filterwarnings("error::UserWarning")
+
 SCHEDULERS = {
     "warm-up from 0": lambda opt: lrs.LambdaLR(opt, lambda step: min(step / 3, 1)),
     "one cycle": partial(lrs.OneCycleLR, max_lr=0.1, total_steps=6),

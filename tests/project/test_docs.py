@@ -23,7 +23,7 @@ EXPECTED_OUTPUT = {
     "docs/from-ddp.md": "DDP() is the baseline",
     "docs/experiments.md": "SyncSGD()",
 }
-MARKS = {"README.md": [], "docs/from-ddp.md": [pytest.mark.slow, pytest.mark.filterwarnings("error:Gossip skipped")]}
+MARKS = {"README.md": [], "docs/from-ddp.md": [pytest.mark.slow, pytest.mark.filterwarnings("error::UserWarning")]}
 
 
 def read(page):

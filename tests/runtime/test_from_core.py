@@ -12,6 +12,8 @@ from minilayup.experiments.footprint import footprint
 from tests.experiments.helpers import compare, toy_task
 from tests.runtime.loops.common import assert_same_weights
 
+pytestmark = pytest.mark.filterwarnings("error::UserWarning")
+
 OPTIONS = {"samples": 192, "batch_size": 8, "engine": "virtual", "progress": False, "shuffle": False}
 TWINS = {
     "sync_sgd": (lu.FromCore(core.sync_sgd, 3), lu.SyncSGD(3)),

@@ -10,6 +10,8 @@ from torch.optim import lr_scheduler as lrs
 import minilayup as lu
 from tests.experiments.helpers import toy_task
 
+pytestmark = pytest.mark.filterwarnings("error::UserWarning")
+
 OPTIONS = {"batch_size": 8, "engine": "virtual", "progress": False, "evaluate_every": 10**9, "shuffle": False}
 
 

@@ -12,6 +12,8 @@ from torch.nn.utils import clip_grad_norm_
 import minilayup as lu
 from tests.runtime.loops.common import assert_same_weights, compute_loss, make_batches, make_mlp, make_twins, train
 
+pytestmark = pytest.mark.filterwarnings("error::UserWarning")
+
 
 def train_epochs(model, optimizer, every=4, batches=10, before_step=lambda: None, has_step=True):
     """Accumulate over ``every`` batches, and also step after the last batch of each epoch."""

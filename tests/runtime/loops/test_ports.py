@@ -91,6 +91,7 @@ def train_like_trainer(port):
     return model
 
 
+@pytest.mark.filterwarnings("error::UserWarning")
 @pytest.mark.parametrize("script", [train_like_mnist_example, train_like_nanogpt, train_like_trainer])
 def test_port_equals_the_original(script):
     torch.manual_seed(0)

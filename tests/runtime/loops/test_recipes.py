@@ -22,6 +22,8 @@ from tests.runtime.loops.common import (
     train,
 )
 
+pytestmark = pytest.mark.filterwarnings("error::UserWarning")
+
 
 def select(model, suffix):
     return [parameter for name, parameter in model.named_parameters() if name.endswith(suffix)]
