@@ -2,6 +2,7 @@
 
 import json
 import socket
+import threading
 from dataclasses import replace
 from urllib.parse import urlsplit
 
@@ -52,6 +53,10 @@ def test_unresponsive_store_raises(monkeypatch):
         _, port = server.getsockname()
         with pytest.raises(WorkerLost, match=f"Rank 1 got no response .* {LOOPBACK}:{port} within 0.2 s"):
             connect_ranks(make_local_ranks(1, 2, port), limit=0.2, silence=TIMEOUT)
+    # The abandoned thread now fails, and PyTorch logs a stack trace. Wait for it while pytest still captures output.
+    for thread in threading.enumerate():
+        if thread.name == "minilayup-rendezvous":
+            thread.join(TIMEOUT)
 
 
 def test_timeout_names_the_missing_ranks():
