@@ -15,7 +15,7 @@ CHECKPOINTS = sorted(path for path in Path(__file__).parent.glob("checkpoints/*/
 
 def test_every_release_has_checkpoints():
     counts = Counter(path.parent.name for path in CHECKPOINTS)
-    assert counts == {"9e1a84e": 9, "ce1e980": 11, "1d36fb8": 16, "bf91c5b": 16}
+    assert counts == {"9e1a84e": 9, "ce1e980": 11, "1d36fb8": 16, "bf91c5b": 16, "62d90c3": 16}
 
 
 @pytest.mark.sampled
@@ -23,7 +23,8 @@ def test_every_release_has_checkpoints():
 def test_old_checkpoint_resumes_to_same_result(path, monkeypatch):
     expected = torch.load(path.with_name("expected.pt"))[path.stem]
     actual = resume_copy(path)
-    if path.stem == "layup_link":  # These releases did not halve crossed exchanges. That must be the only difference.
+    if path.stem == "layup_link" and path.parent.name in ("1d36fb8", "bf91c5b"):
+        # These releases did not halve crossed exchanges. That must be the only difference.
         assert 2e-5 < (actual["weights"] - expected["weights"]).abs().max() < 1e-3
         monkeypatch.setattr(gossip, "merge_weights", lambda theirs, weights, scale: merge_weights(theirs, weights))
         actual = resume_copy(path)

@@ -11,17 +11,23 @@ GRADEBOOKS = Path(__file__).parent / "gradebooks"
 
 
 @pytest.mark.parametrize(
-    ("release", "second", "totals"), [("1d36fb8", "02", ["6", "3", "1", "2"]), ("bf91c5b", "05", ["5", "1", "1", "2"])]
+    ("release", "lessons", "totals"),
+    [
+        ("1d36fb8", ["04", "02"], ["6", "3", "1", "2"]),
+        ("bf91c5b", ["04", "05"], ["5", "1", "1", "2"]),
+        ("62d90c3", ["05", "08"], ["2", "1", "0", "1"]),
+    ],
 )
-def test_grade_book_of_format_2_keeps_its_points_without_a_kernel(release, second, totals, tmp_path, monkeypatch):
+def test_grade_book_of_format_2_keeps_its_points_without_a_kernel(release, lessons, totals, tmp_path, monkeypatch):
     monkeypatch.setattr("minilayup.course.grading.runner.judge", None)
     shutil.copytree(GRADEBOOKS / release, tmp_path, dirs_exist_ok=True)
     course = Course(tmp_path)
     weekly = [f"canvas/{path.name}" for path in course.out.glob("canvas/*.csv")]
     expected = {name: course.read(name) for name in ("points.csv", "canvas.csv", *weekly)}
     roster = ("--roster", tmp_path / "class.csv")
+    first, second = lessons
 
-    for download, lesson, options in (("week1", "04", roster), ("mail", "04", ()), ("week2", second, roster)):
+    for download, lesson, options in (("week1", first, roster), ("mail", first, ()), ("week2", second, roster)):
         (course.out / "canvas.csv").unlink()
         assert "0 graded, 4 in all" in course.grade(download, *options, "--key", "compat", "--lesson", lesson)
         assert {name: course.read(name) for name in expected} == expected
