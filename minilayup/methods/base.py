@@ -34,6 +34,7 @@ class Method(ABC):
     identical = False
     common_memory = False
     needs_processes = False
+    _broadcasts_buffers = False  # Whether the averaged model has the buffers of worker 0 instead of their mean.
 
     @property
     def whole_model_update(self) -> bool:

@@ -82,6 +82,7 @@ class RunConfig(Protocol):
     seed: int
     shuffle: bool
     batch_size: int
+    every: int
     micro_batches: int
     autocast: str | None
     channels_last: bool
@@ -350,14 +351,27 @@ class Run:
         """
         batch_size = self.budget.batch_size
         steps_per_round = steps if callable(steps) else lambda samples: steps
+        updates = self.updates
         while (taken := self.collectives.next_round(worker, self.budget, steps_per_round)) is not None:
             first, count = taken
             for k in range(count):
                 step_start = first + k * self.workers  # Index of worker 0's batch in this step.
                 yield self._load_batch(worker, step_start + worker, step_start * batch_size, left=count - 1 - k)
-            if self.identical and self.collectives.finish_round():
-                self._count_update(self.workers)
+            if self.identical:
+                updates += 1
+                self._finish_round(first, count * self.workers, updates)
         self.collectives.leave()
+
+    def _finish_round(self, first: int, batches: int, updates: int) -> None:
+        """Let the last worker count a round of identical replicas, which brings the run to ``updates`` updates."""
+        size = self.budget.batch_size
+        if self.collectives.finish_round():
+            self._count_update(batches)
+            self.collectives.on_batch_done()
+        elif first * size % self.plan.every + batches * size >= self.plan.every:
+            # An evaluation is due, and the next forward pass would change the buffers that it reads.
+            self.collectives.wait_until(lambda: self.updates >= updates)
+            self.on_progress()
 
     def lr(self, batch: Batch) -> float:
         """Return the scheduled learning rate of a batch."""

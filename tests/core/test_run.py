@@ -88,6 +88,13 @@ def test_average_is_the_mean_of_the_replicas():
     assert (run.average()[0].weight == 5).all()
 
 
+def test_trained_model_has_the_mean_batchnorm_statistics():
+    batches = [torch.tensor([[0.0], [2.0]]), torch.tensor([[4.0], [6.0]])]
+    model = nn.BatchNorm1d(1, momentum=1.0)
+    trained = core.train(model, lambda model, x: model(x).sum(), batches, core.sync_sgd, workers=2)
+    assert trained.running_mean.item() == 3  # The workers have 1 and 5.
+
+
 # Training
 
 

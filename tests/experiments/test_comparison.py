@@ -43,6 +43,13 @@ def test_verdicts_separate_significant_differences_from_noise() -> None:
     assert lu.Comparison("one seed", {"a": runs_with_scores([0.5]), "b": runs_with_scores([0.6])}).verdicts() == {}
 
 
+@pytest.mark.parametrize(("metric", "best"), [("accuracy", "high"), ("loss", "low")])
+def test_best_final_score_depends_on_the_metric(metric: str, best: str) -> None:
+    runs = {"low": runs_with_scores([0.2], [0.21]), "high": runs_with_scores([0.8], [0.82])}
+    results = {name: [replace(run, metric=metric) for run in each] for name, each in runs.items()}
+    assert next(iter(lu.Comparison("two seeds", results).rank())) == best
+
+
 def test_table_has_one_row_per_method_and_explains_caveats() -> None:
     comparison = compare(METHODS, target=0.99)
     table = comparison.table()

@@ -21,3 +21,11 @@ def test_custom_method_can_read_the_run_configuration():
 
     lu.train(tiny_task(), Custom(), samples=32, batch_size=16, engine="virtual", progress=False, **options)
     assert observed == options
+
+
+def test_identical_replicas_count_all_batches_of_a_round():
+    class Periodic(lu.LocalSGD):
+        identical = True
+
+    result = lu.train(tiny_task(), Periodic(2, steps=4), samples=64, batch_size=4, engine="virtual", progress=False)
+    assert (result.samples, result.updates) == (64, 2)

@@ -41,12 +41,14 @@ class ModelWithLoss(nn.Module):
 class DDP(Method):
     """Synchronous SGD with ``torch.nn.parallel.DistributedDataParallel`` (Li et al. 2020, arXiv 2006.15704).
 
-    Gradients are all-reduced in buckets during the backward pass, and each worker then updates its replica. Results
-    match `SyncSGD` up to rounding. Each worker needs its own process, as with ``engine="processes"``.
+    Gradients are all-reduced in buckets during the backward pass, and each worker then updates its replica. The
+    weights match `SyncSGD` up to rounding. Each worker needs its own process, as with ``engine="processes"``.
 
-    The virtual clock runs a model of DistributedDataParallel instead, whose weights equal those of `SyncSGD`. Each
-    layer is a bucket, unless ``Virtual(buckets="torch")`` selects PyTorch's sizes. The broadcast of the buffers before
-    each forward pass takes time on a ``link``, but copies nothing.
+    Every step starts from the buffers of worker 0, such as its BatchNorm statistics. The result has these too, whereas
+    `SyncSGD` averages the buffers of all workers.
+
+    The virtual clock runs a model of DistributedDataParallel instead. Each layer is a bucket, unless
+    ``Virtual(buckets="torch")`` selects PyTorch's sizes. The broadcast of the buffers takes time on a ``link``.
 
     DistributedDataParallel reorders its buckets after its first step, and so again after each checkpoint. With more
     than two workers, the step after a checkpoint therefore sums in another order and may round differently.
@@ -62,6 +64,7 @@ class DDP(Method):
     synchronous = True
     identical = True
     needs_processes = True
+    _broadcasts_buffers = True
 
     def __post_init__(self) -> None:
         positive_int("workers", self.workers)
@@ -70,7 +73,8 @@ class DDP(Method):
         _check_sparse_gradients(run)
         replicas = create_replicas(run, self.workers)
         if isinstance(run.clock, VirtualClock):
-            return create_programs(lambda i: _simulate_worker(run, replicas[i]), self.workers)
+            broadcast: list[Tensor] = []
+            return create_programs(lambda i: _simulate_worker(run, replicas[i], broadcast), self.workers)
 
         def wrap_in_ddp(model: nn.Module, loss: Callable[[nn.Module, Any], Tensor]) -> nn.Module:
             module = ModelWithLoss(model, loss)
@@ -78,7 +82,7 @@ class DDP(Method):
 
         def step(view: View, grads: dict[Layer, Grads]) -> None:
             run.record("all-reduce", run.clock.now())  # Marks its end. It overlapped with the backward pass.
-            size = sum(layer.flat.nbytes for layer in view.layers)
+            size = sum(tensor.nbytes for layer in view.layers for tensor in layer.tensors)
             if run.plan.traits.sparse:
                 size -= _count_unsent_bytes(grads, run.plan.traits.sparse)
             run.collectives.count_all_reduce(view.replica.worker, size)
@@ -94,8 +98,11 @@ class DDP(Method):
         return create_programs(worker, self.workers)
 
 
-def _simulate_worker(run: Run, replica: Replica) -> None:
-    """Train one replica, starting each bucket's all-reduce as soon as the backward pass has completed the bucket."""
+def _simulate_worker(run: Run, replica: Replica, broadcast: list[Tensor]) -> None:
+    """Train one replica, starting each bucket's all-reduce as soon as the backward pass has completed the bucket.
+
+    All workers share the list ``broadcast``, which holds the buffers of worker 0 after its latest forward pass.
+    """
     assert run.host_costs is not None
     buckets = make_buckets(replica.layers, *run.host_costs.bucket_bytes)
     bucket_of = {layer: index for index, bucket in enumerate(buckets) for layer in bucket}
@@ -120,6 +127,8 @@ def _simulate_worker(run: Run, replica: Replica) -> None:
             # A broadcast is pipelined, so it takes about as long as one message.
             run.clock.sleep(sum(run.network.link.split_reliable_time(buffer_bytes)))
         loss = view.forward(batch)
+        if replica.worker == 0:  # Copies, because this worker may be the first to start the next forward pass.
+            broadcast[:] = [buffer.clone() for buffer in replica.module.buffers()]
         view.backward(loss)
         for index in range(len(buckets)):
             if index not in reductions:
@@ -132,6 +141,9 @@ def _simulate_worker(run: Run, replica: Replica) -> None:
             means |= {layer: [next(values) for _ in layer.tensors] for layer in bucket}
         run.record("all-reduce", start)
         run.step(view, {layer: means.pop(layer) for layer in replica.layers})
+        if replica.worker > 0:
+            for buffer, values in zip(replica.module.buffers(), broadcast):
+                buffer.copy_(values)
 
 
 def make_buckets(layers: list[Layer], first_bytes: int, other_bytes: int) -> list[list[Layer]]:

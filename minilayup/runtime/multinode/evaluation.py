@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import asdict, replace
-from functools import partial
 from typing import Any, NamedTuple
 
 from ..clocks import RealClock
@@ -150,12 +149,10 @@ class RankEvaluator(Evaluator):
         """Send this rank's replica to the leader, and adopt the resulting point and any decision to stop."""
         counted_batches = self._before[1]
         snapshot = replace(self._snapshot(), samples=samples, updates=updates, seconds=seconds)
-        report: dict[str, Any] = {"loss": snapshot.loss, "batches": self._before[1] - counted_batches}
-        if not self.run.identical:
-            report["snapshot"] = vars(snapshot)
+        report = {"snapshot": vars(snapshot), "loss": snapshot.loss, "batches": self._before[1] - counted_batches}
 
         known_points = len(self.points)
-        decision = self._decide(report, partial(self._evaluate_on_leader, snapshot))
+        decision = self._decide(report, self._evaluate_on_leader)
         if len(self.points) == known_points:
             self.points.append(Point(**decision["point"]))
         self.unscored = decision["unscored"]
@@ -164,9 +161,8 @@ class RankEvaluator(Evaluator):
         if decision["stop"]:
             self.run.budget.close()
 
-    def _evaluate_on_leader(self, snapshot: Snapshot, reports: list[dict[str, Any]]) -> dict[str, Any]:
-        if not self.run.identical:
-            snapshot = combine_snapshots([Snapshot(**report["snapshot"]) for report in reports])
+    def _evaluate_on_leader(self, reports: list[dict[str, Any]]) -> dict[str, Any]:
+        snapshot = combine_snapshots([Snapshot(**report["snapshot"]) for report in reports])
         batches = sum(report["batches"] for report in reports)
         loss_sum = sum(report["loss"] * report["batches"] for report in reports if report["batches"])
         self.evaluate(replace(snapshot, loss=loss_sum / batches if batches else math.nan))

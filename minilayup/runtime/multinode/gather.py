@@ -69,7 +69,7 @@ class DistributedEvaluator(RankEvaluator):
         rank = self._mesh.rank
         replica = run.replicas[rank]
         return {
-            "layers": [] if run.identical else replica.flats,
+            "layers": replica.flats,
             "buffers": self.copy_changed_buffers(replica),
             "masses": run.transport.exchange.ledger.row(rank),
             "counters": [list(counter) for counter in self._list_counters()],
@@ -79,10 +79,9 @@ class DistributedEvaluator(RankEvaluator):
     def add_report(self, rank: int, report: dict[str, Any]) -> None:
         """Add the output of another rank's `make_report` to the leader rank's run, including that rank's replica."""
         run = self.run
-        if not run.identical:
-            # The received layers stay on the CPU, and frozen weights are shared with the initial model.
-            module = copy_model(run.model, lambda parameter: torch.empty(0, dtype=parameter.dtype, device="cpu"))
-            materialize_replica(run.replicas[rank], module, report["layers"], report["buffers"])
+        # The received layers stay on the CPU, and frozen weights are shared with the initial model.
+        module = copy_model(run.model, lambda parameter: torch.empty(0, dtype=parameter.dtype, device="cpu"))
+        materialize_replica(run.replicas[rank], module, report["layers"], report["buffers"])
         run.transport.exchange.ledger.set_row(rank, report["masses"])
 
         for counter, remote_counter in zip(self._list_counters(), report["counters"]):

@@ -12,6 +12,7 @@ import math
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
+from itertools import compress
 from typing import Any
 
 import torch
@@ -387,8 +388,11 @@ class Evaluator:
         if reuse and self._device.type == "cpu":  # New CPU memory costs page faults, whereas PyTorch caches GPU memory.
             self._spare = flats
         drift, drift_layers = average_into(flats, snapshot)
-        means = mean_buffers(replace(snapshot, layers=[]).materialize(self._device, self.run.model))
-        is_changed = [any(buffer is not None for buffer in copies) for copies in zip(*snapshot.buffers)]
+        included = list(compress(snapshot.buffers, map(any, snapshot.weights)))  # A lost worker has zero weight.
+        if self.run.plan.method._broadcasts_buffers:
+            del included[1:]
+        means = mean_buffers(replace(snapshot, layers=[], buffers=included).materialize(self._device, self.run.model))
+        is_changed = [any(buffer is not None for buffer in copies) for copies in zip(*included)]
         buffers = [mean if changed else None for mean, changed in zip(means, is_changed)]
         return self._build_model(flats, buffers), drift, drift_layers
 
