@@ -1,29 +1,38 @@
-"""Resuming training from a checkpoint."""
+"""Resuming training from a checkpoint, and reading its result without training."""
 
 from __future__ import annotations
 
 import ast
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import nn
 
-from .errors import ArgumentError, DataError, answering, check_type, choose
+from .errors import ArgumentError, DataError, answering, check_type, choose, warn
 from .methods.base import Method
 from .rules import Rule, Schedule
 from .runtime import validation
 from .runtime.budget import Budget
 from .runtime.checkpoint.config import deserialize, deserialize_plan, make_task
-from .runtime.checkpoint.restart import is_budget_spent, read_run
+from .runtime.checkpoint.restart import get_saved_settings, is_budget_spent, read_run
+from .runtime.clocks import RealClock, VirtualClock
+from .runtime.engines.assembly import Assembly
 from .runtime.engines.devices import select_devices
+from .runtime.engines.in_process import Threads
+from .runtime.engines.process_state import seeded
+from .runtime.engines.segments import Segment
 from .runtime.engines.watch import Watch
 from .runtime.from_core import resolve_method
 from .runtime.gpu.formats import model_to_channels_last
 from .runtime.multinode.engine import report_startup_errors
+from .runtime.plan import Plan
 from .runtime.results.evaluate import EvaluationCallback
 from .runtime.results.result import Result
+from .runtime.results.score import is_target_met
+from .runtime.threads import RNG_LOCK
 from .task import Task
 from .train import ENGINES, Engine, describe_run, get_engine_name, initialize_model, run_plan
 
@@ -48,7 +57,7 @@ def resume(
     watch: Callable[[Watch], None] | None = None,
     on_evaluation: EvaluationCallback | None = None,
 ) -> Result:
-    """Resume training from a checkpoint.
+    """Resume training from a checkpoint, or read its model.
 
     Restores the weights, optimizer state, layer versions, push-sum weights, RNG states, clock and counters. On the
     virtual clock, the result is bitwise identical to that of an uninterrupted run with the same ``save_every``,
@@ -57,9 +66,13 @@ def resume(
     The checkpoint's stopping conditions apply by default. Passing any of ``samples``, ``seconds`` and ``target``
     replaces all three.
 
+    With ``samples=0``, or if the run has finished and no new condition is passed, the checkpoint's result is returned
+    without training. That needs no launcher and no GPU, whichever engine wrote the file, and it writes nothing.
+
     Args:
         path: A checkpoint written by ``train(..., save=path)`` or `Result.save`.
-        samples: Stop after this many training samples in total, including those before the checkpoint.
+        samples: Stop after this many training samples in total, including those before the checkpoint. Pass 0 to
+            only read the checkpoint.
         seconds: Stop after this many seconds in total, including those before the checkpoint.
         target: Stop when the averaged model reaches this test accuracy (0 to 1), or this test loss if the task has
             no accuracy function.
@@ -70,7 +83,8 @@ def resume(
         optimizer: The original ``optimizer`` argument, if there was one.
         scheduler: The original ``scheduler`` argument, if there was one. It continues at the checkpoint's step, and
             keeps the original run's ``scheduler_every`` and total number of steps.
-        devices: Devices for replicas and data. Default: those of the original run, which this machine may lack.
+        devices: Devices for replicas and data. Default: those of the original run, which this machine may lack, or
+            the CPU if the checkpoint is only read.
         save: Path of a new checkpoint. It is written at the end of the run, and on Ctrl-C or SIGTERM.
         save_every: Training samples between intermediate checkpoints.
         progress: Whether to show a progress bar. Without a terminal, progress is printed as occasional lines.
@@ -84,27 +98,32 @@ def resume(
     Raises:
         DataError: If the file is missing, corrupt or not a checkpoint, or does not match the model. Also if
             ``save`` cannot be written, before training starts.
-        ArgumentError: If a custom object was not passed again, the devices are unavailable, or the sample or time
+        ArgumentError: If a custom object was not passed again, the devices are unavailable, or a new sample or time
             limit has already been reached.
     """
     validation.check_checkpointing(save, save_every)
     validation.check_callback(on_evaluation)
     with report_startup_errors():
-        state = {**read_run(path), "stopped_early": False}
+        state = read_run(path)
     config = state["what"]
-
-    if samples is None and seconds is None and target is None:
-        samples = config["samples"]
-        seconds = config["seconds"]
-        target = config["target"]
-    _check_remaining_budget(Budget(samples, seconds, target, config["batch_size"]), state)
-
     if task is None:
         task = make_task(config["task"], config["task_name"])
     check_type("task", task, Task, "the Task that the checkpoint was trained on")
-    engine = parse_engine(config["engine"])
+
+    is_read_only = samples == 0
+    if is_read_only or (samples is None and seconds is None and target is None):
+        samples = config["samples"]
+        seconds = config["seconds"]
+        target = config["target"]
+        is_read_only = is_read_only or _has_finished(state, task)
+    else:
+        _check_remaining_budget(Budget(samples, seconds, target, config["batch_size"]), state)
+
+    engine = Threads() if is_read_only else parse_engine(config["engine"])
     method = resolve_method(method or deserialize(config["method"], "method"), task)
-    torch_devices, requested_devices = _resolve_devices(devices, config["devices"], method, engine)
+    torch_devices, requested_devices = _resolve_devices(
+        devices, ["cpu"] if is_read_only else config["devices"], method, engine
+    )
 
     model = initialize_model(task, config["seed"], torch_devices)
     rule = _resolve_rule(config, task, model, method, rule=rule, optimizer=optimizer, scheduler=scheduler)
@@ -124,9 +143,40 @@ def resume(
     plan = validation.dry_run(plan)
 
     settings = {**config, **describe_run(plan, config["engine"]), "resumed": str(path)}
+    if is_read_only:
+        if save is not None:
+            warn(f"Nothing was trained, so {save} is not written. To train further, pass a higher limit.")
+        with RNG_LOCK, seeded(plan.seed, plan.devices):  # A method may draw random numbers when it is set up.
+            return _load_result(plan, state, settings | get_saved_settings(state))
+
+    state["stopped_early"] = False
     return run_plan(
         plan, engine, settings, save=save, save_every=save_every, state=state, progress=progress, watch=watch
     )
+
+
+def _has_finished(state: dict[str, Any], task: Task) -> bool:
+    """Return whether a checkpoint meets one of its own stopping conditions."""
+    config = state["what"]
+    if is_budget_spent(state, config["samples"], config["seconds"]):
+        return True
+    if state.get("stopped_early") and config["target"]:  # A callback may have stopped the run short of its target.
+        return is_target_met(state["points"][-1]["score"], config["target"], bool(task.accuracy))
+    return False
+
+
+def _load_result(plan: Plan, state: dict[str, Any], settings: dict[str, Any]) -> Result:
+    """Average and score the replicas of a checkpoint in this process, without starting the method's threads."""
+    if state["ranks"]:
+        from .runtime.multinode.rejoin import assemble_saved_ranks  # Deferred because it loads ZeroMQ.
+
+        assembly = assemble_saved_ranks(plan, state)
+    else:
+        assembly = Assembly(plan, VirtualClock() if settings["engine"].startswith("Virtual") else RealClock())
+        assembly.programs()
+    Segment(state, until=None).begin(assembly.run, assembly.evaluator)
+    assembly.run.clock.ended = state["seconds"]
+    return replace(assembly.evaluator.result(plan.method, settings), waiting=[], state=state.copy)
 
 
 def _resolve_rule(
@@ -174,7 +224,8 @@ def _check_remaining_budget(budget: Budget, state: dict[str, Any]) -> None:
     if is_budget_spent(state, budget.samples, budget.seconds):
         raise ArgumentError(
             f"The checkpoint already meets the stopping condition, after {samples:,} samples and {seconds:.2f} s. "
-            f"Pass a higher limit, counted from the start of the original run, such as samples={2 * samples}."
+            f"Pass a higher limit, counted from the start of the original run, such as samples={2 * samples}, "
+            "or samples=0 to only read the checkpoint."
         )
 
 

@@ -134,7 +134,8 @@ def resume(
 ) -> None:
     """Resume training from a checkpoint.
 
-    Without --samples or --seconds, the original stopping condition applies.
+    Without --samples or --seconds, the original stopping condition applies. With --samples 0, or if the run has
+    finished, this prints the checkpoint's result without training.
     """
     with plain_errors():
         folder = output_folder(out, "result.json", "trace.json") if out else None

@@ -1,4 +1,4 @@
-"""Checkpoints of each release resume to the result that the release itself computed."""
+"""Checkpoints of each release give the model, and resume to the result, that the release itself computed."""
 
 from collections import Counter
 from pathlib import Path
@@ -6,8 +6,10 @@ from pathlib import Path
 import pytest
 import torch
 
+import minilayup as lu
 from minilayup import gossip
 from minilayup.core.gossip import merge_weights
+from tests.compat import make_jobs
 from tests.compat.make_checkpoints import resume_copy
 
 CHECKPOINTS = sorted(path for path in Path(__file__).parent.glob("checkpoints/*/*.pt") if path.stem != "expected")
@@ -36,3 +38,11 @@ def test_old_checkpoint_resumes_to_same_result(path, monkeypatch):
     tolerance = 1e-3 if "float16" in path.stem else 2e-6
     torch.testing.assert_close(actual["weights"], expected["weights"], rtol=1e-5, atol=tolerance)
     assert actual["score"] == pytest.approx(expected["score"], abs=2 / 512)
+
+
+@pytest.mark.parametrize("engine", ["virtual", "threads", "processes", "torchrun"])
+@pytest.mark.parametrize("release", sorted({path.parent.name for path in CHECKPOINTS}))
+def test_old_checkpoint_of_every_engine_gives_its_model(release, engine):
+    folder = Path(__file__).parent / "jobs" / release
+    result = lu.resume(folder / f"{engine}.pt", samples=0, task=make_jobs.task())
+    torch.testing.assert_close(result.model.state_dict(), torch.load(folder / "expected.pt")[engine])

@@ -1,6 +1,6 @@
-"""Resuming from a checkpoint that was saved after ranks were lost.
+"""Loading ranks from a checkpoint without a network: to read the averaged model, or to let lost ranks rejoin.
 
-Such a rank rejoins with the survivors' averaged model and a new optimizer state, at the position in the data that it
+A lost rank rejoins with the survivors' averaged model and a new optimizer state, at the position in the data that it
 last reported. It takes the push-sum weight that was lost, so neither the total weight nor the averaged model changes.
 """
 
@@ -25,6 +25,7 @@ from ..replica import Replica
 from ..results.snapshot import Snapshot, mean_buffers, mean_layers
 from ..run import Run
 from .rank_state import Counts, assemble_rank, save_rank_state, update_peer_counts
+from .startup import check_rank_state
 
 
 class Survivor(NamedTuple):
@@ -45,6 +46,23 @@ class Survivor(NamedTuple):
     weights: list[float]
     queued: list[float]
     steps: list[Tensor]
+
+
+def assemble_saved_ranks(plan: Plan, state: dict[str, Any]) -> Assembly:
+    """Build the leader's run with the other saved ranks' replicas. The caller loads the leader's state into it.
+
+    Raises:
+        DataError: If the checkpoint lacks a rank that was not lost.
+    """
+    for rank in set(range(plan.method.workers)).difference(state["lost"]):
+        check_rank_state(plan.method, state, rank)
+    leader, *others = sorted(map(int, state["ranks"]))
+    assembly = _load(plan, leader)
+    for rank in others:
+        assembly.run.replicas[rank] = _load(plan, rank, state["ranks"][str(rank)]).run.replicas[rank]
+    # Each rank has counted only the events of its own threads.
+    state["trace"] = list(map(max, zip(*(rank_state["trace"] for rank_state in state["ranks"].values()))))
+    return assembly
 
 
 def rejoin_lost_ranks(plan: Plan, state: dict[str, Any], rank: int) -> dict[str, Any]:

@@ -82,7 +82,8 @@ class Ranks:
             raise ArgumentError(
                 "RANK, WORLD_SIZE, MASTER_ADDR or MASTER_PORT is missing or invalid. Launch with torchrun, for example "
                 "'torchrun --nproc-per-node 2 -m minilayup train layup --engine torchrun'. "
-                "On a single machine, engine='processes' needs no launcher."
+                "On a single machine, engine='processes' needs no launcher, and neither does reading a checkpoint "
+                "with lu.resume(path, samples=0)."
             ) from None
 
     @property

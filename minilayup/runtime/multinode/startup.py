@@ -48,7 +48,7 @@ def check_rank_state(method: Method, state: dict[str, Any], rank: int) -> None:
         )
     raise DataError(
         f"The checkpoint has no state for rank {rank}, because Result.save was called on a rank other than the leader. "
-        "Resume from the file that the leader saved."
+        "Use the file that the leader saved."
     )
 
 

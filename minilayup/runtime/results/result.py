@@ -76,7 +76,8 @@ class Result:
         skipped: Number of sends that were skipped.
         lost: Number of messages that were lost.
         evaluated: "on the fly". Results stored by earlier releases may also say "afterwards".
-        waiting: Fraction of time that each thread was idle (see `Trace.waiting`). Empty with ``trace=False``.
+        waiting: Fraction of time that each thread was idle (see `Trace.waiting`). Empty with ``trace=False``, and for
+            a checkpoint that was only read.
         masses: Each replica's weight in the averaged model, as set by the exchange rule, indexed [worker][layer].
         settings: The settings needed to reproduce the run.
         model: The averaged model.

@@ -207,8 +207,8 @@ def test_invalid_save_and_resume_calls_are_rejected(tmp_path):
     run = lu.train(make_task(), lu.LayUp(2), samples=80, batch_size=8, engine="virtual", save=path, progress=False)
     with pytest.raises(ArgumentError, match=r"custom task, 'task'.* task="):
         lu.resume(path, samples=160)
-    with pytest.raises(ArgumentError, match=r"stopping condition, after 80 samples.*samples=160"):
-        lu.resume(path, task=make_task())
+    with pytest.raises(ArgumentError, match=r"stopping condition, after 80 samples.*samples=160.*samples=0"):
+        lu.resume(path, samples=80, task=make_task())
     with pytest.raises(DataError, match="not match"):
         lu.resume(path, samples=160, task=replace(make_task(), model=torch.nn.Linear(12, 4)))
     path.write_bytes(path.read_bytes()[:-20])

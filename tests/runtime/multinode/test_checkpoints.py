@@ -8,10 +8,13 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
+import fault_task
 import pytest
 import rank_run
 from ranks import LOOPBACK, TIMEOUT, check_agreement, format_options, free_port, outcome
+from torch.nn.utils import parameters_to_vector
 
+import minilayup as lu
 from minilayup.runtime.checkpoint.file import read, write
 from minilayup.runtime.checkpoint.single_rank import write_single_rank
 from minilayup.runtime.engines.divergence import Health
@@ -39,8 +42,10 @@ def check_resumes(world_size, path):
 def test_job_resumes_after_losing_its_leader_and_then_another_rank(path):
     options = {"fault": "kill", "save": path}
     _, *survivors = outcome(3, "push-sum", victim=0, silence=TIMEOUT, save_every=800, **options)
-    check_agreement(survivors)
+    result = check_agreement(survivors)
     assert sorted(read(path)["ranks"]) == ["1", "2"]
+    model = lu.resume(path, samples=0, task=fault_task.task(32)).model
+    assert parameters_to_vector(model.parameters())[:200].tolist() == result["head"]
 
     *survivors, _ = outcome(3, "", victim=2, resume=path, **options)
     assert list(check_agreement(survivors)["lost"]) == ["2"]
