@@ -71,7 +71,7 @@ def test_failures_do_not_affect_later_checks(forkserver, out):
     assert "Segmentation fault" in checks["crash"]["message"]
     assert "in crash" in "".join(checks["crash"]["log"])
     assert "in ~/model.py" in checks["poison"]["log"]
-    assert checks["succeed"]["values"]["interface"] == isolation.LOOPBACK
+    assert checks["succeed"]["values"]["interface"] == ("lo" if sys.platform == "linux" else "lo0")
     assert checks["succeed"]["log"] == []
     assert (checks["two"]["status"], checks["two"]["message"]) == ("skipped", "needs two GPUs")
 

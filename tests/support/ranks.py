@@ -1,11 +1,13 @@
 """Start the ranks of a run on the loopback interface as torchrun would, but without its startup time."""
 
 import json
+import secrets
 import signal
 import socket
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 from forked import Forked
@@ -17,9 +19,11 @@ TIMEOUT = 120  # Seconds after which a test counts as hung. Passing tests never 
 
 
 def free_port():
-    """Return a TCP port that is currently unused."""
-    with socket.create_server((LOOPBACK, 0)) as server:
-        return server.getsockname()[1]
+    """Return an unused TCP port, below those that the system may give to another test before rank 0 has started."""
+    while True:
+        port = 15_000 + secrets.randbelow(14_000)
+        with suppress(OSError), socket.create_server((LOOPBACK, port)):
+            return port
 
 
 def make_local_ranks(rank, world_size, port):

@@ -22,6 +22,7 @@ from typing import Any
 import torch
 
 from ...runtime.engines.children import signal_group, wait_for_parent_exit
+from ...runtime.engines.process_state import LOOPBACK_INTERFACES
 from ...runtime.engines.spawning import get_context, hide_main_module
 from .outcome import Outcome, WrongResult
 
@@ -29,10 +30,8 @@ START_METHOD = "spawn"  # The caller may have initialized CUDA, which does not s
 EXIT_TIMEOUT = 5.0  # Seconds. A process that is stuck in the driver may never exit.
 MAX_LOG_LINES = 400
 
-LOOPBACK = "lo0" if sys.platform == "darwin" else "lo"
 LOOPBACK_ONLY = {
-    "GLOO_SOCKET_IFNAME": LOOPBACK,
-    "NCCL_SOCKET_IFNAME": LOOPBACK,
+    **LOOPBACK_INTERFACES,
     "NCCL_NET": "Socket",
     "NCCL_NET_PLUGIN": "none",
     "NCCL_IB_DISABLE": "1",

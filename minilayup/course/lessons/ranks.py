@@ -5,9 +5,7 @@ from __future__ import annotations
 import io
 import linecache
 import marshal
-import os
 import pickle
-import socket
 import sys
 from collections.abc import Callable
 from contextlib import redirect_stdout
@@ -70,7 +68,7 @@ def serialize(function: Callable[..., object]) -> bytes:
 def call_in_ranks(function: Callable[..., Any], world_size: int, *arguments: Any) -> list[tuple[Any, str]]:
     """Call an importable function with `minilayup.launch`, and return each rank's result and printed output.
 
-    Gloo uses the loopback interface, and tracebacks in the ranks quote the lines of notebook cells.
+    Tracebacks in the ranks quote the lines of notebook cells.
     """
     # A notebook's cells exist only in linecache, as entries without a modification time.
     cells = {name: entry for name, entry in linecache.cache.copy().items() if len(entry) == 4 and entry[1] is None}
@@ -79,10 +77,6 @@ def call_in_ranks(function: Callable[..., Any], world_size: int, *arguments: Any
 
 def _run_rank(function: Callable[..., Any], arguments: tuple[Any, ...], cells: dict[str, Any]) -> tuple[Any, str]:
     linecache.cache.update(cells)
-    for _, interface in socket.if_nameindex():
-        if interface in ("lo", "lo0"):
-            os.environ["GLOO_SOCKET_IFNAME"] = interface
-
     with redirect_stdout(io.StringIO()) as output:
         result = function(*arguments)
     return result, output.getvalue()

@@ -15,6 +15,12 @@ import torch
 
 from ..threads import RNG_LOCK, preserve_torch_state
 
+LOOPBACK = "127.0.0.1"
+# By default, Gloo listens on the address of the host name, and NCCL on any interface but loopback.
+LOOPBACK_INTERFACES = dict.fromkeys(
+    ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"), "lo" if sys.platform == "linux" else "lo0"
+)
+
 
 def is_in_kernel() -> bool:
     """Return whether this process is a Jupyter kernel."""
@@ -78,8 +84,10 @@ def inherit_environment(variables: dict[str, str]) -> None:
 
     A forkserver outlives a run. Without this call, its children would see the environment of the first run and would
     start DataLoader workers with "forkserver" instead of the platform's default method.
+
+    The child communicates only within this host, so its process groups are restricted to loopback.
     """
     multiprocessing.set_start_method(None, force=True)
     for name in set(os.environ) - set(variables):
         del os.environ[name]
-    os.environ.update(variables)
+    os.environ.update(variables | LOOPBACK_INTERFACES)

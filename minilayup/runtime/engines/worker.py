@@ -11,7 +11,6 @@ import os
 import pickle
 import shutil
 import signal
-import socket
 import traceback
 import warnings
 from dataclasses import dataclass
@@ -244,10 +243,6 @@ def _exit_as_orphan(folder: Path) -> NoReturn:
 
 def _init_process_group(rank: int, plan: Plan, folder: Path) -> None:
     """Join the ``torch.distributed`` process group of all workers on this node."""
-    loopback = [name for _, name in socket.if_nameindex() if name in ("lo", "lo0")]
-    if loopback:
-        os.environ.setdefault("GLOO_SOCKET_IFNAME", loopback[0])
-
     workers = plan.method.workers
     devices = [plan.devices[worker % len(plan.devices)] for worker in range(workers)]
     torch.distributed.init_process_group(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import sys
 import tempfile
 import threading
@@ -22,7 +23,7 @@ from torch.multiprocessing.spawn import ProcessExitedException, start_processes
 
 from ...errors import WorkerLost, positive_int
 from ..engines.children import is_running, signal_group, wait_for_parent_exit
-from ..engines.process_state import inherit_environment
+from ..engines.process_state import LOOPBACK, inherit_environment
 from ..engines.shared_payload import SharedPayload
 from ..engines.signals import DeferredSignals
 from ..engines.spawning import (
@@ -34,7 +35,6 @@ from ..engines.spawning import (
     suggest_startup_fixes,
 )
 
-LOOPBACK = "127.0.0.1"
 GRACE_SECONDS = 30.0  # Time for the ranks to save and exit after a signal, as in torchrun.
 POLL_SECONDS = 0.1  # A signal that reaches another thread is handled only when the main thread wakes up.
 
@@ -45,7 +45,8 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
     Inside the function, `minilayup.layup` and ``torch.distributed.init_process_group`` find the other ranks. Each
     process uses one intra-op thread and starts its subprocesses, such as ``DataLoader`` workers, with the platform's
     default method. NumPy and ``random`` are seeded differently on each rank. PyTorch's RNG state is the same on all
-    ranks until you seed it. The ranks inherit PyTorch's precision, cuDNN and determinism settings.
+    ranks until you seed it. The ranks inherit PyTorch's precision, cuDNN and determinism settings. They listen
+    only on loopback, whatever ``GLOO_SOCKET_IFNAME`` and ``NCCL_SOCKET_IFNAME`` say.
 
     Ctrl-C and SIGTERM are passed on to the ranks, which then have 30 seconds to save a checkpoint and exit. A second
     Ctrl-C kills them at once. If the calling process is killed, the ranks receive SIGTERM.
@@ -73,7 +74,8 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
     positive_int("ranks", ranks)
     needs_main = check_importable("the function", function)
     get_context(start)  # Configures the process-wide forkserver, which `start_processes` looks up by name.
-    store = TCPStore(LOOPBACK, port=0, is_master=True, wait_for_workers=False)
+    server = socket.create_server((LOOPBACK, 0))  # TCPStore itself would listen on all addresses.
+    store = TCPStore(*server.getsockname(), is_master=True, wait_for_workers=False, master_listen_fd=server.detach())
 
     with (
         DeferredSignals(on_signal=lambda: None, active=True) as signals,

@@ -35,8 +35,9 @@ class layup(layerwise):
 
     Example::
 
-        loader = DataLoader(dataset, batch_size=64, sampler=DistributedSampler(dataset))
         with lu.layup(model, optimizer) as context:
+            sampler = DistributedSampler(dataset, num_replicas=context.ranks, rank=context.rank)
+            loader = DataLoader(dataset, batch_size=64, sampler=sampler)
             for x, y in chain.from_iterable(repeat(loader)):  # A faster rank repeats its shard.
                 F.cross_entropy(model(x), y).backward()
                 optimizer.step()
@@ -78,7 +79,8 @@ class layup(layerwise):
         ranks: Number of ranks.
 
     Raises:
-        ArgumentError: If this process has no rank, or the ranks have different models or settings.
+        ArgumentError: If this process has no rank, the ranks have different models or settings, or another job
+            uses ``MASTER_PORT``.
         WorkerLost: If a rank fails to join, or this rank misses the heartbeat timeout.
     """
 

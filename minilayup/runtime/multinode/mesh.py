@@ -51,6 +51,7 @@ class Mesh:
 
     Attributes:
         ranks: Number of ranks, including lost ones.
+        token: The ``token`` argument.
         on: Handler for each frame type, called as ``handler(peer, frame)``. The payload is valid only during the call.
         in_parts: The frame types whose handlers read `Frame.parts`, which saves a copy of a large payload.
         on_lost: Called as ``on_lost(peer, reason)`` when a peer fails, disconnects unexpectedly or is evicted.
@@ -87,7 +88,7 @@ class Mesh:
         self._decision_sender: int | None = None
 
         self._listener = doors
-        self._token = token
+        self.token = token
         self._connections = {peer: PeerConnection(doors, addresses, silence / 4) for peer, addresses in peers.items()}
         for connection in self._connections.values():
             connection.last_received += start
@@ -376,7 +377,7 @@ class Mesh:
         """Mark a disconnected or silent peer as lost. Otherwise send it queued data and any heartbeat that is due."""
         connection = self._connections[peer]
         now = self._read_clock()
-        if is_disconnected or not connection.flush(self._token, self.rank):
+        if is_disconnected or not connection.flush(self.token, self.rank):
             self._on_disconnect(peer)
         elif now - connection.last_received > self.silence:
             reason = f"sent no heartbeat for {self.silence:g} s"
@@ -395,7 +396,7 @@ class Mesh:
             self.eviction_reason = f"was frozen for {self._frozen_seconds:.0f} s"
 
     def _write(self, peer: int, frame: Frame) -> None:
-        if peer not in self.lost and not self._connections[peer].write(self._token, self.rank, frame):
+        if peer not in self.lost and not self._connections[peer].write(self.token, self.rank, frame):
             self._on_disconnect(peer)
 
     def _on_disconnect(self, peer: int) -> None:
@@ -419,7 +420,7 @@ class Mesh:
     def _receive_frames(self) -> bool:
         """Handle a limited number of incoming messages, and return whether more may be waiting."""
         for _ in range(MAX_FRAMES_PER_POLL):
-            received = self._listener.receive(self._token)
+            received = self._listener.receive(self.token)
             if received is None:
                 return False
             peer, frame = received

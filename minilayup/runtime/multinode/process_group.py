@@ -19,9 +19,10 @@ from torch.nn.parallel import DistributedDataParallel
 from ...errors import ArgumentError, WorkerLost
 from ...methods.base import Method
 from ..comm.pending import choose_backend, connect_gpus
+from ..engines.process_state import LOOPBACK_INTERFACES
 from ..gpu.streams import get_device_module, is_gpu
 from .mesh import GRACE_SECONDS, Mesh
-from .rendezvous import Ranks, find_local_address
+from .rendezvous import Ranks, find_local_address, is_loopback
 
 if sys.platform == "linux":
     import fcntl
@@ -60,7 +61,6 @@ def ensure_process_group(
     try:
         try:
             _init_process_group(ranks, PrefixStore(f"group-{group_index}", store), device, timeout)
-            connect_gpus(device)
             if method.needs_processes:
                 # The first DDP instance spends seconds on imports, which must not count as training time.
                 DistributedDataParallel(torch.nn.Linear(1, 1).to(device))
@@ -85,7 +85,7 @@ def _check_cpu_backend() -> None:
 
 
 def _init_process_group(ranks: Ranks, store: Store, device: torch.device, timeout: float) -> None:
-    with _select_gloo_interface(ranks):
+    with _select_interfaces(ranks):
         dist.init_process_group(
             choose_backend(device, _has_one_gpu_per_rank(ranks, store, device)),
             store=store,
@@ -93,6 +93,7 @@ def _init_process_group(ranks: Ranks, store: Store, device: torch.device, timeou
             world_size=ranks.ranks,
             timeout=timedelta(seconds=timeout),
         )
+        connect_gpus(device)
 
 
 def _has_one_gpu_per_rank(ranks: Ranks, store: Store, device: torch.device) -> bool:
@@ -105,23 +106,21 @@ def _has_one_gpu_per_rank(ranks: Ranks, store: Store, device: torch.device) -> b
 
 
 @contextmanager
-def _select_gloo_interface(ranks: Ranks) -> Iterator[None]:
-    """Make gloo use the network interface that routes to the rendezvous store, unless the user has chosen one.
+def _select_interfaces(ranks: Ranks) -> Iterator[None]:
+    """Make gloo use the interface of `find_local_address`, and NCCL too on one node, unless the user has chosen one.
 
     By default gloo resolves the host name. On many machines that gives a loopback address, which other nodes cannot
     reach.
     """
-    variable = "GLOO_SOCKET_IFNAME"
-    interface = None if variable in os.environ else find_interface(find_local_address(ranks))
-    if interface is None:
-        yield
-        return
-
-    os.environ[variable] = interface
+    address = find_local_address(ranks)
+    interfaces = LOOPBACK_INTERFACES if is_loopback(address) else {"GLOO_SOCKET_IFNAME": find_interface(address)}
+    added = {name: interface for name, interface in interfaces.items() if interface and name not in os.environ}
+    os.environ.update(added)
     try:
         yield
     finally:
-        del os.environ[variable]
+        for name in added:
+            del os.environ[name]
 
 
 def find_interface(address: str) -> str | None:

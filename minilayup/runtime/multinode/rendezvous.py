@@ -6,11 +6,15 @@ torchrun gives each process its ``RANK``, the ``WORLD_SIZE`` and the store's loc
 The store can contain stale entries from earlier runs and from processes that torchrun has restarted
 (``--max-restarts``). The restart count cannot identify them, because each node counts separately. Rank 0 therefore
 creates a randomly named namespace for each run and publishes the list of ranks that have joined it.
+
+Another job may use the same port. The name of a job's first namespace therefore prefixes all its later ones. It is kept
+in an environment variable, so that ranks which the job starts later belong to it as well.
 """
 
 from __future__ import annotations
 
 import json
+import multiprocessing
 import os
 import secrets
 import socket
@@ -18,6 +22,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -25,6 +30,7 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
 from ...errors import ArgumentError, WorkerLost
+from ..engines.process_state import LOOPBACK
 from .mesh import EXIT_SECONDS, GRACE_SECONDS, Mesh
 from .sockets import Listener
 
@@ -32,7 +38,8 @@ TOKEN_BYTES = 16  # Length of the random token that names a run's namespace and 
 RETRY_SECONDS = 0.02
 CHECK_SECONDS = 0.5
 CONNECT_SECONDS = 120.0  # Time to reach ranks that have already joined. Only a blocked port takes that long.
-START_HINT = "Check that they were started, and look for errors in their output."
+STRANGER_SECONDS = 30.0  # Time for which a rank of another parent process leaves its place to rank 0's siblings.
+START_HINT = "Check that they were started, and that no other job uses MASTER_PORT. Look for errors in their output."
 RESTART_HINT = (
     "This node was restarted by torchrun, and the other nodes may be continuing without it. "
     "Start all nodes with --max-restarts 0 and continue from a checkpoint with lu.resume."
@@ -96,6 +103,11 @@ class Ranks:
         """Whether some ranks run on other nodes."""
         return self.here < self.ranks
 
+    @property
+    def job_variable(self) -> str:
+        """The environment variable that identifies this process's job, once its ranks have connected."""
+        return f"MINILAYUP_JOB_{self.port}_{self.ranks}"
+
     def environment(self) -> dict[str, str]:
         """Return the environment variables that torchrun would set for this rank."""
         return {
@@ -145,6 +157,7 @@ def connect_ranks(
         The run's namespace in the store, and the connected mesh.
 
     Raises:
+        ArgumentError: If this rank must host the store, but another process uses the port.
         WorkerLost: If the store is unreachable or a rank does not join in time.
     """
     deadline = Deadline(limit)
@@ -174,6 +187,7 @@ def connect_ranks(
             "Check whether that host is frozen."
         )
     store, mesh = outcome.result()
+    os.environ.setdefault(ranks.job_variable, mesh.token.hex())
     mesh.exit_after = max(EXIT_SECONDS, silence)  # A custom loop learns of an eviction only at its next step.
     return store, mesh
 
@@ -191,6 +205,10 @@ def _connect_with_retries(ranks: Ranks, deadline: Deadline, silence: float) -> t
         try:
             return connect_through_store(ranks, open_store(ranks, deadline.remaining), deadline, silence)
         except dist.DistError as error:
+            if "already in use" in str(error):
+                raise ArgumentError(
+                    f"Port {ranks.port} is in use, probably by another job. Give each job its own MASTER_PORT."
+                ) from None
             if deadline.is_expired:
                 raise WorkerLost(
                     f"Rank {ranks.rank} could not reach the rendezvous store at {ranks.store} within "
@@ -200,18 +218,45 @@ def _connect_with_retries(ranks: Ranks, deadline: Deadline, silence: float) -> t
 
 
 def open_store(ranks: Ranks, limit: float) -> Store:
-    """Open the rendezvous store with a timeout of ``limit`` seconds. Rank 0 hosts it unless the launcher does."""
-    is_hosted_by_launcher = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
-    store = TCPStore(
+    """Open this job's part of the rendezvous store, with a timeout of ``limit`` seconds.
+
+    Rank 0 hosts the store unless the launcher does.
+    """
+    is_master = ranks.rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+    descriptor = None
+    with suppress(OSError):  # If the port is in use, TCPStore shares this process's store on it, or reports the error.
+        if is_master and is_loopback(find_local_address(ranks)):  # TCPStore itself would listen on all addresses.
+            family = socket.AF_INET6 if ":" in ranks.address else socket.AF_INET
+            descriptor = socket.create_server((ranks.address, ranks.port), family=family).detach()
+    tcp_store = TCPStore(
         ranks.address,
         ranks.port,
         world_size=ranks.ranks,
-        is_master=ranks.rank == 0 and not is_hosted_by_launcher,
+        is_master=is_master,
         timeout=timedelta(seconds=limit),
         wait_for_workers=False,
         multi_tenant=True,  # The user's init_process_group may have opened a store on the same port.
+        master_listen_fd=descriptor,
     )
-    return PrefixStore("minilayup", store)
+    job = os.environ.get(ranks.job_variable)
+    store = PrefixStore(f"minilayup {ranks.ranks} {job}", tcp_store)
+    if job is None:
+        _wait_for_sibling(ranks, store, min(STRANGER_SECONDS, limit / 2))
+    return store
+
+
+def _wait_for_sibling(ranks: Ranks, store: Store, limit: float) -> None:
+    """Wait up to ``limit`` seconds for a rank 0 from the same ``mp.spawn`` call, so that two such jobs stay apart.
+
+    The rank then joins any rank 0, because several parent processes may also start one job together.
+    """
+    parent = multiprocessing.parent_process()
+    key = f"parent {parent and parent.pid}"
+    if ranks.rank == 0:
+        store.multi_set([key, f"parent {os.getpid()}"], ["", ""])  # Rank 0 may itself have started the other ranks.
+    elif parent and is_loopback(find_local_address(ranks)):
+        with suppress(dist.DistStoreError):
+            store.wait([key], timedelta(seconds=limit))
 
 
 def connect_through_store(ranks: Ranks, store: Store, deadline: Deadline, silence: float) -> tuple[Store, Mesh]:
@@ -277,22 +322,28 @@ def _register(
 
 
 def find_local_address(ranks: Ranks) -> str:
-    """Return this node's IP address on the route to the rendezvous store.
+    """Return the IP address to listen on: loopback on one node, and otherwise the one on the route to the store.
 
     Raises:
         ArgumentError: If it is a loopback address although the run has several nodes.
     """
+    if os.environ.get("LOCAL_WORLD_SIZE") == str(ranks.ranks):  # `Ranks.here` only assumes this if it is not set.
+        return LOOPBACK
     candidates = socket.getaddrinfo(ranks.address, ranks.port, type=socket.SOCK_DGRAM)
     family, socket_type, protocol, _, store_address = candidates[0]
     with socket.socket(family, socket_type, protocol) as probe:
         probe.connect(store_address)  # Connecting a UDP socket selects a route and sends nothing.
         address = str(probe.getsockname()[0])
 
-    is_loopback = address.startswith("127.") or address == "::1"
-    if is_loopback and ranks.is_multinode:
+    if is_loopback(address) and ranks.is_multinode:
         raise ArgumentError(
             f"With MASTER_ADDR={ranks.address!r}, rank {ranks.rank} would listen on the loopback address {address}, "
             "which other nodes cannot reach. Pass torchrun the address that the other nodes use for this node: "
             "as --master-addr, or as --local-addr with --rdzv-backend c10d."
         )
     return address
+
+
+def is_loopback(address: str) -> bool:
+    """Return whether only this host can reach an IP address."""
+    return address.startswith("127.") or address == "::1"
