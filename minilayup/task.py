@@ -17,7 +17,7 @@ from .data.batches import tensors
 from .data.sampler import Stream, shards
 from .data.samples import Rows, is_tensor_data
 from .errors import ArgumentError, number, warn
-from .runtime.copying import copy_model
+from .runtime.copying import copy_model, keep_on_gpu
 
 TENSOR_WARNING = (
     "collate_fn= {} applied to the test tensor, which earlier releases have handled differently. To be explicit, pass "
@@ -221,7 +221,7 @@ def _copy_module(module: nn.Module, memo: dict[int, Any]) -> nn.Module:
         ArgumentError: If an attribute cannot be copied. The message names it.
     """
     try:
-        return copy_model(module, memo=memo)
+        return keep_on_gpu(copy_model(module, memo=memo))
     except Exception as error:
         for name, submodule in module.named_modules():
             for attribute, value in vars(submodule).items():

@@ -24,9 +24,9 @@ from .runtime.checkpoint.restart import (
     is_budget_spent,
     prepare_restart,
 )
-from .runtime.copying import alias_on, copy_model
+from .runtime.copying import alias_on, copy_model, keep_on_gpu
 from .runtime.engines.custom_state import is_builtin
-from .runtime.engines.devices import select_devices
+from .runtime.engines.devices import check_gpu_copies, select_devices
 from .runtime.engines.in_process import Threads, Virtual, run_in_threads
 from .runtime.engines.preflight import check_formats, check_model, warn_about_evaluation_mode
 from .runtime.engines.process_state import seeded
@@ -158,7 +158,8 @@ def train(
         The averaged model, evaluation history, counters and trace.
 
     Raises:
-        ArgumentError: If an argument, the model or the data is invalid. Raised before training starts.
+        ArgumentError: If an argument, the model or the data is invalid, or copies between the GPUs are corrupt.
+            Raised before training starts.
         DataError: If ``save`` cannot be written. Raised before training starts.
         Diverged: If a loss or a weight becomes NaN or infinite.
         ProgramError: If a training thread raises an exception. Wraps the first one.
@@ -270,8 +271,10 @@ def initialize_model(task: Task, seed: int, devices: list[torch.device], is_defa
             f"The model is on {device}, but the run trains on the CPU. Pass devices=['{device}'] or devices=lu.gpus(), "
             "or devices=['cpu'] if that is intended."
         )
+    check_gpu_copies([*devices, device_of(model)])
     # The run replaces this model's storage, and the factory may have returned modules that the caller still uses.
-    return copy_model(model, alias_on(devices[0])).to(devices[0])
+    model = copy_model(model, alias_on(devices[0])).to(devices[0])
+    return keep_on_gpu(model)
 
 
 def describe_run(plan: Plan, engine: str) -> dict[str, Any]:

@@ -17,6 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from ..core.gpu import is_gpu
+
 _LAZY_CLONE_LOCK = threading.Lock()  # The first lazy clone modifies its source's storage object.
 
 
@@ -37,6 +39,28 @@ def lazy_clone(tensor: Tensor) -> Tensor:
             return torch._lazy_clone(tensor)
     except RuntimeError:  # The allocator does not support copy-on-write, as for shared or pinned memory.
         return tensor.clone()
+
+
+def stop_sharing(tensor: Tensor) -> None:
+    """Give a copy-on-write tensor its private copy now, on its own device."""
+    with torch.accelerator.device_index(tensor.device.index):
+        tensor.data_ptr()
+
+
+def keep_on_gpu(model: nn.Module, is_current_included: bool = False) -> nn.Module:
+    """Stop sharing the frozen weights that saving would move to another GPU, and return the model.
+
+    Saving counts as a write, and PyTorch allocates the private copy on the current GPU, wherever the tensor is.
+
+    Args:
+        model: A copy of a user's model, or one that a user receives.
+        is_current_included: Whether to include the weights on the current GPU, because the user may select another.
+    """
+    for parameter in model.parameters():
+        if is_gpu(parameter.device) and parameter.layout == torch.strided:
+            if is_current_included or parameter.device.index != torch.accelerator.current_device_index():
+                stop_sharing(parameter)
+    return model
 
 
 def with_own_storage(tensor: Tensor) -> Tensor:

@@ -15,7 +15,7 @@ import torch.distributed.nn  # imported early: it would keep an existing process
 from torch import Tensor
 
 from ...core.all_reduce import AllReduce
-from ..gpu.streams import TensorHandoff, is_gpu, synchronize
+from ..gpu.streams import TensorHandoff, check_arrival, is_gpu
 from ..links import Network
 from ..threads import Clock
 
@@ -223,10 +223,12 @@ def choose_backend(device: torch.device, one_gpu_per_rank: bool) -> str:
 
 
 def connect_gpus(device: torch.device) -> None:
-    """Run a first collective on the GPU, because NCCL connects lazily and that must not count as training time."""
+    """Run and check a first collective on the GPU. NCCL connects lazily, which must not count as training time."""
     if is_gpu(device) and has_backend_for(device):
-        dist.all_reduce(torch.zeros(1, device=device))
-        synchronize([device])
+        values = torch.arange(2**18)
+        total = values.to(device)
+        dist.all_reduce(total)
+        check_arrival(total, values * dist.get_world_size(), "Collectives between the GPUs")
 
 
 def count_bytes(tensors: Iterable[Tensor | None]) -> int:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -16,8 +15,9 @@ from ..budget import Budget
 from ..clocks import RealClock
 from ..comm.collectives import Collectives
 from ..comm.gpu_transport import GPUTransport
+from ..copying import stop_sharing
 from ..gpu.formats import Loss, apply_formats
-from ..gpu.streams import bind_to_stream, get_device_module, is_gpu
+from ..gpu.streams import bind_to_stream, is_gpu
 from ..gpu.view import GPUState, GPUView
 from ..links import as_network
 from ..memory import Memory
@@ -126,9 +126,7 @@ class Assembly:
         if len(programs) > len(run.replicas):
             # Two threads must not race for the first write to copy-on-write memory, so make the copies now.
             for tensor in (tensor for replica in run.replicas for tensor in replica.buffers()):
-                # A copy is allocated on the current device, whichever device the tensor is on.
-                with get_device_module(tensor.device).device(tensor.device) if is_gpu(tensor.device) else nullcontext():
-                    tensor.data_ptr()
+                stop_sharing(tensor)
         check_slow(plan.slow, {key for program in programs for key in (program.worker, program.group)})
         slowdowns.assign(programs, plan.slow, plan.moving)
 

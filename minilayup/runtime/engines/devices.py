@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import shutil
+import time
 import warnings
 from collections.abc import Sequence
+from itertools import permutations
 from typing import Any
 
 import torch
@@ -13,7 +15,7 @@ import torch
 from ...errors import ArgumentError, check_type, warn
 from ...methods.base import Method
 from ...methods.blockwise.base import BlockwiseMethod
-from ..gpu.streams import is_gpu, select_device
+from ..gpu.streams import check_arrival, is_gpu, select_device
 
 UNINSTALL = "pip uninstall -y torch torchvision"  # Otherwise pip keeps another build of the same version.
 WHEELS = "https://download.pytorch.org/whl"
@@ -88,6 +90,13 @@ def select_devices(
     device = _resolve_device(requested[local_rank % len(requested)], virtual=False)
     select_device(device)
     return [device], requested
+
+
+def check_gpu_copies(devices: Sequence[torch.device]) -> None:
+    """Raise `SetupError` if a copy between two of the GPUs is corrupt, which some machines do not report."""
+    for source, target in permutations(filter(is_gpu, dict.fromkeys(devices)), 2):
+        values = torch.arange(2**18) + time.time_ns()  # Reused memory must not hold these values already.
+        check_arrival(values.to(source).to(target), values, f"Copies from {source} to {target}")
 
 
 def reject_mps(device: torch.device, feature: str) -> None:

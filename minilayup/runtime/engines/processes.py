@@ -20,7 +20,7 @@ from ...gossip import Cumulative
 from ...methods.base import Method
 from ..clocks import RealClock
 from ..copying import alias_on, copy_model
-from ..gpu.streams import is_gpu, synchronize
+from ..gpu.streams import is_gpu, release_gpu_memory
 from ..memory import SharedMemory
 from ..plan import Plan
 from ..results.evaluate import Evaluator
@@ -92,6 +92,7 @@ def run_in_processes(
 
     sizes = _assemble(plan).run.memory.sizes()  # a dry run in private memory
     gc.collect()  # that run and finished ones contain reference cycles, which keep their memory alive
+    release_gpu_memory(plan.devices)  # a block that is cut from a large cached one would keep all of it
     blocks = allocate_blocks(sizes)
     with explain_shared_memory_errors(ALTERNATIVE):
         blocks["cpu"].share_memory_()
@@ -103,7 +104,7 @@ def run_in_processes(
         segment.begin(run, evaluator)
         if segment.is_resumed and run.failures:
             _restore_lost_workers(run)
-        synchronize(plan.devices)  # workers cannot wait on this process's CUDA streams
+        release_gpu_memory(plan.devices)  # workers can neither wait on this process's CUDA streams nor use its cache
 
         pool = WorkerPool(run, Path(folder), patience=engine.patience, imports_main=imports_main)
         cleanup.callback(pool.shutdown)

@@ -19,6 +19,7 @@ from ...core.gpu import TensorHandoff as TensorHandoff
 from ...core.gpu import create_stream, get_current_stream
 from ...core.gpu import is_gpu as is_gpu
 from ...core.gpu import synchronize as synchronize
+from ...errors import SetupError
 
 
 def get_device_module(device: torch.device) -> Any:
@@ -46,6 +47,15 @@ def get_free_memory(device: torch.device) -> float:
     if device.type == "mps":
         return float(module.recommended_max_memory() - module.driver_allocated_memory())
     return float(module.mem_get_info(device)[0]) if hasattr(module, "mem_get_info") else math.inf
+
+
+def check_arrival(received: torch.Tensor, expected: torch.Tensor, operation: str) -> None:
+    """Raise `SetupError` unless a tensor that another GPU has sent equals ``expected``, which is on the CPU."""
+    if not torch.equal(received, expected.to(received.device)):
+        raise SetupError(
+            f"{operation} deliver wrong values on this machine. Train on one GPU, or ask its administrator to check "
+            "the driver and the IOMMU and PCIe ACS settings. `minilayup doctor --gpu` repeats the test."
+        )
 
 
 @cache

@@ -13,6 +13,7 @@ from ...errors import Diverged
 from ...methods.base import Method
 from ..copying import copy_model, has_same_values
 from ..replica import Replica, trainable
+from ..results.evaluate import separate_weights
 from ..results.result import Point, Result
 from ..run import Run
 from .evaluation import RankEvaluator
@@ -139,7 +140,9 @@ class DistributedEvaluator(RankEvaluator):
         for weight, leader_weight in zip(list_weights(model), message["weights"], strict=True):
             if leader_weight is not None:
                 weight.data.copy_(leader_weight)
-        return Result(**values, points=self.points, settings=settings, model=model, trace=self.run.trace)
+        return Result(
+            **values, points=self.points, settings=settings, model=separate_weights(model), trace=self.run.trace
+        )
 
     def _list_counters(self) -> list[Any]:
         """Return the message and training-loss counters that the leader rank sums over all ranks."""

@@ -14,6 +14,7 @@ import random
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
+from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor
@@ -61,7 +62,8 @@ class MeshTransport(GPUTransport):
         self.replica: Replica | None = None
         self._mesh = mesh
         self._unacknowledged: dict[tuple[int, int], Message] = {}  # Keyed by (peer, layer).
-        self._send_buffers: dict[tuple[int, int], Tensor] = {}  # Reusable CPU tensors, with the same keys.
+        self._send_buffers: dict[tuple[int, int], Tensor] = {}  # Reused by a replica on the CPU, with the same keys.
+        self._pinned: WeakValueDictionary[tuple[FrameType, int], torch.UntypedStorage] = WeakValueDictionary()
         self._finished_peers: set[int] = set()
         self._launched: dict[int, int] = {}  # The peer of each layer that was sent since the last wait for the GPU.
 
@@ -123,9 +125,9 @@ class MeshTransport(GPUTransport):
         device = layer.flat.device
         buffer = self._send_buffers.get(key)
         if buffer is None:
-            # With pinned memory, no thread waits for the copy from the GPU.
-            buffer = torch.empty_like(message.flat, device="cpu", pin_memory=is_gpu(device))
-            self._send_buffers[key] = buffer
+            buffer = self._allocate_on_host(message.flat, (FrameType.LAYER, layer.index))
+            if not is_gpu(device):
+                self._send_buffers[key] = buffer
         buffer.copy_(message.flat, non_blocking=True)  # The worker keeps updating the layer itself.
 
         self._unacknowledged[key] = message._replace(flat=buffer)
@@ -142,6 +144,17 @@ class MeshTransport(GPUTransport):
             with self._mesh.changed:  # `flush` may be waiting, and without live peers no frame would wake it.
                 self._mesh.changed.notify_all()
 
+    def _allocate_on_host(self, flat: Tensor, key: tuple[FrameType, int]) -> Tensor:
+        """Allocate CPU memory for a message. On a GPU, it is pinned unless another message with this key still is.
+
+        A copy to pinned memory is faster and blocks no thread. PyTorch reuses that memory but never frees it, so
+        pinning every message in flight would take one model per peer on a slow link.
+        """
+        is_pinned = is_gpu(flat.device) and key not in self._pinned
+        buffer = torch.empty_like(flat, device="cpu", pin_memory=is_pinned)
+        self._pinned.setdefault(key, buffer.untyped_storage())
+        return buffer
+
     def _on_layer(self, peer: int, frame: Frame) -> None:
         """Merge a peer's layer and acknowledge it, attaching the exchange rule's reply if there is one."""
         payload: memoryview | bytes = b""
@@ -150,8 +163,8 @@ class MeshTransport(GPUTransport):
             if reply is not None:
                 self.bytes[self._delivery_writer] += reply.flat.nbytes
                 flat = reply.flat
-                if not flat.is_cpu:  # PyTorch reuses pinned memory, and CUDA needs no further copy to reach it.
-                    flat = torch.empty_like(flat, device="cpu", pin_memory=True).copy_(flat)
+                if not flat.is_cpu:
+                    flat = self._allocate_on_host(flat, (FrameType.REPLY, layer.index)).copy_(flat)
                 payload = as_bytes(flat)
         self._mesh.send(peer, Frame(FrameType.REPLY, frame.number, data=payload))
 

@@ -21,16 +21,17 @@ from torch import Tensor, nn
 from ...errors import Diverged, is_bool
 from ...methods.base import Method
 from ..budget import Batch
-from ..copying import copy_model, has_same_values, lazy_clone, with_own_storage
+from ..comm.pending import count_bytes
+from ..copying import copy_model, has_same_values, keep_on_gpu, lazy_clone, with_own_storage
 from ..engines.process_state import preserve_global_state
-from ..gpu.streams import is_gpu, synchronize
-from ..memory import trim_heap
+from ..gpu.streams import get_free_memory, is_gpu, release_gpu_memory, synchronize
+from ..memory import SharedMemory, trim_heap
 from ..replica import Layer, Replica, non_trainable_tensors
 from ..run import Run
 from ..view import View
 from .drift import DriftMeter
 from .result import Point, Result
-from .score import eval_batch_size, is_target_met, score
+from .score import device_of, eval_batch_size, is_target_met, score
 from .snapshot import Snapshot, average_into, mean_buffers, normalize_weights
 
 EvaluationCallback = Callable[[Point, nn.Module], object]
@@ -140,6 +141,8 @@ class Evaluator:
             self.run.clock.count_paused_time()
         if self.is_due:
             self.take_snapshot()
+        if isinstance(self.run.memory, SharedMemory):  # Worker processes cannot use the memory in this one's cache.
+            release_gpu_memory(self.run.devices)
         self.run.clock.resume()
 
     def take_snapshot(self) -> None:
@@ -223,7 +226,7 @@ class Evaluator:
             waiting=run.trace.waiting(run.clock.ended) if run.trace.on else [],
             masses=self._masses(),
             settings=settings,
-            model=_separate_weights(self._average(final)[0]),
+            model=separate_weights(self._average(final)[0]),
             trace=run.trace,
             lost_workers=dict(run.failures),
             unscored=self.unscored,
@@ -271,12 +274,12 @@ class Evaluator:
             self._reported = point
             self._trim_heap()
             with preserve_global_state(self.run.devices):
-                should_stop = self.on_evaluation(point, _separate_weights(model))
+                should_stop = self.on_evaluation(point, separate_weights(model))
             if is_bool(should_stop) and should_stop:  # A logger such as file.write() returns other true values.
                 self.stop_early()
 
     def _trim_heap(self) -> None:
-        """Release freed memory, so that the gradients and the copy made by `_separate_weights` do not add up."""
+        """Release freed memory, so that the gradients and the copy made by `separate_weights` do not add up."""
         if self._can_share and sum(flat.nbytes for flat in self._local_replicas()[0].flats) > TRIM_ABOVE_BYTES:
             trim_heap()
 
@@ -429,13 +432,16 @@ class Evaluator:
             return math.nan
 
 
-def _separate_weights(model: nn.Module) -> nn.Module:
+def separate_weights(model: nn.Module) -> nn.Module:
     """Give each trained parameter its own storage, so that any tool can save the model. Return the model."""
     for parameter in model.parameters():
         if parameter.requires_grad:
             # CUDA cannot share a sliced storage with other processes. Each flat layer is freed once it is copied.
             parameter.data = with_own_storage(parameter.data) if parameter.is_cpu else parameter.data.clone()
-    return model
+    device = device_of(model)
+    # Sharing with the caller's model is safe while the GPU stays current, so end it only if memory is plentiful.
+    has_other_gpus = is_gpu(device) and torch.accelerator.device_count() > 1
+    return keep_on_gpu(model, has_other_gpus and 2 * count_bytes(model.parameters()) < get_free_memory(device))
 
 
 def _are_replicas_equal(snapshot: Snapshot) -> bool:
