@@ -13,7 +13,7 @@ from typing import Annotated
 import torch
 import typer
 
-from ..errors import ArgumentError, DataError, WorkerLost, choose, positive_int
+from ..errors import ArgumentError, DataError, WorkerLost, choose, positive_int, warn
 from ..methods import BY_NAME, PDASGD, LayUp, Method
 from ..runtime.checkpoint.file import DISK_FULL_ERRNOS
 from ..runtime.results.table import Table
@@ -110,8 +110,10 @@ def has_one_thread(name: str) -> bool:
     return method_class().threads == 1
 
 
-def make_method(name: str, workers: int | None, exchange: str = "average") -> Method:
+def make_method(name: str, workers: int | None, exchange: str | None = None) -> Method:
     """Create a method from its CLI name and the ``--workers`` (default 2) and ``--exchange`` options."""
+    if exchange is not None and (choose("method", name, BY_NAME) != "layup" or workers == 1):
+        warn(f"--exchange {exchange} has no effect, because it applies only to layup with several workers.")
     if has_one_thread(name):
         if workers is not None:
             raise ArgumentError(
@@ -124,6 +126,6 @@ def make_method(name: str, workers: int | None, exchange: str = "average") -> Me
         workers = 2
     if method_class is PDASGD:
         return PDASGD(forward=1, backward=positive_int("workers", workers, at_least=2) - 1)
-    if method_class is LayUp:
+    if method_class is LayUp and exchange is not None:
         return LayUp(workers, exchange=exchange)
     return method_class(workers)  # type: ignore[call-arg]

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from ..errors import ArgumentError
+from ..errors import ArgumentError, warn
 from ..experiments import baselines
 from ..experiments.compare import compare as compare_methods
 from ..experiments.comparison import Comparison
@@ -94,6 +94,8 @@ def compare(
             raise ArgumentError("No methods to compare. Name at least one, as in 'minilayup compare sync-sgd layup'.")
         if workers is None:
             workers = 4
+        elif all(map(has_one_thread, methods)):
+            warn(f"--workers {workers} has no effect, because each of these methods has one worker.")
         comparison = compare_methods(
             fashion_mnist("small-mlp" if model is None else model, skew=skew or 0.0),
             [make_method(name, None if has_one_thread(name) else workers) for name in methods],

@@ -60,8 +60,9 @@ def train(
     lr: Annotated[float, typer.Option(help="Learning rate of the SGD optimizer.")] = 0.05,
     momentum: Annotated[float, typer.Option(help="Momentum of the SGD optimizer.")] = 0.0,
     exchange: Annotated[
-        str, typer.Option(help=f"Rule by which layup workers exchange weights: {', '.join(EXCHANGES)}.")
-    ] = "average",
+        str | None,
+        typer.Option(help=f"Rule by which layup workers exchange weights: {', '.join(EXCHANGES)}. Default: average."),
+    ] = None,
     skew: Annotated[float, typer.Option(help=SKEW_HELP)] = 0.0,
     engine: Annotated[str, typer.Option(help=f"{ENGINE_HELP} Pass torchrun when launching with torchrun.")] = "threads",
     device: Device = "cpu",

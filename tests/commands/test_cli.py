@@ -620,3 +620,22 @@ def test_exchanges_compares_every_rule(tmp_path: Path, monkeypatch: pytest.Monke
     assert all(
         len(entry["seconds_to_target"]) == 1 for by_name in saved["rules"].values() for entry in by_name.values()
     )
+
+
+@pytest.mark.parametrize(
+    ("command", "flag"),
+    [
+        ("train ad-psgd", "--exchange push-sum"),
+        ("train gosgd", "--exchange average"),
+        ("train sgd", "--exchange unknown"),
+        ("train layup --workers 1", "--exchange push-sum"),
+        ("compare sgd --seeds 1", "--workers 3"),
+    ],
+)
+@pytest.mark.usefixtures("no_process_pool")
+def test_flag_without_an_effect_gets_a_warning(
+    command: str, flag: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    with pytest.warns(UserWarning, match=f"{flag} has no effect"):
+        assert invoke(*f"{command} {flag} --model small-mlp --samples 64 --engine virtual".split()).exit_code == 0
