@@ -94,13 +94,14 @@ def test_gossip_without_updates_reaches_consensus(exchange, graph, link):
     gossip = GossipSimulation(exchange, 5, GRAPHS[graph], LINKS[link])
     before = gossip.spread()
     # On a link, a send is skipped while the previous message is unacknowledged, so more attempts are needed.
-    gossip.run(sends=300 if LINKS[link] is None else 600, writes=False)
+    sends = 300 if LINKS[link] is None else 600
+    if graph == "a path":  # It mixes most slowly, and an inner worker's exchanges are often halved by a third one.
+        sends += sends // 4
+    gossip.run(sends=sends, writes=False)
     assert before > 1
     if exchange != "relaxed":  # The conserving rules converge to the mean of the initial weights.
         for k in range(gossip.layers):
             torch.testing.assert_close(gossip.flat(k)[0], gossip.start[k].mean(0), rtol=0, atol=1e-8)
-    if (exchange, graph, link) == ("average", "a path", "loss, returned") and 1e-8 <= gossip.spread() < 1.1e-8:
-        pytest.xfail("The bound is missed by 7%: halving slows the mixing along a path.")
     assert gossip.spread() < (1e-4 if exchange == "relaxed" else 1e-8)
 
 
