@@ -1,7 +1,7 @@
 """Asynchronous SGD for PyTorch, from synchronous data parallelism to layer-wise gossip (LayUp).
 
 >>> import minilayup as lu
->>> result = lu.train(lu.tasks.fashion_mnist(model="cnn"), lu.LayUp(workers=2, probability=1.0), seconds=20)
+>>> result = lu.train(lu.tasks.fashion_mnist(model="cnn"), lu.LayUp(workers=2, probability=1.0), samples=2_000)
 >>> print(result.summary())
 """
 

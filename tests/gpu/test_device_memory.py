@@ -2,6 +2,7 @@
 
 import gc
 import multiprocessing
+from dataclasses import replace
 
 import pytest
 import torch
@@ -10,6 +11,7 @@ from torch import nn
 
 import minilayup as lu
 from minilayup.data.samples import Rows
+from minilayup.runtime.copying import address
 
 OPTIONS = {"samples": 64, "batch_size": 8, "evaluate_every": 64, "progress": False}
 DATA_BYTES = 4 * 4096 * 64
@@ -108,3 +110,21 @@ def test_rank_allocates_only_on_its_own_gpu(method, tmp_path):
     first, second = lu.launch(train_and_resume_rank, 2, method, tmp_path / "run.pt")
     assert first == ([True, False], 0, TWO_GPUS)
     assert second == ([False, True], 1, TWO_GPUS)
+
+
+def test_parent_process_empties_its_cache_after_each_evaluation(monkeypatch):
+    events = []
+    monkeypatch.setattr(gpu, "empty_cache", lambda: events.append("empty"))
+    options = {**OPTIONS, "evaluate_every": 32, "on_evaluation": lambda point, model: events.append(point.samples)}
+    lu.train(make_task(), lu.SyncSGD(2), engine=PROCESSES, devices=ONE_GPU, **options)
+    assert [events[events.index(samples) + 1] for samples in (0, 32)] == ["empty", "empty"]
+
+
+@pytest.mark.parametrize("is_memory_short", [False, True])
+def test_result_shares_frozen_weights_with_the_callers_model_if_memory_is_short(is_memory_short, monkeypatch):
+    model = nn.Sequential(nn.Linear(64, 64).requires_grad_(False), nn.Linear(64, 3)).to(ONE_GPU[0])
+    free = model[0].weight.nbytes * (1 if is_memory_short else 10)
+    monkeypatch.setattr(gpu, "mem_get_info", lambda device: (free, 16 * DATA_BYTES), raising=False)
+    with gpu.device(0):
+        result = lu.train(replace(make_task(), model=model), lu.SGD(), devices=ONE_GPU, **OPTIONS)
+    assert (address(result.model[0].weight) == address(model[0].weight)) == is_memory_short

@@ -28,7 +28,11 @@ def build(folder):
     symbols = subprocess.check_output(["nm", "--dynamic", "--undefined-only", *LIBRARIES], text=True)
     names = set(re.findall(r" ((?:__cudaGetKernel|cuda(?!GetError)|cublas)\w*)", symbols))
     defaults = folder / "defaults.cpp"
-    defaults.write_text("".join(f'extern "C" [[gnu::weak]] int {name}() {{ return 0; }}\n' for name in sorted(names)))
+    lines = ['extern "C" int count_launch();']
+    for name in sorted(names):
+        status = "count_launch()" if re.search("gemm|Gemm|gemv|Matmul$|Memset|Memcpy|Launch", name) else 0
+        lines.append(f'extern "C" [[gnu::weak]] int {name}() {{ return {status}; }}')
+    defaults.write_text("\n".join(lines))
 
     library = folder.resolve() / "libcuda.so.1"
     options = ["-O2", "-std=c++17", "-shared", "-fPIC", "-ftls-model=initial-exec", f"-Wl,-soname,{library.name}"]

@@ -22,6 +22,7 @@ constexpr int GPUS = 2;
 constexpr size_t MEMORY = size_t(15) << 30;
 
 thread_local int t_device = 0;
+thread_local int t_launches = 0;
 thread_local cudaStream_t t_launch_stream;  // from the <<<...>>> of the kernel that is being launched
 thread_local cudaError_t t_last_error = cudaSuccess;
 std::atomic<bool> g_has_context[GPUS];
@@ -39,10 +40,19 @@ template <typename T, typename Value> cudaError_t answer(T* result, Value value)
   return cudaSuccess;
 }
 
+cudaError_t launch(cudaStream_t stream) {
+  t_launches++;
+  return check_device(stream, t_device);
+}
+
 int succeed() { return 0; }
 }  // namespace
 
 extern "C" {
+// The kernels and copies that the calling thread has launched. Tests read the count through ctypes.
+int count_launch() { return t_launches++, 0; }
+int get_launches() { return t_launches; }
+
 // ---------------------------------------------------------------- devices
 cudaError_t cudaDriverGetVersion(int* version) { return answer(version, CUDART_VERSION); }
 cudaError_t cudaRuntimeGetVersion(int* version) { return answer(version, CUDART_VERSION); }
@@ -95,6 +105,7 @@ cudaError_t cudaFreeHost(void* pointer) { return cudaFree(pointer); }
 cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* a, const void*) { return answer(a, cudaPointerAttributes{}); }
 
 cudaError_t cudaMemcpyAsync(void* to, const void*, size_t size, cudaMemcpyKind kind, cudaStream_t) {
+  count_launch();
   if (kind == cudaMemcpyDeviceToHost) std::memset(to, size == 1, size);  // a bool reads as true, and a number as zero
   return cudaSuccess;
 }
@@ -119,8 +130,8 @@ cudaError_t cudaEventDestroy(cudaEvent_t event) {
 // ---------------------------------------------------------------- kernels
 unsigned __cudaPushCallConfiguration(dim3, dim3, size_t, cudaStream_t s) { return answer(&t_launch_stream, s); }
 cudaError_t __cudaPopCallConfiguration(dim3*, dim3*, size_t*, cudaStream_t* s) { return answer(s, t_launch_stream); }
-cudaError_t cudaLaunchKernel(const void*, dim3, dim3, void**, size_t, cudaStream_t s) { return check_device(s, t_device); }
-cudaError_t __cudaLaunchKernel(void*, dim3, dim3, void**, size_t, cudaStream_t s) { return check_device(s, t_device); }
+cudaError_t cudaLaunchKernel(const void*, dim3, dim3, void**, size_t, cudaStream_t s) { return launch(s); }
+cudaError_t __cudaLaunchKernel(void*, dim3, dim3, void**, size_t, cudaStream_t s) { return launch(s); }
 cudaError_t cudaGetLastError() { return std::exchange(t_last_error, cudaSuccess); }
 int cublasCreate_v2(void** handle) { return answer(handle, new char); }
 int cublasLtMatmulAlgoGetHeuristic(void*, void*, void*, void*, void*, void*, void*, int, void*, int* count) {

@@ -1,18 +1,25 @@
 """Train with both drivers and `lu.layup` on the null CUDA runtime, and print what `test_smoke` checks."""
 
+import copy
+import ctypes
 import json
 import os
 import sys
 import threading
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import pairwise
 from statistics import median
+from unittest import mock
 
 import torch
+from torch.nn.parallel import DistributedDataParallel
+from torch.testing._internal.distributed.fake_pg import FakeStore
 
 import minilayup as lu
 from minilayup import core
+from tests.null_cuda import memory
 
 GPUS = ["cuda:0", "cuda:1"]
 STEPS = 16
@@ -33,6 +40,35 @@ def train_in_runtime(devices, **options):
     assert result.merges == 2 * STEPS * len(result.trace.layers)
 
 
+def train_with_ddp(devices):
+    """Train one of two ranks in a thread. One kernel per bucket stands in for the all-reduce."""
+
+    def all_reduce(state, bucket):
+        future = torch.futures.Future()
+        future.set_result(bucket.buffer().div_(2))
+        return future
+
+    def train():
+        model = DistributedDataParallel(copy.deepcopy(MODEL).to(devices[0]), init_sync=False)
+        model.register_comm_hook(None, all_reduce)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9, fused=True)
+        batch = [tensor.to(devices[0]) for tensor in BATCH]
+        with torch.autograd.set_multithreading_enabled(False):
+            for _ in range(STEPS):
+                LOSS(model, batch).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+
+    torch.distributed.init_process_group("fake", store=FakeStore(), rank=0, world_size=2)
+    # Reordering the buckets would read their indices back from the GPU.
+    with (
+        ThreadPoolExecutor(1) as pool,
+        mock.patch.object(torch.distributed.Reducer, "_rebuild_buckets", lambda _: False),
+    ):
+        pool.submit(train).result()
+    torch.distributed.destroy_process_group()
+
+
 def train_in_loop():
     """Return the merges of three steps with one layer, which is too large for one frame."""
     device = GPUS[int(os.environ["RANK"])]
@@ -45,8 +81,9 @@ def train_in_loop():
     return sum(transport.merges)
 
 
-def count_calls(train):
-    """Return the median number of Python calls that a thread makes from one call of the loss to the next."""
+def count_per_step(train):
+    """Return the median Python calls and GPU launches of a thread, from one call of the loss to the next."""
+    get_launches = ctypes.CDLL(os.environ["LD_PRELOAD"]).get_launches
     threads = []
 
     def start_profile(*_):
@@ -59,14 +96,15 @@ def count_calls(train):
             if event == "call":
                 calls += 1
                 if frame.f_code is LOSS.__code__:
-                    marks.append(calls)
+                    marks.append({"calls": calls, "launches": get_launches()})
 
         sys.setprofile(profile)
 
     threading.setprofile(start_profile)
     train(GPUS)
     threading.setprofile(None)
-    return median(end - start for marks in threads for start, end in pairwise(marks))
+    steps = [pair for marks in threads for pair in pairwise(marks)]
+    return {name: median(end[name] - start[name] for start, end in steps) for name in ("calls", "launches")}
 
 
 if __name__ == "__main__":
@@ -81,6 +119,9 @@ if __name__ == "__main__":
         "core": train_in_core,
         "default": train_in_runtime,
         "fast": partial(train_in_runtime, layers="block", trace=False),
+        "ddp": train_with_ddp,
     }
-    calls = {name: count_calls(train) for name, train in runs.items()}
-    print(json.dumps({"contexts": contexts, "calls": calls, "merges": lu.launch(train_in_loop, 2)}))
+    counts = {name: count_per_step(train) for name, train in runs.items()}
+    print(
+        json.dumps({"contexts": contexts, "counts": counts, "merges": lu.launch(train_in_loop, 2), **memory.measure()})
+    )

@@ -28,4 +28,11 @@ def test_both_drivers_and_a_custom_loop_run_on_cuda(tmp_path):
     assert report["contexts"] == [False, True]  # Training on the second GPU takes no memory on the first.
     assert report["merges"] == [6, 6]
     for name, limit in MAX_CALLS.items():
-        assert 1_000 < report["calls"][name] <= limit, name
+        assert 1_000 < report["counts"][name]["calls"] <= limit, name
+    launches = {name: counts["launches"] for name, counts in report["counts"].items()}
+    assert 400 < launches["fast"] <= launches["ddp"] < launches["default"]
+
+    assert report["cache"] < 0.5  # Of the 1 GiB that a batch takes.
+    assert report["moved"] == []
+    assert report["pinned"] == pytest.approx([1] * 4, abs=0.1)  # With three peers each.
+    assert report["pinned replies"] == 1

@@ -142,8 +142,8 @@ def _simulate_worker(run: Run, replica: Replica, broadcast: list[Tensor]) -> Non
         run.record("all-reduce", start)
         run.step(view, {layer: means.pop(layer) for layer in replica.layers})
         if replica.worker > 0:
-            for buffer, values in zip(replica.module.buffers(), broadcast):
-                buffer.copy_(values)
+            for buffer, received in zip(replica.module.buffers(), broadcast):
+                buffer.copy_(received)
 
 
 def make_buckets(layers: list[Layer], first_bytes: int, other_bytes: int) -> list[list[Layer]]:

@@ -225,7 +225,7 @@ def choose_backend(device: torch.device, one_gpu_per_rank: bool) -> str:
 def connect_gpus(device: torch.device) -> None:
     """Run and check a first collective on the GPU. NCCL connects lazily, which must not count as training time."""
     if is_gpu(device) and has_backend_for(device):
-        values = torch.arange(2**18)
+        values = torch.arange(2**12)
         total = values.to(device)
         dist.all_reduce(total)
         check_arrival(total, values * dist.get_world_size(), "Collectives between the GPUs")

@@ -75,7 +75,8 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
     needs_main = check_importable("the function", function)
     get_context(start)  # Configures the process-wide forkserver, which `start_processes` looks up by name.
     server = socket.create_server((LOOPBACK, 0))  # TCPStore itself would listen on all addresses.
-    store = TCPStore(*server.getsockname(), is_master=True, wait_for_workers=False, master_listen_fd=server.detach())
+    _, port = server.getsockname()
+    store = TCPStore(LOOPBACK, port, is_master=True, wait_for_workers=False, master_listen_fd=server.detach())
 
     with (
         DeferredSignals(on_signal=lambda: None, active=True) as signals,

@@ -253,7 +253,8 @@ def _wait_for_sibling(ranks: Ranks, store: Store, limit: float) -> None:
     parent = multiprocessing.parent_process()
     key = f"parent {parent and parent.pid}"
     if ranks.rank == 0:
-        store.multi_set([key, f"parent {os.getpid()}"], ["", ""])  # Rank 0 may itself have started the other ranks.
+        store.set(key, "")
+        store.set(f"parent {os.getpid()}", "")  # Rank 0 may itself have started the other ranks.
     elif parent and is_loopback(find_local_address(ranks)):
         with suppress(dist.DistStoreError):
             store.wait([key], timedelta(seconds=limit))

@@ -1,7 +1,9 @@
 """`lu.resume` returns a checkpoint's model in one process, without training, writing, a launcher or a GPU."""
 
 import os
+import re
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 import torch
@@ -99,9 +101,14 @@ def test_saving_while_reading_gets_a_warning(path):
         read_without_training(path, save=path.with_name("other.pt"))
 
 
-def test_command_line_run_is_read_without_further_arguments(path):
+def test_command_line_run_is_read_without_further_arguments(path, monkeypatch):
     train = f"train layup --model small-mlp --samples 256 --engine virtual --save {path}"
     outputs = [CliRunner().invoke(app, command.split()) for command in (train, f"resume {path} --samples 0")]
     first, second = (next(line for line in output.stdout.splitlines() if "averaged" in line) for output in outputs)
     assert first == second
     assert f"{read_without_training(path, task=None).score:.1%} (averaged model) after 256 samples" in first
+
+    manual = (Path(__file__).parents[3] / "docs/multi-node.md").read_text(encoding="utf-8")
+    monkeypatch.chdir(path.parent)
+    exec(re.search(r"```py\n(.*?)```", manual, re.DOTALL)[1], {})
+    torch.testing.assert_close(torch.load("model.pt"), lu.resume(path).model.state_dict())

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import warnings
 
 import fault_task
 import pytest
@@ -101,3 +102,19 @@ def test_cli_under_torchrun_reports_the_result_once(tmp_path):
     assert process.returncode == 0, process.stderr
     assert process.stdout.count("LayUp(workers=3)") == 1
     assert (tmp_path / "result.json").exists()
+
+
+def count_gossip(exchange):
+    data = torch.ones(8, 4), torch.zeros(8, dtype=torch.long)
+    task = lu.Task(torch.nn.Linear(4, 4, bias=False), data, data, fault_task.loss)  # One layer of 64 bytes.
+    options = {"samples": 400, "batch_size": 2, "engine": "torchrun", "progress": False}
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Gossip skipped")
+        result = lu.train(task, lu.LayUp(2, exchange=exchange, probability=1.0), **options)
+    return result.bytes_put, result.updates - result.skipped
+
+
+@pytest.mark.parametrize(("exchange", "messages"), [("average", 2), ("push-sum", 1)])
+def test_gossip_bytes_include_all_ranks(exchange, messages):
+    for bytes_put, sends in lu.launch(count_gossip, 2, exchange):
+        assert bytes_put == 64 * messages * sends > 0

@@ -165,3 +165,20 @@ def test_python_and_numpy_rngs_continue_after_a_checkpoint(engine, tmp_path):
     train(task, samples=48, engine=engine, save=tmp_path / "run.pt")
     resumed = lu.resume(tmp_path / "run.pt", task=task, samples=96, progress=False)
     assert_same(resumed.model, train(task, engine=engine).model)
+
+
+def test_lost_worker_is_left_out_of_the_averaged_buffers():
+    class LosingWorker0(lu.LayUp):
+        def programs(self, run):
+            programs = super().programs(run)
+            for replica in run.replicas:
+                replica.module.owner.fill_(replica.worker)
+            run.is_lost[0] = 1
+            return programs
+
+    model = torch.nn.Linear(2, 2)
+    model.register_buffer("owner", torch.zeros(()))
+    data = torch.ones(8, 2), torch.zeros(8, dtype=torch.long)
+    task = lu.Task(model, data, data, lu.tasks.classification_loss)
+    result = lu.train(task, LosingWorker0(3, probability=0), samples=8, batch_size=2, engine="virtual", progress=False)
+    assert result.model.owner == 1.5
