@@ -79,11 +79,11 @@ def start():
 
 
 # -- jobs on one port --------------------------------------------------------------------------------------------------
-def train_twice(driver, path):
+def train_twice(driver, path, is_late):
     events = Events(path)
     jobs = [train(driver, 1)]
     events.set(f"rank {os.environ['RANK']} is between")
-    if os.environ["RANK"] == "1":
+    if is_late:
         events.wait("intruder has tried")
     print(json.dumps({"jobs": [*jobs, train(driver, 1)]}))
 
@@ -101,14 +101,14 @@ def intrude(driver, path):
 
 @pytest.mark.parametrize("driver", ["loop", "engine"])
 def test_rank_of_another_job_does_not_replace_a_late_rank(driver, start, tmp_path):
-    ranks = [start("train_twice", rank, driver, tmp_path / "events") for rank in range(2)]
+    ranks = [start("train_twice", rank, driver, tmp_path / "events", rank == 1) for rank in range(2)]
     intruder = start("intrude", 1, driver, tmp_path / "events")
     assert [report.get("jobs") for report in collect_reports(ranks)] == [[1, 1], [1, 1]]
     assert intruder.returncode is None
 
 
 def test_port_stays_in_use_between_two_contexts(start, tmp_path):
-    ranks = [start("train_twice", rank, "loop", tmp_path / "events") for rank in range(2)]
+    ranks = [start("train_twice", rank, "loop", tmp_path / "events", True) for rank in range(2)]
     *reports, intruder = collect_reports([*ranks, start("intrude", 0, "loop", tmp_path / "events")])
     assert [report.get("jobs") for report in reports] == [[1, 1], [1, 1]]
     assert "Give each job its own MASTER_PORT" in intruder["stderr"]
