@@ -250,8 +250,9 @@ class Mesh:
         """
         if self._is_closing:
             return
-        self.send_all(Frame(FrameType.CLOSE, data=(why or "").encode()))
+        # First, because a peer may disconnect as soon as it has the frame, and must not count as failed.
         self._close_deadline = math.inf if why is None else time.monotonic() + GRACE_SECONDS
+        self.send_all(Frame(FrameType.CLOSE, data=(why or "").encode()))
         if self._thread is not threading.current_thread():
             self._thread.join()
 

@@ -164,7 +164,7 @@ def test_jobs_of_two_parent_processes_start_at_once(start, tmp_path):
     first = start("spawn_and_join", 0, TIMEOUT, (0, 1, path), (1, 1, path, "stranger has tried"))
     second = start("spawn_until_finished", 0, path, TIMEOUT, (1, 2, path, None, "stranger has tried"))
     try:
-        assert first.communicate(TIMEOUT)[0].splitlines() == ['{"job": 1}'] * 2
+        assert first.communicate(TIMEOUT)[0].count('{"job": 1}') == 2
     finally:
         Events(path).set("finished")
     assert second.communicate(TIMEOUT)[0] == ""

@@ -151,3 +151,23 @@ def test_rank_that_was_frozen_is_evicted_only_if_a_peer_is_gone(meshes, peer_is_
     else:
         map_in_threads(lambda mesh: mesh.barrier(TIMEOUT), meshes)
         assert frozen.lost == peer.lost == {}
+
+
+def test_peer_that_leaves_after_this_ranks_close_frame_has_not_failed(meshes, monkeypatch):
+    first, second = meshes
+    failures = []
+    second.on_lost = lambda peer, reason: failures.append(reason)
+    send_all = second.send_all
+
+    def send_and_stall(frame):
+        send_all(frame)
+        if frame.kind == FrameType.CLOSE:
+            assert first.wait(lambda: 1 in first.lost, TIMEOUT)
+            first.close()
+            with second.changed:  # The thread may have ended already, if the frame was acknowledged.
+                while second._thread.is_alive() and not second.lost:
+                    second.changed.wait(0.01)
+
+    monkeypatch.setattr(second, "send_all", send_and_stall)
+    second.close()
+    assert failures == []
