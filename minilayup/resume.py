@@ -68,6 +68,7 @@ def resume(
 
     With ``samples=0``, or if the run has finished and no new condition is passed, the checkpoint's result is returned
     without training. That needs no launcher and no GPU, whichever engine wrote the file, and it writes nothing.
+    ``on_evaluation`` then receives only the final evaluation, and ``watch`` is not called.
 
     Args:
         path: A checkpoint written by ``train(..., save=path)`` or `Result.save`.

@@ -149,7 +149,7 @@ class RankEvaluator(Evaluator):
         """Send this rank's replica to the leader, and adopt the resulting point and any decision to stop."""
         counted_batches = self._before[1]
         snapshot = replace(self._snapshot(), samples=samples, updates=updates, seconds=seconds)
-        report = {"snapshot": vars(snapshot), "loss": snapshot.loss, "batches": self._before[1] - counted_batches}
+        report = {"snapshot": vars(snapshot), "batches": self._before[1] - counted_batches}
 
         known_points = len(self.points)
         decision = self._decide(report, self._evaluate_on_leader)
@@ -164,7 +164,7 @@ class RankEvaluator(Evaluator):
     def _evaluate_on_leader(self, reports: list[dict[str, Any]]) -> dict[str, Any]:
         snapshot = combine_snapshots([Snapshot(**report["snapshot"]) for report in reports])
         batches = sum(report["batches"] for report in reports)
-        loss_sum = sum(report["loss"] * report["batches"] for report in reports if report["batches"])
+        loss_sum = sum(report["snapshot"]["loss"] * report["batches"] for report in reports if report["batches"])
         self.evaluate(replace(snapshot, loss=loss_sum / batches if batches else math.nan))
         return {
             "point": asdict(self.points[-1]),

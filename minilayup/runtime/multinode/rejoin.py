@@ -51,6 +51,8 @@ class Survivor(NamedTuple):
 def assemble_saved_ranks(plan: Plan, state: dict[str, Any]) -> Assembly:
     """Build the leader's run with the other saved ranks' replicas. The caller loads the leader's state into it.
 
+    This replaces ``state["trace"]``, which has only the leader's counts, by those of all ranks.
+
     Raises:
         DataError: If the checkpoint lacks a rank that was not lost.
     """
@@ -60,7 +62,7 @@ def assemble_saved_ranks(plan: Plan, state: dict[str, Any]) -> Assembly:
     assembly = _load(plan, leader)
     for rank in others:
         assembly.run.replicas[rank] = _load(plan, rank, state["ranks"][str(rank)]).run.replicas[rank]
-    # Each rank has counted only the events of its own threads.
+    # A thread's count is zero on every rank but its own.
     state["trace"] = list(map(max, zip(*(rank_state["trace"] for rank_state in state["ranks"].values()))))
     return assembly
 

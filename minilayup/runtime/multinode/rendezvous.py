@@ -38,7 +38,7 @@ TOKEN_BYTES = 16  # Length of the random token that names a run's namespace and 
 RETRY_SECONDS = 0.02
 CHECK_SECONDS = 0.5
 CONNECT_SECONDS = 120.0  # Time to reach ranks that have already joined. Only a blocked port takes that long.
-STRANGER_SECONDS = 30.0  # Time for which a rank of another parent process leaves its place to rank 0's siblings.
+SIBLING_SECONDS = 30.0  # Time for which a rank waits for a rank 0 that has the same parent process.
 START_HINT = "Check that they were started, and that no other job uses MASTER_PORT. Look for errors in their output."
 RESTART_HINT = (
     "This node was restarted by torchrun, and the other nodes may be continuing without it. "
@@ -241,7 +241,7 @@ def open_store(ranks: Ranks, limit: float) -> Store:
     job = os.environ.get(ranks.job_variable)
     store = PrefixStore(f"minilayup {ranks.ranks} {job}", tcp_store)
     if job is None:
-        _wait_for_sibling(ranks, store, min(STRANGER_SECONDS, limit / 2))
+        _wait_for_sibling(ranks, store, min(SIBLING_SECONDS, limit / 2))
     return store
 
 

@@ -433,7 +433,7 @@ class Evaluator:
 
 
 def separate_weights(model: nn.Module) -> nn.Module:
-    """Give each trained parameter its own storage, so that any tool can save the model. Return the model."""
+    """Prepare a model for saving, and return it. Trained parameters get their own storage; see also `keep_on_gpu`."""
     for parameter in model.parameters():
         if parameter.requires_grad:
             # CUDA cannot share a sliced storage with other processes. Each flat layer is freed once it is copied.

@@ -137,9 +137,9 @@ def run_child(rank, job, path, waits_for=None, announces=None):
         Events(path).set(announces)
 
 
-def spawn(stranger_seconds, *children):
+def spawn(sibling_seconds, *children):
     """Start ranks from one parent process, as mp.spawn does."""
-    rendezvous.STRANGER_SECONDS = stranger_seconds
+    rendezvous.SIBLING_SECONDS = sibling_seconds
     processes = [FORK.Process(target=run_child, args=child, daemon=True) for child in children]
     for process in processes:
         process.start()
@@ -161,8 +161,8 @@ def spawn_until_finished(path, *arguments):
 
 def test_jobs_of_two_parent_processes_start_at_once(start, tmp_path):
     path = tmp_path / "events"
-    first = start("spawn_and_join", 0, TIMEOUT, (0, 1, path), (1, 1, path, "stranger has tried"))
-    second = start("spawn_until_finished", 0, path, TIMEOUT, (1, 2, path, None, "stranger has tried"))
+    first = start("spawn_and_join", 0, TIMEOUT, (0, 1, path), (1, 1, path, "intruder has tried"))
+    second = start("spawn_until_finished", 0, path, TIMEOUT, (1, 2, path, None, "intruder has tried"))
     try:
         assert first.communicate(TIMEOUT)[0].count('{"job": 1}') == 2
     finally:
