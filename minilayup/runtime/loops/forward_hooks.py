@@ -5,13 +5,23 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable
 from functools import partial
+from itertools import count
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
+from torch.nn.modules import module as torch_module
 
 from ...data.batches import tensors
+
+# Compiled code depends on the keys of the global hooks. PyTorch's functions for registering them choose new keys each
+# time, so every context would compile again. These are the tables that those functions fill.
+_PRE_HOOKS = torch_module._global_forward_pre_hooks
+_TABLES: tuple[dict[int, Any], ...] = (
+    torch_module._global_forward_hooks_with_kwargs,
+    torch_module._global_forward_hooks_always_called,
+    torch_module._global_forward_hooks,
+)
 
 
 class ForwardHooks:
@@ -45,10 +55,10 @@ class ForwardHooks:
         self._after = after
         self._on_recompute = on_recompute
         self._outermost: nn.Module | None = None
-        self._handles = [
-            register_module_forward_pre_hook(self._on_call),
-            register_module_forward_hook(self._on_return, with_kwargs=True, always_call=True),
-        ]
+        # PyTorch's own keys are not negative. setdefault() is atomic, so two threads cannot take the same key.
+        self._key = next(key for key in count(-1, -1) if _PRE_HOOKS.setdefault(key, self._on_call) == self._on_call)
+        for table, value in zip(_TABLES, (True, True, self._on_return)):
+            table[self._key] = value
         # PyTorch warns that global hooks also fire for the wrapper of a compiled module, which these hooks rely on.
         warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global hooks", append=True)
 
@@ -59,8 +69,8 @@ class ForwardHooks:
 
     def remove(self) -> None:
         """Unregister the forward hooks."""
-        for handle in self._handles:
-            handle.remove()
+        for table in (*reversed(_TABLES), _PRE_HOOKS):
+            table.pop(self._key, None)
         for module, call in self._compiled_calls.items():
             module._compiled_call_impl = call
 

@@ -129,3 +129,36 @@ def test_hooks_run_once_around_a_compiled_model(compile_model):
     hooks.remove()
     compiled(torch.ones(2))
     assert calls == ["before", "after"]
+
+
+@pytest.mark.filterwarnings("ignore:Applying torch.compile to the whole model")
+@pytest.mark.parametrize("compile_model", [wrap_blocks, compile_blocks_in_place, torch.compile, compile_function])
+def test_one_context_per_epoch_compiles_once(compile_model):
+    """This relies on private tables, so ``make test-minimum`` also runs it with the oldest supported PyTorch."""
+    torch.compiler.reset()
+    graphs = []
+    model = Stack([Stack([nn.Linear(12, 4)])])
+    compiled = compile_model(model, backend=lambda graph, inputs: graphs.append(graph) or graph, fullgraph=True)
+    for _ in range(10):
+        with lu.layerwise(model) as context, lu.layerwise(make_mlp()):
+            train(compiled, make_batches(1))
+        assert context.steps == 1
+    assert len(graphs) == 1
+
+
+def test_overlapping_hooks_act_like_those_of_the_public_interface():
+    first, second = nn.Linear(2, 2), nn.Linear(2, 2)
+    calls = []
+    hooks = [ForwardHooks(model, lambda: None, lambda inputs, _: calls.append(inputs)) for model in (first, second)]
+    hooks[0].remove()
+    x = torch.ones(2)
+    with nn.modules.module.register_module_forward_hook(lambda *_: calls.append("user")):
+        first(x)
+        second(input=x)
+    with pytest.raises(RuntimeError):
+        second(torch.ones(3))
+    assert hooks[1]._outermost is None
+    hooks[1].remove()
+    second(x)
+    assert calls == ["user", [x], "user"]
+    assert not nn.modules.module._has_any_global_hook()
