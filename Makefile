@@ -51,7 +51,8 @@ test-hosts: $(VENV)/.dev ## test torchrun on three hosts; needs Linux, root and 
 
 test-minimum: .venv-minimum/.complete ## test the core and two notebooks with Colab's and Kaggle's versions; needs conda
 	@.venv-minimum/bin/python -m pytest $(PARALLEL) -m "minimum or not slow" \
-	  tests/course/test_hosted_runtime.py tests/core tests/data tests/optimizers tests/test_*.py tests/runtime/test_*.py $(ARGS)
+	  tests/course/test_hosted_runtime.py tests/core tests/data tests/optimizers tests/test_*.py tests/runtime/test_*.py \
+	  tests/runtime/loops/test_aliases.py tests/runtime/loops/test_forward_hooks.py $(ARGS)
 
 soak: $(VENV)/.dev ## run each method and engine with each fault, and check for leaks
 	@$(PY) tests/support/soak.py $(ARGS)

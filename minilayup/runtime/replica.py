@@ -169,6 +169,7 @@ class Replica(core.Replica):
     """
 
     layers: list[Layer]
+    _layer_class = Layer
 
     def __init__(
         self,
@@ -189,7 +190,7 @@ class Replica(core.Replica):
 
         names: dict[Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
         new_layers = (  # One at a time, so that only one layer's weights exist twice.
-            Layer(index, name, parameters, writers, parameters[0].device, memory)
+            self._layer_class(index, name, parameters, writers, parameters[0].device, memory)
             for index, (name, _, parameters) in enumerate(trainable(model, layers))
         )
         super().__init__(module, worker, new_layers)

@@ -1,18 +1,37 @@
-"""The bindings between a model's parameters and its replica's storage, which user code can break between steps."""
+"""The bindings between a model's parameters and the tensors that its optimizer updates, which a loop can break."""
 
 from __future__ import annotations
 
+import weakref
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from ..copying import with_own_storage
-from ..replica import Replica
+from ..replica import Layer, Replica
+
+
+class InPlaceLayer(Layer):
+    """A layer that updates its parameters where they are. Its ``flat`` only has a size, a dtype and a device."""
+
+    def _allocate(self, size: int) -> Tensor:
+        return self.parameters[0].new_empty(size)  # The replica's `Memory` would keep it alive.
+
+    def _copy_parameters(self) -> None:
+        self.tensors = [parameter.data for parameter in self.parameters]
+        self.flat = self.flat.new_zeros(()).expand_as(self.flat)
+
+
+class InPlaceReplica(Replica):
+    """A replica whose weights keep their memory, which other tensors and processes may share."""
+
+    _layer_class = InPlaceLayer
 
 
 class Binding(NamedTuple):
-    """A named parameter and its slot: the slice of a layer's flat storage that the optimizer updates."""
+    """A named parameter and its slot: the entry of ``layer.tensors`` that the optimizer updates."""
 
     name: str
     parameter: nn.Parameter
@@ -20,7 +39,7 @@ class Binding(NamedTuple):
 
     @property
     def is_compatible(self) -> bool:
-        """Whether the parameter still has the shape, dtype and device of its slice of the layer's flat storage."""
+        """Whether the parameter still has the shape, dtype and device of its slot."""
         return (
             self.parameter.shape == self.slot.shape
             and self.parameter.dtype == self.slot.dtype
@@ -36,7 +55,7 @@ class ParameterState(NamedTuple):
 
 
 class ParameterBindings:
-    """The slot of each trained parameter in the flat storage of its layer.
+    """The slot of each trained parameter.
 
     Assigning ``parameter.data`` or calling ``model.double()`` moves a parameter out of its slot. Unfreezing a layer or
     replacing the head adds parameters that have no slot. A parameter that is frozen temporarily keeps its slot.
@@ -50,13 +69,15 @@ class ParameterBindings:
     def __init__(self, model: nn.Module, leaves: list[list[nn.Parameter]], replica: Replica) -> None:
         self._model = model
         self._replica = replica
+        self._is_flat = not isinstance(replica, InPlaceReplica)
+        self._storages: dict[Tensor, weakref.ref[Any]] = {}  # Of each parameter in its slot. An alias keeps it alive.
 
         self._bindings: dict[int, Binding] = {}
         for parameters, layer in zip(leaves, replica.layers):
             for name, parameter, slot in zip(layer.names, parameters, layer.tensors):
                 self._bindings[id(parameter)] = Binding(name, parameter, slot)
-                parameter.data = with_own_storage(slot)
-        self._addresses = {key: binding.slot.data_ptr() for key, binding in self._bindings.items()}
+                if self._is_flat:
+                    self._move_into(slot, parameter)
 
     @property
     def parameters(self) -> list[nn.Parameter]:
@@ -64,15 +85,11 @@ class ParameterBindings:
         return [binding.parameter for binding in self._bindings.values()]
 
     def find_mismatch(self) -> str | None:
-        """Describe the first trainable parameter that no longer matches the replica's storage, or return None."""
-        for parameter in self._model.parameters():
+        """Describe the first trainable parameter that no longer matches the replica, or return None."""
+        for name, parameter in self._model.named_parameters():
             # torch.func.functional_call substitutes plain tensors for the duration of one call.
             if not parameter.requires_grad or not isinstance(parameter, nn.Parameter):
                 continue
-            if parameter.data_ptr() == self._addresses.get(id(parameter)):
-                continue
-
-            name = next(name for name, candidate in self._model.named_parameters() if candidate is parameter)
             binding = self._bindings.get(id(parameter))
             if binding is None:
                 return f"Parameter '{name}' was added or unfrozen."
@@ -80,14 +97,31 @@ class ParameterBindings:
                 return f"Parameter '{name}' changed from {_describe(binding.slot)} to {_describe(parameter)}."
         return None
 
-    def rebind(self) -> None:
-        """Copy reassigned parameters into the replica's storage and point them at that storage again."""
-        reassigned = [binding for binding in self._find_moved() if binding.is_compatible]
-        # Clone first, because two parameters may have swapped their storage.
-        values = [binding.parameter.detach().clone() for binding in reassigned]
-        for binding, value in zip(reassigned, values):
-            binding.slot.copy_(value)
-            binding.parameter.data = with_own_storage(binding.slot)
+    def rebind(self, parameters: Iterable[Tensor] | None = None, is_lasting: bool = True) -> None:
+        """Make reassigned parameters share the memory of their slots again.
+
+        In an `InPlaceReplica`, the slot follows the parameter. A slot in a layer's flat storage cannot, so the assigned
+        values are copied into it. That also overwrites a backup such as ``trained = parameter.data``.
+
+        Args:
+            parameters: The parameters to check. Default: all.
+            is_lasting: Whether the assigned values will be trained. If the loop may only be evaluating them, nothing is
+                copied while such a backup exists.
+        """
+        moved = [binding for binding in self._find_moved(parameters) if binding.is_compatible]
+        if not self._is_flat:
+            for _, parameter, slot in moved:
+                if parameter.stride() != slot.stride():  # Fused kernels need the layout of the optimizer's state.
+                    parameter.data = torch.empty_like(slot).copy_(parameter.data)
+                slot.data = parameter.data
+            return
+
+        previous = {self._storages[binding.parameter]() for binding in moved}
+        if is_lasting or previous <= {None, *(binding.parameter.untyped_storage() for binding in moved)}:
+            # Clone first, because two parameters may have swapped their storage.
+            values = [binding.parameter.detach().clone() for binding in moved]
+            for (_, parameter, slot), value in zip(moved, values):
+                self._move_into(slot.copy_(value), parameter)
 
     def update_converted(self) -> None:
         """Copy the replica's weights into the parameters that were converted to another dtype or device."""
@@ -104,11 +138,15 @@ class ParameterBindings:
             for binding, state in zip(self._bindings.values(), states)
         }
 
-    def _find_moved(self) -> list[Binding]:
-        """Return the bindings whose parameter no longer aliases the replica's storage."""
+    def _move_into(self, slot: Tensor, parameter: Tensor) -> None:
+        parameter.data = with_own_storage(slot)
+        self._storages[parameter] = weakref.ref(parameter.untyped_storage())
+
+    def _find_moved(self, parameters: Iterable[Tensor] | None = None) -> list[Binding]:
+        """Return the bindings whose parameter no longer aliases its slot."""
         moved = []
-        for binding in self._bindings.values():
-            _, parameter, slot = binding
+        for key in map(id, parameters) if parameters else self._bindings:
+            _, parameter, slot = binding = self._bindings[key]
             if parameter.data_ptr() != slot.data_ptr() or parameter.stride() != slot.stride():
                 moved.append(binding)
         return moved

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 from unittest.mock import patch
@@ -16,11 +16,11 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from .grad_scaler import GradScalerGuard
-from .loop_checks import LoopChecks
+from .loop_checks import LoopChecks, get_parameters
 
 
 class Guards:
-    """A context manager that observes loss scaling, clipping and optimizer steps, until its last user exits.
+    """An observer of loss scaling, clipping and optimizer steps, which all `layerwise` contexts share.
 
     A loop may make these calls deep inside a framework, so they are observed in the whole process. Calls for other
     models work as usual.
@@ -32,24 +32,25 @@ class Guards:
     def __init__(self, find_checks: Callable[[Tensor], LoopChecks | None]) -> None:
         self._find_checks = find_checks
         self._lock = threading.Lock()
-        self._users = 0
+        self._users: list[LoopChecks] = []
         self._installed = ExitStack()
 
-    def __enter__(self) -> None:
+    @contextmanager
+    def install(self, checks: LoopChecks) -> Iterator[None]:
+        """Observe the calls for as long as a `layerwise` context with these checks is open."""
         with self._lock:
-            self._users += 1
-            if self._users == 1:
+            if not self._users:
                 # clip_grad_norm_ looks this function up on each call, however the loop has imported it.
                 clip = partial(self._clip, utils.clip_grads_with_norm_)
                 self._installed.enter_context(patch.object(utils.clip_grad, "_clip_grads_with_norm_", clip))
                 self._installed.enter_context(patch.object(utils, "clip_grads_with_norm_", clip))
                 self._installed.enter_context(patch.object(GradScaler, "scale", GradScalerGuard(self._lacks_scaler)))
                 self._installed.enter_context(register_optimizer_step_pre_hook(self._on_step))
-
-    def __exit__(self, *exception: object) -> None:
+            self._users.append(checks)
+        yield
         with self._lock:
-            self._users -= 1
-            if self._users == 0:
+            self._users.remove(checks)
+            if not self._users:
                 self._installed.close()
 
     def _find_any(self, parameters: Iterable[Tensor]) -> LoopChecks | None:
@@ -62,11 +63,13 @@ class Guards:
     def _clip(self, original: Callable[..., None], parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> None:
         parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         if checks := self._find_any(parameters):
-            if max_norm == checks.max_grad_norm:  # The context clips, and clipping twice would round differently.
-                return
+            owners = {self._find_checks(parameter) for parameter in parameters if parameter.requires_grad}
+            if max_norm == checks.max_grad_norm and owners <= {checks}:
+                return checks.on_clipping(set(parameters))  # Clipping twice would round differently.
             checks.on_other_clipping(max_norm)
         original(parameters, max_norm, *args, **kwargs)
 
     def _on_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        if checks := self._find_any(parameter for group in optimizer.param_groups for parameter in group["params"]):
-            checks.on_any_step(optimizer)
+        owner = self._find_any(get_parameters(optimizer))
+        for checks in tuple(self._users):
+            checks.on_any_step(optimizer, is_for_model=checks is owner)

@@ -27,7 +27,7 @@ from ..memory import Memory, is_compatible
 from ..replica import Replica, trainable
 from ..run import get_multiplier
 from ..validation import resolve_max_norm, resolve_schedule
-from .bindings import ParameterBindings, ParameterState, copy_optimizer_state
+from .bindings import InPlaceReplica, ParameterBindings, ParameterState, copy_optimizer_state
 from .forward_hooks import ForwardHooks
 from .grad_scaler import GradScalerAdapter
 from .guards import Guards
@@ -48,8 +48,7 @@ class layerwise:
                 optimizer.step()
 
     It uses the same hooks, layers and optimizers as `minilayup.methods.SGD` with ``update="layer"``, so only one
-    layer's gradient exists at a time. On exit, hooks and gradients are removed, and the model has ordinary parameters
-    with the trained values.
+    layer's gradient exists at a time. On exit, hooks and gradients are removed.
 
     ``optimizer.step()`` is optional. It applies the gradients of a step that has fewer than ``micro_batches`` backward
     passes, and lets the context warn if the loop disagrees with its options.
@@ -60,13 +59,16 @@ class layerwise:
     - For ``clip_grad_norm_``, pass ``max_grad_norm`` or ``max_layer_grad_norm``, or register tensor hooks.
     - Instead of calling ``scaler.step()`` and ``scaler.update()``, pass ``scaler``.
     - For the gradient of an input, as in adversarial training, call ``torch.autograd.grad(loss, x)``.
-    - Instead of discarding a model's gradients, call ``requires_grad_(False)`` on the model for that pass.
+    - Instead of discarding a model's gradients, as a GAN does with its critic's, call ``requires_grad_(False)`` on the
+      model for that pass.
 
-    Everything else works as with ``torch.optim``: you can freeze and unfreeze layers, assign weights, and convert or
-    copy the model. Models that learn from one loss share a context: ``lu.layerwise(nn.ModuleList([first, second]))``.
+    Everything else works as with ``torch.optim``: you can freeze and unfreeze layers, assign or swap weights, share
+    them between processes, and convert or copy the model. Models that learn from one loss share a context:
+    ``lu.layerwise(nn.ModuleList([first, second]))``.
 
     Args:
-        model: The model to train in place. Inside the context, its parameters alias the flat storage of their layers.
+        model: The model to train in place. A custom `Rule` moves its weights into flat storage, as `minilayup.layup`
+            does.
         rule: The optimizer, from `minilayup.rules` or in any form that ``optimizer`` takes. Default: ``rules.SGD()``.
         schedule: Function from the number of samples seen to a learning rate multiplier. Requires ``batch_size``.
         batch_size: Samples per optimizer step. Only the schedule uses it.
@@ -188,7 +190,7 @@ class layerwise:
             on_recompute=self._on_backward_start,  # Reentrant checkpointing is about to nest another backward pass.
         )
         self._patches = ExitStack()
-        self._patches.enter_context(_GUARDS)
+        self._patches.enter_context(_GUARDS.install(self._checks))
         if isinstance(self.rule, TorchOptimizers):
             self.rule.replace_steps(self._on_optimizer_step, until=self._patches)
         return self
@@ -200,13 +202,15 @@ class layerwise:
         if self._loss_scale is not None:
             self._loss_scale.close()
         self._forward_hooks.remove()
-        self._bindings.rebind()
         self._gradients.clear()
         self._remove_grad_hooks()
-        for parameter in self._bindings.parameters:
-            parameter.data = parameter.data.clone()  # Give each parameter its own memory again.
-        if self._micro_batch and error is None:
-            self._checks.on_unfinished_step(self._micro_batch)
+        if not isinstance(self._replica, InPlaceReplica):
+            for parameter in self._bindings.parameters:
+                parameter.data = parameter.data.clone()  # Give each parameter its own memory again.
+        if error is None:
+            self._checks.check_skipped_steps()
+            if self._micro_batch:
+                self._checks.on_unfinished_step(self._micro_batch)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the step count and a copy of the state of the optimizer, ``scheduler`` and ``scaler``.
@@ -249,7 +253,7 @@ class layerwise:
     # Replica and hooks
 
     def _attach(self) -> None:
-        """Move the trainable parameters into a new replica, create the optimizer state and register gradient hooks."""
+        """Create a replica of the trainable parameters and its optimizer state, and register gradient hooks."""
         leaves = [parameters for _, _, parameters in trainable(self._model, self._layers)]
         parameters = [parameter for layer_parameters in leaves for parameter in layer_parameters]
         # Frozen weights are not copied, unless they would keep the storage of a previous replica alive.
@@ -275,6 +279,14 @@ class layerwise:
         )
 
     def _create_replica(self, device: torch.device, memory: Memory, constant: set[str]) -> Replica:
+        if self.rule.at(0)._can_join_layers():  # Only a user's subclass of `Rule` may need ``layer.flat``.
+            everything = {None, *dict(self._model.named_parameters())}
+            return InPlaceReplica(self._model, layers=self._layers, device=device, constant=everything)
+        if any(parameter.is_cpu and parameter.is_shared() for parameter in self._model.parameters()):
+            warn(
+                "With a custom Rule, the context moves the weights out of shared memory, so other processes do not see "
+                "the training. To keep them shared, use a torch.optim optimizer."
+            )
         return Replica(self._model, layers=self._layers, device=device, memory=memory, constant=constant)
 
     def _rebuild(self, mismatch: str) -> None:
@@ -317,13 +329,14 @@ class layerwise:
             self._prepare_micro_batch()
 
         self._checks.on_forward()
-        self._has_seen_forward = True
-        self._pick_up_model_changes()
+        if torch.is_grad_enabled():  # Changes for an evaluation may be undone before training continues.
+            self._has_seen_forward = True
+            self._pick_up_model_changes()
 
     def _pick_up_model_changes(self) -> None:
         if mismatch := self._bindings.find_mismatch():
             self._rebuild(mismatch)
-        self._bindings.rebind()
+        self._bindings.rebind(is_lasting=False)
 
     def _on_forward_end(self, inputs: list[Tensor], outputs: list[Tensor]) -> None:
         """Hook the model's outputs to detect when the backward pass starts and which `layerwise` it belongs to."""
@@ -343,7 +356,7 @@ class layerwise:
         self._has_parameter_grads = False
         # PyTorch's data-parallel wrappers detect the end of the backward pass with the same private API.
         torch.autograd.Variable._execution_engine.queue_callback(self._on_backward_end)
-        self._bindings.rebind()  # Weights may have been assigned since the forward pass.
+        self._checks.check_skipped_steps()
         if self._micro_batch:
             self._checks.on_accumulation()
 
@@ -363,6 +376,7 @@ class layerwise:
         samples = self.steps * self._batch_size
         rule = self.rule.at(samples)
         if self._lr is None:
+            self._bindings.rebind()
             self._transform.begin()
             self._lr = rule.lr * get_multiplier(self.schedule, samples)
             if isinstance(rule, TorchOptimizers):
@@ -401,13 +415,14 @@ class layerwise:
             self._prepare_micro_batch()
         self._checks.on_backward()
 
-    def _on_optimizer_step(self, closure: Callable[[], Any] | None = None) -> Any:
+    def _on_optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any] | None = None) -> Any:
         """Stand in for the loop's ``optimizer.step()``: apply any gradients that are still accumulating."""
         with torch.enable_grad():
             loss = closure and closure()
         self._checks.on_step()
         if self._micro_batch:
             self._finish_step()
+        self._checks.on_step_end(optimizer)
         return loss
 
     def _finish_step(self) -> None:

@@ -53,7 +53,8 @@ class layup(layerwise):
     processes when one fails.
 
     Args:
-        model: The model to train in place.
+        model: The model to train in place. Its weights move into this rank's private flat storage, so other processes
+            and earlier aliases no longer share them.
         rule: The optimizer, from `minilayup.rules` or in any form that ``optimizer`` takes. Default: ``rules.SGD()``.
         exchange: Name of the exchange rule that merges replicas. See `minilayup.methods.LayUp`.
         probability: Probability that a step sends its layers to a peer.
@@ -223,9 +224,10 @@ class layup(layerwise):
         if not self._has_seen_forward and self._lr is None:
             self._wait_for_sends()
         super()._update_layers(grads)
-        if self._peer is not None:
-            with torch.no_grad():
-                for index in grads:
+        with torch.no_grad():
+            for index in grads:
+                self._bindings.rebind(self._replica.layers[index].parameters)  # An optimizer may assign `.data`.
+                if self._peer is not None:
                     self._group.transport.send(self._peer, index, writer=0)
 
     def _on_step_end(self) -> None:

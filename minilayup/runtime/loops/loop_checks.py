@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from ...errors import warn
 from ..engines.preflight import warn_about_evaluation_mode
 
+SKIPPED_STEP = (
+    "A backward pass has trained parameters whose optimizer the loop did not step, as a generator's loss does to a "
+    "critic. If that loss should not train them, call requires_grad_(False) on them while you compute it."
+)
 
-@dataclass
+
+@dataclass(eq=False)
 class LoopChecks:
     """A comparison of what a loop does with the options of its context. Each kind of difference is reported once.
 
@@ -32,6 +38,11 @@ class LoopChecks:
     has_scaler: bool
     _passes: int = 0  # Backward passes since the loop last called step().
     _rates: list[float] | None = None  # Learning rates after the latest backward pass.
+    _has_stepped: bool = False  # Whether the loop calls step() at all, which is optional.
+    _unstepped: set[Optimizer] = field(default_factory=set)  # They have made an update since the loop stepped them.
+    _is_skipped: bool = False  # Whether the loop has stepped other optimizers than those of the latest pass.
+    _was_skipped: bool = False  # The same for an earlier one of the `_passes`.
+    _clipped: set[frozenset[Optimizer]] = field(default_factory=set)  # What each of the loop's clipping calls covers.
     _reported: set[str] = field(default_factory=set)
 
     def on_forward(self) -> None:
@@ -51,13 +62,19 @@ class LoopChecks:
         self._passes += 1
         self._rates = self._get_rates()
 
+    def check_skipped_steps(self) -> None:
+        """Check that the loop has stepped every optimizer that the previous backward pass has used, once it is over."""
+        self._was_skipped |= self._is_skipped
+        if self._is_skipped and self._unstepped and self._has_stepped:
+            self._report("steps", SKIPPED_STEP)
+
     def on_accumulation(self) -> None:
         """Check that the gradients of earlier micro-batches still exist when another one begins."""
         if all(parameter.grad is None for parameter in self.model.parameters()):
             self._report(
                 "steps",
                 f"zero_grad() has discarded gradients before micro_batches={self.micro_batches} backward passes had "
-                "accumulated. Keep optimizer.step() before it, which applies them.",
+                "accumulated. If they should train the model, keep optimizer.step() before it, which applies them.",
             )
 
     def on_step(self) -> None:
@@ -66,7 +83,8 @@ class LoopChecks:
             self._report(
                 "steps",
                 f"The loop calls optimizer.step() after {self._passes} backward passes, but the context updates the "
-                f"model after every {self.micro_batches}. Pass micro_batches={self._passes} to accumulate them.",
+                f"model after every {self.micro_batches}. Pass micro_batches={self._passes} to accumulate them, if "
+                "all of them should train it.",
             )
         elif self._passes == self.micro_batches and self._rates != self._get_rates():
             self._report(
@@ -76,14 +94,31 @@ class LoopChecks:
             )
         self._passes = 0
 
-    def on_any_step(self, optimizer: Optimizer) -> None:
-        """Check that an optimizer that steps parameters of the model belongs to the context."""
-        if optimizer not in self.optimizers:
+    def on_step_end(self, optimizer: Optimizer) -> None:
+        """Record the loop's call of ``optimizer.step()``, and check that the loop has clipped the update as a whole."""
+        if self._clipped and not any(map(self._unstepped.issubset, self._clipped)):
+            self.on_other_clipping(self.max_grad_norm or math.inf)
+        self._unstepped.discard(optimizer)
+        self._has_stepped = True
+        self._is_skipped = bool(self._unstepped)
+        self._was_skipped = False
+
+    def on_any_step(self, optimizer: Optimizer, is_for_model: bool = True) -> None:
+        """Record an update by any optimizer in the process. One for this model must belong to the context."""
+        if optimizer in self.optimizers:
+            self._unstepped.add(optimizer)
+        elif is_for_model:
             self._report(
                 "optimizer",
                 f"The loop steps its own {type(optimizer).__name__}, but the context trains the model with another "
                 "optimizer. Pass all of the model's optimizers to the context as optimizer=.",
             )
+        elif self._passes:
+            self._is_skipped = True
+
+    def on_clipping(self, parameters: set[Tensor]) -> None:
+        """Record a call of ``clip_grad_norm_`` that ``max_grad_norm`` replaces."""
+        self._clipped.add(frozenset(item for item in self.optimizers if parameters.intersection(get_parameters(item))))
 
     def on_other_clipping(self, max_norm: float) -> None:
         """Report a call of ``clip_grad_norm_`` that the context does not replace. An infinite limit only measures."""
@@ -91,7 +126,8 @@ class LoopChecks:
             self._report(
                 "clipping",
                 "clip_grad_norm_ has no effect, because backward() has already applied the gradients. Pass "
-                f"max_grad_norm={max_norm} and update='block' to the context, or replace it by max_layer_grad_norm=.",
+                f"max_grad_norm={max_norm} and update='block' to a context around exactly the parameters that the call "
+                "clips, or replace it by max_layer_grad_norm=.",
             )
 
     def on_unfinished_step(self, passes: int) -> None:
@@ -108,4 +144,11 @@ class LoopChecks:
     def _report(self, kind: str, message: str) -> None:
         if kind not in self._reported:
             self._reported.add(kind)
-            warn(message)
+            # Advice to accumulate or apply the gradients of a pass for another model would train this one on them.
+            warn(SKIPPED_STEP if kind == "steps" and self._was_skipped else message)
+
+
+def get_parameters(optimizer: Optimizer) -> Iterator[Tensor]:
+    """Yield the parameters of all of an optimizer's groups."""
+    for group in optimizer.param_groups:
+        yield from group["params"]

@@ -11,9 +11,9 @@ from ...errors import ArgumentError
 from ..engines.preflight import leaves
 
 ADVICE = (
-    "To train both models, use one context: lu.layerwise(nn.ModuleList([first, second])). To train only the upstream "
-    "model, call requires_grad_(False) on this model for that pass. To train only this model, call .detach() on its "
-    "input."
+    "To train only the upstream model, as in a generator's step, call requires_grad_(False) on this model while you "
+    "compute that loss. To train only this model, call .detach() on its input. If that one loss should train both, use "
+    "one context: lu.layerwise(nn.ModuleList([first, second]))."
 )
 
 

@@ -18,7 +18,6 @@ from ...optimizers import capture_optimizers, create_optimizers, create_schedule
 from ...optimizers.describe import fingerprint
 from ...optimizers.torch_rule import TorchRule
 from ...rules import Rule
-from ..copying import with_own_storage
 from ..memory import Memory
 from ..replica import Layer
 
@@ -61,11 +60,11 @@ class TorchOptimizers(Rule):
         return any(item._optimizer_step_pre_hooks or item._optimizer_step_post_hooks for item in self.optimizers)
 
     def replace_steps(self, replacement: Callable[..., Any], until: ExitStack) -> None:
-        """Make the loop's own calls of ``optimizer.step()`` go to ``replacement``, until a stack is closed."""
+        """Make the loop's ``optimizer.step()`` call ``replacement(optimizer)``, until a stack is closed."""
         self._steps = {optimizer: optimizer.step for optimizer in self.optimizers}
-        step = partial(replacement)
-        vars(step)["_wrapped_by_lr_sched"] = True  # Otherwise schedulers warn that step() was overridden.
         for optimizer in self.optimizers:
+            step = partial(replacement, optimizer)
+            vars(step)["_wrapped_by_lr_sched"] = True  # Otherwise schedulers warn that step() was overridden.
             until.enter_context(patch.object(optimizer, "step", step))
 
     def for_sparse(self, names: Collection[str]) -> Rule:
@@ -88,22 +87,20 @@ class TorchOptimizers(Rule):
 
     def apply(self, tensors: list[Tensor], grads: list[Tensor], state: list[Any], lr: float) -> None:
         due: dict[Optimizer, Groups] = {}
-        slots = {}
-        for slot, grad, key in zip(tensors, grads, state):
+        parameters = []
+        for grad, key in zip(grads, state):
             if key in self._members:
                 parameter, optimizer, index = self._members[key]
                 parameter.grad = grad
-                slots[parameter] = slot
+                parameters.append(parameter)
                 due.setdefault(optimizer, {}).setdefault(index, []).append(parameter)
 
         # As with the built-in rules, the rest of the backward pass may read the updated weights.
-        with torch.autograd._unsafe_preserve_version_counter(tuple(slots)):  # type: ignore[attr-defined]
+        with torch.autograd._unsafe_preserve_version_counter(tuple(parameters)):  # type: ignore[attr-defined]
             for optimizer, groups in due.items():
                 _step_subset(optimizer, self._steps[optimizer], groups, lr)
-        for parameter, slot in slots.items():
+        for parameter in parameters:
             parameter.grad = None
-            if parameter.data_ptr() != slot.data_ptr():  # The optimizer has assigned `parameter.data`.
-                parameter.data = with_own_storage(slot.copy_(parameter))
 
     def end_step(self) -> None:
         """Advance the schedulers that ``scheduler=`` has created."""

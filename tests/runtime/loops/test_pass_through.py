@@ -82,7 +82,7 @@ def test_ambiguous_backward_pass_is_rejected_and_the_suggested_fixes_work():
     head = make_mlp()
     [(x, y)] = make_batches(1)
     with lu.layerwise(encoder) as encoder_context, lu.layerwise(head) as head_context:
-        with pytest.raises(lu.ArgumentError, match=r"one context.*requires_grad_\(False\).*\.detach\(\)"):
+        with pytest.raises(lu.ArgumentError, match=r"requires_grad_\(False\).*\.detach\(\).*one context"):
             head(encoder(x))
         with torch.no_grad():
             head(encoder(x))
