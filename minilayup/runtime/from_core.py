@@ -57,9 +57,11 @@ class FromCore(Method):
 
         lu.train(task, lu.FromCore(core.layup, workers=4), epochs=1, engine="virtual", slow={1: 4.0})
 
-    Only ``run.put`` and ``run.all_reduce`` use ``link=``. Direct access to another replica costs nothing.
+    Only ``run.put``, ``run.all_reduce`` and ``run.transfer`` use ``link=``. Direct access to another replica costs
+    nothing.
 
-    The function is called several times, first to count its threads and replicas without starting them.
+    The function is called several times, first to count its threads and replicas without starting them. It is called
+    again after each checkpoint, which resets the local variables of its threads.
 
     Args:
         function: A method as `minilayup.core.train` takes it. Set its options with ``functools.partial``.
@@ -87,6 +89,11 @@ class FromCore(Method):
         return f"{self.name}({re.sub(r' at 0x[0-9a-fA-F]+', '', text)})"
 
     __str__ = __repr__
+
+    @property
+    def _may_lose_state(self) -> bool:
+        """Whether a restart of the threads may change the result. The core's own functions keep no state in them."""
+        return getattr(self.function, "func", self.function) not in vars(core.methods).values()
 
     @property
     def threads(self) -> int:
@@ -184,6 +191,8 @@ class _CoreRun:
 
     def __getattr__(self, name: str) -> Any:
         if name == "momentum" and isinstance(rule := self._run.rule.at(self._run.samples), rules.SGD):
+            if rule == rules.SGD(rule.lr, rule.momentum):  # The function can apply such an optimizer itself.
+                self._uses_optimizer[0] = 1
             return rule.momentum
         if name in _REPLACEMENTS:
             raise SetupError(f"run.{name} is not available in this run. {_REPLACEMENTS[name]}")
@@ -245,10 +254,10 @@ class _CoreRun:
         body()
         run = self._run
         rule = run.rule.at(0)
-        is_core_optimizer = isinstance(rule, rules.SGD) and rule == rules.SGD(rule.lr, rule.momentum)
-        if not is_core_optimizer and not self._uses_optimizer[0] and run.updates > run.plan.method.threads:
+        if rule != rules.SGD(rule.lr) and not self._uses_optimizer[0] and run.updates > run.plan.method.threads:
             run._on_warning(
-                f"optimizer= was not applied, because {run.plan.method} never called run.write or run.step."
+                f"optimizer= was not applied, because {run.plan.method} never called run.write or run.step. "
+                "A function that updates the weights itself can only apply run.lr and run.momentum."
             )
 
     def _unwrap(self, batch: Batch) -> Any:

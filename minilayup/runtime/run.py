@@ -483,19 +483,26 @@ class Run:
 
     # Other communication
 
-    def transfer(self, worker: int, tensors: Sequence[Tensor]) -> None:
-        """Account for one message to or from shared state, such as a parameter server. This copies nothing.
+    def transfer(self, worker: int, tensors: Sequence[Tensor], to: int | None = None) -> None:
+        """Account for one message with the size of ``tensors``. This copies nothing.
 
-        The bytes count toward `Result.bytes_put`, and the calling thread waits for the simulated link, if any. The
-        shared state has one network interface, so the transfers of all workers queue there.
+        The bytes count toward `Result.bytes_put`. On a simulated link, the message queues behind the sender's outgoing
+        and the receiver's incoming messages, and the calling thread waits until it has arrived.
+
+        Args:
+            worker: The sending worker, or ``run.workers`` for a message from a parameter server.
+            tensors: The contents of the message.
+            to: The receiving worker. Default: a parameter server, at which the messages of all workers queue.
         """
+        if to is not None and to not in range(self.workers):
+            raise SetupError(f"to={to!r} is not a worker. Pass an index below {self.workers}, or None for a server.")
         start = self.clock.now()
         size = sum(tensor.nbytes for tensor in tensors)
         with self.counter_lock:
             self.collectives.bytes[worker % self.workers] += size
         self.charge_send(size)
         if self.network is not None:
-            self.clock.sleep_until(self.network.send(worker, SERVER, size)[1])
+            self.clock.sleep_until(self.network.send(worker, SERVER if to is None else int(to), size)[1])
         self.record("transfer", start)
 
     def charge_all_reduce(self, size: int) -> None:

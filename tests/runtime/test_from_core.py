@@ -1,5 +1,6 @@
 """A function of the core means the same in `lu.FromCore` as in `core.train`, or fails with the replacement."""
 
+import warnings
 from functools import partial
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from tests.runtime.loops.common import assert_same_weights
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 
+RESTART = "local variables of its threads start anew"
 OPTIONS = {"samples": 192, "batch_size": 8, "engine": "virtual", "progress": False, "shuffle": False}
 TWINS = {
     "sync_sgd": (lu.FromCore(core.sync_sgd, 3), lu.SyncSGD(3)),
@@ -200,6 +202,26 @@ def test_unused_optimizer_gets_a_warning(engine):
         train(lu.FromCore(partial(each_batch, action=step, on_layer=sign_update), 2), **options)
 
 
+def plain_update(run, view, layer, grads):
+    for tensor, grad in zip(layer.tensors, grads):
+        tensor.add_(grad, alpha=-run.lr)
+
+
+@pytest.mark.parametrize("engine", ["virtual", "processes"])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"rule": lu.rules.SGD(momentum=0.5)},
+        {"scheduler": lambda optimizer, steps: torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, steps)},
+    ],
+)
+def test_unused_momentum_gets_a_warning(options, engine):
+    method = lu.FromCore(partial(each_batch, action=step, on_layer=plain_update), 2)
+    train(method, lr=0.1)
+    with pytest.warns(UserWarning, match="optimizer= was not applied.*run.momentum"):
+        train(method, engine=engine, **options)
+
+
 def test_setup_has_the_loss_and_names_replacements():
     losses = set()
     batch = toy_task().train.batch(torch.arange(8))
@@ -216,7 +238,8 @@ def test_example_of_the_manual_averages_across_checkpoints(tmp_path):
     namespace = {}
     exec(page.partition("```python")[2].partition("task = ")[0], namespace)
     method = lu.FromCore(namespace["local_sgd"], 2)
-    assert train(method, save=tmp_path / "run.pt", save_every=48).bytes_put == train(method).bytes_put > 0
+    with pytest.warns(UserWarning, match=RESTART):
+        assert train(method, save=tmp_path / "run.pt", save_every=48).bytes_put == train(method).bytes_put > 0
 
 
 def test_learning_rate_follows_the_schedule():
@@ -245,13 +268,52 @@ def elastic(run, make_counter=torch.tensor):
 def test_tensors_survive_a_checkpoint(tmp_path):
     path = tmp_path / "run.pt"
     train(lu.FromCore(elastic), samples=96, save=path)
-    resumed = lu.resume(path, task=toy_task(), method=lu.FromCore(elastic), samples=192, progress=False)
+    with pytest.warns(UserWarning, match=RESTART):
+        resumed = lu.resume(path, task=toy_task(), method=lu.FromCore(elastic), samples=192, progress=False)
+        continued = train(lu.FromCore(elastic), save=path, resume=True)
     assert_same_weights(resumed.model, train(lu.FromCore(elastic)).model)
-    assert_same_weights(resumed.model, train(lu.FromCore(elastic), save=path, resume=True).model)
+    assert_same_weights(resumed.model, continued.model)
+
+
+def warm_up_by_counting(run):
+    view = run.view(run.replica(), lambda view, layer, grads: None)
+
+    def worker():
+        for count, batch in enumerate(run.batches(0), start=1):
+            step(run, view, batch)
+            view.layers[0].flat.add_(1 / count)
+
+    return [worker]
+
+
+@pytest.mark.parametrize("engine", ["virtual", "threads", "processes"])
+def test_first_restart_of_a_users_function_gets_one_warning(engine, tmp_path):
+    method = lu.FromCore(warm_up_by_counting)
+    with pytest.warns(UserWarning, match=RESTART) as caught:
+        warnings.simplefilter("always", UserWarning)
+        restarted = train(method, engine=engine, save=tmp_path / "run.pt", save_every=64)
+    assert [warning.filename for warning in caught] == [__file__]
+    uninterrupted = train(method, save=tmp_path / "run.pt", save_every=192)
+    assert not torch.equal(restarted.model[1].bias, uninterrupted.model[1].bias)
+
+
+def test_resuming_restarts_the_threads_but_reading_does_not(tmp_path):
+    method = lu.FromCore(warm_up_by_counting)
+    train(method, save=tmp_path / "run.pt")
+    resume = partial(lu.resume, tmp_path / "run.pt", task=toy_task(), method=method, progress=False)
+    assert resume().samples == 192
+    with pytest.warns(UserWarning, match=RESTART):
+        resume(samples=200)
+
+
+@pytest.mark.parametrize("name", TWINS)
+def test_core_methods_restart_without_a_warning(name, tmp_path):
+    assert_same_run(name, save=tmp_path / "run.pt", save_every=48)
 
 
 @pytest.mark.parametrize("options", [{"engine": "processes"}, {"save_every": 96}])
 def test_python_counters_get_a_warning_where_they_are_lost(options, tmp_path):
+    warnings.filterwarnings("ignore", f".*{RESTART}")
     method = lu.FromCore(partial(elastic, make_counter=list), 2)
     train(method)
     for quiet in (lu.FromCore(elastic, 2), lu.FromCore(core.pd_asgd), lu.FromCore(core.layup, 2)):

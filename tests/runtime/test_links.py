@@ -2,6 +2,7 @@
 
 import math
 import random
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
@@ -197,6 +198,7 @@ def test_messages_in_flight_at_the_end_do_not_undo_training():
 @dataclass(frozen=True)
 class Uploaders(lu.Method):
     workers: int = 3
+    routes: Callable = lambda i, n: [(i, None)]  # The senders and receivers of a step's messages.
 
     def programs(self, run):
         replica = run.replica()
@@ -205,13 +207,41 @@ class Uploaders(lu.Method):
             view = run.view(replica, run.write)
             for batch in run.rounds(i):
                 view.backward(view.forward(batch))
-                run.transfer(i, replica.flats)
+                for sender, receiver in self.routes(i, self.workers):
+                    run.transfer(sender, replica.flats, to=receiver)
 
         return [lu.Program(i, partial(worker, i)) for i in range(self.workers)]
 
 
 def test_transfers_queue_at_the_server():
     assert train(Uploaders(), steps=1, link=lu.Link(0.5, SIZE)).seconds == pytest.approx(STEP + 3 + 0.5)
+
+
+@pytest.mark.parametrize(
+    ("routes", "transmissions"),
+    [
+        pytest.param(lambda i, n: [(i, (i + 1) % n)], 1, id="ring"),
+        pytest.param(lambda i, n: [(i, 0)] if i else [], 7, id="to one worker"),
+        pytest.param(lambda i, n: [(n, i)], 8, id="pulls"),
+        pytest.param(lambda i, n: [(i, None), (n, i)], 9, id="pulls overlap with pushes"),
+    ],
+)
+def test_transfers_queue_only_at_their_own_ends(routes, transmissions):
+    result = train(Uploaders(8, routes), steps=1, link=lu.Link(bandwidth=SIZE))
+    assert result.seconds == pytest.approx(STEP + transmissions)
+    assert result.bytes_put == SIZE * sum(len(routes(i, 8)) for i in range(8))
+
+
+def test_transfer_takes_the_worse_link_of_its_ends():
+    method = Uploaders(3, lambda i, n: [] if i else [(0, 1)])
+    seconds = [train(method, steps=1, link={slow: lu.Link(latency=2)}).seconds for slow in range(3)]
+    assert seconds == pytest.approx([STEP + 2, STEP + 2, STEP])
+
+
+@pytest.mark.parametrize("receiver", [-1, 3, "server"])
+def test_transfer_to_an_unknown_worker_is_rejected(receiver):
+    with pytest.raises(lu.ArgumentError, match=f"to={receiver!r} is not a worker"):
+        train(Uploaders(3, lambda i, n: [(i, receiver)]))
 
 
 def test_middle_block_shares_its_interface_between_activations_and_gradients():

@@ -187,6 +187,7 @@ def run_segments(
     unsaved = ""
     sends: Counter[str] = Counter()
     health: Health | Callable[[], Health]
+    may_lose_state = getattr(plan.method, "_may_lose_state", False)
 
     def on_signal() -> None:
         segment.stopped = True
@@ -199,6 +200,12 @@ def run_segments(
             segment.attempts = saver.attempts
             if signals.received:
                 segment.stopped = True
+            if may_lose_state and state is not None:
+                may_lose_state = False
+                warn(
+                    f"{plan.method} continues from a checkpoint, so the local variables of its threads start anew. If "
+                    "they hold state, such as a counter, keep it in tensors that you create before the threads start."
+                )
             run, evaluator = run_segment(segment)
             sends.update(attempted=sum(run.transport.attempted), sent=sum(run.transport.sent))
             evaluator.on_evaluation = plan.on_evaluation
