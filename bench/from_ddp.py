@@ -1,4 +1,4 @@
-"""Time the LayUp loop of ``docs/from-ddp.md`` against the same loop with DDP, with and without a straggler.
+"""Time the LayUp loop of ``docs/from-ddp.md`` against its DDP loop, with and without a straggler.
 
 Loading a batch sleeps for 10 ms in place of a larger model's computation, and four times as long on the straggler.
 """
@@ -12,8 +12,7 @@ from importlib import import_module
 from pathlib import Path
 from statistics import median
 
-import torch
-from torch.utils.data import DataLoader, DistributedSampler, Subset
+from torch.utils.data import Subset
 
 import minilayup as lu
 
@@ -32,31 +31,11 @@ class SlowDataset(Subset):
         return super().__getitems__(indices)
 
 
-def train_with_ddp(dataset, epochs):
-    script = import_module("script")
-    torch.distributed.init_process_group("gloo")
-    torch.manual_seed(0)
-    model = torch.nn.parallel.DistributedDataParallel(script.make_model())
-    sampler = DistributedSampler(dataset)
-    loader = DataLoader(dataset, batch_size=32, sampler=sampler)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, epochs * len(loader))
-    for epoch in range(epochs):
-        sampler.set_epoch(epoch)
-        for batch in loader:
-            script.compute_loss(model, batch).backward()
-            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-            optimizer.step()
-            optimizer.zero_grad()
-            scheduler.step()
-    return model.module
-
-
 def measure(method, slowdown):
     """Return the seconds and the test loss of one rank."""
     script = import_module("script")
     import_module("torch._dynamo")  # The first optimizer would import it on the clock.
-    train = train_with_ddp if method == "DDP" else import_module("with_layup").train
+    train = import_module(f"with_{method.lower()}").train
     dataset = SlowDataset(script.train_set, range(len(script.train_set)))
     dataset.seconds = (0.01, 0.01 * slowdown)
     sys.stdout = None

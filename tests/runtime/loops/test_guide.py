@@ -1,10 +1,12 @@
-"""The two-rank loop of ``docs/from-ddp.md``, as printed there. Step counts set each rank's pace, instead of sleeps."""
+"""The scripts of ``docs/from-ddp.md``, as printed there. Step counts set each rank's pace, instead of sleeps."""
 
 import math
 import os
 import re
+import runpy
 import sys
-from contextlib import suppress
+import warnings
+from contextlib import nullcontext, suppress
 from importlib import import_module
 from pathlib import Path
 
@@ -14,6 +16,7 @@ from ranks import TIMEOUT
 from torch.utils.data import DistributedSampler, Subset
 
 import minilayup as lu
+from tests.runtime.loops.common import assert_same_weights
 
 GUIDE = Path(__file__).parents[3] / "docs" / "from-ddp.md"
 STEPS = 20  # Of DDP, per epoch.
@@ -27,10 +30,90 @@ def folder(tmp_path):
     return tmp_path
 
 
-def run_rank(folder, durations, epochs_until_interrupt, resume):
-    """Train for two epochs, and return the samples and learning rates of each."""
+def apply_diff(source, diff):
+    """Apply each hunk of a diff that ignores indentation to the one place where it fits."""
+    lines = source.splitlines()
+    for hunk in map(str.splitlines, diff.split("@@\n")):
+        old = [line[1:].strip() for line in hunk if line[0] != "+"]
+        stripped = [line.strip() for line in lines]
+        [start] = [index for index in range(len(lines)) if stripped[index : index + len(old)] == old]
+        lines[start : start + len(old)] = [line[1:] for line in hunk if line[0] != "-"]
+    return "\n".join(lines) + "\n"
+
+
+def get_diffs():
+    return re.findall(r"```diff\n(.*?)```", GUIDE.read_text("utf-8"), flags=re.DOTALL)
+
+
+def enter_folder(folder):
     os.chdir(folder)
     sys.path.insert(0, str(folder))
+    warnings.simplefilter("error", UserWarning)
+
+
+def test_both_steps_turn_the_ddp_script_into_the_layup_script(folder):
+    script = (folder / "with_ddp.py").read_text("utf-8").replace("with_ddp", "with_layup")
+    for diff in get_diffs():
+        script = apply_diff(script, diff)
+    assert script == (folder / "with_layup.py").read_text("utf-8")
+
+
+def train_scripts(folder, *names):
+    enter_folder(folder)
+    return [import_module(name).train(Subset(import_module("script").train_set, range(SIZE)), 2) for name in names]
+
+
+def test_first_step_equals_ddp_with_one_rank(folder):
+    ported = apply_diff((folder / "with_ddp.py").read_text("utf-8"), get_diffs()[0])
+    (folder / "ported.py").write_text(ported, encoding="utf-8")
+    (folder / "unclipped.py").write_text(ported.replace(", max_grad_norm=1.0", ""), encoding="utf-8")
+    [(ddp, model, unclipped)] = lu.launch(train_scripts, 1, folder, "with_ddp", "ported", "unclipped")
+    assert_same_weights(model, ddp)
+    assert not torch.equal(unclipped[1].weight, ddp[1].weight)
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_gan_step_equals_the_plain_loop_only_with_its_new_lines(folder):
+    def run(name, port):
+        gan = runpy.run_path(folder / name)
+        torch.manual_seed(0)
+        models, optimizers = gan["make_gan"]()
+        with port(models, optimizers):
+            for real in (torch.randn(320, 2) + 3).split(32):
+                gan["train_step"](models, optimizers, real)
+        return models
+
+    (folder / "plain.py").write_text(re.sub(r".*# New.*\n", "", (folder / "gan.py").read_text("utf-8")), "utf-8")
+    assert_same_weights(run("gan.py", lu.layerwise), run("plain.py", lambda *_: nullcontext()))
+    with pytest.warns(UserWarning, match="requires_grad_"):
+        run("plain.py", lu.layerwise)
+
+
+def run_gan_rank(folder):
+    """Train in lockstep for two epochs, and return the models and the number of updates of each optimizer."""
+    enter_folder(folder)
+    optimizers = []
+
+    class Paced(lu.layup):
+        def _on_step_end(self):
+            optimizers[:] = self.optimizers
+            super()._on_step_end()
+            assert self._group.mesh.wait(lambda: self.global_steps >= 2 * self.steps, TIMEOUT)
+
+    lu.layup = Paced
+    models = import_module("gan_with_layup").train(torch.randn(SIZE, 2) + 3, 2)
+    return models, [{int(state["step"]) for state in optimizer.state.values()} for optimizer in optimizers]
+
+
+def test_gan_with_two_ranks_trains_each_model_once_per_batch(folder):
+    (first, first_steps), (second, second_steps) = lu.launch(run_gan_rank, 2, folder)
+    assert first_steps == second_steps == [{2 * STEPS}, {2 * STEPS}]
+    assert_same_weights(first, second)
+
+
+def run_rank(folder, durations, epochs_until_interrupt, resume):
+    """Train for two epochs, and return the samples and learning rates of each."""
+    enter_folder(folder)
     epochs = []
 
     class Recorded(Subset):
