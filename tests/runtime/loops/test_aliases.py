@@ -136,10 +136,22 @@ def test_lasting_assignment_is_trained(port, assign, keeps_aliases):
     assert_same_weights(model, reference, atol=1e-6)
 
 
-def test_ranks_keep_gossip_that_arrives_during_validation_or_after_an_assignment(monkeypatch):
+def test_fused_optimizer_follows_a_parameter_with_a_new_layout():
+    model, reference = make_twins()
+    optimizer = MAKE_OPTIMIZER(reference.parameters())
+    with lu.layerwise(model, lu.rules.SGD(0.1, 0.9, fused=True)):
+        for batch in make_batches(3):
+            train(model, [batch])
+            train(reference, [batch], optimizer=optimizer)
+            transpose(model)
+    assert_same_weights(model, reference, atol=1e-6)
+
+
+def test_assignments_by_the_loop_or_the_optimizer_lose_no_gossip(monkeypatch):
     def run(has_assignments):
         first, second = make_twins()
-        contexts = make_contexts(monkeypatch, [first, second], lambda rank: {"rule": RULE, "probability": 1.0})
+        optimizer = partial(AssigningSGD if has_assignments else optim.SGD, lr=0.1)
+        contexts = make_contexts(monkeypatch, [first, second], lambda rank: {"optimizer": optimizer, "probability": 1})
 
         def step(rank, batch):
             train([first, second][rank], [batch])
