@@ -76,13 +76,16 @@ class ParameterBindings:
         for parameters, layer in zip(leaves, replica.layers):
             for name, parameter, slot in zip(layer.names, parameters, layer.tensors):
                 self._bindings[id(parameter)] = Binding(name, parameter, slot)
-                if self._is_flat:
-                    self._move_into(slot, parameter)
+                self._bind(parameter, slot)
 
     @property
     def parameters(self) -> list[nn.Parameter]:
         """The parameters that are stored in the replica."""
         return [binding.parameter for binding in self._bindings.values()]
+
+    def has_assignments(self) -> bool:
+        """Return whether a trainable parameter has received another tensor since it was last bound to its slot."""
+        return any(key.requires_grad and key.untyped_storage() is not bound() for key, bound in self._storages.items())
 
     def find_mismatch(self) -> str | None:
         """Describe the first trainable parameter that no longer matches the replica, or return None."""
@@ -113,7 +116,7 @@ class ParameterBindings:
             for _, parameter, slot in moved:
                 if parameter.stride() != slot.stride():  # Fused kernels need the layout of the optimizer's state.
                     parameter.data = torch.empty_like(slot).copy_(parameter.data)
-                slot.data = parameter.data
+                self._bind(parameter, slot)
             return
 
         previous = {self._storages[binding.parameter]() for binding in moved}
@@ -121,7 +124,7 @@ class ParameterBindings:
             # Clone first, because two parameters may have swapped their storage.
             values = [binding.parameter.detach().clone() for binding in moved]
             for (_, parameter, slot), value in zip(moved, values):
-                self._move_into(slot.copy_(value), parameter)
+                self._bind(parameter, slot.copy_(value))
 
     def update_converted(self) -> None:
         """Copy the replica's weights into the parameters that were converted to another dtype or device."""
@@ -138,8 +141,11 @@ class ParameterBindings:
             for binding, state in zip(self._bindings.values(), states)
         }
 
-    def _move_into(self, slot: Tensor, parameter: Tensor) -> None:
-        parameter.data = with_own_storage(slot)
+    def _bind(self, parameter: Tensor, slot: Tensor) -> None:
+        if self._is_flat:
+            parameter.data = with_own_storage(slot)
+        else:
+            slot.data = parameter.data
         self._storages[parameter] = weakref.ref(parameter.untyped_storage())
 
     def _find_moved(self, parameters: Iterable[Tensor] | None = None) -> list[Binding]:

@@ -60,7 +60,7 @@ class ForwardHooks:
         for table, value in zip(_TABLES, (True, True, self._on_return)):
             table[self._key] = value
         # PyTorch warns that global hooks also fire for the wrapper of a compiled module, which these hooks rely on.
-        warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global hooks", append=True)
+        warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global hooks")
 
         # `Module.compile` creates no wrapper module. It sets this attribute, which is neither copied nor saved.
         self._compiled_calls = {module: call for module in self.modules if (call := module._compiled_call_impl)}

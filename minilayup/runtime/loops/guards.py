@@ -65,7 +65,7 @@ class Guards:
         if checks := self._find_any(parameters):
             owners = {self._find_checks(parameter) for parameter in parameters if parameter.requires_grad}
             if max_norm == checks.max_grad_norm and owners <= {checks}:
-                return checks.on_clipping(set(parameters))  # Clipping twice would round differently.
+                return checks.on_clipping(parameters)  # Clipping twice would round differently.
             checks.on_other_clipping(max_norm)
         original(parameters, max_norm, *args, **kwargs)
 

@@ -388,6 +388,8 @@ class layerwise:
         with torch.no_grad(), torch._C._DisableAutocast():
             self._transform(values)
             rule.step_all([self._replica.layers[index] for index in indices], values, self._lr)
+        for index in indices:
+            self._bindings.rebind(self._replica.layers[index].parameters)  # An optimizer may assign ``.data``.
 
     def _on_backward_end(self) -> None:
         self._advance()
@@ -419,7 +421,7 @@ class layerwise:
         """Stand in for the loop's ``optimizer.step()``: apply any gradients that are still accumulating."""
         with torch.enable_grad():
             loss = closure and closure()
-        self._checks.on_step()
+        self._checks.on_step(self._bindings.has_assignments())
         if self._micro_batch:
             self._finish_step()
         self._checks.on_step_end(optimizer)

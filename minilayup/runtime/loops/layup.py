@@ -209,7 +209,8 @@ class layup(layerwise):
     def _rebuild(self, mismatch: str) -> None:
         raise ArgumentError(
             f"{mismatch} Inside lu.layup, all ranks must keep the same layers. "
-            "Exit the context, change the model on every rank and enter a new context."
+            "Exit the context, change the model on every rank and enter a new context. A parameter that is trainable "
+            "on entry can be frozen and unfrozen inside."
         )
 
     def _on_forward_start(self) -> None:
@@ -224,10 +225,9 @@ class layup(layerwise):
         if not self._has_seen_forward and self._lr is None:
             self._wait_for_sends()
         super()._update_layers(grads)
-        with torch.no_grad():
-            for index in grads:
-                self._bindings.rebind(self._replica.layers[index].parameters)  # An optimizer may assign `.data`.
-                if self._peer is not None:
+        if self._peer is not None:
+            with torch.no_grad():
+                for index in grads:
                     self._group.transport.send(self._peer, index, writer=0)
 
     def _on_step_end(self) -> None:

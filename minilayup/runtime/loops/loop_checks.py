@@ -39,10 +39,12 @@ class LoopChecks:
     _passes: int = 0  # Backward passes since the loop last called step().
     _rates: list[float] | None = None  # Learning rates after the latest backward pass.
     _has_stepped: bool = False  # Whether the loop calls step() at all, which is optional.
-    _unstepped: set[Optimizer] = field(default_factory=set)  # They have made an update since the loop stepped them.
+    _unstepped: set[Tensor] = field(default_factory=set)  # Updated since the loop last stepped their optimizer.
     _is_skipped: bool = False  # Whether the loop has stepped other optimizers than those of the latest pass.
     _was_skipped: bool = False  # The same for an earlier one of the `_passes`.
-    _clipped: set[frozenset[Optimizer]] = field(default_factory=set)  # What each of the loop's clipping calls covers.
+    _clipped: set[frozenset[Tensor]] = field(
+        default_factory=set
+    )  # The parameters of each of the loop's clipping calls.
     _reported: set[str] = field(default_factory=set)
 
     def on_forward(self) -> None:
@@ -77,7 +79,7 @@ class LoopChecks:
                 "accumulated. If they should train the model, keep optimizer.step() before it, which applies them.",
             )
 
-    def on_step(self) -> None:
+    def on_step(self, has_assignments: bool = False) -> None:
         """Check that the loop's call of ``optimizer.step()`` ends the same step as the context has made."""
         if self._passes > self.micro_batches:
             self._report(
@@ -92,13 +94,19 @@ class LoopChecks:
                 "The learning rate changed between backward() and optimizer.step(), but backward() has already "
                 "updated the model. Set the rate before backward().",
             )
+        elif self._passes == self.micro_batches and has_assignments:
+            self._report(
+                "weights",
+                "The loop assigns weights between backward() and optimizer.step(), but backward() has already updated "
+                f"the previous ones. Pass micro_batches={self._passes + 1}, so that the update waits for step().",
+            )
         self._passes = 0
 
     def on_step_end(self, optimizer: Optimizer) -> None:
         """Record the loop's call of ``optimizer.step()``, and check that the loop has clipped the update as a whole."""
         if self._clipped and not any(map(self._unstepped.issubset, self._clipped)):
             self.on_other_clipping(self.max_grad_norm or math.inf)
-        self._unstepped.discard(optimizer)
+        self._unstepped.difference_update(get_parameters(optimizer))
         self._has_stepped = True
         self._is_skipped = bool(self._unstepped)
         self._was_skipped = False
@@ -106,7 +114,7 @@ class LoopChecks:
     def on_any_step(self, optimizer: Optimizer, is_for_model: bool = True) -> None:
         """Record an update by any optimizer in the process. One for this model must belong to the context."""
         if optimizer in self.optimizers:
-            self._unstepped.add(optimizer)
+            self._unstepped.update(get_parameters(optimizer))  # During an update, it lists only those that are due.
         elif is_for_model:
             self._report(
                 "optimizer",
@@ -116,9 +124,9 @@ class LoopChecks:
         elif self._passes:
             self._is_skipped = True
 
-    def on_clipping(self, parameters: set[Tensor]) -> None:
+    def on_clipping(self, parameters: list[Tensor]) -> None:
         """Record a call of ``clip_grad_norm_`` that ``max_grad_norm`` replaces."""
-        self._clipped.add(frozenset(item for item in self.optimizers if parameters.intersection(get_parameters(item))))
+        self._clipped.add(frozenset(parameters))
 
     def on_other_clipping(self, max_norm: float) -> None:
         """Report a call of ``clip_grad_norm_`` that the context does not replace. An infinite limit only measures."""
@@ -127,7 +135,7 @@ class LoopChecks:
                 "clipping",
                 "clip_grad_norm_ has no effect, because backward() has already applied the gradients. Pass "
                 f"max_grad_norm={max_norm} and update='block' to a context around exactly the parameters that the call "
-                "clips, or replace it by max_layer_grad_norm=.",
+                "clips, with their own optimizer. Or replace it by max_layer_grad_norm=.",
             )
 
     def on_unfinished_step(self, passes: int) -> None:

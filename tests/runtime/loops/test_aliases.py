@@ -8,12 +8,12 @@ from functools import partial
 
 import pytest
 import torch
-from ranks import TIMEOUT, map_in_threads
+from ranks import TIMEOUT, free_port, map_in_threads
 from torch import nn, optim
 
 import minilayup as lu
 from tests.runtime.loops.common import OPTIMIZERS, assert_same_weights, compute_loss, make_batches, make_twins, train
-from tests.runtime.loops.test_layup import make_contexts
+from tests.runtime.loops.test_layup import make_contexts, set_rank
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 
@@ -49,7 +49,7 @@ def port(request, monkeypatch):
         "layup with assignments": {"optimizer": partial(AssigningSGD, lr=0.1, momentum=0.9)},
     }[request.param]
     if "layup" in request.param:
-        return lambda model: make_contexts(monkeypatch, [model], lambda rank: options)[0]
+        return lambda model, **more: make_contexts(monkeypatch, [model], lambda rank: options | more)[0]
     return partial(lu.layerwise, **options)
 
 
@@ -103,6 +103,42 @@ def test_validation_with_swapped_weights_leaves_training_unchanged(port, options
     with port(model):
         outcome = train_with_ema(model, None, **options)
     assert outcome == train_with_ema(reference, MAKE_OPTIMIZER(reference.parameters()), **options)
+    assert_same_weights(model, reference)
+
+
+def train_with_weight_noise(model, optimizer, keep):
+    torch.manual_seed(1)
+    for batch in make_batches(3):
+        clean = {parameter: keep(parameter.data) for parameter in model.parameters()}
+        for parameter in clean:
+            parameter.data = parameter.data + 0.1 * torch.randn_like(parameter)
+        compute_loss(model, *batch).backward()
+        for parameter in clean:
+            parameter.data = clean[parameter]
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+@pytest.mark.parametrize("port", ["optimizer", "layup", "layup with assignments"], indirect=True)
+@pytest.mark.parametrize("keep", [torch.clone, torch.detach])
+def test_swap_around_the_backward_pass_gets_advice_that_makes_it_exact(port, keep):
+    model, reference = make_twins()
+    with pytest.warns(UserWarning, match="Pass micro_batches=2"), port(other := copy.deepcopy(model)) as context:
+        train_with_weight_noise(other, *context.optimizers, keep)
+    with port(model, micro_batches=2) as context:
+        train_with_weight_noise(model, *context.optimizers, keep)
+    train_with_weight_noise(reference, MAKE_OPTIMIZER(reference.parameters()), keep)
+    assert_same_weights(model, reference)
+
+
+@pytest.mark.parametrize("context", [lu.layerwise, lu.layup])
+def test_optimizer_that_assigns_weights_is_not_reported(context, monkeypatch):
+    model, reference = make_twins()
+    optimizer = AssigningSGD(model.parameters(), lr=0.1)
+    set_rank(monkeypatch, 0, 1, free_port())
+    with context(model, optimizer):
+        train(model, make_batches(2), optimizer=optimizer)
+    train(reference, make_batches(2), optimizer=optim.SGD(reference.parameters(), lr=0.1))
     assert_same_weights(model, reference)
 
 

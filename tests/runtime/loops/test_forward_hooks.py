@@ -3,6 +3,7 @@
 import copy
 import io
 import pickle
+import warnings
 
 import pytest
 import torch
@@ -136,6 +137,7 @@ def test_hooks_run_once_around_a_compiled_model(compile_model):
 def test_one_context_per_epoch_compiles_once(compile_model):
     """This relies on private tables, so ``make test-minimum`` also runs it with the oldest supported PyTorch."""
     torch.compiler.reset()
+    warnings.filterwarnings("error", ".*global hooks")
     graphs = []
     model = Stack([Stack([nn.Linear(12, 4)])])
     compiled = compile_model(model, backend=lambda graph, inputs: graphs.append(graph) or graph, fullgraph=True)

@@ -102,6 +102,11 @@ def halve_rate(model, optimizer):
         ({"optimizer": None}, {"every": 1}, "its own Adam.*optimizer="),
         ({"optimizer": optim.Adam}, {"every": 1}, "its own Adam.*optimizer="),
         ({}, {"every": 1, "before_step": halve_rate}, r"Set the rate before backward\(\)"),
+        (
+            {"update": "block", "max_grad_norm": 0.5},
+            {"every": 1, "before_step": lambda model, _: clip_grad_norm_(model[0].parameters(), 0.5)},
+            "exactly the parameters that the call clips",
+        ),
         *(
             (options, {"every": 1, "before_step": lambda model, _: clip_grad_norm_(model.parameters(), 0.5)}, message)
             for options in ({}, {"update": "block"}, {"update": "block", "max_grad_norm": 2})
