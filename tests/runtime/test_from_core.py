@@ -15,7 +15,7 @@ from tests.runtime.loops.common import assert_same_weights
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 
-RESTART = "local variables of its threads start anew"
+RESTART = "local variables of its threads are reset"
 OPTIONS = {"samples": 192, "batch_size": 8, "engine": "virtual", "progress": False, "shuffle": False}
 TWINS = {
     "sync_sgd": (lu.FromCore(core.sync_sgd, 3), lu.SyncSGD(3)),

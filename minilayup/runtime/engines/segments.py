@@ -203,7 +203,7 @@ def run_segments(
             if may_lose_state and state is not None:
                 may_lose_state = False
                 warn(
-                    f"{plan.method} continues from a checkpoint, so the local variables of its threads start anew. If "
+                    f"{plan.method} continues from a checkpoint, so the local variables of its threads are reset. If "
                     "they hold state, such as a counter, keep it in tensors that you create before the threads start."
                 )
             run, evaluator = run_segment(segment)

@@ -40,11 +40,9 @@ class LoopChecks:
     _rates: list[float] | None = None  # Learning rates after the latest backward pass.
     _has_stepped: bool = False  # Whether the loop calls step() at all, which is optional.
     _unstepped: set[Tensor] = field(default_factory=set)  # Updated since the loop last stepped their optimizer.
-    _is_skipped: bool = False  # Whether the loop has stepped other optimizers than those of the latest pass.
-    _was_skipped: bool = False  # The same for an earlier one of the `_passes`.
-    _clipped: set[frozenset[Tensor]] = field(
-        default_factory=set
-    )  # The parameters of each of the loop's clipping calls.
+    _is_skipped: bool = False  # Whether, since the latest pass, the loop has stepped only other optimizers.
+    _was_skipped: bool = False  # Whether another pass has begun in that state since the loop last called step().
+    _clipped: set[frozenset[Tensor]] = field(default_factory=set)  # The parameters of each clipping call.
     _reported: set[str] = field(default_factory=set)
 
     def on_forward(self) -> None:
@@ -65,7 +63,7 @@ class LoopChecks:
         self._rates = self._get_rates()
 
     def check_skipped_steps(self) -> None:
-        """Check that the loop has stepped every optimizer that the previous backward pass has used, once it is over."""
+        """Check that the loop has stepped every optimizer of the previous pass. Call this before a pass and on exit."""
         self._was_skipped |= self._is_skipped
         if self._is_skipped and self._unstepped and self._has_stepped:
             self._report("steps", SKIPPED_STEP)
