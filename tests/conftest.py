@@ -40,6 +40,17 @@ def frozen_heap():
     gc.freeze()
 
 
+@pytest.fixture(autouse=True)
+def cleared_dispatch_mode_flags():
+    """Clear the flags that stay set if threads overlap in dispatch modes. With them, PyTorch 2.10 compiles nothing."""
+    from torch.utils import _python_dispatch as dispatch
+
+    dispatch._is_in_torch_dispatch_mode = False
+    dispatch._is_in_non_infra_torch_dispatch_mode = False
+    dispatch._is_in_any_mode_without_ignore_compile_internals = False
+    dispatch.set_is_in_mode_without_ignore_compile_internals(False)
+
+
 @pytest.fixture
 def forked_kernels(monkeypatch):
     """Fork the test's Jupyter kernels from the fork server, which saves seconds per kernel."""
