@@ -6,6 +6,7 @@ import math
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -505,3 +506,17 @@ def test_progress_is_printed_as_lines_without_a_terminal(monkeypatch, capsys):
     assert lines[0] == "LayUp: 40 of 1,000 samples after 30 s, about 720 s left"
     assert 10 < len(lines) < 20
     assert progress.progress_bar(1000, "samples", "LayUp", show=False).disable
+
+
+def test_remaining_time_after_a_checkpoint_depends_only_on_the_new_samples(monkeypatch, capsys, tmp_path):
+    now = [0.0]
+    monkeypatch.setattr(progress, "time", SimpleNamespace(perf_counter=lambda: now[0]))
+    bar = progress.progress_bar(1000, "samples", "LayUp", initial=900)
+    now[0] = 40.0
+    bar.update(40)
+    assert capsys.readouterr().err == "LayUp: 940 of 1,000 samples after 40 s, about 60 s left\n"
+
+    spy = Mock(wraps=progress.progress_bar)
+    monkeypatch.setattr("minilayup.runtime.engines.segments.progress_bar", spy)
+    train(make_task(), samples=4 * BATCH, save=tmp_path / "run.pt", save_every=2 * BATCH)
+    assert [call.args[-1] for call in spy.call_args_list] == [0, 2 * BATCH]

@@ -29,7 +29,7 @@ class _CellOutput:
             self._handle.update(bundle, raw=True)
 
 
-def progress_bar(total: float | None, unit: str, title: str = "", show: bool = True) -> Any:
+def progress_bar(total: float | None, unit: str, title: str = "", show: bool = True, initial: int = 0) -> Any:
     """Create a tqdm bar in a terminal or notebook, or a `ProgressLog` if the output is redirected.
 
     Args:
@@ -37,6 +37,7 @@ def progress_bar(total: float | None, unit: str, title: str = "", show: bool = T
         unit: Name of the counted items, such as "samples".
         title: Text in front of the bar.
         show: If False, return a disabled bar.
+        initial: The count that was reached earlier, and so says nothing about the speed.
     """
     from tqdm import tqdm
 
@@ -45,9 +46,12 @@ def progress_bar(total: float | None, unit: str, title: str = "", show: bool = T
 
     Bar.set_lock(RLock())  # the default is an interprocess lock, which leaks if the process is killed
     options = {"file": _CellOutput(), "position": 0, "delay": 1.0} if is_in_kernel() else {}
-    bar = Bar(total=total, unit=f" {unit}", desc=title or None, leave=False, disable=None if show else True, **options)
+    disable = None if show else True
+    bar = Bar(
+        total=total, unit=f" {unit}", desc=title or None, leave=False, disable=disable, initial=initial, **options
+    )
     if show and bar.disable:
-        return ProgressLog(total, unit, title)
+        return ProgressLog(total, unit, title, initial)
     return bar
 
 
@@ -58,8 +62,9 @@ class ProgressLog:
         n: Number of completed items, as in tqdm.
     """
 
-    def __init__(self, total: float | None, unit: str, title: str) -> None:
-        self.n = 0
+    def __init__(self, total: float | None, unit: str, title: str, initial: int = 0) -> None:
+        self.n = initial
+        self._initial = initial
         self._total = total
         self._unit = unit
         self._title = title
@@ -77,8 +82,8 @@ class ProgressLog:
         self._next_log_time = now + max(LOG_INTERVAL, elapsed / 10)
         count = f"{self.n:,} of {self._total:,.0f}" if self._total else f"{self.n:,}"
         line = f"{self._title}: {count} {self._unit} after {elapsed:,.0f} s"
-        if self._total and self.n:
-            line += f", about {elapsed * (self._total / self.n - 1):,.0f} s left"
+        if self._total and self.n > self._initial:
+            line += f", about {elapsed * (self._total - self.n) / (self.n - self._initial):,.0f} s left"
         sys.stderr.write(line + "\n")
         sys.stderr.flush()
 

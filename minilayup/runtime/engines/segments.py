@@ -101,7 +101,7 @@ class Segment:
 
         The engine calls it several times per second during training. ``progress`` is whether to show the bar.
         """
-        bar = progress_bar(run.budget.samples, "samples", run.plan.method.name, progress)
+        bar = progress_bar(run.budget.samples, "samples", run.plan.method.name, progress, run.samples)
         handle = Watch(run, evaluator)
         watch = self.guard(watch)
 
