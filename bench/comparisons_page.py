@@ -92,6 +92,21 @@ def render_slow_link() -> str:
     return render_markdown(["", *columns], rows)
 
 
+def render_non_iid(part: str) -> str:
+    """Tabulate the mean and the range of the accuracies in one part of the results on sorted shards."""
+
+    def format_cell(result: dict[str, Any] | None) -> str:
+        if result is None:
+            return "–"
+        percentages = [100 * accuracy for accuracy in result["accuracy"]]
+        return f"{fmean(percentages):.1f}% ({min(percentages):.0f}–{max(percentages):.0f})"
+
+    results = load("non_iid")[part]
+    columns = list(next(iter(results.values())))
+    rows = [[title, *(format_cell(row.get(name)) for name in columns)] for title, row in results.items()]
+    return render_markdown(["", *columns], rows)
+
+
 def render_readings() -> str:
     """Tabulate the rows of the claims table that compare both readings of LayUp with DDP."""
     cells = {
@@ -132,6 +147,8 @@ def fill(page: str) -> str:
         "straggler": render_straggler(),
         "clusters": render_clusters(),
         "exchanges": render_exchanges(),
+        "optimizers": render_non_iid("optimizers"),
+        "unequal_links": render_non_iid("links"),
         "calibration": render_calibration(),
     }
     pattern = r"<!-- (\w+) -->\n.*?<!-- end -->"

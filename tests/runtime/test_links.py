@@ -165,6 +165,17 @@ def test_one_message_per_peer_and_layer_is_in_flight(exchange):
     assert result.bytes_put == 4 * 3 * SIZE
 
 
+@pytest.mark.filterwarnings("ignore:Gossip skipped")
+@pytest.mark.parametrize(
+    ("exchange", "least", "most"), [("average", 0.85, 1), ("push-sum", 0.4, 0.6), ("relaxed", 0.4, 0.6)]
+)
+def test_one_slow_link_stops_other_pairs_only_with_averaging(exchange, least, most):
+    """Half of all sends start or end at the slow worker."""
+    steps = 50
+    result = train(lu.LayUp(4, exchange, probability=1.0), steps=steps, link={3: lu.Link(bandwidth=SIZE / (20 * STEP))})
+    assert least < result.skipped / (4 * steps * LAYERS) < most
+
+
 def test_next_message_waits_for_the_acknowledgment():
     gossip = GossipSimulation("push-sum", 2, link=lu.Link(latency=1.0))
     skipped = []
