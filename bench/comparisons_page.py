@@ -7,6 +7,8 @@ data/README.md says which command writes each result file. A table sits between 
 
 import json
 import re
+from collections import Counter
+from operator import itemgetter
 from pathlib import Path
 from statistics import fmean, geometric_mean, median
 from typing import Any
@@ -16,13 +18,38 @@ from minilayup.experiments.paper.report import LEGEND, render_claims, render_mar
 from minilayup.experiments.significance import estimate_mean
 
 ROOT = Path(__file__).parents[1]
-PAGES = [ROOT / f"{name}.md" for name in ("README", "docs/comparisons", "docs/simulator")]
+PAGES = [ROOT / f"{name}.md" for name in ("README", "docs/comparisons", "docs/recipes", "docs/simulator")]
 DEFAULT_RULE = "average, p 0.5"
 TOLERANCE = 0.15
+RECIPES = {  # The titles of the recipes of bench/cifar10.py.
+    "sgd": "SGD",
+    "pd-asgd": "PD-ASGD 1F:2B",
+    "hogwild": "Hogwild!",
+    "ddp": "DDP",
+    "layup": "LayUp, two-way",
+    "layup-one-way": "LayUp, one-way",
+}
 
 
 def load(name: str) -> Any:
     return json.loads((ROOT / "data" / "results" / f"{name}.json").read_text(encoding="utf-8"))
+
+
+def get_best_settings() -> dict[str, Any]:
+    """Return each method's best tuning run on CIFAR-10."""
+    runs = [run for run in load("cifar10")["tuning"].values() if run["accuracy"] is not None]
+    return {name: max((run for run in runs if run["name"] == name), key=itemgetter("accuracy")) for name in RECIPES}
+
+
+def render_cifar10_settings() -> str:
+    """Tabulate each method's best setting on CIFAR-10."""
+    trials = Counter(run["name"] for run in load("cifar10")["tuning"].values())
+    rows = []
+    for name, run in get_best_settings().items():
+        settings = [f"{value:g}" for value in (run["lr"], run["momentum"], run["lr"] / (1 - run["momentum"]))]
+        rows.append([RECIPES[name], *settings, f"{run['accuracy']:.1%}", str(trials[name])])
+    columns = ["Learning rate", "Momentum", "Effective rate", "Validation accuracy", "Settings tried"]
+    return render_markdown(["", *columns], rows)
 
 
 def render_exchanges() -> str:
@@ -141,6 +168,7 @@ def fill(page: str) -> str:
     """Return the page with its tables replaced by the current ones."""
     tables = {
         "claims": f"{render_claims(load('claims'))}\n\n{LEGEND}",
+        "cifar10_settings": render_cifar10_settings(),
         "wall_clock": render_wall_clock(),
         "slow_link": render_slow_link(),
         "readings": render_readings(),

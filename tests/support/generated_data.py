@@ -8,6 +8,7 @@ import tarfile
 
 import numpy as np
 import torchvision
+from PIL import Image
 
 WORDS = {"neg": ["dull", "awful", "didn't"], "pos": ["great", "moving", "café"]}
 
@@ -52,3 +53,14 @@ def write_cifar(folder, monkeypatch, classes=10, count=4):
         monkeypatch.setattr(dataset, attribute, [write_batch(name) for name, _ in getattr(dataset, attribute)])
     checksum = write(dataset.meta["filename"], {dataset.meta["key"]: [f"class {k}" for k in range(classes)]})
     monkeypatch.setattr(dataset, "meta", {**dataset.meta, "md5": checksum})
+
+
+def write_image_folders(folder, count=4, size=8):
+    """Write ``count`` PNG images per class to train/CLASS/ and test/CLASS/. Each class has its own color."""
+    rng = np.random.RandomState(0)
+    for label, color in enumerate(rng.randint(32, 224, (10, 3))):
+        for split in ("train", "test"):
+            (folder / split / f"class {label}").mkdir(parents=True)
+            for index in range(count):
+                pixels = color + rng.randint(-16, 16, (size, size, 3))
+                Image.fromarray(pixels.astype(np.uint8)).save(folder / split / f"class {label}" / f"{index}.png")

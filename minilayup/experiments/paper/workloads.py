@@ -32,12 +32,14 @@ class Workload:
         load: Function that creates the task. It takes ``download``.
         protocol: The target, budget and batch size.
         rule: The optimizer, with the center of the learning rate grid.
+        warm_up: Fraction of a run in which the learning rate rises, before a cosine decay. If 0, the rate is constant.
     """
 
     title: str
     load: Callable[..., Task]
     protocol: Protocol
     rule: rules.Rule
+    warm_up: float = 0.0
 
 
 def _make_protocol(target: float, samples: int, batch_size: int) -> Protocol:
@@ -47,7 +49,9 @@ def _make_protocol(target: float, samples: int, batch_size: int) -> Protocol:
 def _make_cifar(depth: int, classes: int, target: float) -> Workload:
     load = partial(tasks.by_name[f"cifar{classes}"], f"resnet{depth}", augment=True)
     protocol = _make_protocol(target, samples=20 * 50_000, batch_size=128)
-    return Workload(f"ResNet-{depth} on CIFAR-{classes}", load, protocol, rules.SGD(0.05, weight_decay=5e-4))
+    # The search starts at four times this rate, which is the lr / (1 - momentum) of bench/cifar10.py for three workers.
+    rule = rules.SGD(0.75, weight_decay=5e-4)
+    return Workload(f"ResNet-{depth} on CIFAR-{classes}", load, protocol, rule, warm_up=0.15)
 
 
 WORKLOADS = {
@@ -73,6 +77,8 @@ def make_workload_rows(
     A run on the CPU or on simulated GPUs gets its ratios, but no verdict on the claim.
     """
     options: dict[str, Any] = {"devices": list(devices), "rule": workload.rule, "engine": ENGINE}
+    if rising := round(workload.warm_up * study.protocol.samples):
+        options["schedule"] = rules.WarmUp(rising, then=rules.Cosine(study.protocol.samples - rising))
     equal = Condition(workload.title, task, options)
     slowed = Condition(f"{workload.title}, {SLOWDOWN:g}× straggler", task, {**options, "slow": {0: SLOWDOWN}}, equal)
     ddp = Contestant("DDP", DDP(workers))

@@ -1,0 +1,76 @@
+"""``bench/cifar10_study.py`` on generated images, and the results that it has stored."""
+
+import cifar10
+import cifar10_study as study
+import comparisons_page
+import pytest
+import torch
+
+import minilayup as lu
+from tests.experiments.test_cifar10_recipe import make_shallow
+
+
+@pytest.fixture
+def data(tmp_path, monkeypatch):
+    """Shrink the study, and return a training and a test set whose classes differ in their colors."""
+    for name, value in {"TRIALS": 2, "SHORT_EPOCHS": 1, "VALIDATION_IMAGES": 20, "SEEDS": (0,)}.items():
+        monkeypatch.setattr(study, name, value)
+    monkeypatch.setattr(study, "RESULTS", tmp_path / "results.json")
+    monkeypatch.setattr(study, "CHECKPOINTS", tmp_path / "checkpoints")
+    for name, value in {"EPOCHS": 1, "BATCH_SIZE": 10, "resnet20": make_shallow}.items():
+        monkeypatch.setattr(cifar10, name, value)
+    generator = torch.Generator().manual_seed(0)
+    labels = torch.arange(110) % 10
+    images = torch.randn(10, 3, 1, 1, generator=generator)[labels] + torch.randn(110, 3, 8, 8, generator=generator)
+    return (images[:80], labels[:80]), (images[80:], labels[80:])
+
+
+def test_recipes_are_the_best_stored_settings():
+    best = {name: (run["lr"], run["momentum"]) for name, run in comparisons_page.get_best_settings().items()}
+    assert {name: (recipe.lr, recipe.momentum) for name, recipe in cifar10.RECIPES.items()} == best
+
+
+def test_search_climbs_to_the_best_setting(monkeypatch):
+    def measure(stage, name, task, method, setting, epochs):
+        is_stable = setting.rate <= 4
+        return {"accuracy": setting.rate / 10 - abs(setting.momentum - 0.6) if is_stable else None}
+
+    monkeypatch.setattr(study, "measure", measure)
+    assert study.tune("sgd", task=None) == (4, 0.6)
+
+
+def test_validation_images_are_not_trained_on(data):
+    task = study.make_short_task(data[0])
+    trained, held_out = ({image.sum().item() for image in split.source[0]} for split in (task.train, task.test))
+    assert (len(trained), len(held_out), len(trained | held_out)) == (60, 20, 80)
+
+
+@pytest.mark.slow
+def test_stages_store_each_run_once_and_only_the_final_one_reads_the_test_set(data, monkeypatch):
+    train, test = data
+    study.run_tuning(train, None)
+    study.run_controls(train, None)
+    study.run_final(train, test)
+    results = study.read()
+    assert {stage: len(runs) for stage, runs in results.items()} == {"tuning": 12, "controls": 9, "final": 9}
+
+    monkeypatch.delattr(cifar10, "train")
+    for run_stage in study.STAGES.values():
+        run_stage(train, test)
+    assert study.read() == results
+
+
+@pytest.mark.parametrize("delay", [0, 2])
+def test_plain_loop_matches_hogwild_with_stashed_weights(data, monkeypatch, delay):
+    """With one image and no augmentation, the order of the batches cannot differ between the two."""
+    model = torch.nn.Sequential(torch.nn.Conv2d(3, 4, 8), torch.nn.Flatten(), torch.nn.Linear(4, 10))
+    images = data[0][0][:1].expand(300, -1, -1, -1) / 8, data[0][1][:1].expand(300)
+    task = lu.Task(model, images, images, lu.tasks.classification_loss, augment=lambda batch, seed, index: batch)
+    monkeypatch.setattr(cifar10, "make_schedule", lambda samples: lambda seen: 1.0)
+    monkeypatch.setattr(study, "score", lambda task, model: model)
+    plain = study.train_with_delay(task, study.Setting(0.05, 0.6), epochs=1, delay=delay)
+
+    method, rule = lu.Hogwild(delay + 1, weights="stashed"), lu.rules.SGD(0.02, 0.6, cifar10.WEIGHT_DECAY)
+    options = {"samples": 300 - 10 * delay, "batch_size": 10, "engine": lu.Virtual(jitter=0), "progress": False}
+    result = lu.train(task, method, rule=rule, **options)
+    torch.testing.assert_close(list(plain.parameters()), list(result.model.parameters()), atol=1e-5, rtol=0)

@@ -1,0 +1,25 @@
+"""``bench/cifar10.py`` on GPUs, with generated images."""
+
+import cifar10
+import pytest
+from generated_data import write_image_folders
+from gpus import PROCESSES, TWO_GPUS, two_gpus
+
+import minilayup as lu
+
+
+@two_gpus
+@pytest.mark.parametrize(("method", "replicas"), [("pd-asgd", 1), ("ddp", 2), ("layup", 2), ("layup-one-way", 2)])
+def test_resnet18_trains_in_wall_clock_time(method, replicas, tmp_path, monkeypatch):
+    write_image_folders(tmp_path, count=2, size=4)
+    recipe = cifar10.RECIPES[method]
+    if recipe.gpu_engine == "processes":
+        monkeypatch.setitem(cifar10.RECIPES, method, recipe._replace(gpu_engine=PROCESSES))
+    monkeypatch.setattr(cifar10, "BATCH_SIZE", 10)
+    monkeypatch.setattr(lu, "gpus", lambda: TWO_GPUS)
+
+    result = cifar10.main([method, "--gpu", "--epochs", "1", "--data", str(tmp_path), "--out", str(tmp_path)])
+    assert (result.unit, result.samples) == ("s", 20)
+    assert result.settings["devices"] == TWO_GPUS[:replicas]
+    assert sum(parameter.numel() for parameter in result.model.parameters()) == 11_173_962
+    assert (result.bytes_put > 0) == (replicas > 1)
