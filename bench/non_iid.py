@@ -7,7 +7,6 @@ Writes data/results/non_iid.json in about ten minutes on one core. The runs use 
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,6 +15,7 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 import minilayup as lu
+from minilayup.experiments.options import expect_skipped_sends
 from minilayup.runtime.results.serialization import format_json, round_floats
 
 RESULTS = Path(__file__).parents[1] / "data" / "results" / "non_iid.json"
@@ -103,6 +103,7 @@ def compare_optimizers(task: lu.Task) -> dict[str, Any]:
     }
 
 
+@expect_skipped_sends()
 def compare_exchanges(task: lu.Task) -> dict[str, Any]:
     model_bytes = sum(parameter.nbytes for parameter in task.model().parameters())
     links = {"Free network": None, "One slow link": {WORKERS - 1: lu.Link(bandwidth=model_bytes / TRANSFER_SECONDS)}}
@@ -114,7 +115,6 @@ def compare_exchanges(task: lu.Task) -> dict[str, Any]:
 
 
 def main() -> None:
-    warnings.filterwarnings("ignore", "Gossip skipped")  # The slow link is there to cause that.
     task = lu.tasks.fashion_mnist("small-mlp")
     results = {"optimizers": compare_optimizers(task), "links": compare_exchanges(task)}
     RESULTS.write_text(format_json(round_floats(results)), encoding="utf-8")
