@@ -19,7 +19,7 @@ from ..origin import Origin, to_origin
 from ..writing import explain_write_errors, write_file
 from .instructions import format_instructions
 from .notebook import SEED_VERSION, SEED_VERSION_KEY
-from .parameters import derive_parameters
+from .parameters import derive_parameters, select_parameters
 from .roster import Entry, make_folder_names
 from .text import read_text
 
@@ -166,7 +166,7 @@ def _prepare_notebook(
 
 def _prepare_exercises(document: dict[str, Any], lesson: str, numbers: Numbers, origin: Origin) -> None:
     """Write exercise parameters, nbgrader metadata and the required version into a lesson's notebook."""
-    overrides = {id: dict(values) for id, values in numbers.items() if id.startswith(f"{lesson}.") and values}
+    overrides = select_parameters(numbers, lesson)
     exercises = Lesson(lesson, numbers=overrides).exercises
 
     for cell in document["cells"]:

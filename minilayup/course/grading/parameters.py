@@ -68,8 +68,8 @@ def _validate(what: str, value: float, parameter: Asked) -> float:
 
 
 def select_parameters(parameters: Numbers, lesson: str) -> Numbers:
-    """Return the parameters of one lesson's exercises."""
-    return {id: dict(values) for id, values in parameters.items() if id.startswith(lesson)}
+    """Return the parameters of one lesson's exercises, without the exercises that have none."""
+    return {id: dict(values) for id, values in parameters.items() if id.startswith(lesson) and values}
 
 
 def derive_legacy_seed(row: Mapping[str, str]) -> str:

@@ -5,11 +5,10 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 from ...methods import Method, SyncSGD
-from ...methods.base import create_replicas
+from ...methods.base import create_programs, create_replicas
 from ...runtime.replica import Replica
 from ...runtime.results.result import Result
 from ...runtime.run import Run
@@ -39,7 +38,7 @@ class StudentMethod(Method):
 
     def programs(self, run: Run) -> list[Program]:
         replicas = create_replicas(run, self.workers)
-        return [Program(i, partial(self.work, run, i, replicas)) for i in range(self.workers)]
+        return create_programs(lambda i: self.work(run, i, replicas), self.workers)
 
     def __str__(self) -> str:
         return f"{getattr(self.work, '__name__', 'your method')}, {self.workers} workers"
