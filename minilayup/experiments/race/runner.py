@@ -18,7 +18,7 @@ from ...data.datasets import shipped_folder
 from ...errors import ArgumentError, choose, positive_int
 from ...methods import PDASGD, SGD, Hogwild, LayUp, Method, SyncSGD
 from ...rules import SGD as SGDRule
-from ...rules import Rule, WarmUp
+from ...rules import Cosine, Rule, WarmUp
 from ...runtime.engines.devices import check_devices
 from ...runtime.engines.in_process import Threads, Virtual
 from ...runtime.results.serialization import machine_info
@@ -72,6 +72,11 @@ def contestants(workers: int) -> dict[str, Method]:
     }
 
 
+def make_schedule(samples: int) -> WarmUp:
+    """Return the schedule of a race of ``samples`` samples. Its decay shortens the time at an unstable rate."""
+    return WarmUp(WARM_UP, then=Cosine(max(1, samples - WARM_UP)))
+
+
 def tuned_rates(workers: int, condition: str) -> tuple[dict[str, Rule], str]:
     """Return the tuned optimizer of each method, and a table note. See `read_tuned` for the arguments."""
     tuned, note = read_tuned(shipped_folder() / RATES, contestants(workers), workers, condition)
@@ -121,7 +126,7 @@ def run_race(
         else:
             tuned = {name: (method, SGDRule(lr=equal_rate)) for name, method in methods.items()}
             note = f"All methods use the requested learning rate {equal_rate:g} without momentum, which was not tuned."
-        note += f" The warm-up lasts {WARM_UP:,} samples."
+        note += f" The warm-up lasts {WARM_UP:,} samples, and a cosine decay follows."
         # The title is the only label of a condition in results.json, so scripts may depend on its wording.
         speeds = f"thread {workers - 1} is {SLOWDOWN:g} times slower" if slow else "all workers equally fast"
         comparison = Comparison(f"{task.name}: {speeds}", results={}, target=TARGET, notes=[note])
@@ -157,7 +162,7 @@ def run_race(
         target=TARGET,
         samples=samples,
         seeds=seeds,
-        schedule=WarmUp(WARM_UP),
+        schedule=make_schedule(samples),
         engine=engine,
         devices=devices,
         done=make_run_logger(runs, say),
