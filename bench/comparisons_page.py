@@ -29,6 +29,15 @@ RECIPES = {  # The titles of the recipes of bench/cifar10.py.
     "layup": "LayUp, two-way",
     "layup-one-way": "LayUp, one-way",
 }
+CIFAR10_GROUPS = {  # The first recipe of a group is its baseline.
+    "Three replicas": ("ddp", "layup", "layup-one-way"),
+    "One replica": ("sgd", "pd-asgd", "hogwild"),
+}
+LAYUP_VARIANTS = {  # These long runs have one seed.
+    "layup without gossip": "LayUp, no gossip",
+    "layup with a straggler": "LayUp, one 4× straggler",
+    "layup in two processes": "LayUp, two real processes",
+}
 
 
 def load(name: str) -> Any:
@@ -39,6 +48,27 @@ def get_best_settings() -> dict[str, Any]:
     """Return each method's best tuning run on CIFAR-10."""
     runs = [run for run in load("cifar10")["tuning"].values() if run["accuracy"] is not None]
     return {name: max((run for run in runs if run["name"] == name), key=itemgetter("accuracy")) for name in RECIPES}
+
+
+def get_final_runs(name: str) -> dict[int, Any]:
+    """Return a method's finished long runs on CIFAR-10, by seed."""
+    return {run["seed"]: run for run in load("cifar10")["final"].values() if run["name"] == name}
+
+
+def render_cifar10() -> str:
+    """Tabulate the long runs on CIFAR-10. A cell has one value per seed, and a gap compares runs with the same seed."""
+
+    def make_row(title: str, name: str, baseline: str, seeds: tuple[int, ...]) -> list[str]:
+        runs, rivals = get_final_runs(name), get_final_runs(baseline)
+        accuracies = [f"{runs[seed]['accuracy']:.1%}" if seed in runs else "missing" for seed in seeds]
+        gaps = [format_gap(run["accuracy"] - rivals[seed]["accuracy"]) for seed, run in runs.items() if seed in rivals]
+        gap = f"{', '.join(gaps)} against {RECIPES[baseline]}" if gaps and name != baseline else "–"
+        times = [f"{run['curve']['seconds'][-1]:,.0f}" for run in runs.values() if run["engine"] == "virtual"]
+        return [title, ", ".join(accuracies), gap, " and ".join(times) or "–"]
+
+    rows = [make_row(RECIPES[name], name, group[0], (0, 1)) for group in CIFAR10_GROUPS.values() for name in group]
+    rows += [make_row(title, name, "ddp", (0,)) for name, title in LAYUP_VARIANTS.items()]
+    return render_markdown(["", "Final test accuracy", "Gap in points", "Virtual seconds"], rows)
 
 
 def render_cifar10_settings() -> str:
@@ -98,9 +128,14 @@ def render_calibration() -> str:
     return render_markdown(["real run", "method", "straggler", "predicted", "measured", "median error", "range"], rows)
 
 
+def format_gap(difference: float) -> str:
+    """Format a difference of accuracies in percentage points."""
+    return f"{100 * difference:+.1f}".replace("-", "−")
+
+
 def format_points(estimate: Any) -> str:
     """Format a difference of accuracies and its interval in percentage points."""
-    return "{} ({} to {})".format(*(f"{100 * value:+.1f}".replace("-", "−") for value in estimate))
+    return "{} ({} to {})".format(*map(format_gap, estimate))
 
 
 def render_wall_clock() -> str:
@@ -119,19 +154,15 @@ def render_wall_clock() -> str:
     return render_markdown(["", *columns, "final accuracy: LayUp / DDP", "LayUp's gain in points"], rows)
 
 
-def render_slow_link() -> str:
-    """Tabulate the runs over a real slow link, with each method's differences from DDP."""
-    methods = load("wall_clock")["slow_link"]["methods"]
-    ddp = methods["DDP"]
+def render_link_runs(methods: dict[str, Any], baseline: str) -> str:
+    """Tabulate runs over a real slow link, with each method's difference in accuracy from the baseline."""
     rows = []
     for name, each in methods.items():
-        speedup = str(Ratio.of(Sample(ddp["seconds"]), Sample(each["seconds"])))
-        gain = format_points(estimate_mean([ours - rival for ours, rival in zip(each["accuracy"], ddp["accuracy"])]))
-        if each is ddp:
-            speedup = gain = "–"
-        seconds, accuracy = f"{geometric_mean(each['seconds']):.1f}", f"{fmean(each['accuracy']):.1%}"
-        rows.append([name, seconds, speedup, accuracy, gain, f"{fmean(each['exchanges']):.2f}"])
-    columns = ["Seconds", "Speedup", "Final accuracy", "Points against DDP", "Completed exchanges per step"]
+        differences = [ours - rival for ours, rival in zip(each["accuracy"], methods[baseline]["accuracy"])]
+        gain = "–" if name == baseline else format_points(estimate_mean(differences))
+        seconds, samples = f"{geometric_mean(each['seconds']):.1f}", f"{round(fmean(each['samples']), -2):,.0f}"
+        rows.append([name, seconds, samples, f"{fmean(each['accuracy']):.1%}", gain, f"{fmean(each['exchanges']):.2f}"])
+    columns = ["Seconds", "Samples", "Final accuracy", f"Points against {baseline}", "Completed exchanges per step"]
     return render_markdown(["", *columns], rows)
 
 
@@ -182,12 +213,15 @@ def render_clusters() -> str:
 
 def fill(page: str) -> str:
     """Return the page with its tables replaced by the current ones."""
+    link = load("wall_clock")["slow_link"]
     tables = {
+        "cifar10": render_cifar10(),
         "claims": f"{render_claims(load('claims'))}\n\n{LEGEND}",
         "cifar10_settings": render_cifar10_settings(),
         "cifar10_controls": render_cifar10_controls(),
         "wall_clock": render_wall_clock(),
-        "slow_link": render_slow_link(),
+        "link_equal_time": render_link_runs(link["equal_time"]["methods"], "Local SGD"),
+        "link_equal_samples": render_link_runs(link["methods"], "DDP"),
         "readings": render_readings(),
         "straggler": render_straggler(),
         "clusters": render_clusters(),

@@ -6,8 +6,8 @@
 
 The wheel holds a third-party copy of IMDb's 25,000 training reviews, which serves only this measurement. It is read as
 an archive, and is not installed. The script writes data/results/wall_clock.json and wall_clock.svg in about an hour on
-two otherwise idle cores. The slow link joins two network namespaces, which needs Linux and root. All other runs are
-cached in runs/cache, so an interrupted script can resume.
+two otherwise idle cores. Without the wheel, it measures only the slow link again. That link joins two network
+namespaces, which needs Linux and root. All other runs are cached in runs/cache, so an interrupted script can resume.
 """
 
 import argparse
@@ -22,9 +22,9 @@ import tempfile
 import time
 import zipfile
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, geometric_mean
 from typing import Any, NamedTuple
 
 import matplotlib
@@ -37,7 +37,7 @@ from minilayup.experiments.options import expect_skipped_sends
 from minilayup.experiments.paper.ratios import Ratio, Sample
 from minilayup.experiments.significance import estimate_mean
 from minilayup.experiments.trials import Trial, run_all
-from minilayup.experiments.tuning import Search, run_searches
+from minilayup.experiments.tuning import Configuration, Search, run_searches
 from minilayup.runtime.results import plotting
 from minilayup.runtime.results.serialization import format_json, machine_info, round_floats
 from minilayup.runtime.run import Run
@@ -56,11 +56,15 @@ HELD_OUT = 2_000
 
 MBITS = 20  # An all-reduce of the CNN then takes about as long as four or five steps.
 LINK = lu.Link(bandwidth=MBITS * 1e6 / 8 * 1448 / 1514)  # The TCP payload of a full Ethernet frame.
+LINK_CONFIGURATIONS = 12  # Local SGD must also find its number of steps.
+LINK_ENGINE = lu.Virtual(forward=0.004, backward=0.008)
+WARM_UP = 2_000  # Samples.
 SKEW = 0.75  # On IID shards, the workers hardly need to communicate.
+PACE = "LayUp, two-way"  # Its time for one epoch is every method's budget at equal time.
 LINK_METHODS = {
     "DDP": lu.DDP(2),
     "Local SGD": lu.LocalSGD(2),
-    "LayUp, two-way": lu.LayUp(2, probability=1.0),
+    PACE: lu.LayUp(2, probability=1.0),
     "LayUp, one-way": lu.LayUp(2, exchange="push-sum", probability=1.0),
 }
 
@@ -125,15 +129,12 @@ def load_imdb(wheel: Path, folder: Path) -> lu.Task:
     return lu.tasks.imdb("small-lstm", folder=folder)
 
 
-def tune(workload: Workload, methods: dict[str, lu.Method], **changes: Any) -> dict[str, Trial]:
-    """Return each method's run with the best mean accuracy or, given a target, the shortest time to it.
-
-    The virtual clock makes the choice reproducible.
-    """
-    options = {"epochs": workload.epochs, "rule": workload.rule, "schedule": lu.rules.WarmUp(2_000), "batch_size": 64}
+def tune(workload: Workload, methods: dict[str, lu.Method]) -> dict[str, Trial]:
+    """Return each method's run with the best mean accuracy. The virtual clock makes the choice reproducible."""
+    options = {"epochs": workload.epochs, "rule": workload.rule, "schedule": lu.rules.WarmUp(WARM_UP), "batch_size": 64}
     options |= {"engine": "virtual", "evaluate_every": workload.epochs * len(workload.task.train) // 6}
     searches = {
-        name: Search(workload.task, method, options | changes, CONFIGURATIONS, TUNING_SEEDS, ["probability"])
+        name: Search(workload.task, method, options, CONFIGURATIONS, TUNING_SEEDS, ["probability"])
         for name, method in methods.items()
     }
     run_searches(list(searches.values()), CACHE)
@@ -221,15 +222,58 @@ def count_exchanges(trial: Trial, run: lu.Result) -> float:
     return run.bytes_put / (messages * model_bytes) / (run.samples / trial.options["batch_size"])
 
 
+def with_budget(trial: Trial, samples: float) -> Trial:
+    """Return a trial that trains for about ``samples`` samples, and whose learning rate decays to zero at their end."""
+    samples = round(samples)
+    warm_up = min(WARM_UP, samples // 4)
+    return with_options(trial, samples=samples, schedule=lu.rules.WarmUp(warm_up, lu.rules.Cosine(samples - warm_up)))
+
+
+@cache
+def simulate_throughput(method: lu.Method) -> float:
+    """Return a method's samples per second with the CNN on the simulated link."""
+    options = {"samples": 8_192, "lr": 0.01, "evaluate_every": 10**9, "progress": False}
+    result = lu.train(lu.tasks.fashion_mnist("cnn"), method, engine=LINK_ENGINE, link=LINK, **options)
+    return result.samples / (result.seconds - result.points[-1].averaging_seconds)
+
+
+class LinkSearch(Search):
+    """A search for the best final accuracy on the simulated link, after one epoch or else after ``seconds``."""
+
+    def __init__(self, task: lu.Task, method: lu.Method, fixed: list[str], seconds: float | None) -> None:
+        options = {"rule": lu.rules.SGD(0.2), "batch_size": 64, "evaluate_every": 10**9}
+        options |= {"engine": LINK_ENGINE, "link": LINK}
+        super().__init__(task, method, options, LINK_CONFIGURATIONS, TUNING_SEEDS, fixed)
+        self.seconds = seconds
+
+    def make_trial(self, configuration: Configuration, **overrides: Any) -> Trial:
+        samples = self.seconds * simulate_throughput(configuration.method) if self.seconds else len(self.task.train)
+        return with_budget(super().make_trial(configuration, **overrides), samples)
+
+
 @expect_skipped_sends()
-def tune_for_link(workload: Workload) -> dict[str, Trial]:
-    """Tune on a simulation of the link. The control differs from two-way LayUp only in its probability."""
-    options = {"engine": lu.Virtual(forward=0.004, backward=0.008), "link": LINK, "target": workload.target}
-    trials = tune(workload._replace(task=workload.task.skewed(SKEW)), LINK_METHODS, **options)
-    return trials | {"No gossip": replace(trials["LayUp, two-way"], method=lu.LayUp(2, probability=0.0))}
+def tune_for_link(task: lu.Task) -> tuple[dict[str, Trial], dict[str, Trial]]:
+    """Tune on a simulation of the link, and return each method's run for equal time and for equal samples.
+
+    Local SGD keeps the number of steps that suits equal time. Without a time limit, it would average in every step.
+    """
+
+    def search(methods: dict[str, lu.Method], fixed: list[str], seconds: float | None) -> dict[str, Trial]:
+        searches = {name: LinkSearch(task, method, fixed, seconds) for name, method in methods.items()}
+        run_searches(list(searches.values()), CACHE)
+        trials = {}
+        for name, each in searches.items():
+            print(f"{name}, {'equal time' if seconds else 'equal samples'}: {each.best}", flush=True)
+            trials[name] = Trial(task, each.best.method, {"rule": each.best.rule, "batch_size": 64})
+        return trials
+
+    equal_time = search(LINK_METHODS, ["probability"], len(task.train) / simulate_throughput(LINK_METHODS[PACE]))
+    return equal_time, search(
+        {name: trial.method for name, trial in equal_time.items()}, ["probability", "steps"], None
+    )
 
 
-def measure_slow_link(trials: dict[str, Trial]) -> dict[str, Any]:
+def measure_over_link(trials: dict[str, Trial]) -> dict[str, Any]:
     """Train the methods alternately over the slow link, and return each seed's figures."""
     results = run_over_link([with_options(trial, seed=seed) for seed in SEEDS for trial in trials.values()])
     methods = {}
@@ -242,7 +286,25 @@ def measure_slow_link(trials: dict[str, Trial]) -> dict[str, Any]:
             "exchanges": [count_exchanges(trial, run) for run in runs],
         }
         print(name, round_floats(methods[name]), flush=True)
-    return {"mbit_per_s": MBITS, "skew": SKEW, "tuned": describe(trials), "methods": methods}
+    return {"tuned": describe(trials), "methods": methods}
+
+
+def measure_slow_link(task: lu.Task) -> dict[str, Any]:
+    """Train for one epoch, and then for as many samples as each method completes in LayUp's time for that epoch."""
+    equal_time, equal_samples = tune_for_link(task.skewed(SKEW))
+    equal_samples["No gossip"] = replace(equal_samples[PACE], method=lu.LayUp(2, probability=0.0))
+    epoch = len(task.train)
+    stored = measure_over_link({name: with_budget(trial, epoch) for name, trial in equal_samples.items()})
+
+    seconds = {name: geometric_mean(each["seconds"]) for name, each in stored["methods"].items()}
+    timed = {name: with_budget(trial, epoch * seconds[PACE] / seconds[name]) for name, trial in equal_time.items()}
+    return {
+        "machine": machine_info(),
+        "mbit_per_s": MBITS,
+        "skew": SKEW,
+        **stored,
+        "equal_time": measure_over_link(timed),
+    }
 
 
 def plot(comparisons: dict[tuple[str, str], lu.Comparison]) -> Figure:
@@ -261,23 +323,14 @@ def plot(comparisons: dict[tuple[str, str], lu.Comparison]) -> Figure:
     return figure
 
 
-def load_workloads(fashion_mnist: Path, wheel: Path) -> list[Workload]:
-    with tempfile.TemporaryDirectory() as name:
-        images, reviews = load_fashion_mnist(fashion_mnist, Path(name)), load_imdb(wheel, Path(name))
-    return [
+def measure_one_host(images: lu.Task, wheel: Path) -> dict[str, Any]:
+    """Return the figures of both workloads in two processes, and draw their curves."""
+    with tempfile.TemporaryDirectory() as folder:
+        reviews = load_imdb(wheel, Path(folder))
+    workloads = [
         Workload("CNN on Fashion-MNIST", images, epochs=1, target=0.85, rule=lu.rules.SGD(0.1)),
         Workload("LSTM on IMDb", reviews, epochs=2, target=0.85, rule=lu.rules.AdamW(0.008)),
     ]
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("wheel", type=Path)
-    parser.add_argument("--fashion-mnist", type=Path, default=Path("/usr/share/datasets/fashion-mnist"))
-    arguments = parser.parse_args()
-
-    Network(MBITS).close()  # Fails now if this machine cannot create the link.
-    workloads = load_workloads(arguments.fashion_mnist, arguments.wheel)
     comparisons = {}
     stored: dict[str, Any] = {"machine": machine_info(), "workloads": {}}
     for workload in workloads:
@@ -294,12 +347,26 @@ def main() -> None:
             "tuned": describe(trials),
             "conditions": summaries,
         }
-    stored["slow_link"] = measure_slow_link(tune_for_link(workloads[0]))
 
-    (RESULTS / "wall_clock.json").write_text(format_json(round_floats(stored)), encoding="utf-8")
     with plotting.use_style():
         svg = plotting.render(plot(comparisons), "Test accuracy against wall-clock time, for three methods")
     (RESULTS / "wall_clock.svg").write_text(plotting.to_standalone(svg), encoding="utf-8")
+    return stored
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("wheel", type=Path, nargs="?")
+    parser.add_argument("--fashion-mnist", type=Path, default=Path("/usr/share/datasets/fashion-mnist"))
+    arguments = parser.parse_args()
+
+    Network(MBITS).close()  # Fails now if this machine cannot create the link.
+    with tempfile.TemporaryDirectory() as folder:
+        images = load_fashion_mnist(arguments.fashion_mnist, Path(folder))
+    path = RESULTS / "wall_clock.json"
+    stored = measure_one_host(images, arguments.wheel) if arguments.wheel else json.loads(path.read_bytes())
+    stored["slow_link"] = measure_slow_link(images)
+    path.write_text(format_json(round_floats(stored)), encoding="utf-8")
 
 
 if __name__ == "__main__":

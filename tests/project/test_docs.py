@@ -136,6 +136,16 @@ def test_control_of_the_slow_link_loses_with_every_seed():
     assert max(control["accuracy"]) < min(min(each["accuracy"]) for each in methods.values())
 
 
+def test_methods_on_the_slow_link_get_equal_time_or_equal_samples():
+    link = comparisons_page.load("wall_clock")["slow_link"]
+    for methods, budget, tolerance in (
+        (link["equal_time"]["methods"], "seconds", 1.1),
+        (link["methods"], "samples", 1.01),
+    ):
+        totals = [sum(each[budget]) for each in methods.values()]
+        assert max(totals) < tolerance * min(totals)
+
+
 def test_lessons_cite_claims_by_key():
     notebooks = [path.read_text(encoding="utf-8") for path in ROOT.glob("notebooks/*.ipynb")]
     cited = set(re.findall(r"=claims simulated\.rows\.(\w+)", "".join(notebooks)))

@@ -32,3 +32,10 @@ def test_exchanges_over_the_link_are_counted():
         pytest.skip(f"Network namespaces are unavailable: {error}")
     assert local == pytest.approx(0.2, rel=0.01)
     assert 0 == alone < gossip < 1.01
+
+
+@pytest.mark.parametrize("samples", [4_000, 60_000])
+def test_learning_rate_decays_to_zero_within_any_budget(samples):
+    options = wall_clock.with_budget(Trial(None, lu.DDP(2), {}), samples).options
+    multipliers = [options["schedule"](seen) for seen in range(0, options["samples"] + 1, 100)]
+    assert (options["samples"], max(multipliers), multipliers[-1]) == pytest.approx((samples, 1, 0), abs=1e-3)
