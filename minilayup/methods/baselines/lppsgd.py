@@ -65,7 +65,5 @@ def partition_layers(replica: Replica, count: int) -> list[range]:
 
     # A layer belongs to the block that contains its middle parameter.
     midpoints = [sum(sizes[:index]) + size / 2 for index, size in enumerate(sizes)]
-    boundaries = []
-    for block in range(count + 1):
-        boundaries.append(sum(midpoint * count < block * total for midpoint in midpoints))
+    boundaries = [sum(midpoint * count < block * total for midpoint in midpoints) for block in range(count + 1)]
     return [range(start, stop) for start, stop in pairwise(boundaries)]
