@@ -60,8 +60,8 @@ def render_cifar10() -> str:
 
     def make_row(title: str, name: str, baseline: str, seeds: tuple[int, ...]) -> list[str]:
         runs, rivals = get_final_runs(name), get_final_runs(baseline)
-        accuracies = [f"{runs[seed]['accuracy']:.1%}" if seed in runs else "missing" for seed in seeds]
-        gaps = [format_gap(run["accuracy"] - rivals[seed]["accuracy"]) for seed, run in runs.items() if seed in rivals]
+        accuracies = [f"{runs[seed]['accuracy']:.2%}" if seed in runs else "missing" for seed in seeds]
+        gaps = [format_gap(runs[seed]["accuracy"] - rivals[seed]["accuracy"], 2) for seed in runs if seed in rivals]
         gap = f"{', '.join(gaps)} against {RECIPES[baseline]}" if gaps and name != baseline else "–"
         times = [f"{run['curve']['seconds'][-1]:,.0f}" for run in runs.values() if run["engine"] == "virtual"]
         return [title, ", ".join(accuracies), gap, " and ".join(times) or "–"]
@@ -128,9 +128,9 @@ def render_calibration() -> str:
     return render_markdown(["real run", "method", "straggler", "predicted", "measured", "median error", "range"], rows)
 
 
-def format_gap(difference: float) -> str:
+def format_gap(difference: float, decimals: int = 1) -> str:
     """Format a difference of accuracies in percentage points."""
-    return f"{100 * difference:+.1f}".replace("-", "−")
+    return f"{100 * difference:+.{decimals}f}".replace("-", "−")
 
 
 def format_points(estimate: Any) -> str:

@@ -1,4 +1,4 @@
-"""Draw the lessons' static diagrams into notebooks/figures/, each as an SVG and as a PNG for Colab."""
+"""Draw the lessons' static figures into notebooks/figures/, each as an SVG and as a PNG for Colab."""
 
 from __future__ import annotations
 
@@ -6,9 +6,12 @@ from pathlib import Path
 
 import matplotlib
 import numpy as np
+from comparisons_page import CIFAR10_GROUPS, RECIPES, get_final_runs
 from figures import hash_svg
 from matplotlib.figure import Figure
 from matplotlib.patches import Circle, FancyBboxPatch
+
+from minilayup.runtime.results.plotting import draw_curve
 
 FOLDER = Path(__file__).parents[1] / "notebooks" / "figures"
 GRAY, BLUE, GREEN, PINK = "#E4E4E4", "#BBDBEE", "#B5E3D6", "#EED0E0"
@@ -113,8 +116,31 @@ def draw_streams():
     return axes.figure
 
 
+def draw_cifar10():
+    """Plot the test accuracy of the long CIFAR-10 runs against epochs and time, with one line per seed."""
+    figure = Figure(figsize=(7.2, 5.4), layout="constrained")
+    rows = figure.subplots(2, 2, sharex="col", sharey=True)
+    for (by_epoch, by_time), (title, names) in zip(rows, CIFAR10_GROUPS.items()):
+        for k, name in enumerate(names):
+            for seed, run in get_final_runs(name).items():
+                accuracy = 100 * np.array(run["curve"]["accuracy"])
+                style = {"linewidth": 1.2, "markevery": [-1], "label": None if seed else RECIPES[name]}
+                draw_curve(by_epoch, k, np.array(run["curve"]["samples"]) / 50_000, accuracy, **style)
+                draw_curve(by_time, k, np.array(run["curve"]["seconds"]) / 1000, accuracy, **style)
+        by_epoch.set_title(title, loc="left", weight="bold", size="medium")
+        by_epoch.set(ylabel="Test accuracy (%)", ylim=(20, 93), xlim=(0, 21), xticks=range(0, 21, 5))
+        by_time.legend(loc="lower right", frameon=False)
+        for axes in (by_epoch, by_time):
+            axes.spines[["top", "right"]].set_visible(False)
+            axes.grid(axis="y", color=GRAY)
+    by_epoch.set(xlabel="Epochs")
+    by_time.set(xlabel="Simulated time (1,000 virtual seconds)", xlim=(0, None))
+    return figure
+
+
 def main() -> None:
     diagrams = {"core": draw_core, "ring": draw_ring, "roots": draw_roots, "streams": draw_streams}
+    diagrams["cifar10"] = draw_cifar10
     with matplotlib.rc_context({"font.size": 9.5, "svg.hashsalt": "minilayup"}):
         for name, draw in diagrams.items():
             figure = draw()
