@@ -181,27 +181,6 @@ def render_non_iid(part: str) -> str:
     return render_markdown(["", *columns], rows)
 
 
-def render_readings() -> str:
-    """Tabulate the rows of the claims table that compare both readings of LayUp with DDP."""
-    cells = {
-        row["key"]: f"{row['ratio']}, {row['verdict'].split(';')[0]}" for row in load("claims")["simulated"]["rows"]
-    }
-    rows = [
-        ["One 4× straggler", cells["straggler_ddp"], cells["straggler_one_way"]],
-        ["A slow network", cells["ddp_slow_link"], cells["slow_link_one_way"]],
-        ["Equal workers and a free network", cells["ddp_free"], cells["ddp_one_way"]],
-    ]
-    return render_markdown(["Speedup over DDP", "Two-way averaging", "One-way push-sum"], rows)
-
-
-def render_straggler() -> str:
-    """Tabulate the wall-clock speedups with a straggler."""
-    results = {title: each["conditions"]["4× straggler"] for title, each in load("wall_clock")["workloads"].items()}
-    baselines = {"PyTorch's DDP, over sockets": "speedup", "Synchronous SGD in shared memory": "speedup_over_shared"}
-    rows = [[name, *(result[key] for result in results.values())] for name, key in baselines.items()]
-    return render_markdown(["Speedup of two-way LayUp over", *results], rows)
-
-
 def render_clusters() -> str:
     """Tabulate the errors of the predicted step times of GPU clusters."""
     rows = []
@@ -222,8 +201,6 @@ def fill(page: str) -> str:
         "wall_clock": render_wall_clock(),
         "link_equal_time": render_link_runs(link["equal_time"]["methods"], "Local SGD"),
         "link_equal_samples": render_link_runs(link["methods"], "DDP"),
-        "readings": render_readings(),
-        "straggler": render_straggler(),
         "clusters": render_clusters(),
         "exchanges": render_exchanges(),
         "optimizers": render_non_iid("optimizers"),
