@@ -126,6 +126,7 @@ def train(
     epochs: int,
     checkpoint: Path,
     warm_up: float = WARM_UP,
+    score_worker0: bool = False,
     **options: Any,
 ) -> lu.Result:
     """Train for some epochs, or continue from the checkpoint if it exists. ``options`` go to `lu.train`."""
@@ -140,7 +141,7 @@ def train(
         schedule=make_schedule(epochs * epoch, warm_up),
         channels_last=True,
         evaluate_every=epoch,
-        score_worker0=False,
+        score_worker0=score_worker0,
         save=checkpoint,
         save_every=epoch,
         resume=True,

@@ -121,6 +121,8 @@ def measure(
                 "accuracy": [round(point.score, 4) for point in points],
             },
         }
+        if options.get("score_worker0"):
+            run["accuracy_of_worker_0"] = round(points[-1].score_worker0, 4)
     store(stage, key, run)
     return run
 
@@ -214,7 +216,9 @@ def list_final_runs() -> Iterator[tuple[str, str, lu.Method, dict[str, Any]]]:
     for seed in SEEDS:
         for name, method in methods.items():
             yield name, name, method, {"seed": seed}
-    yield "layup without gossip", "layup", replace(methods["layup"], probability=0.0), {"seed": 0}
+    # The average of independently trained networks can be useless, so this control also scores a single replica.
+    isolated = replace(methods["layup"], probability=0.0)
+    yield "layup without gossip", "layup", isolated, {"seed": 0, "score_worker0": True}
     yield "layup with a straggler", "layup", methods["layup"], {"seed": 0, "slow": {2: 4.0}}
     yield "layup in two processes", "layup", replace(methods["layup"], workers=2), {"seed": 0, "engine": "processes"}
 
