@@ -128,7 +128,7 @@ def draw_cifar10():
                 draw_curve(by_epoch, k, np.array(run["curve"]["samples"]) / 50_000, accuracy, **style)
                 draw_curve(by_time, k, np.array(run["curve"]["seconds"]) / 1000, accuracy, **style)
         by_epoch.set_title(title, loc="left", weight="bold", size="medium")
-        by_epoch.set(ylabel="Test accuracy (%)", ylim=(20, 93), xlim=(0, 21), xticks=range(0, 21, 5))
+        by_epoch.set(ylabel="Test accuracy (%)", ylim=(10, 93), xlim=(0, 21), xticks=range(0, 21, 5))
         by_time.legend(loc="lower right", frameon=False)
         for axes in (by_epoch, by_time):
             axes.spines[["top", "right"]].set_visible(False)
