@@ -508,6 +508,15 @@ def test_progress_is_printed_as_lines_without_a_terminal(monkeypatch, capsys):
     assert progress.progress_bar(1000, "samples", "LayUp", show=False).disable
 
 
+def test_no_time_is_left_once_the_last_batch_exceeds_the_total(monkeypatch, capsys):
+    now = [0.0]
+    monkeypatch.setattr(progress, "time", SimpleNamespace(perf_counter=lambda: now[0]))
+    bar = progress.progress_bar(1000, "samples", "LayUp")
+    now[0] = 40.0
+    bar.update(1024)
+    assert capsys.readouterr().err == "LayUp: 1,024 of 1,000 samples after 40 s\n"
+
+
 def test_remaining_time_after_a_checkpoint_depends_only_on_the_new_samples(monkeypatch, capsys, tmp_path):
     now = [0.0]
     monkeypatch.setattr(progress, "time", SimpleNamespace(perf_counter=lambda: now[0]))

@@ -65,7 +65,7 @@ class ProgressLog:
     def __init__(self, total: float | None, unit: str, title: str, initial: int = 0) -> None:
         self.n = initial
         self._initial = initial
-        self._total = total
+        self._total = total or 0
         self._unit = unit
         self._title = title
         self._start = time.perf_counter()
@@ -82,7 +82,7 @@ class ProgressLog:
         self._next_log_time = now + max(LOG_INTERVAL, elapsed / 10)
         count = f"{self.n:,} of {self._total:,.0f}" if self._total else f"{self.n:,}"
         line = f"{self._title}: {count} {self._unit} after {elapsed:,.0f} s"
-        if self._total and self.n > self._initial:
+        if self._initial < self.n < self._total:  # The last batch can exceed the total.
             line += f", about {elapsed * (self._total - self.n) / (self.n - self._initial):,.0f} s left"
         sys.stderr.write(line + "\n")
         sys.stderr.flush()
