@@ -58,9 +58,13 @@ def get_final_runs(name: str) -> dict[int, Any]:
 def render_cifar10() -> str:
     """Tabulate the long runs on CIFAR-10. A cell has one value per seed, and a gap compares runs with the same seed."""
 
+    def format_accuracy(run: dict[str, Any]) -> str:
+        replica = f" (one replica: {run['accuracy_of_worker_0']:.2%})" if "accuracy_of_worker_0" in run else ""
+        return f"{run['accuracy']:.2%}{replica}"
+
     def make_row(title: str, name: str, baseline: str, seeds: tuple[int, ...]) -> list[str]:
         runs, rivals = get_final_runs(name), get_final_runs(baseline)
-        accuracies = [f"{runs[seed]['accuracy']:.2%}" if seed in runs else "missing" for seed in seeds]
+        accuracies = [format_accuracy(runs[seed]) if seed in runs else "missing" for seed in seeds]
         gaps = [format_gap(runs[seed]["accuracy"] - rivals[seed]["accuracy"], 2) for seed in runs if seed in rivals]
         gap = f"{', '.join(gaps)} against {RECIPES[baseline]}" if gaps and name != baseline else "–"
         times = [f"{run['curve']['seconds'][-1]:,.0f}" for run in runs.values() if run["engine"] == "virtual"]
