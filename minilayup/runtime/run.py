@@ -22,6 +22,7 @@ from ..rules import Rule, Schedule
 from ..task import Task
 from ..topology import OtherWorkers
 from .budget import Batch, Budget
+from .comm.pending import count_bytes
 from .copying import copy_model, lazy_clone
 from .gradients import GradientTransform, LossScale
 from .hooks import Grads
@@ -497,7 +498,7 @@ class Run:
         if to is not None and to not in range(self.workers):
             raise SetupError(f"to={to!r} is not a worker. Pass an index below {self.workers}, or None for a server.")
         start = self.clock.now()
-        size = sum(tensor.nbytes for tensor in tensors)
+        size = count_bytes(tensors)
         with self.counter_lock:
             self.collectives.bytes[worker % self.workers] += size
         self.charge_send(size)
@@ -567,7 +568,7 @@ class Run:
         """
         replica = self.replicas[worker]
         start = self.clock.now()
-        self.charge_send(sum(flat.nbytes for flat in replica.flats))
+        self.charge_send(count_bytes(replica.flats))
         self.record("transfer", start)
         return self.collectives.push(self.transport.exchange, replica, to, source, self.clock.program.index)
 
