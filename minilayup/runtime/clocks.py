@@ -55,6 +55,10 @@ class RealClock(Clock):
         self._stopping = threading.Event()
         self._delivery = DeliveryThread(self)
 
+        # glibc keeps twice as much free memory as the largest block freed so far (see M_MMAP_THRESHOLD in mallopt(3)).
+        # A new process has freed no large block, and would return its activations to the system after every step.
+        bytes(2**24)
+
     def start_at(self, start: float) -> None:
         """Measure time from the ``time.perf_counter()`` value ``start``, so that the processes of one node agree."""
         self._shared_start = start

@@ -2,6 +2,9 @@
 
 import ctypes
 import os
+import platform
+import subprocess
+import sys
 from functools import partial
 from types import SimpleNamespace
 
@@ -102,3 +105,24 @@ def test_virtual_threads_share_the_core_that_the_kernel_chose_for_the_first(monk
         run_threads(VirtualClock(), *2 * [lambda seen=seen: seen.append(os.sched_getaffinity(0))])
         assert seen == 2 * [{order[-1]}]
     assert os.sched_getaffinity(0) == allowed
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="measures glibc's allocator")
+def test_new_process_keeps_the_memory_of_its_steps_on_the_real_clock():
+    script = """
+import resource
+from minilayup.runtime.clocks import RealClock
+
+def count_page_faults():
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    for step in range(50):
+        activations = [bytearray(2**20) for layer in range(24)]
+        del activations
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
+
+control = count_page_faults()
+RealClock()
+print(control / max(1, count_page_faults()))
+"""
+    assert float(subprocess.check_output([sys.executable, "-c", script])) > 10
