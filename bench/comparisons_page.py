@@ -144,8 +144,9 @@ def format_points(estimate: Any) -> str:
 
 def render_wall_clock() -> str:
     """Tabulate the times and accuracies of LayUp and both synchronous baselines on one host."""
+    workloads = load("wall_clock")["workloads"]
     rows = []
-    for title, workload in load("wall_clock")["workloads"].items():
+    for title, workload in workloads.items():
         for condition, result in workload["conditions"].items():
             layup, ddp, _ = methods = result["methods"].values()
             seconds = " / ".join(f"{geometric_mean(each['seconds']):.1f}" for each in methods)
@@ -155,7 +156,16 @@ def render_wall_clock() -> str:
                 [f"{title}, {condition}", seconds, *speedups, accuracies, format_points(result["accuracy_gain"])]
             )
     columns = ["seconds: LayUp / DDP / shared memory", "speedup over DDP", "over shared memory", "over DDP, to 85%"]
-    return render_markdown(["", *columns, "final accuracy: LayUp / DDP", "LayUp's gain in points"], rows)
+    table = render_markdown(["", *columns, "final accuracy: LayUp / DDP", "LayUp's gain in points"], rows)
+
+    speedups = []
+    for repetition in workloads["CNN on Fashion-MNIST"].get("repetitions", []):
+        layup, ddp = map(geometric_mean, repetition["seconds"].values())
+        speedups.append(ddp / layup)
+    if len(speedups) < 2:
+        return table
+    spread = f"between {min(speedups):.2f} and {max(speedups):.2f}"
+    return f"{table}\n\nIn {len(speedups)} repetitions of the first row, the speedup over DDP is {spread}."
 
 
 def render_link_runs(methods: dict[str, Any], baseline: str) -> str:
