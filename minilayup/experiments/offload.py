@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 import torch
 
 from ..errors import Diverged, warn
-from ..runtime.comm.pending import count_bytes
+from ..runtime.memory import count_bytes
 from ..runtime.results.result import Result
 
 LARGE_MODEL_BYTES = 2**21  # For smaller models, a garbage collection can take longer than the run.

@@ -14,10 +14,10 @@ from ..errors import ArgumentError, positive_int, warn
 from ..gossip import Exchange
 from ..methods.base import Method
 from ..methods.blockwise.base import BlockwiseMethod
-from ..runtime.comm.pending import count_bytes
 from ..runtime.engines.costs import BUCKET_BYTES, HostCosts
 from ..runtime.engines.in_process import Virtual
 from ..runtime.links import Link, Links, find_worst_link
+from ..runtime.memory import count_bytes
 from ..runtime.results.table import Table
 from ..runtime.results.trace import Event, Trace
 from ..runtime.run import Run

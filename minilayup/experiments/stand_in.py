@@ -11,8 +11,8 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from ..errors import ArgumentError
-from ..runtime.comm.pending import count_bytes
 from ..runtime.engines.costs import layer_costs, resolve_cost
+from ..runtime.memory import count_bytes
 from ..runtime.replica import trainable
 from ..task import Task
 from ..train import initialize_model

@@ -11,7 +11,7 @@ import ctypes
 import os
 import sys
 import threading
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import cache
 from itertools import repeat
@@ -202,6 +202,11 @@ def is_compatible(buffer: Tensor | list[Any] | SparseCounters, saved: Any) -> bo
     if isinstance(buffer, Tensor):
         return isinstance(saved, Tensor) and saved.shape == buffer.shape and saved.dtype == buffer.dtype
     return isinstance(saved, list) and len(saved) == len(buffer)
+
+
+def count_bytes(tensors: Iterable[Tensor | None]) -> int:
+    """Return the total size of the tensors in bytes, skipping None entries."""
+    return sum(tensor.nbytes for tensor in tensors if tensor is not None)
 
 
 def align(size: int) -> int:

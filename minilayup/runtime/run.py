@@ -22,12 +22,11 @@ from ..rules import Rule, Schedule
 from ..task import Task
 from ..topology import OtherWorkers
 from .budget import Batch, Budget
-from .comm.pending import count_bytes
 from .copying import copy_model, lazy_clone
 from .gradients import GradientTransform, LossScale
 from .hooks import Grads
 from .links import SERVER, Links
-from .memory import Memory
+from .memory import Memory, count_bytes
 from .queues import Queue
 from .replica import Layer, Replica, copy_non_trainable, non_trainable_tensors
 from .threads import Clock

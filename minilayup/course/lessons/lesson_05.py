@@ -9,8 +9,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...experiments.footprint import gradient_memory
-from ...runtime.comm.pending import count_bytes
 from ...runtime.engines.process_state import seeded
+from ...runtime.memory import count_bytes
 from ...runtime.replica import trainable
 from ..exercise import Asked, Exercise, Mistake
 from ..figures.browser import parse_state

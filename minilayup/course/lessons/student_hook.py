@@ -9,8 +9,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from ...runtime.comm.pending import count_bytes
 from ...runtime.engines.process_state import seeded
+from ...runtime.memory import count_bytes
 from ..exercise import explain_error, has_same_weights
 from .checking import Problem, expects, in_case, require_function
 

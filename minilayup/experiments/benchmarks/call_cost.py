@@ -19,7 +19,7 @@ import torch
 from ... import rules
 from ...methods import SGD, LayUp
 from ...models import mlp
-from ...runtime.comm.pending import count_bytes
+from ...runtime.memory import count_bytes
 from ...tasks import Task, classification_loss
 from ...train import train
 from .timing import LR, BenchmarkResult, alternate, divide, take_plain_step

@@ -8,7 +8,7 @@ import torch
 
 from ...methods import PDASGD, SGD
 from ...models import gpt
-from ...runtime.comm.pending import count_bytes
+from ...runtime.memory import count_bytes
 from ...runtime.replica import trainable
 from ...task import Task
 from ..footprint import footprint

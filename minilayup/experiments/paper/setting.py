@@ -6,9 +6,9 @@ from functools import cache
 from typing import Any
 
 from ...methods import ADPSGD, DDP, BackupSGD, DiLoCo, LayUp, SlowMo
-from ...runtime.comm.pending import count_bytes
 from ...runtime.engines.in_process import Virtual
 from ...runtime.links import Link
+from ...runtime.memory import count_bytes
 from ...task import Task
 from ...tasks import fashion_mnist
 from .protocol import Condition, Contestant

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from functools import partial
 
 from ...errors import ArgumentError, positive_int
-from ...runtime.comm.pending import count_bytes
 from ...runtime.gpu.streams import synchronize
 from ...runtime.hooks import Grads
+from ...runtime.memory import count_bytes
 from ...runtime.replica import Layer
 from ...runtime.run import Run
 from ...runtime.threads import Program

@@ -12,8 +12,9 @@ from torch.nn.parallel import DistributedDataParallel
 from ...data.batches import get_nbytes
 from ...errors import ArgumentError, positive_int
 from ...runtime.clocks import VirtualClock
-from ...runtime.comm.pending import Reduction, count_bytes
+from ...runtime.comm.pending import Reduction
 from ...runtime.hooks import Grads
+from ...runtime.memory import count_bytes
 from ...runtime.replica import Layer, Replica
 from ...runtime.run import Run
 from ...runtime.threads import Program

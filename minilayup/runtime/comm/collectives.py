@@ -19,7 +19,7 @@ from ...gossip import Exchange
 from ..budget import Budget
 from ..gpu.streams import TensorHandoff
 from ..links import Link, Network, as_network
-from ..memory import Memory
+from ..memory import Memory, count_bytes
 from ..replica import Replica
 from ..threads import Clock
 from .pending import (
@@ -30,7 +30,6 @@ from .pending import (
     Reduction,
     SharedDelivery,
     SharedReduction,
-    count_bytes,
 )
 from .push import Push
 

@@ -6,7 +6,7 @@ The ``Shared`` classes serve threads of one process. The ``Group`` classes use a
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -17,6 +17,7 @@ from torch import Tensor
 from ...core.all_reduce import AllReduce
 from ..gpu.streams import TensorHandoff, check_arrival, is_gpu
 from ..links import Network
+from ..memory import count_bytes
 from ..threads import Clock
 
 
@@ -229,8 +230,3 @@ def connect_gpus(device: torch.device) -> None:
         total = values.to(device)
         dist.all_reduce(total)
         check_arrival(total, values * dist.get_world_size(), "Collectives between the GPUs")
-
-
-def count_bytes(tensors: Iterable[Tensor | None]) -> int:
-    """Return the total size of the tensors in bytes, skipping None entries."""
-    return sum(tensor.nbytes for tensor in tensors if tensor is not None)

@@ -10,8 +10,8 @@ from torch import Tensor, nn
 from ...data.batches import tensors, to_device
 from ...task import Task
 from ...tasks import classification_accuracy, classification_loss
-from ..comm.pending import count_bytes
 from ..copying import copy_model, is_compiled, lazy_clone
+from ..memory import count_bytes
 from ..results.score import BUILTIN_EVAL_BATCH_SIZE, device_of, score_batch
 from .process_state import preserve_global_state
 

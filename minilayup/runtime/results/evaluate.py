@@ -21,11 +21,10 @@ from torch import Tensor, nn
 from ...errors import Diverged, is_bool
 from ...methods.base import Method
 from ..budget import Batch
-from ..comm.pending import count_bytes
 from ..copying import copy_model, has_same_values, keep_on_gpu, lazy_clone, with_own_storage
 from ..engines.process_state import preserve_global_state
 from ..gpu.streams import get_free_memory, is_gpu, release_gpu_memory, synchronize
-from ..memory import SharedMemory, trim_heap
+from ..memory import SharedMemory, count_bytes, trim_heap
 from ..replica import Layer, Replica, non_trainable_tensors
 from ..run import Run
 from ..view import View
