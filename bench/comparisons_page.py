@@ -160,8 +160,8 @@ def render_wall_clock() -> str:
 
     speedups = []
     for repetition in workloads["CNN on Fashion-MNIST"].get("repetitions", []):
-        layup, ddp = map(geometric_mean, repetition["seconds"].values())
-        speedups.append(ddp / layup)
+        layup, ddp = map(Sample, repetition["seconds"].values())
+        speedups.append(Ratio.of(ddp, layup).value)
     if len(speedups) < 2:
         return table
     spread = f"between {min(speedups):.2f} and {max(speedups):.2f}"
