@@ -17,7 +17,7 @@ CHECKPOINTS = sorted(path for path in Path(__file__).parent.glob("checkpoints/*/
 
 def test_every_release_has_checkpoints():
     counts = Counter(path.parent.name for path in CHECKPOINTS)
-    assert counts == {"9e1a84e": 9, "ce1e980": 11, "1d36fb8": 16, "bf91c5b": 16, "62d90c3": 16}
+    assert counts == {"9e1a84e": 9, "ce1e980": 11, "1d36fb8": 16, "bf91c5b": 16, "62d90c3": 16, "7840a4a": 16}
 
 
 @pytest.mark.sampled

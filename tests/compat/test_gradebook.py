@@ -32,3 +32,14 @@ def test_grade_book_of_format_2_keeps_its_points_without_a_kernel(release, lesso
         assert "0 graded, 4 in all" in course.grade(download, *options, "--key", "compat", "--lesson", lesson)
         assert {name: course.read(name) for name in expected} == expected
     assert [points for _, points in course.points()] == totals
+
+
+def test_grade_book_of_a_zip_file_without_a_key_keeps_its_points(tmp_path, monkeypatch):
+    monkeypatch.setattr("minilayup.course.grading.runner.judge", None)
+    shutil.copytree(GRADEBOOKS / "7840a4a", tmp_path, dirs_exist_ok=True)
+    course = Course(tmp_path)
+    expected = course.read("canvas.csv")
+    (course.out / "canvas.csv").unlink()
+    assert "0 graded" in course.grade("submissions.zip", "--roster", tmp_path / "class.csv", "--lesson", "04")
+    assert course.read("canvas.csv") == expected
+    assert [points for _, points in course.points()] == ["2", "3", "3", "2", "0"]
