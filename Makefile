@@ -15,8 +15,15 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # The tests start many interpreters, each of which would otherwise compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
+# An environment records absolute paths. After the clone was moved or copied, it imports another package or none.
+FIND_PACKAGE := import importlib.util as u, os; spec = u.find_spec("minilayup"); \
+  print(bool(spec and spec.origin) and os.path.samefile(spec.origin, "minilayup/__init__.py"))
+ifeq ($(shell $(PY) -I -c '$(FIND_PACKAGE)' 2>/dev/null),False)
+  METADATA += relocate
+endif
+
 .PHONY: help race lab test test-all test-slow test-gpu test-browser test-grading test-hosts test-minimum soak
-.PHONY: lint figures site results bench clean environment
+.PHONY: lint figures site results bench clean environment relocate
 .NOTPARALLEL:
 
 help: ## list the targets
@@ -127,6 +134,22 @@ endef
 # pip's own file list is the last file written when an environment is created.
 is_complete = [ ! -e $(VENV)/.unfinished ] \
   && $(PY) -c "import sys, importlib.metadata as m; sys.exit(not m.files('pip'))" 2>/dev/null
+
+# Repair activate and commands such as torchrun. A new environment would lose the packages that the user has added.
+relocate:
+	@$(PY) -m venv --without-pip $$(grep -q 'site-packages = true' $(VENV)/pyvenv.cfg && echo --system-site-packages) $(VENV)
+	@$(PY) -c "$$RELOCATE_COMMANDS"
+
+# pip names the interpreter in a command's first line, or in a shell header like this one if the path has spaces.
+define RELOCATE_COMMANDS
+import os, pathlib, re, shlex, sys
+header = os.fsencode(f"#!/bin/sh\n'''exec' {shlex.quote(sys.executable)} \"$$0\" \"$$@\"\n' '''\n")
+for file in pathlib.Path(sys.executable).parent.iterdir():
+    content = file.read_bytes() if file.is_file() and not file.is_symlink() else b""
+    if old := re.match(rb"#!.*/bin/python.*\n|#!/bin/sh\n'''exec' .*\n' '''\n", content):
+        file.write_bytes(header + content[old.end():])
+endef
+export RELOCATE_COMMANDS
 
 environment:
 	@$(PYTHON) -c "import sys; sys.exit(sys.version_info < (3, 10))" 2>/dev/null \
