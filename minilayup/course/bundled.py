@@ -5,39 +5,47 @@
 from __future__ import annotations
 
 import json
+import os
 import posixpath
 import re
-import shlex
-import shutil
-import subprocess
+from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
+from markdown_it import MarkdownIt
+
 from ..errors import ArgumentError
+from .checkout import Checkout, has_conflict
 from .lesson import LESSONS
+from .notebook import serialize, source
 from .writing import explain_write_errors, write_file
 
 PACKAGE = Path(__file__).resolve().parents[1]
 DEFAULT_FOLDER = Path("minilayup-lessons")  # Where students work. Git ignores it.
 REFERENCE = "reference"  # The subfolder of a student's folder with the manual pages and source files that are linked.
 RELATIVE_LINK = re.compile(r"\[([^\[\]]*)\]\(([\w./-]+)(#[^)\s]*)?\)")
-COPIED_SUFFIXES = (".ipynb", ".md", ".svg", ".png")
+MARKDOWN = MarkdownIt()
+COPIED_SUFFIXES = (".ipynb", ".md", ".svg", ".png", ".py", ".ini")
+SKIPPED_FOLDERS = {"solutions", ".ipynb_checkpoints", "site-packages", DEFAULT_FOLDER.name}
 RECORD = ".versions.json"  # In a student's folder: which version of each file was copied.
 EXECUTED = re.compile(rb'"execution_count": *\d')  # No lesson is shipped with one, so a student has run the notebook.
 PULL_NOTE = """\
-The changes that you saved in notebooks/ have been copied to your own folder. Work there from now on.
-They would block `git pull`, so first undo them in notebooks/. Run this command in {root}:
+Changes in notebooks/ can block `git pull`. To undo them there, run this in {root}:
 
-    git restore --staged --worktree {files}
+    {commands}
 """
+
+# For each name, the hash of the latest version that was offered. Its `_fingerprint` follows if the copy was written
+# without any of the student's work. Each version of that work has a key with `WORK_PREFIX`, which lists its copy.
+Record = dict[str, list[str]]
+WORK_PREFIX = "work: "
 
 
 def locate(path: str) -> Path:
     """Return where a file of the repository, such as "docs/glossary.md", is in this checkout or installed package."""
     bundled = PACKAGE / f"_{path}"
-    return bundled if bundled.exists() else PACKAGE.parent / path
+    return bundled if os.path.exists(bundled) else PACKAGE.parent / path
 
 
 def shipped_notebooks() -> Path:
@@ -47,7 +55,7 @@ def shipped_notebooks() -> Path:
         ArgumentError: If the notebooks are missing.
     """
     folder = locate("notebooks")
-    if not (folder / "00_start_here.ipynb").is_file():
+    if not any(folder.glob("*.ipynb")):
         raise ArgumentError(f"The course notebooks are missing from {folder}. Reinstall minilayup.")
     return folder
 
@@ -64,65 +72,89 @@ def list_project_files() -> list[str]:
     return sorted(file.relative_to(folder).as_posix() for pattern in patterns for file in folder.glob(pattern))
 
 
-def lesson_folder(chosen: Path | None = None) -> Path:
+def lesson_folder(chosen: Path | None = None, on_note: Callable[[str], object] = print) -> Path:
     """Create or update the folder in which a student works on the notebooks, and return it.
 
-    It gets the lessons, the project and the files that they link to, but no solutions. A file that the student has
-    changed is never overwritten. The function prints which files it kept, and what to do before ``git pull``.
+    It gets the lessons, the project, the files that they link to and the student's work from the checkout, but no
+    solutions. A file that the student has changed is never overwritten. The function prints what to do before
+    ``git pull``.
 
     Args:
-        chosen: The folder to use. Defaults to `DEFAULT_FOLDER` in the working directory. For authors, the checkout's
-            ``notebooks/`` is returned as it is.
+        chosen: The folder to use. Defaults to the nearest existing one, or else to a new `DEFAULT_FOLDER`. For
+            authors, the checkout's ``notebooks/`` is returned as it is.
+        on_note: Receiver of each message about kept or copied work.
 
     Raises:
         ArgumentError: If the folder is not writable.
     """
-    source = shipped_notebooks()
-    folder = (chosen or DEFAULT_FOLDER).resolve()
-    if folder == source.resolve():
-        return source
+    shipped = shipped_notebooks()
+    folder = (chosen or _find_folder()).resolve()
+    if folder == shipped.resolve():
+        return shipped
 
-    names = [file.relative_to(source).as_posix() for file in source.rglob("*") if file.suffix in COPIED_SUFFIXES]
-    paths = [f"notebooks/{name}" for name in names + list_project_files() if ".ipynb_checkpoints" not in name]
-    changed = _run_git("diff", "HEAD", "--name-only", "--relative").decode().splitlines()
-    saved = [path for path in changed if path in paths]
-    record: dict[str, list[str]] = {}
+    checkout = Checkout(PACKAGE.parent)
+    work = checkout.find_work()
+    files = [file for file in shipped.rglob("*") if file.suffix in COPIED_SUFFIXES]
+    found = {*work, *(f"notebooks/{file.relative_to(shipped).as_posix()}" for file in files)}
+    paths = sorted(path for path in found if SKIPPED_FOLDERS.isdisjoint(path.split("/")))
+    commands = checkout.advise_cleanup(paths)
+    record: Record = {}
     with suppress(OSError, ValueError):  # Without a record, every file that differs counts as the student's work.
         record = json.loads((folder / RECORD).read_bytes())
+    for key, copies in record.items():
+        if key.startswith(WORK_PREFIX):
+            record[key] = [name for name in copies if (folder / name).exists()]
 
     with explain_write_errors(folder):
         for path in paths:  # The list grows by the files that these link to.
-            # After a conflict in `git stash pop` or `git pull --autostash`, stage 3 is the student's version.
-            content = (path in saved and _run_git("show", f":3:./{path}")) or locate(path).read_bytes()
-            if path.endswith((".ipynb", ".md")):
-                text = content.decode(errors="surrogateescape")
-                content = RELATIVE_LINK.sub(partial(_redirect, path, paths), text).encode(errors="surrogateescape")
-            _update_copy(folder, _place(path), content, record, is_saved=path in saved)
+            name = _place(path)
+            current = locate(path).read_bytes() if locate(path).is_file() else None
+            is_work = path in work and (current in work[path] or has_conflict(current or b""))
+            for content in work.get(path, []):
+                key = f"{WORK_PREFIX}{name} {sha256(content).hexdigest()}"
+                # A stash or a branch lasts, so its deleted copy returns only while there is something to discard.
+                if key not in record or (not record[key] and (is_work or commands)):
+                    copy = _copy_work(folder, name, _redirect_links(path, content, paths), record)
+                    record[key] = [copy]
+                    if copy != name:
+                        on_note(f"You have several versions of {name}. One from notebooks/ is now {copy}.")
+            if current is not None:
+                redirected = _redirect_links(path, current, paths)  # In any case, to update the linked files.
+                if not is_work:
+                    _update_copy(folder, name, redirected, record, on_note)
         write_file(folder / RECORD, json.dumps(record).encode())
 
-    if saved:
-        print(PULL_NOTE.format(root=PACKAGE.parent, files=shlex.join(saved)))
+    if commands:
+        on_note(f"Your work from notebooks/ has been copied to {folder}. Work there from now on.")
+        print(PULL_NOTE.format(root=PACKAGE.parent, commands="\n    ".join(commands)))
     return folder
 
 
-def _run_git(*arguments: str) -> bytes:
-    """Return the output of a Git command in the checkout. It is empty without Git or a repository, and after errors."""
-    if not shutil.which("git"):
-        return b""
-    return subprocess.run(["git", *arguments], cwd=PACKAGE.parent, capture_output=True).stdout
+def _find_folder() -> Path:
+    """Return the student's folder that contains the working directory, or else the nearest default folder."""
+    places = [Path.cwd(), *Path.cwd().parents]
+    for place in places:
+        if (place / RECORD).is_file():
+            return place
+    for place in places:
+        if place == PACKAGE.parent or (place / DEFAULT_FOLDER).is_dir():
+            return place / DEFAULT_FOLDER
+    return DEFAULT_FOLDER
 
 
-def _update_copy(folder: Path, name: str, content: bytes, record: dict[str, list[str]], is_saved: bool) -> None:
-    """Write a file into a student's folder, without overwriting the student's changes.
+def _copy_work(folder: Path, name: str, content: bytes, record: Record) -> str:
+    """Write a student's version of a file, beside any other work under that name, and return the name that it got."""
+    copy = folder / name
+    untouched = record.pop(name, [])[1:]
+    if copy.exists() and _fingerprint(copy.read_bytes()) not in untouched:
+        while copy.exists() and copy.read_bytes() != content:
+            copy = copy.with_stem(f"{copy.stem}_{sha256(content).hexdigest()[:6]}")
+    write_file(copy, content)
+    return copy.relative_to(folder).as_posix()
 
-    Args:
-        folder: The student's folder.
-        name: The file's path in that folder.
-        content: The file's current version.
-        record: For each name, the hash of the latest version that was offered. Its `_fingerprint` follows if the copy
-            was written without any of the student's work. It is updated in place.
-        is_saved: Whether ``content`` has changes that the student saved in the checkout.
-    """
+
+def _update_copy(folder: Path, name: str, content: bytes, record: Record, on_note: Callable[[str], object]) -> None:
+    """Write a file's current version into a student's folder and its record, unless the student has changed it."""
     copy = folder / name
     version = sha256(content).hexdigest()
     fingerprint = _fingerprint(content)
@@ -132,19 +164,16 @@ def _update_copy(folder: Path, name: str, content: bytes, record: dict[str, list
         return
 
     if copy.exists() and (edited := _fingerprint(copy.read_bytes())) not in [*known[1:], fingerprint]:
-        if is_saved:
-            copy = copy.with_stem(f"{copy.stem}_{version[:6]}")
-            print(f"You have edited {name} in two folders. The one from notebooks/ is now {copy.name}.")
-        elif not is_reference:
-            print(f"Kept your edited {name}. If you want its current version too, rename it and run this again.")
+        if not is_reference:
+            on_note(f"Kept your edited {name}. If you want its current version too, rename it and run this again.")
             record[name] = [version]  # Say so once per version.
             return
-        elif known:
+        if known:
             moved = copy.replace(copy.with_stem(f"{copy.stem}_{edited[:6]}"))
-            print(f"{name} is only a copy for reading, so it was reset. Your edited version is now {moved.name}.")
+            on_note(f"{name} is only a copy for reading, so it was reset. Your edited version is now {moved.name}.")
 
     write_file(copy, content)
-    record[name] = [version] if is_saved or EXECUTED.search(content) else [version, fingerprint]
+    record[name] = [version] if EXECUTED.search(content) else [version, fingerprint]
 
 
 def _fingerprint(content: bytes) -> str:
@@ -160,11 +189,39 @@ def _place(path: str) -> str:
     return path.removeprefix("notebooks/") if path.startswith("notebooks/") else f"{REFERENCE}/{path}"
 
 
-def _redirect(path: str, paths: list[str], link: re.Match[str]) -> str:
-    """Point a link in ``path`` at its target's copy, which is added to ``paths``. Without a target, keep its text."""
-    target = posixpath.normpath(posixpath.join(posixpath.dirname(path), link[2]))
-    if not locate(target).is_file() or "solutions/" in target or target.startswith(".."):
-        return link[1]
-    if target not in paths:
-        paths.append(target)
-    return f"[{link[1]}]({posixpath.relpath(_place(target), posixpath.dirname(_place(path)) or '.')}{link[3] or ''})"
+def _redirect_links(path: str, content: bytes, paths: list[str]) -> bytes:
+    """Apply `_redirect_markdown` to a Markdown file or a notebook's Markdown cells. Nothing else changes."""
+    if path.endswith(".md"):
+        text = _redirect_markdown(path, content.decode(errors="surrogateescape"), paths)
+        return text.encode(errors="surrogateescape")
+    if path.endswith(".ipynb"):
+        with suppress(ValueError, LookupError, TypeError):  # A damaged notebook is copied unchanged.
+            document = json.loads(content)
+            for cell in document["cells"]:
+                if cell["cell_type"] == "markdown":
+                    if (text := _redirect_markdown(path, source(cell), paths)) != source(cell):
+                        cell["source"] = text.splitlines(keepends=True)
+            if document != json.loads(content):
+                return serialize(document)
+    return content
+
+
+def _redirect_markdown(path: str, text: str, paths: list[str]) -> str:
+    """Point the links in the file ``path`` at the copies of their targets, which are added to ``paths``."""
+    # Code can look like a link. The parser reports no positions, so each candidate gets its position as its target.
+    html = MARKDOWN.render(RELATIVE_LINK.sub(lambda link: f"[{link[1]}](position:{link.start()})", text))
+    positions = set(re.findall(r'="position:(\d+)"', html))
+    is_reference = not path.startswith("notebooks/")
+
+    def redirect(link: re.Match[str]) -> str:
+        target = posixpath.normpath(posixpath.join(posixpath.dirname(path), link[2]))
+        if str(link.start()) not in positions:
+            return link[0]
+        if target.startswith(("..", "/")) or "solutions/" in target or not os.path.isfile(locate(target)):
+            return link[1] if is_reference else link[0]  # Only the reference pages cannot have a student's text.
+        if target not in paths:
+            paths.append(target)
+        relative = posixpath.relpath(_place(target), posixpath.dirname(_place(path)) or ".")
+        return f"[{link[1]}]({relative}{link[3] or ''})"
+
+    return RELATIVE_LINK.sub(redirect, text)

@@ -6,6 +6,7 @@ import json
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -25,6 +26,8 @@ else:  # pytest depends on tomli before Python 3.11.
 
 ROOT = Path(__file__).parents[2]
 LESSONS = ROOT / "notebooks"
+# The project's race creates race.png, and the manual quotes the code `replicas[i](x)`.
+LINK = re.compile(r"\]\((?!https?:|#|race\.png|x\)`)([^)#\s]+)")
 
 
 def list_packaged_files(folder: Path) -> list[Path]:
@@ -66,9 +69,11 @@ def test_installed_package_copies_only_missing_notebooks(installed: Path) -> Non
     assert bundled.lesson_folder() == installed / "minilayup-lessons"
 
 
-def git(folder, *arguments):
+def git(folder, *arguments, check=True):
     identity = ["-c", "user.name=Test", "-c", "user.email=test@example.org"]
-    return subprocess.run(["git", *identity, *arguments], cwd=folder, check=True, capture_output=True, text=True).stdout
+    return subprocess.run(
+        ["git", *identity, *arguments], cwd=folder, check=check, capture_output=True, text=True
+    ).stdout
 
 
 def replace_text(file, old, new):
@@ -108,8 +113,10 @@ class Course:
         return (self.own / name).read_text("utf-8")
 
     def follow_advice(self, output):
-        (command,) = re.findall(r"(?m)^ +git (.*)", output)
-        git(self.clone, *shlex.split(command))
+        commands = re.findall(r"(?m)^ +git (.*)", output)
+        assert commands
+        for command in commands:
+            git(self.clone, *shlex.split(command))
 
 
 @pytest.fixture
@@ -199,6 +206,136 @@ def test_answers_in_the_checkout_come_along(course, has_pulled, capsys):
     assert (course.own / "project/REPORT.md").read_bytes() == "Résumé".encode("cp1252")
 
 
+UPGRADES = [
+    "add .",
+    "pull --autostash",
+    "pull --autostash; add .",
+    "stash -u; pull; stash pop",
+    "commit -am Answers",
+    "commit -am Answers; pull --no-rebase",
+    "commit -am Answers; pull --no-rebase ../upstream",
+    "commit -am Answers; pull --no-rebase --no-edit -X ours",
+    "commit -am Answers; pull --rebase",
+    "commit -m First notebooks/00_start_here.ipynb; commit -am Second; pull --rebase",
+    "commit -m First notebooks/00_start_here.ipynb; pull --no-rebase --autostash",
+    "commit -m First notebooks/00_start_here.ipynb; pull --rebase --autostash",
+    "mv notebooks/00_start_here.ipynb 'notebooks/my lösung.ipynb'; pull --autostash",
+]
+
+
+@pytest.mark.parametrize("steps", UPGRADES)
+def test_work_arrives_from_any_state_and_survives_two_upgrades(course, steps, capsys):
+    course.answer(course.tracked)
+    (course.tracked / course.PROJECT).write_text("replicas[i](x)")
+    (course.tracked / course.SECOND).rename(course.tracked / "submitted.ipynb")
+    course.release()
+    for step in steps.split(";"):
+        git(course.clone, *shlex.split(step), check=False)
+    bundled.lesson_folder()
+    course.follow_advice(capsys.readouterr().out)
+
+    for release in ("Second release.", "Third release."):
+        for name in (course.FIRST, course.SECOND, course.PROJECT):
+            replace_text(course.upstream / "notebooks" / name, "New release.", f"New release. {release}")
+        git(course.upstream, "commit", "-am", release)
+        git(course.clone, "pull", "--ff-only")
+        bundled.lesson_folder()
+        assert "git " not in capsys.readouterr().out
+        assert "90.625" in str(json.loads(course.read("my lösung.ipynb" if "mv" in steps else course.FIRST)))
+        assert course.read(course.PROJECT) == "replicas[i](x)"
+        assert release in course.read(course.SECOND)
+        assert (course.own / "submitted.ipynb").exists()
+
+
+def test_every_version_that_the_advice_discards_arrives_and_other_changes_stay(course, capsys):
+    library = course.clone / "minilayup/core/methods.py"
+    for step in ("commit -am Answers", "stash", "add .", "status"):
+        library.write_text("my method")
+        (course.tracked / course.PROJECT).write_text(step)
+        git(course.clone, *step.split())
+    bundled.lesson_folder()
+    course.follow_advice(capsys.readouterr().out)
+    assert course.read(course.PROJECT) == "status"
+    assert {file.read_text() for file in course.own.rglob("sync_*.py")} == {"commit -am Answers", "stash", "add ."}
+    assert library.read_text() == "my method"
+    assert "Answers" in git(course.clone, "log", "--branches")
+
+
+def test_edit_inside_a_conflict_is_kept(course):
+    (course.tracked / course.PROJECT).write_text("my code\n")
+    course.release()
+    git(course.clone, "pull", "--autostash")
+    replace_text(course.tracked / course.PROJECT, "my code", "my better code")
+    bundled.lesson_folder()
+    (other,) = course.own.rglob("sync_*.py")
+    assert course.read(course.PROJECT) == "my code\n"
+    assert "my better code" in other.read_text("utf-8")
+
+
+def test_deleted_copy_returns_only_before_its_original_is_discarded(course):
+    course.answer(course.tracked)
+    git(course.clone, "stash")
+    bundled.lesson_folder()
+    assert "90.625" in course.read(course.FIRST)
+    (course.own / course.FIRST).unlink()
+    bundled.lesson_folder()
+    assert "90.625" not in course.read(course.FIRST)
+    git(course.clone, "stash", "pop")
+    bundled.lesson_folder()
+    assert "90.625" in course.read(course.FIRST)
+
+
+def test_only_real_links_to_the_repository_change(course):
+    link = "[i](../minilayup/core/methods.py)"
+    text = (
+        f"f[i](x), [mine](gone.md), [up](../gone), `{link}`, ``a`{link}``, \\{link}\n\n    {link}\n\n~~~\n{link}\n~~~\n"
+    )
+
+    def make_notebook(real_link):
+        code = {"cell_type": "code", "source": link, "outputs": [{"text": link, "data": {"text/markdown": link}}]}
+        markdown = {"cell_type": "markdown", "source": (text + real_link).splitlines(keepends=True)}
+        return {"cells": [code, {"cell_type": "raw", "source": link}, markdown]}
+
+    (course.tracked / course.FIRST).write_text(json.dumps(make_notebook(link)))
+    (course.tracked / "notes.md").write_text(text + link)
+    (course.tracked / "damaged.ipynb").write_text(link)
+    bundled.lesson_folder()
+    redirected = link.replace("..", "reference")
+    assert json.loads(course.read(course.FIRST)) == make_notebook(redirected)
+    assert course.read("notes.md") == text + redirected
+    assert course.read("damaged.ipynb") == link
+
+
+@pytest.mark.parametrize("place", ["notebooks/project", "minilayup-lessons", "minilayup-lessons/project"])
+def test_start_from_a_subfolder_of_a_moved_clone_opens_the_answers(course, place, monkeypatch):
+    course.answer(bundled.lesson_folder())
+    monkeypatch.chdir(course.upstream)
+    moved = course.clone.rename(course.clone.with_name("moved"))
+    monkeypatch.setattr(bundled, "PACKAGE", moved / "minilayup")
+    monkeypatch.chdir(moved / place)
+    assert "90.625" in (bundled.lesson_folder() / course.FIRST).read_text("utf-8")
+
+
+def test_lab_leaves_ctrl_c_to_jupyterlab_and_keeps_its_notes_visible(course, monkeypatch):
+    def run_jupyterlab(command, env):
+        assert "--log-level=ERROR" in command
+        assert signal.getsignal(signal.SIGINT) not in (handler, signal.SIG_IGN)
+        signal.raise_signal(signal.SIGINT)
+        print("Shut down?")
+        return 7
+
+    course.answer(bundled.lesson_folder())
+    course.release()
+    git(course.clone, "pull")
+    handler = signal.getsignal(signal.SIGINT)
+    monkeypatch.setattr("minilayup.commands.course.find_spec", lambda name: object())
+    monkeypatch.setattr(subprocess, "call", run_jupyterlab)
+    result = CliRunner().invoke(app, ["lab"])
+    assert result.exit_code == 7
+    assert [part.count("Kept your edited") for part in result.stdout.split("Shut down?")] == [1, 1]
+    assert signal.getsignal(signal.SIGINT) == handler
+
+
 def test_answers_in_both_folders_are_kept(course, capsys):
     bundled.lesson_folder()
     course.answer(course.own, "11.5")
@@ -244,7 +381,7 @@ def test_authors_open_the_notebooks_themselves(course):
 def test_folder_of_a_checkout_has_working_links_and_solutions_only_through_reveal(tmp_path, monkeypatch, capsys):
     folder = bundled.lesson_folder(tmp_path)
     for file in [*folder.glob("*.ipynb"), *folder.rglob("*.md")]:
-        for link in re.findall(r"\]\((?!https?:|#)([^)#\s]+)", file.read_text("utf-8")):
+        for link in LINK.findall(file.read_text("utf-8")):
             assert (file.parent / link).is_file(), (file, link)
     assert {file.name for file in (folder / "reference/minilayup/core").iterdir()} == {
         file.name for file in (ROOT / "minilayup/core").glob("*.py")
@@ -288,13 +425,16 @@ def test_lab_starts_jupyterlab_in_notebook_folder(installed: Path, monkeypatch: 
 
 def test_every_link_in_a_student_folder_opens(installed: Path) -> None:
     shutil.copytree(ROOT / "docs", bundled.PACKAGE / "_docs")
+    shutil.copytree(ROOT / "data", bundled.PACKAGE / "_data")
+    shutil.copy(ROOT / "minilayup" / "one_page.py", bundled.PACKAGE)
     shutil.copytree(ROOT / "minilayup" / "core", bundled.PACKAGE / "core")
     folder = bundled.lesson_folder(Path("mine"))
     for file in [*folder.glob("*.ipynb"), *folder.rglob("*.md")]:
-        for link in re.findall(r"\]\((?!https?:|#)([^)#\s]+)", file.read_text("utf-8")):
+        for link in LINK.findall(file.read_text("utf-8")):
             assert (file.parent / link).resolve().is_relative_to(folder), (file, link)
             assert (file.parent / link).is_file(), (file, link)
     lesson = (folder / "09_layup.ipynb").read_text("utf-8")
+    assert "](race.png)" in (folder / "project/REPORT.md").read_text("utf-8")
     assert "(reference/docs/glossary.md)" in lesson
     assert "(reference/minilayup/core/methods.py)" in lesson
 
