@@ -29,8 +29,8 @@ def test_instructions_lead_to_the_answer(number):
 
     if number == "04":
         alone, rescued = (next(point for point in points if point.loss < 1) for _, points in lab.runs[::2])
-        assert rescued.samples > alone.samples
-        assert rescued.seconds < alone.seconds
+        assert rescued.samples > 1.5 * alone.samples
+        assert rescued.seconds < 0.6 * alone.seconds  # A smaller gap is hard to see on the logarithmic axis.
         assert not course.open("04").grade("04.2", {"lr": lab.controls["lr"].value, "batch_size": 32}).passed
         TrainingLab._draw(lab)
         axes = lab._canvas.axes[1]
