@@ -29,7 +29,7 @@ from .data.datasets import (
     load_torchvision,
 )
 from .data.imdb import VOCABULARY, load_imdb
-from .errors import ArgumentError, choose, number, positive_int
+from .errors import ArgumentError, choose, number, positive_int, warn
 from .task import ModelMaker, Task
 
 __all__ = [
@@ -139,7 +139,7 @@ def fashion_mnist(
             subset of 10,000 and 2,000.
         skew: How non-IID the workers' shards are, from 0 (IID) to 1 (sorted by label).
         folder: Dataset folder. Default: ``$MINILAYUP_DATA``, or else the bundled data folder.
-        download: Whether to download the full dataset if it is missing. Requires ``full=True``.
+        download: Whether to download the full dataset if it is missing. The subset needs no download.
     """
     factories: dict[str, Callable[..., nn.Module]] = {
         "small-mlp": partial(models.mlp, width=64, hidden=2),  # An epoch takes a quarter of a second.
@@ -149,9 +149,7 @@ def fashion_mnist(
     }
     choose("model", model, factories)
     if download and not full:
-        raise ArgumentError(
-            "download=True requires full=True, because the Fashion-MNIST subset is bundled. Pass both or neither."
-        )
+        warn("Nothing is downloaded: the Fashion-MNIST subset is bundled. In Python, full=True selects all images.")
 
     train, test = load_torchvision("FashionMNIST", folder, download) if full else load_fashion_mnist(folder)
     return Task(

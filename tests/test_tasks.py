@@ -80,8 +80,8 @@ def test_invalid_options_and_missing_data_are_reported(tmp_path: Path) -> None:
         tasks.fashion_mnist("cnm")
     with pytest.raises(ArgumentError, match="Allowed: 'resnet18', 'resnet50', 'cnn'"):
         tasks.cifar10("mlp")
-    with pytest.raises(ArgumentError, match="download=True requires full=True"):
-        tasks.fashion_mnist(download=True)
+    with pytest.warns(UserWarning, match="Nothing is downloaded"):
+        assert len(tasks.make("fashion-mnist", download=True).train) == 10_000
     with pytest.raises(DataError, match=r"FashionMNIST is not in .*download=True"):
         tasks.fashion_mnist(full=True, folder=tmp_path)
     with pytest.raises(DataError, match=r"CIFAR100 is not in .*download=True"):

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import copy
+from collections import UserDict
 from collections.abc import Mapping
-from operator import itemgetter
 from typing import Any
 
 import numpy as np
@@ -19,14 +20,36 @@ from ..errors import ArgumentError, positive_int
 def split(batch: Any, parts: int) -> list[Any]:
     """Split a nested batch along its first dimension into ``parts`` equal micro-batches with the same structure."""
     positive_int("parts", parts)
-    count = count_samples(batch)
+    count = count_samples(tensors(batch))
     if count == 0 or count % parts:
         raise ArgumentError(
             f"A batch of {count} samples cannot be split into {parts} equal micro-batches. Use a divisor of {count}."
         )
 
     size = count // parts
-    return [map_leaves(itemgetter(slice(start, start + size)), batch) for start in range(0, count, size)]
+    return [_select(batch, slice(start, start + size), count) for start in range(0, count, size)]
+
+
+def _select(batch: Any, rows: slice, count: int) -> Any:
+    """Return some rows of a nested batch of ``count`` samples. Unlike `map_leaves`, this shortens a list of strings."""
+    if isinstance(batch, Mapping):
+        selected = copy.copy(batch) if isinstance(batch, UserDict) else {}
+        selected.update({key: _select(value, rows, count) for key, value in batch.items()})
+        return selected
+    if isinstance(batch, (tuple, list)):
+        # default_collate turns several strings per sample into tuples, each with one string from every sample.
+        if len(batch) == count and not tensors(batch) and not isinstance(batch[0], tuple):
+            return batch[rows]
+        items = [_select(value, rows, count) for value in batch]
+        return type(batch)(*items) if hasattr(batch, "_fields") else type(batch)(items)
+    if batch is None:
+        return None
+    if getattr(batch, "shape", ())[:1] != (count,):
+        raise ArgumentError(
+            f"Micro-batches need fields whose first dimension indexes the samples, but got {describe(batch)}. "
+            "Give each field one entry per sample, or pass micro_batches=1."
+        )
+    return batch[rows]
 
 
 def upload(tensor: Tensor, device: torch.device) -> Tensor:

@@ -84,7 +84,7 @@ def load_fashion_mnist(folder: str | Path | None = None) -> tuple[Pictures, Pict
     Source: Xiao, Rasul and Vollgraf 2017, arXiv 1708.07747.
 
     Args:
-        folder: Dataset folder. See `data_folder` for the default.
+        folder: Dataset folder. Default: ``$MINILAYUP_DATA`` if it has the subset, or else the bundled data folder.
 
     Returns:
         The training and test sets, each as normalized images (float32 [N, 1, 28, 28]) and labels (int64 [N], 0 to 9).
@@ -93,6 +93,8 @@ def load_fashion_mnist(folder: str | Path | None = None) -> tuple[Pictures, Pict
         DataError: If the file is missing or corrupt.
     """
     path = data_folder(folder) / FASHION_MNIST_FILE
+    if folder is None and not path.exists():  # MINILAYUP_DATA may be only for downloads.
+        path = shipped_folder() / FASHION_MNIST_FILE
     command = "python data/make_fashion_mnist.py [folder with the four original .gz files]"
     if not path.is_file():
         raise DataError(

@@ -142,7 +142,8 @@ def measure_sharpness(task: Task, model: nn.Module, *, samples: int = 1_000, ite
     """
     positive_int("samples", samples)
     positive_int("iterations", iterations)
-    model = copy_model(model).cpu().eval()
+    model = copy_model(model).cpu()
+    model.eval()
     parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
     if not parameters:
         raise ArgumentError("The model has no trainable parameter. Call model.requires_grad_() first.")

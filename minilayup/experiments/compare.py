@@ -179,7 +179,7 @@ class Experiment:
         link = options.get("link") if has_worker_keys(options.get("link")) else None  # Each run checks other forms.
         options["slow"] = resolve_stragglers(self.methods.values(), link, slow)
         if target is not None:
-            number("target", target, 0, open_low=True)
+            number("target", target)
         if (devices := options.pop("devices")) is not None:
             threads = max(method.threads for method in self.methods.values())
             options["devices"] = [str(device) for device in check_devices(devices, virtual=False, threads=threads)]

@@ -130,7 +130,7 @@ def critical_rate(
     """
     check_type("task", task, Task, "a task, such as minilayup.tasks.fashion_mnist()")
     method = resolve_method(method, task)
-    target = number("target", target, 0, 1 if task.accuracy else float("inf"), open_low=True)
+    target = number("target", target, 0, 1, open_low=True) if task.accuracy else number("target", target)
     low = number("low", low, 0, open_low=True)
     high = number("high", high, low, open_low=True)
     positive_int("samples", samples)

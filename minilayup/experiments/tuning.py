@@ -229,7 +229,8 @@ class Search:
         seconds = outcome.to_target(target, hold=self.options.get("hold", 1))
         if math.isfinite(seconds):
             return False, math.log(max(seconds, 1e-9))
-        return True, abs(outcome.score - target) / target  # Among runs that miss the target, prefer the closest.
+        # Among runs that miss the target, prefer the closest.
+        return True, abs((outcome.score - target) / (target or 1))
 
     def _candidates(self) -> Iterator[Position]:
         """Yield positions in the order in which they should be tried."""

@@ -137,7 +137,8 @@ def capture(optimizer: Optimizer, names: Mapping[Tensor, str]) -> Blueprint:
             if parameter not in names:
                 raise ArgumentError(
                     f"optimizer= contains a tensor of shape {list(parameter.shape)} that is not a parameter of the "
-                    "model. Pass a function of the model, such as lambda model: torch.optim.AdamW(model.parameters())."
+                    "model. If it belongs to the loss, put the model and the loss in one module. Otherwise, pass a "
+                    "function of the model, such as lambda model: torch.optim.AdamW(model.parameters())."
                 )
             members[names[parameter]] = Member(
                 name=names[parameter],

@@ -71,7 +71,7 @@ class Budget:
         if seconds is not None:
             number("seconds", seconds, 0, open_low=True)
         if target is not None:
-            number("target", target, 0, open_low=True)
+            number("target", target)
 
         self.samples = samples
         self.seconds = seconds

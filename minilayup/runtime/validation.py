@@ -165,10 +165,9 @@ def resolve_budget(
     task: Task, *, samples: int | None, seconds: float | None, target: float | None, batch_size: int
 ) -> Budget:
     """Check the stopping conditions and return them as a `Budget`."""
-    budget = Budget(samples, seconds, target, int(batch_size))
     if task.accuracy and target is not None:
         number("target", target, low=0, high=1, open_low=True)
-    return budget
+    return Budget(samples, seconds, target, int(batch_size))
 
 
 def resolve_evaluation_interval(task: Task, budget: Budget, evaluate_every: int | None) -> int:

@@ -265,7 +265,8 @@ def test_unwritable_output_folder_fails_before_training(
 
 
 def test_missing_data_gives_a_one_line_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("MINILAYUP_DATA", str(tmp_path))
+    monkeypatch.delenv("MINILAYUP_DATA", raising=False)
+    monkeypatch.setattr("minilayup.data.datasets.shipped_folder", lambda: tmp_path)
     assert re.search(rf"{re.escape(str(tmp_path))}.*is missing.*python ", invoke_failing("train", "sgd"))
     assert re.search(rf"CIFAR10.*{re.escape(str(tmp_path))}", invoke_failing("train", "sgd", "--task", "cifar10"))
     assert re.search("missing.*download=True", invoke_failing("train", "sgd", "--task", "shakespeare"))

@@ -112,10 +112,12 @@ def test_data_folder_prefers_argument_then_environment_then_default(
     monkeypatch.setenv("MINILAYUP_DATA", str(tmp_path / "custom_folder"))
     assert datasets.data_folder() == tmp_path / "custom_folder"
     assert datasets.data_folder(tmp_path) == tmp_path
+    assert len(load_fashion_mnist()[0][0]) == 10_000  # A folder for downloads does not hide the bundled subset.
     with pytest.raises(DataError, match="custom_folder"):
-        load_fashion_mnist()
+        load_fashion_mnist(tmp_path / "custom_folder")
     shutil.copy(BUNDLED / datasets.FASHION_MNIST_FILE, tmp_path)
     monkeypatch.setenv("MINILAYUP_DATA", str(tmp_path))
+    monkeypatch.setattr(datasets, "shipped_folder", lambda: tmp_path / "missing")
     assert len(load_fashion_mnist()[0][0]) == 10_000
 
 

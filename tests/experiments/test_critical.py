@@ -142,7 +142,7 @@ def test_bounds_that_exclude_the_threshold_are_rejected() -> None:
     [
         ({"task": "quadratic"}, "task='quadratic'.*str"),
         ({"method": lu.SGD}, "method.*class.*SGD"),
-        ({"target": 0}, "target=0 .*above 0"),
+        ({"target": math.inf}, "target=inf .*finite"),
         ({"target": math.nan}, "target=nan"),
         ({"task": clusters(), "target": 1.5}, r"target=1\.5 .*at most 1"),
         ({"samples": 0}, "samples=0"),

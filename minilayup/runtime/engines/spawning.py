@@ -26,8 +26,8 @@ MIN_FREE_DISK_BYTES = 2**24
 
 IMPORT_HINT = "Move it to a separate file and import it from there (in a notebook, use %%writefile my_task.py)."
 UNPICKLABLE_HINT = (
-    "Create that object on first use, or make it a global variable of a separate file that also defines the code that "
-    "uses it (in a notebook, use %%writefile my_task.py)."
+    "Leave that object out in its owner's __getstate__, and create it again on first use. Or make it a global variable "
+    "of a separate file that also defines the code that uses it (in a notebook, use %%writefile my_task.py)."
 )
 MAIN_GUARD_HINT = (
     "Each worker imports your script to find the classes and functions defined in it. If the script starts training "
