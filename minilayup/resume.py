@@ -17,6 +17,7 @@ from .rules import Rule, Schedule
 from .runtime import validation
 from .runtime.budget import Budget
 from .runtime.checkpoint.config import deserialize, deserialize_plan, make_task
+from .runtime.checkpoint.frozen import check_frozen_weights
 from .runtime.checkpoint.restart import get_saved_settings, is_budget_spent, read_run
 from .runtime.clocks import RealClock, VirtualClock
 from .runtime.engines.assembly import Assembly
@@ -126,7 +127,7 @@ def resume(
         devices, ["cpu"] if is_read_only else config["devices"], method, engine
     )
 
-    model = initialize_model(task, config["seed"], torch_devices)
+    model = initialize_model(task, config["seed"], torch_devices, state=state)
     rule = _resolve_rule(config, task, model, method, rule=rule, optimizer=optimizer, scheduler=scheduler)
     overrides = {"method": method, "rule": rule, "schedule": schedule, "on_evaluation": on_evaluation}
     plan = deserialize_plan(
@@ -161,13 +162,14 @@ def _has_finished(state: dict[str, Any], task: Task) -> bool:
     config = state["what"]
     if is_budget_spent(state, config["samples"], config["seconds"]):
         return True
-    if state.get("stopped_early") and config["target"]:  # A callback may have stopped the run short of its target.
+    if state.get("stopped_early") and config["target"] is not None:  # A callback may have stopped short of it.
         return is_target_met(state["points"][-1]["score"], config["target"], bool(task.accuracy))
     return False
 
 
 def _load_result(plan: Plan, state: dict[str, Any], settings: dict[str, Any]) -> Result:
     """Average and score the replicas of a checkpoint in this process, without starting the method's threads."""
+    check_frozen_weights(plan, state)
     if state["ranks"]:
         from .runtime.multinode.rejoin import assemble_saved_ranks  # Deferred because it loads ZeroMQ.
 

@@ -18,6 +18,7 @@ from .data.sampler import Stream, shards
 from .data.samples import Rows, is_tensor_data
 from .errors import ArgumentError, number, warn
 from .runtime.copying import copy_model, keep_on_gpu
+from .runtime.modes import enter_training_mode
 
 TENSOR_WARNING = (
     "collate_fn= {} applied to the test tensor, which earlier releases have handled differently. To be explicit, pass "
@@ -35,8 +36,8 @@ class Task:
 
     Attributes:
         model: Function without arguments that returns a new `nn.Module`. A module is also accepted and is copied for
-            each run. A model in evaluation mode, as ``from_pretrained`` returns it, is switched to training mode
-            entirely. In a model in training mode, submodules in evaluation mode stay in it.
+            each run. It trains as after ``model.train()``, including any overrides of that method. Submodules in
+            evaluation mode stay in it, unless the model itself is in that mode, as ``from_pretrained`` returns it.
         train: Training data: tensors, a list of samples, a map-style Dataset or a `DataLoader`. It is wrapped in
             `Rows`. A loader provides its samples, its ``collate_fn``, and defaults for ``batch_size`` and ``shuffle``.
         test: Test data, in any of the same forms.
@@ -157,6 +158,12 @@ class ModelMaker:
             pass
 
     def __call__(self) -> nn.Module:
+        module = self.create()
+        enter_training_mode(module)
+        return module
+
+    def create(self) -> nn.Module:
+        """Return a new model, whose ``train()`` has been called only if all of it was in evaluation mode."""
         is_template = isinstance(self.source, nn.Module)
         module = self.source if is_template else self.source()
         if not isinstance(module, nn.Module):
@@ -171,7 +178,9 @@ class ModelMaker:
 
         if is_template or detached:
             module = _copy_module(module, memo=detached)
-        return module if module.training else module.train()
+        if not module.training:
+            module.train()
+        return module
 
 
 def _read_split(name: str, source: Any, collate_fn: Callable[[list[Any]], Any] | None = None) -> Rows:

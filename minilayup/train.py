@@ -17,6 +17,7 @@ from .methods.base import Method
 from .rules import Rule, Schedule
 from .runtime import validation
 from .runtime.checkpoint.config import serialize_optimizer_arguments, summarize_plan
+from .runtime.checkpoint.frozen import recreate_model
 from .runtime.checkpoint.restart import (
     find_checkpoint,
     get_saved_settings,
@@ -198,7 +199,7 @@ def train(
         state = find_checkpoint(save) if resume else None
 
     # Build the plan.
-    model = initialize_model(task, seed, torch_devices, is_default_device=devices is None)
+    model = initialize_model(task, seed, torch_devices, is_default_device=devices is None, state=state)
     optimizer_arguments: dict[str, Any] = {
         "rule": rule,
         "optimizer": optimizer,
@@ -258,14 +259,23 @@ def train(
     )
 
 
-def initialize_model(task: Task, seed: int, devices: list[torch.device], is_default_device: bool = False) -> nn.Module:
-    """Create and check the task's model, on the first device, without changing the caller's RNG state."""
+def initialize_model(
+    task: Task,
+    seed: int,
+    devices: list[torch.device],
+    is_default_device: bool = False,
+    state: dict[str, Any] | None = None,
+) -> nn.Module:
+    """Create and check the task's model, on the first device, without changing the caller's RNG state.
+
+    ``state`` is the checkpoint that will be loaded into the model, if any.
+    """
     seed = positive_int("seed", seed, at_least=0)
     # The global RNG is locked because other threads may be starting runs too.
     with RNG_LOCK, seeded(seed, devices):
-        model = task.model()
+        model = task.model() if state is None else recreate_model(task, state)
     check_model(model)
-    warn_about_evaluation_mode(model)
+    warn_about_evaluation_mode(model, can_copy=True)
     if is_default_device and (device := device_of(model)).type != "cpu":
         warn(
             f"The model is on {device}, but the run trains on the CPU. Pass devices=['{device}'] or devices=lu.gpus(), "

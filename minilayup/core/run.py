@@ -48,7 +48,7 @@ def train(
     * Training runs on ``devices``, which is the CPU by default, even if the model is on a GPU.
     * Hooks from ``parameter.register_hook`` are not copied, so they do not run.
     * Threads share PyTorch's RNG, so activation checkpointing may recompute another dropout mask.
-    * The model's mode is kept. ``from_pretrained`` returns it in evaluation mode, so call ``model.train()`` first.
+    * The model's mode is kept. Call ``model.train()`` first if you override it or use ``from_pretrained``.
     * A ``torch.autocast`` around this call does not reach the threads. Put it inside ``loss``.
 
     Args:

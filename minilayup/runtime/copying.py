@@ -7,9 +7,10 @@ first gives that tensor a private copy. ``Tensor.data_ptr()`` counts as a write,
 from __future__ import annotations
 
 import copy
+import hashlib
 import inspect
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -86,6 +87,16 @@ def has_same_values(tensor: Tensor, original: Tensor) -> bool:
     if tensor.device == original.device and address(tensor) == address(original):
         return True
     return torch.equal(tensor, original.to(tensor.device))
+
+
+def hash_tensors(tensors: Sequence[Tensor]) -> list[str]:
+    """Return a digest of each tensor's values, to compare weights without sending or storing them."""
+    digests = []
+    for tensor in tensors:
+        # Hash a temporary copy, because numpy() would permanently duplicate a copy-on-write tensor.
+        values = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor.detach().to_dense())
+        digests.append(hashlib.sha256(values.view(-1).view(torch.uint8).numpy().data).hexdigest())
+    return digests
 
 
 def copy_model(

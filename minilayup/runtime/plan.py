@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 
 import torch
@@ -12,7 +13,9 @@ from torch import nn
 from ..methods.base import Method
 from ..rules import Rule, Schedule
 from ..task import Task
+from .copying import hash_tensors
 from .links import Links
+from .replica import get_frozen_parameters
 from .stragglers import MovingStraggler
 from .traits import Traits
 
@@ -63,3 +66,8 @@ class Plan:
     moving: MovingStraggler | None = None
     hold: int = 1
     score_worker0: bool = True
+
+    @cached_property
+    def frozen_digests(self) -> list[str]:
+        """A digest of each frozen parameter of ``model``. Under torchrun, read it only once the ranks have joined."""
+        return hash_tensors(get_frozen_parameters(self.model))

@@ -135,6 +135,11 @@ def _find_blocks(modules: dict[str, nn.Module], layers: str | list[str]) -> list
     return blocks
 
 
+def get_frozen_parameters(model: nn.Module) -> list[nn.Parameter]:
+    """Return the nonempty parameters that do not require gradients."""
+    return [parameter for parameter in model.parameters() if not parameter.requires_grad and parameter.numel()]
+
+
 def non_trainable_tensors(model: nn.Module) -> list[Tensor]:
     """Return a model's buffers (such as BatchNorm statistics), followed by its frozen parameters.
 

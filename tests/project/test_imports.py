@@ -18,7 +18,7 @@ FILES = {
 # At run time, a module imports only from its own entry and from earlier ones. The longest matching entry applies.
 DEPENDENCY_ORDER = """
     core _version
-    errors runtime.limits runtime.copying runtime.traits runtime.schedules runtime.memory runtime.queues
+    errors runtime.limits runtime.copying runtime.modes runtime.traits runtime.schedules runtime.memory runtime.queues
     data models task tasks
     runtime.threads runtime.clocks runtime.budget runtime.hooks runtime.gradients runtime.replica
     rules optimizers topology gossip runtime.links runtime.transport runtime.stragglers runtime.view runtime.run

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import itertools
 import math
+import re
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+import recipes
 import torch
 import torch.nn.functional as F
 from torch import nn
@@ -529,3 +532,32 @@ def test_remaining_time_after_a_checkpoint_depends_only_on_the_new_samples(monke
     monkeypatch.setattr("minilayup.runtime.engines.segments.progress_bar", spy)
     train(make_task(), samples=4 * BATCH, save=tmp_path / "run.pt", save_every=2 * BATCH)
     assert [call.args[-1] for call in spy.call_args_list] == [0, 2 * BATCH]
+
+
+@pytest.mark.parametrize("batch_size", [2, 8])
+def test_micro_batches_keep_strings_with_their_samples(batch_size):
+    def loss(module, batch):
+        assert tuple(batch["tags"][1]) == tuple(batch["label"])
+        return F.cross_entropy(module(batch["x"]), torch.tensor(list(map(int, batch["label"]))))
+
+    samples = [{"x": x, "label": str(y), "tags": ["a", str(y)]} for x, y in zip(recipes.X, recipes.Y.tolist())]
+    task = lu.Task(recipes.mlp, samples, samples, loss)
+    result = recipes.train(task, lr=0.05, batch_size=batch_size, micro_batches=2)
+    recipes.assert_same(result.model, recipes.train_plain(batch_size=batch_size), atol=1e-6)
+
+
+@pytest.mark.parametrize("target", [0.0, -3.0])
+def test_loss_target_may_be_zero_or_negative(target, tmp_path):
+    shifted = recipes.make_task(loss=lambda module, batch: recipes.loss(module, batch) - 0.8 + target)
+    options = {"samples": 4000, "evaluate_every": 96, "lr": 0.1}
+    result = recipes.train(shifted, target=target, save=tmp_path / "run.pt", **options)
+    assert 0 < result.samples == recipes.train(target=0.8, **options).samples < 4000
+    assert lu.resume(tmp_path / "run.pt", task=shifted).samples == result.samples
+
+
+def test_logged_time_continues_across_checkpoints(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(progress, "time", SimpleNamespace(perf_counter=itertools.count(step=30).__next__))
+    recipes.train(save=tmp_path / "run.pt", save_every=24, evaluate_every=8, progress=True)
+    seconds = list(map(int, re.findall(r"after (\d+) s", capsys.readouterr().err)))
+    assert len(seconds) >= 4
+    assert seconds == sorted(set(seconds))

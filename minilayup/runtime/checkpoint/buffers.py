@@ -7,6 +7,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from ..copying import address, has_same_values
+from ..replica import get_frozen_parameters
 from ..run import Run
 
 
@@ -15,10 +16,10 @@ def save_buffers(run: Run) -> list[Any]:
 
     Frozen parameters that still equal those of the initial model are not copied. Their entries are None.
     """
-    initial_parameters = _get_frozen_parameters(run.model)
+    initial_parameters = get_frozen_parameters(run.model)
     unchanged = set()
     for module in _get_local_modules(run):
-        for parameter, initial in zip(_get_frozen_parameters(module), initial_parameters, strict=True):
+        for parameter, initial in zip(get_frozen_parameters(module), initial_parameters, strict=True):
             if has_same_values(parameter, initial):
                 unchanged.add(address(parameter))
     return run.memory.save(unchanged)
@@ -32,7 +33,7 @@ def load_buffers(run: Run, saved: list[Any]) -> None:
     """
     frozen_pointers: set[int] = set()
     for module in _get_local_modules(run):
-        frozen_pointers.update(address(parameter) for parameter in _get_frozen_parameters(module))
+        frozen_pointers.update(address(parameter) for parameter in get_frozen_parameters(module))
     frozen_mask = [isinstance(buffer, Tensor) and address(buffer) in frozen_pointers for buffer in run.memory.buffers]
 
     # Checkpoints in format 1 have no entries for frozen parameters.
@@ -46,8 +47,3 @@ def load_buffers(run: Run, saved: list[Any]) -> None:
 def _get_local_modules(run: Run) -> list[nn.Module]:
     """Return the modules of the replicas whose weights this process can access."""
     return [replica.module for replica in run.replicas if replica.is_local]
-
-
-def _get_frozen_parameters(model: nn.Module) -> list[nn.Parameter]:
-    """Return the nonempty parameters that do not require gradients."""
-    return [parameter for parameter in model.parameters() if not parameter.requires_grad and parameter.numel()]

@@ -31,7 +31,7 @@ def write_with_doubt(path: str | Path, state: dict[str, Any], find_doubt: Callab
         checked = None
         while not doubt and (version := get_file_version(checkpoint)) not in (None, checked):
             checked = version  # Reading a large file takes long enough for it to be replaced again.
-            doubt = state.get("doubt") or find_doubt(checkpoint)
+            doubt = state.get("doubt") or _describe_other_weights(state, checkpoint) or find_doubt(checkpoint)
         if not doubt:
             return checkpoint
         side = checkpoint.with_name(f"{checkpoint.stem}.doubtful{checkpoint.suffix}")
@@ -40,6 +40,13 @@ def write_with_doubt(path: str | Path, state: dict[str, Any], find_doubt: Callab
 
     destination = write(path, state, choose_destination)
     return destination if message else Path(path).expanduser(), message
+
+
+def _describe_other_weights(state: dict[str, Any], checkpoint: Path) -> str:
+    """Return a doubt if a run with other frozen weights would replace a file that it has not written itself."""
+    if state.get("has_other_frozen_weights") and get_attempts(state) != get_attempts(read_existing(checkpoint)):
+        return "The run resumed with other frozen weights"
+    return ""
 
 
 def get_file_version(path: Path) -> tuple[int, int] | None:

@@ -50,7 +50,8 @@ def _try_batch(task: Task, model: nn.Module, size: int) -> tuple[Tensor, int]:
     sizes = [count_bytes(tensors(batch))]
     outputs: list[Any] = []
 
-    model = copy_model(model, lazy_clone).eval()
+    model = copy_model(model, lazy_clone)
+    model.eval()
     for module in model.modules():
         module.register_forward_hook(lambda _, inputs, output: sizes.append(count_bytes(tensors(output))))
     model.register_forward_hook(lambda _, inputs, output: outputs.append(output))

@@ -21,6 +21,7 @@ from ...task import Task
 from ..copying import copy_model, is_compiled, lazy_clone
 from ..gpu.formats import AUTOCAST_DTYPES, Loss
 from ..hooks import graph_nodes
+from ..modes import get_modes
 from ..plan import Plan
 from ..results.score import call_metric, device_of, eval_mode, score_batch, split_indices
 from .process_state import preserve_global_state
@@ -85,13 +86,30 @@ def check_model(model: nn.Module) -> None:
         )
 
 
-def warn_about_evaluation_mode(model: nn.Module) -> None:
-    """Name the parts of a model that will train in evaluation mode, except for individually frozen norm layers."""
+def warn_about_evaluation_mode(model: nn.Module, can_copy: bool = False) -> None:
+    """Name the parts of a model that will train in evaluation mode, unless that is evidently intended.
+
+    It is intended for single norm layers, for frozen parts, and where an override of ``train()`` selects it.
+
+    Args:
+        model: The model, which is not changed.
+        can_copy: Whether ``train()`` can be tried on a copy. Otherwise, each override is trusted with its submodules.
+    """
+    intended: set[nn.Module] = set()
+    if can_copy and not all(get_modes(model).values()):
+        trial = copy_model(model, lazy_clone)
+        trial.train()
+        intended.update(module for module, copy in zip(model.modules(), trial.modules()) if not copy.training)
+
     names: list[str] = []
     for name, module in model.named_modules():
+        is_frozen = {parameter.requires_grad for parameter in module.parameters()} == {False}
+        is_trusted = not can_copy and model.training and type(module).train is not nn.Module.train
+        if is_frozen or is_trusted:
+            intended.update(module.modules())
         is_inside = any(name.startswith(f"{outer}.") for outer in names)
         is_dropout = isinstance(module, nn.modules.dropout._DropoutNd)
-        if not module.training and not is_inside and (module._modules or is_dropout):
+        if not module.training and module not in intended and not is_inside and (module._modules or is_dropout):
             names.append(name)
     if names:
         listed = ", ".join(map(repr, names[:5])) + (f" and {len(names) - 5} more" if len(names) > 5 else "")

@@ -19,6 +19,7 @@ from ...errors import Diverged, WorkerLost, warn
 from ..checkpoint.buffers import load_buffers, save_buffers
 from ..checkpoint.config import serialize_plan
 from ..checkpoint.file import random_state, set_random_state
+from ..checkpoint.frozen import check_frozen_weights, describe_frozen_weights
 from ..gpu.streams import is_gpu
 from ..plan import Plan
 from ..results.evaluate import Evaluator
@@ -28,7 +29,7 @@ from ..run import Run
 from ..transport import warn_about_skipped_sends
 from .divergence import Health, check_health, count_non_finite_state, describe_diverged_weights
 from .group import ALONE, Group
-from .progress import progress_bar
+from .progress import ProgressLog, progress_bar
 from .saving import Saver, get_checked_state
 from .signals import DeferredSignals
 from .watch import Watch
@@ -55,6 +56,8 @@ class Segment:
         error: The exception of a callback, which is raised once that checkpoint is written.
         non_finite: The `count_non_finite_state` of the newly assembled run.
         attempts: The `Saver.attempts`.
+        has_other_frozen_weights: Whether the run resumed from a checkpoint that was trained with other frozen weights.
+        log: The previous segment's progress log, whose clock continues.
     """
 
     state: dict[str, Any] | None
@@ -71,6 +74,8 @@ class Segment:
     error: Exception | None = None
     non_finite: Counter[Any] = field(default_factory=Counter)
     attempts: list[str] = field(default_factory=list)
+    has_other_frozen_weights: bool = False
+    log: ProgressLog | None = None
 
     @property
     def is_resumed(self) -> bool:
@@ -101,7 +106,9 @@ class Segment:
 
         The engine calls it several times per second during training. ``progress`` is whether to show the bar.
         """
-        bar = progress_bar(run.budget.samples, "samples", run.plan.method.name, progress, run.samples)
+        bar = self.log or progress_bar(run.budget.samples, "samples", run.plan.method.name, progress, run.samples)
+        if isinstance(bar, ProgressLog):
+            self.log = bar
         handle = Watch(run, evaluator)
         watch = self.guard(watch)
 
@@ -184,6 +191,7 @@ def run_segments(
     """
     position = 0 if state is None else int(state["samples"])
     segment = Segment(state, until=None)
+    has_other_frozen_weights = state is not None and not check_frozen_weights(plan, state)
     unsaved = ""
     sends: Counter[str] = Counter()
     health: Health | Callable[[], Health]
@@ -198,6 +206,7 @@ def run_segments(
             segment.until = (position // save_every + 1) * save_every if save_every else None
             segment.is_saved = saver.is_active
             segment.attempts = saver.attempts
+            segment.has_other_frozen_weights = has_other_frozen_weights
             if signals.received:
                 segment.stopped = True
             if may_lose_state and state is not None:
@@ -238,7 +247,9 @@ def run_segments(
             if is_last:
                 break
 
-            segment = Segment(state, None, trace=run.trace, watched=evaluator.watched, unscored=evaluator.unscored)
+            segment = Segment(
+                state, None, trace=run.trace, watched=evaluator.watched, unscored=evaluator.unscored, log=segment.log
+            )
             size = sum(run.memory.sizes().values())
             del run, evaluator, get_state
             if size > COLLECT_ABOVE_BYTES:
@@ -279,11 +290,14 @@ def _noop() -> None:
 
 def collect_state(plan: Plan, engine: str, run: Run, evaluator: Evaluator, segment: Segment) -> dict[str, Any]:
     """Return the checkpoint of a paused or finished run, as plain Python values and tensors."""
+    memory = save_buffers(run)
     return {
         "what": {**serialize_plan(plan), "engine": engine},
         "samples": run.samples,
         "seconds": segment.seconds,
-        "memory": save_buffers(run),
+        "memory": memory,
+        "frozen": describe_frozen_weights(plan, run, memory),
+        "has_other_frozen_weights": segment.has_other_frozen_weights,
         "workers": [random_state(run.random(worker)) for worker in range(run.workers)],
         "streams": segment.rng_states,
         "trace": run.trace.save(),

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import hashlib
 import io
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+
+from ..copying import hash_tensors as hash_tensors
 
 
 def pack(value: Any) -> bytes:
@@ -20,16 +21,6 @@ def pack(value: Any) -> bytes:
 def unpack(packed: bytes) -> Any:
     """Deserialize the output of `pack` to the CPU without executing any code in it."""
     return torch.load(io.BytesIO(packed), weights_only=True, map_location="cpu")
-
-
-def hash_tensors(tensors: list[Tensor]) -> list[str]:
-    """Return a digest of each tensor's values, so that ranks can compare weights without sending them."""
-    digests = []
-    for tensor in tensors:
-        # Hash a temporary copy, because numpy() would permanently duplicate a copy-on-write tensor.
-        values = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor.detach().to_dense())
-        digests.append(hashlib.sha256(values.view(-1).view(torch.uint8).numpy().data).hexdigest())
-    return digests
 
 
 def find_differences(digests_by_rank: list[list[str]]) -> list[int]:

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from ...data.batches import to_device
 from ...errors import ArgumentError
 from ...task import Task
+from ..modes import get_modes, set_modes
 
 BUILTIN_EVAL_BATCH_SIZE = 500
 
@@ -69,13 +70,12 @@ def score(model: nn.Module, task: Task, size: int) -> float:
 @contextmanager
 def eval_mode(model: nn.Module) -> Iterator[None]:
     """Switch a model to evaluation mode, and restore each submodule's previous mode on exit."""
-    modes = [(module, module.training) for module in model.modules()]
+    modes = get_modes(model)
     model.eval()
     try:
         yield
     finally:
-        for module, training in modes:
-            module.training = training
+        set_modes(modes)
 
 
 def score_batch(task: Task, model: nn.Module, data: Any) -> float:

@@ -1,0 +1,87 @@
+"""A checkpoint omits frozen weights, but notices when it gets other ones."""
+
+from unittest.mock import patch
+
+import pytest
+import torch
+from recipes import ENGINES, assert_same, make_task, mlp, train
+from torch import nn
+
+import minilayup as lu
+from minilayup.runtime import plan
+from minilayup.runtime.checkpoint.file import read, write
+from tests.runtime.test_modes import Probe
+
+WARNING = "frozen parameter '0.weight' differs"
+
+
+def start_script(seed, hook=None):
+    torch.manual_seed(seed)
+    model = mlp()
+    model[0].requires_grad_(False)
+    if hook:
+        model[0].register_forward_pre_hook(hook)
+    return make_task(model)
+
+
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / "run.pt"
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_reading_warns_only_about_other_weights_which_are_hashed_once(path, engine):
+    with patch.object(plan, "hash_tensors", wraps=plan.hash_tensors) as hash_tensors:
+        trained = train(start_script(1), lu.LayUp(2), engine=engine, save=path, save_every=48)
+    assert hash_tensors.call_count == 1
+    assert_same(lu.resume(path, task=start_script(1)).model, trained.model)
+    with pytest.warns(UserWarning, match=WARNING):
+        lu.resume(path, task=start_script(2), samples=0)
+
+
+@pytest.mark.parametrize(
+    "resume",
+    [
+        lambda path, task: lu.resume(path, task=task, samples=192, save=path, save_every=32),
+        lambda path, task: lu.resume(path, task=task, samples=192).save(path),
+        lambda path, task: train(task, samples=192, save=path, resume=True),
+        lambda path, task: train(task, save=path, resume=True).save(path),
+    ],
+    ids=["resume", "Result.save", "restart", "finished"],
+)
+def test_run_with_other_weights_keeps_the_good_checkpoint(path, resume):
+    train(start_script(1)).save(path)
+    good = path.read_bytes()
+    with pytest.warns(UserWarning) as caught:
+        resume(path, start_script(2))
+    assert sum(WARNING in str(warning.message) for warning in caught) == 1
+    assert path.read_bytes() == good
+    assert path.with_name("run.doubtful.pt").exists()
+
+
+def test_intended_change_continues_under_a_new_path(path):
+    train(start_script(1), save=path)
+    new = path.with_name("new.pt")
+    with pytest.warns(UserWarning, match=WARNING):
+        trained = lu.resume(path, task=start_script(2), samples=192, save=new, save_every=32)
+    assert_same(lu.resume(new, task=start_script(2)).model, trained.model)
+    assert not lu.resume(new, task=start_script(2), samples=200, save=new).unsaved
+
+
+def test_frozen_weights_that_changed_are_stored_and_need_no_warning(path):
+    def decay(module, _):
+        for parameter in module.parameters():
+            parameter.data.mul_(0.9 if module.training else 1)
+
+    trained = train(start_script(1, decay), save=path)
+    assert_same(lu.resume(path, task=start_script(2, decay)).model, trained.model)
+
+
+def test_older_checkpoint_that_trained_what_train_freezes_opens_whole(path):
+    with patch.object(Probe, "train", nn.Module.train):
+        trained = train(make_task(Probe), save=path)
+    write(path, {key: value for key, value in read(path).items() if "frozen" not in key})
+    with pytest.warns(UserWarning, match="stay trainable"):
+        assert_same(lu.resume(path, task=make_task(Probe)).model, trained.model)
+        for samples in (104, 112):
+            assert lu.resume(path, task=make_task(Probe), samples=samples, save=path).samples == samples
