@@ -31,7 +31,8 @@ SKIPPED_FOLDERS = {"solutions", ".ipynb_checkpoints", "site-packages", DEFAULT_F
 RECORD = ".versions.json"  # In a student's folder: which version of each file was copied.
 EXECUTED = re.compile(rb'"execution_count": *\d')  # No lesson is shipped with one, so a student has run the notebook.
 PULL_NOTE = """\
-Changes in notebooks/ can block `git pull`. To undo them there, run this in {root}:
+Changes in notebooks/ can block `git pull`. The commands below undo them there. Your edits to other files stay, but may
+become uncommitted. Run this in {root}:
 
     {commands}
 """
@@ -117,7 +118,9 @@ def lesson_folder(chosen: Path | None = None, on_note: Callable[[str], object] =
                     copy = _copy_work(folder, name, _redirect_links(path, content, paths), record)
                     record[key] = [copy]
                     if copy != name:
-                        on_note(f"You have several versions of {name}. One from notebooks/ is now {copy}.")
+                        on_note(
+                            f"You have several versions of {name}. Another one, from notebooks/ or Git, is now {copy}."
+                        )
             if current is not None:
                 redirected = _redirect_links(path, current, paths)  # In any case, to update the linked files.
                 if not is_work:

@@ -215,6 +215,8 @@ UPGRADES = [
     "commit -am Answers; pull --no-rebase",
     "commit -am Answers; pull --no-rebase ../upstream",
     "commit -am Answers; pull --no-rebase --no-edit -X ours",
+    "commit -am Answers; pull --no-rebase; commit -a --no-edit",
+    "commit -am Answers; pull --no-rebase; checkout --theirs notebooks; commit -a --no-edit",
     "commit -am Answers; pull --rebase",
     "commit -m First notebooks/00_start_here.ipynb; commit -am Second; pull --rebase",
     "commit -m First notebooks/00_start_here.ipynb; pull --no-rebase --autostash",
@@ -259,6 +261,28 @@ def test_every_version_that_the_advice_discards_arrives_and_other_changes_stay(c
     assert {file.read_text() for file in course.own.rglob("sync_*.py")} == {"commit -am Answers", "stash", "add ."}
     assert library.read_text() == "my method"
     assert "Answers" in git(course.clone, "log", "--branches")
+
+
+@pytest.mark.parametrize("strategy", ["patience", "ours"], ids=["conflict", "clean merge"])
+def test_work_that_was_pushed_to_a_fork_arrives_and_its_history_stays(course, strategy, capsys):
+    git(course.clone, "clone", "--bare", ".", "../fork")
+    git(course.clone, "remote", "add", "fork", "../fork")
+    (course.tracked / course.PROJECT).write_text("my code")
+    git(course.clone, "commit", "-am", "Project")
+    git(course.clone, "push", "fork", "HEAD")
+    course.answer(course.tracked)
+    git(course.clone, "commit", "-am", "Answers")
+    course.release()
+    git(course.clone, "pull", "--no-rebase", "--no-edit", "-X", strategy, check=False)
+    bundled.lesson_folder()
+    if strategy != "ours":
+        course.follow_advice(capsys.readouterr().out)
+    git(course.clone, "pull")
+    git(course.clone, "push", "fork", "HEAD")
+    bundled.lesson_folder()
+    assert "git " not in capsys.readouterr().out
+    assert course.read(course.PROJECT) == "my code"
+    assert "90.625" in course.read(course.FIRST)
 
 
 def test_edit_inside_a_conflict_is_kept(course):
