@@ -20,7 +20,7 @@ from ..errors import ArgumentError, positive_int
 def split(batch: Any, parts: int) -> list[Any]:
     """Split a nested batch along its first dimension into ``parts`` equal micro-batches with the same structure."""
     positive_int("parts", parts)
-    count = count_samples(tensors(batch))
+    count = count_samples(tensors(batch) or batch)
     if count == 0 or count % parts:
         raise ArgumentError(
             f"A batch of {count} samples cannot be split into {parts} equal micro-batches. Use a divisor of {count}."
@@ -38,7 +38,8 @@ def _select(batch: Any, rows: slice, count: int) -> Any:
         return selected
     if isinstance(batch, (tuple, list)):
         # default_collate turns several strings per sample into tuples, each with one string from every sample.
-        if len(batch) == count and not tensors(batch) and not isinstance(batch[0], tuple):
+        is_transposed = all(isinstance(item, tuple) and list(map(type, item)) == [str] * count for item in batch)
+        if len(batch) == count and not tensors(batch) and not is_transposed:
             return batch[rows]
         items = [_select(value, rows, count) for value in batch]
         return type(batch)(*items) if hasattr(batch, "_fields") else type(batch)(items)

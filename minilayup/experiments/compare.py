@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
@@ -179,7 +180,7 @@ class Experiment:
         link = options.get("link") if has_worker_keys(options.get("link")) else None  # Each run checks other forms.
         options["slow"] = resolve_stragglers(self.methods.values(), link, slow)
         if target is not None:
-            number("target", target)
+            number("target", target, 0 if task.accuracy else -math.inf, open_low=True)
         if (devices := options.pop("devices")) is not None:
             threads = max(method.threads for method in self.methods.values())
             options["devices"] = [str(device) for device in check_devices(devices, virtual=False, threads=threads)]

@@ -112,7 +112,7 @@ def critical_rate(
     Args:
         task: The model, data and loss.
         method: The training method.
-        target: Test accuracy in (0, 1], or a positive test loss if the task has no accuracy.
+        target: Test accuracy in (0, 1], or a test loss if the task has no accuracy.
         samples: Training samples per run.
         low: A learning rate that reaches the target. It is tried only if every larger rate in the search fails.
         high: A learning rate that is too large. It is tried only if every smaller rate in the search succeeds.

@@ -93,6 +93,11 @@ def hash_tensors(tensors: Sequence[Tensor]) -> list[str]:
     """Return a digest of each tensor's values, to compare weights without sending or storing them."""
     digests = []
     for tensor in tensors:
+        if hasattr(tensor, "__tensor_flatten__"):  # A wrapper of other tensors, as in torchao.
+            digests.append("".join(hash_tensors([getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]])))
+            continue
+        if tensor.is_quantized:  # Its lazy clone cannot be dequantized.
+            tensor = torch.empty(0, dtype=torch.uint8, device=tensor.device).set_(tensor.untyped_storage())
         # Hash a temporary copy, because numpy() would permanently duplicate a copy-on-write tensor.
         values = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor.detach().to_dense())
         digests.append(hashlib.sha256(values.view(-1).view(torch.uint8).numpy().data).hexdigest())

@@ -2,7 +2,18 @@
 
 from __future__ import annotations
 
+from inspect import getfullargspec
+
 from torch import nn
+
+
+def call_train(model: nn.Module) -> None:
+    """Call ``model.train()``, unless the model uses that name for something else, such as ``train(loader)``."""
+    arguments = getfullargspec(model.train).args[1:]
+    if not arguments:
+        model.train()
+    elif arguments[0] == "mode" or type(model).eval is nn.Module.eval:  # That eval() passes a mode too.
+        model.train(True)
 
 
 def get_modes(model: nn.Module) -> dict[nn.Module, bool]:
@@ -11,10 +22,12 @@ def get_modes(model: nn.Module) -> dict[nn.Module, bool]:
 
 
 def set_modes(modes: dict[nn.Module, bool]) -> None:
-    """Switch modules to the given modes with ``train()``, so that an override can undo what it did for the other."""
+    """Switch modules to the given modes through their methods, so that an override can undo its earlier changes."""
     for module, is_training in modes.items():
-        if module.training != is_training:
-            module.train(is_training)
+        if is_training and not module.training:
+            call_train(module)
+        elif module.training and not is_training:
+            module.eval()
     for module, is_training in modes.items():  # An override may ignore its argument, and a module may have two parents.
         module.training = is_training
 
@@ -22,5 +35,5 @@ def set_modes(modes: dict[nn.Module, bool]) -> None:
 def enter_training_mode(model: nn.Module) -> None:
     """Call ``model.train()`` as a plain loop does, but leave the submodules that are in evaluation mode in it."""
     modes = get_modes(model)
-    model.train()
+    call_train(model)
     set_modes({module: was_training and module.training for module, was_training in modes.items()})

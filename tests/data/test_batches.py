@@ -47,3 +47,7 @@ def test_to_device_passes_other_values_through() -> None:
     assert moved["x"][0].device.type == moved["x"][1][0].device.type == "meta"
     assert moved["name"] == "a"
     assert moved["n"] == 3
+
+
+def test_split_keeps_one_tuple_per_sample_whole() -> None:
+    assert [sizes for _, sizes in split((torch.arange(2), [(1, 2), (3, 4)]), 2)] == [[(1, 2)], [(3, 4)]]

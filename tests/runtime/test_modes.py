@@ -95,3 +95,18 @@ def test_custom_loop_with_overrides_is_exact_and_quiet():
         for batch in zip(X.split(BATCH), Y.split(BATCH)):
             loss(model, batch).backward()
     assert_same(model, train_reference(make_nested))
+
+
+@pytest.mark.parametrize(
+    "override",
+    [lambda self: nn.Module.train(self), lambda self, mode: nn.Module.train(self, mode), lambda self, loader: 1 / 0],
+    ids=["no mode", "required mode", "training loop"],
+)
+def test_train_may_have_another_signature(override):
+    class Model(nn.Linear):
+        train = override
+
+        def eval(self):
+            return nn.Module.train(self, False)
+
+    assert_same(train(make_task(lambda: Model(6, 3)), lr=0.05).model, train_plain(lambda: nn.Linear(6, 3)))

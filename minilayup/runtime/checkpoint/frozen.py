@@ -32,10 +32,10 @@ def describe_frozen_weights(plan: Plan, run: Run, saved: list[Any]) -> list[str 
 def check_frozen_weights(plan: Plan, state: dict[str, Any]) -> bool:
     """Return whether the model has the frozen weights that a checkpoint omits, and warn if it does not."""
     names = {parameter: name for name, parameter in plan.model.named_parameters()}
-    for saved, digest, parameter in zip(
-        state.get("frozen", ()), plan.frozen_digests, get_frozen_parameters(plan.model)
-    ):
-        if saved not in (None, digest):
+    for index, (saved, parameter) in enumerate(zip(state.get("frozen", ()), get_frozen_parameters(plan.model))):
+        # PEFT trains a copy of a new head, and keeps the random original frozen and unused.
+        is_unused = ".original_module." in names[parameter]
+        if saved not in (None, plan.frozen_digests[index]) and not is_unused:
             warn(
                 f"The frozen parameter '{names[parameter]}' differs from the one that the checkpoint was trained with, "
                 "so this is not the trained model. Checkpoints omit frozen weights. Load the same pretrained weights "
@@ -46,16 +46,18 @@ def check_frozen_weights(plan: Plan, state: dict[str, Any]) -> bool:
 
 
 def recreate_model(task: Task, state: dict[str, Any]) -> nn.Module:
-    """Create a checkpoint's model. Releases before 0.7 trained the parameters that only its ``train()`` freezes."""
+    """Create a checkpoint's model. Before 0.7, runs did not call ``train()``, which may freeze other parameters."""
     if not isinstance(task.model, ModelMaker):
         return task.model()
     model = task.model.create()
-    trainable = nn.ParameterList(parameter for parameter in model.parameters() if parameter.requires_grad)
+    before = {parameter: parameter.requires_grad for parameter in model.parameters()}
     enter_training_mode(model)
-    if get_frozen_parameters(trainable) and len(state.get("frozen", ())) < len(get_frozen_parameters(model)):
-        trainable.requires_grad_()
+    changed = [parameter for parameter in before if parameter.requires_grad != before[parameter]]
+    if changed and ("frozen" not in state or len(state["frozen"]) != len(get_frozen_parameters(model))):
+        for parameter in changed:
+            parameter.requires_grad_(before[parameter])
         warn(
-            "The model's train() freezes parameters that the checkpoint has trained, so they stay trainable. "
-            "To freeze them, start a new run."
+            "The model's train() changes requires_grad, which it did not when this run started. The same parameters "
+            "as in the checkpoint stay trainable. To apply the change, start a new run."
         )
     return model

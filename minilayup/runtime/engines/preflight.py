@@ -21,7 +21,7 @@ from ...task import Task
 from ..copying import copy_model, is_compiled, lazy_clone
 from ..gpu.formats import AUTOCAST_DTYPES, Loss
 from ..hooks import graph_nodes
-from ..modes import get_modes
+from ..modes import call_train, get_modes
 from ..plan import Plan
 from ..results.score import call_metric, device_of, eval_mode, score_batch, split_indices
 from .process_state import preserve_global_state
@@ -98,7 +98,7 @@ def warn_about_evaluation_mode(model: nn.Module, can_copy: bool = False) -> None
     intended: set[nn.Module] = set()
     if can_copy and not all(get_modes(model).values()):
         trial = copy_model(model, lazy_clone)
-        trial.train()
+        call_train(trial)
         intended.update(module for module, copy in zip(model.modules(), trial.modules()) if not copy.training)
 
     names: list[str] = []

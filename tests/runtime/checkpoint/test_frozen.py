@@ -6,10 +6,12 @@ import pytest
 import torch
 from recipes import ENGINES, assert_same, make_task, mlp, train
 from torch import nn
+from torch.testing._internal.two_tensor import TwoTensor
 
 import minilayup as lu
 from minilayup.runtime import plan
 from minilayup.runtime.checkpoint.file import read, write
+from minilayup.runtime.copying import hash_tensors, lazy_clone
 from tests.runtime.test_modes import Probe
 
 WARNING = "frozen parameter '0.weight' differs"
@@ -31,9 +33,9 @@ def path(tmp_path):
 
 @pytest.mark.parametrize("engine", ENGINES)
 def test_reading_warns_only_about_other_weights_which_are_hashed_once(path, engine):
-    with patch.object(plan, "hash_tensors", wraps=plan.hash_tensors) as hash_tensors:
+    with patch.object(plan, "hash_tensors", wraps=plan.hash_tensors) as spy:
         trained = train(start_script(1), lu.LayUp(2), engine=engine, save=path, save_every=48)
-    assert hash_tensors.call_count == 1
+    assert spy.call_count == 1
     assert_same(lu.resume(path, task=start_script(1)).model, trained.model)
     with pytest.warns(UserWarning, match=WARNING):
         lu.resume(path, task=start_script(2), samples=0)
@@ -85,3 +87,21 @@ def test_older_checkpoint_that_trained_what_train_freezes_opens_whole(path):
         assert_same(lu.resume(path, task=make_task(Probe)).model, trained.model)
         for samples in (104, 112):
             assert lu.resume(path, task=make_task(Probe), samples=samples, save=path).samples == samples
+
+
+def test_unused_original_of_a_peft_head_may_differ(path):
+    def create_task():
+        model = mlp()
+        model[-1].original_module = nn.Linear(8, 3).requires_grad_(False)
+        return make_task(model)
+
+    train(create_task(), save=path)
+    assert not train(create_task(), samples=192, save=path, resume=True).unsaved
+
+
+@pytest.mark.parametrize(
+    "wrap", [lambda x: lazy_clone(torch.quantize_per_tensor(x, 0.1, 0, torch.qint8)), lambda x: TwoTensor(0 * x, x)]
+)
+def test_quantized_and_wrapped_weights_are_hashed_by_value(wrap):
+    first, same, other = hash_tensors([wrap(torch.full((3,), value)) for value in (1.0, 1.0, 2.0)])
+    assert first == same != other
