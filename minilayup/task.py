@@ -18,7 +18,7 @@ from .data.sampler import Stream, shards
 from .data.samples import Rows, is_tensor_data
 from .errors import ArgumentError, number, warn
 from .runtime.copying import copy_model, keep_on_gpu
-from .runtime.modes import enter_training_mode
+from .runtime.modes import call_train, enter_training_mode
 
 TENSOR_WARNING = (
     "collate_fn= {} applied to the test tensor, which earlier releases have handled differently. To be explicit, pass "
@@ -163,7 +163,7 @@ class ModelMaker:
         return module
 
     def create(self) -> nn.Module:
-        """Return a new model, whose ``train()`` has been called only if all of it was in evaluation mode."""
+        """Return a new model, whose ``train()`` has been called only if the root module was in evaluation mode."""
         is_template = isinstance(self.source, nn.Module)
         module = self.source if is_template else self.source()
         if not isinstance(module, nn.Module):
@@ -179,7 +179,7 @@ class ModelMaker:
         if is_template or detached:
             module = _copy_module(module, memo=detached)
         if not module.training:
-            module.train()
+            call_train(module)
         return module
 
 

@@ -13,8 +13,6 @@ from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 
-from markdown_it import MarkdownIt
-
 from ..errors import ArgumentError
 from .checkout import Checkout, has_conflict
 from .lesson import LESSONS
@@ -25,7 +23,6 @@ PACKAGE = Path(__file__).resolve().parents[1]
 DEFAULT_FOLDER = Path("minilayup-lessons")  # Where students work. Git ignores it.
 REFERENCE = "reference"  # The subfolder of a student's folder with the manual pages and source files that are linked.
 RELATIVE_LINK = re.compile(r"\[([^\[\]]*)\]\(([\w./-]+)(#[^)\s]*)?\)")
-MARKDOWN = MarkdownIt()
 COPIED_SUFFIXES = (".ipynb", ".md", ".svg", ".png", ".py", ".ini")
 SKIPPED_FOLDERS = {"solutions", ".ipynb_checkpoints", "site-packages", DEFAULT_FOLDER.name}
 RECORD = ".versions.json"  # In a student's folder: which version of each file was copied.
@@ -211,8 +208,10 @@ def _redirect_links(path: str, content: bytes, paths: list[str]) -> bytes:
 
 def _redirect_markdown(path: str, text: str, paths: list[str]) -> str:
     """Point the links in the file ``path`` at the copies of their targets, which are added to ``paths``."""
+    from markdown_it import MarkdownIt  # Deferred because every lesson imports this module.
+
     # Code can look like a link. The parser reports no positions, so each candidate gets its position as its target.
-    html = MARKDOWN.render(RELATIVE_LINK.sub(lambda link: f"[{link[1]}](position:{link.start()})", text))
+    html = MarkdownIt().render(RELATIVE_LINK.sub(lambda link: f"[{link[1]}](position:{link.start()})", text))
     positions = set(re.findall(r'="position:(\d+)"', html))
     is_reference = not path.startswith("notebooks/")
 
