@@ -25,6 +25,7 @@ else:  # pytest depends on tomli on these versions.
 from minilayup.runtime import limits
 
 ROOT = Path(__file__).parents[2]
+needs_cgroups = pytest.mark.skipif(sys.platform != "linux", reason="Only Linux has cgroups.")
 
 
 @pytest.fixture
@@ -119,6 +120,7 @@ def test_cores_are_counted_without_affinity_support(machine: pytest.MonkeyPatch)
     assert doctor.check_cores().text == "4 cores."
 
 
+@needs_cgroups
 @pytest.mark.parametrize(
     ("cpu_max", "text"),
     [
@@ -134,6 +136,7 @@ def test_cgroup_quota_limits_cores(machine: pytest.MonkeyPatch, cpu_max: str, te
     assert doctor.check_cores().text.startswith(text)
 
 
+@needs_cgroups
 def test_cgroup_limit_caps_memory(machine: pytest.MonkeyPatch) -> None:
     set_cgroup_limit("memory.max", "max")
     unlimited = doctor.check_memory()

@@ -174,6 +174,7 @@ def test_cpu_build_beside_an_nvidia_driver_gets_the_install_command(monkeypatch)
     monkeypatch.setattr("shutil.which", lambda name: name)
     monkeypatch.setattr(torch.version, "cuda", None)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
     monkeypatch.setattr(lu.commands.doctor, "gpus", list)
     manual = (Path(__file__).parents[2] / "docs" / "installation.md").read_text(encoding="utf-8")
     for text in (str(Hardware(gpus=[])), lu.commands.doctor.check_gpu().what_follows):

@@ -99,6 +99,7 @@ def test_default_jobs_respect_cores_and_memory(monkeypatch, cores, memory, jobs)
     assert runner._count_default_jobs() == jobs
 
 
+@pytest.mark.skipif(sys.platform == "darwin", reason="On macOS, psutil reports a blocked process as running.")
 @pytest.mark.parametrize(
     ("code", "is_starved"),
     [("os.kill(os.getpid(), signal.SIGSTOP)", True), ("sys.stdin.read()", False), ("while True: pass", False)],

@@ -118,14 +118,15 @@ def test_windows_error_suggests_an_alternative(monkeypatch):
 
 
 def test_data_that_exceeds_shared_memory_gets_an_explanation(monkeypatch):
-    share = torch.UntypedStorage._share_fd_cpu_
+    name = "_share_filename_cpu_" if torch.multiprocessing.get_sharing_strategy() == "file_system" else "_share_fd_cpu_"
+    share = getattr(torch.UntypedStorage, name)
 
     def share_with_limit(storage):
         if storage.nbytes() > 50_000:  # the weights fit, but the dataset does not
             raise RuntimeError("unable to allocate shared memory(shm) for file </torch_1_2_3>: No space left on device")
         return share(storage)
 
-    monkeypatch.setattr(torch.UntypedStorage, "_share_fd_cpu_", share_with_limit)
+    monkeypatch.setattr(torch.UntypedStorage, name, share_with_limit)
     with pytest.raises(ArgumentError, match=r"shared memory.*--shm-size=1g.*engine='threads'"):
         train_in_processes(fault_task.task())
     with pytest.raises(ArgumentError, match=r"shared memory.*--shm-size=1g.*load the data inside"):
@@ -134,6 +135,7 @@ def test_data_that_exceeds_shared_memory_gets_an_explanation(monkeypatch):
 
 def test_expandable_segments_hint_appears_only_with_cuda(monkeypatch):
     monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", "max_split_size_mb:64,expandable_segments:True")
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: False)  # An earlier test may have used a GPU.
     assert suggest_startup_fixes(imports_main=False) == ""
 
     monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
