@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor, nn
-from torch.distributed import Store  # type: ignore[attr-defined]
 from torch.distributed.constants import default_pg_timeout
 
 from ...core.batches import to_device
@@ -30,7 +29,6 @@ from .liveness import Liveness
 START_TIMEOUT = default_pg_timeout.total_seconds()  # One rank may validate or save while the others wait.
 
 _LIVENESS: dict[Ranks, Liveness] = {}  # From the latest context.
-_STORES: dict[Ranks, Store] = {}  # They stay open, so that no other job takes the port between two contexts.
 
 
 class PeerGroup:
@@ -66,11 +64,8 @@ class PeerGroup:
     def connect(self, silence: float) -> None:
         """Connect to all other ranks, with a heartbeat timeout of ``silence`` seconds."""
         previous = _LIVENESS.get(self._environment)
-        store, self.mesh = connect_ranks(
-            self._environment, START_TIMEOUT, silence, previous.check if previous else None
-        )
-        if self.world_size > 1:
-            _STORES[self._environment] = store
+        # The store closes here. If it stayed open, the user's next process group would read the last one's addresses.
+        _, self.mesh = connect_ranks(self._environment, START_TIMEOUT, silence, previous.check if previous else None)
         self.mesh.on[FrameType.PROGRESS] = self._on_progress
 
     def announce_steps(self, steps: int) -> None:

@@ -39,6 +39,7 @@ RETRY_SECONDS = 0.02
 CHECK_SECONDS = 0.5
 CONNECT_SECONDS = 120.0  # Time to reach ranks that have already joined. Only a blocked port takes that long.
 SIBLING_SECONDS = 30.0  # Time for which a rank waits for a rank 0 that has the same parent process.
+NO_SOCKET = -1  # With this descriptor, TCPStore can share a store of this process, but cannot start one.
 START_HINT = "Check that they were started, and that no other job uses MASTER_PORT. Look for errors in their output."
 RESTART_HINT = (
     "This node was restarted by torchrun, and the other nodes may be continuing without it. "
@@ -205,10 +206,6 @@ def _connect_with_retries(ranks: Ranks, deadline: Deadline, silence: float) -> t
         try:
             return connect_through_store(ranks, open_store(ranks, deadline.remaining), deadline, silence)
         except dist.DistError as error:
-            if "already in use" in str(error):
-                raise ArgumentError(
-                    f"Port {ranks.port} is in use, probably by another job. Give each job its own MASTER_PORT."
-                ) from None
             if deadline.is_expired:
                 raise WorkerLost(
                     f"Rank {ranks.rank} could not reach the rendezvous store at {ranks.store} within "
@@ -221,28 +218,58 @@ def open_store(ranks: Ranks, limit: float) -> Store:
     """Open this job's part of the rendezvous store, with a timeout of ``limit`` seconds.
 
     Rank 0 hosts the store unless the launcher does.
+
+    Raises:
+        ArgumentError: If this rank must host the store, but another process uses the port.
     """
     is_master = ranks.rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
-    descriptor = None
-    with suppress(OSError):  # If the port is in use, TCPStore shares this process's store on it, or reports the error.
-        if is_master and is_loopback(find_local_address(ranks)):  # TCPStore itself would listen on all addresses.
-            family = socket.AF_INET6 if ":" in ranks.address else socket.AF_INET
-            descriptor = socket.create_server((ranks.address, ranks.port), family=family).detach()
-    tcp_store = TCPStore(
-        ranks.address,
-        ranks.port,
-        world_size=ranks.ranks,
-        is_master=is_master,
-        timeout=timedelta(seconds=limit),
-        wait_for_workers=False,
-        multi_tenant=True,  # The user's init_process_group may have opened a store on the same port.
-        master_listen_fd=descriptor,
-    )
+    descriptor = _listen_locally(ranks) if is_master and is_loopback(find_local_address(ranks)) else None
+    try:
+        tcp_store = TCPStore(
+            ranks.address,
+            ranks.port,
+            world_size=ranks.ranks,
+            is_master=is_master,
+            timeout=timedelta(seconds=limit),
+            wait_for_workers=False,
+            multi_tenant=True,  # The user's init_process_group may have opened a store on the same port.
+            master_listen_fd=descriptor,
+        )
+    except dist.DistError as error:
+        if "already in use" in str(error) or (descriptor == NO_SOCKET and _has_listener(ranks)):
+            raise ArgumentError(
+                f"Port {ranks.port} is in use, probably by another job. Give each job its own MASTER_PORT."
+            ) from None
+        raise
     job = os.environ.get(ranks.job_variable)
     store = PrefixStore(f"minilayup {ranks.ranks} {job}", tcp_store)
     if job is None:
         _wait_for_sibling(ranks, store, min(SIBLING_SECONDS, limit / 2))
     return store
+
+
+def _listen_locally(ranks: Ranks) -> int | None:
+    """Return the socket descriptor for the store of a job on one host. `TCPStore` itself listens on all addresses."""
+    if _has_listener(ranks):
+        return NO_SOCKET
+    family = socket.AF_INET6 if ":" in ranks.address else socket.AF_INET
+    try:
+        return socket.create_server((ranks.address, ranks.port), family=family).detach()
+    except OSError:
+        # Another job may have just taken the port. Otherwise, TCPStore binds it or reports why it cannot.
+        return NO_SOCKET if _has_listener(ranks) else None
+
+
+def _has_listener(ranks: Ranks) -> bool:
+    """Return whether the store's port accepts connections.
+
+    Binding the port would not tell, because macOS lets a loopback listener share it with one on all addresses.
+    """
+    try:
+        socket.create_connection((ranks.address, ranks.port), CHECK_SECONDS).close()
+    except OSError:
+        return False
+    return True
 
 
 def _wait_for_sibling(ranks: Ranks, store: Store, limit: float) -> None:

@@ -1,11 +1,16 @@
 """Jobs without a launcher's store stay apart on one port, and on one host they listen only on loopback."""
 
+import gc
 import ipaddress
 import json
 import multiprocessing
 import os
+import shutil
 import socket
+import subprocess
+import sys
 from datetime import timedelta
+from pathlib import Path
 
 import psutil
 import pytest
@@ -107,11 +112,25 @@ def test_rank_of_another_job_does_not_replace_a_late_rank(driver, start, tmp_pat
     assert intruder.returncode is None
 
 
-def test_port_stays_in_use_between_two_contexts(start, tmp_path):
-    ranks = [start("train_twice", rank, "loop", tmp_path / "events", True) for rank in range(2)]
-    *reports, intruder = collect_reports([*ranks, start("intrude", 0, "loop", tmp_path / "events")])
-    assert [report.get("jobs") for report in reports] == [[1, 1], [1, 1]]
-    assert "Give each job its own MASTER_PORT" in intruder["stderr"]
+def train_and_wait_for_another_job(path):
+    events = Events(path)
+    jobs = [train("loop", 1)]
+    events.set("port is free")
+    events.wait("other job has finished")
+    print(json.dumps({"jobs": [*jobs, train("loop", 1)]}))
+
+
+def train_in_between(path):
+    events = Events(path)
+    events.wait("port is free")
+    print(json.dumps({"jobs": [train("loop", 2)]}))
+    events.set("other job has finished")
+
+
+def test_another_job_can_use_the_port_between_two_contexts(start, tmp_path):
+    entries = ["train_and_wait_for_another_job", "train_in_between"]
+    reports = collect_reports([start(entry, rank, tmp_path / "events") for entry in entries for rank in range(2)])
+    assert [report.get("jobs") for report in reports] == [[1, 1], [1, 1], [2], [2]]
 
 
 @pytest.mark.parametrize("driver", ["loop", "engine"])
@@ -195,6 +214,31 @@ def test_jobs_in_a_row_share_the_port_with_the_users_process_group(order, start)
     assert [report.get("jobs") for report in reports] == [list(range(order.count(" ")))] * 2
 
 
+def open_a_group_per_trial(driver, path):
+    gc.disable()  # The port must not depend on a collection.
+    events = Events(path)
+    totals = []
+    for trial in range(3):
+        dist.init_process_group("gloo")
+        total = torch.tensor(train(driver, trial))
+        dist.all_reduce(total)
+        totals.append(int(total))
+        dist.destroy_process_group()
+        if os.environ["RANK"] == "0":
+            ports = [port for _, port in list_listeners(psutil.Process())]
+            if int(os.environ["MASTER_PORT"]) in ports:  # The next group would read this one's addresses.
+                totals.append("the store is still open")
+            events.set(f"closed {trial}")
+        events.wait(f"closed {trial}")
+    print(json.dumps({"totals": totals}))
+
+
+@pytest.mark.parametrize("driver", ["loop", "engine"])
+def test_each_trial_can_open_its_own_process_group(driver, start, tmp_path):
+    reports = collect_reports([start("open_a_group_per_trial", rank, driver, tmp_path / "events") for rank in range(2)])
+    assert [report.get("totals") for report in reports] == [[0, 2, 4]] * 2
+
+
 def train_as_rank_1():
     os.environ["RANK"] = "1"
     train("engine", 0)
@@ -229,16 +273,22 @@ def check_listeners(listeners, at_least):
 
 def train_and_list_listeners():
     listeners = []
-    task = lu.Task(nn.Linear(2, 2), DATA, DATA, lu.tasks.classification_loss)
+
+    def loss(model, batch):
+        listeners.extend(list_listeners(psutil.Process()))
+        return lu.tasks.classification_loss(model, batch)
+
+    task = lu.Task(nn.Linear(2, 2), DATA, DATA, loss)
     options = {"samples": 4, "batch_size": 2, "engine": "torchrun", "progress": False}
-    lu.train(task, lu.SyncSGD(2), watch=lambda _: listeners.extend(list_listeners(psutil.Process())), **options)
+    lu.train(task, lu.SyncSGD(2), **options)
     with lu.layup(nn.Linear(2, 2)):
         listeners += list_listeners(psutil.Process())
-    print(json.dumps({"listeners": listeners}))
+    print(json.dumps({"listeners": list(set(listeners)), "store": int(os.environ["MASTER_PORT"])}))
 
 
 def test_ranks_without_a_launcher_listen_on_loopback(start):
     first, second = collect_reports([start("train_and_list_listeners", rank) for rank in range(2)])
+    assert [LOOPBACK, first["store"]] in first["listeners"]
     check_listeners(first["listeners"], at_least=4)
     check_listeners(second["listeners"], at_least=3)
 
@@ -265,3 +315,14 @@ def test_ranks_on_one_node_ignore_the_address_of_its_host_name(monkeypatch):
     for name, value in {**environment(0, 2, 29500), "MASTER_ADDR": "node0"}.items():  # As with torchrun --standalone.
         monkeypatch.setenv(name, value)
     assert rendezvous.find_local_address(rendezvous.Ranks.from_environment()) == LOOPBACK
+
+
+# -- macOS -------------------------------------------------------------------------------------------------------------
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux" or not shutil.which("g++"), reason="needs Linux and g++")
+def test_these_tests_pass_with_the_socket_rules_of_macos(tmp_path):
+    library = tmp_path / "bind.so"
+    subprocess.run(["g++", "-shared", "-fPIC", Path(__file__).with_name("macos_bind.cpp"), "-o", library], check=True)
+    command = [sys.executable, "-m", "pytest", __file__, "-x", "-m", "not slow", "--basetemp", tmp_path / "tests"]
+    process = subprocess.run(command, env={**os.environ, "LD_PRELOAD": str(library)}, capture_output=True, text=True)
+    assert process.returncode == 0, process.stdout
