@@ -207,8 +207,13 @@ def main() -> None:
         device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
         torch.cuda.set_device(device)
     store, rank, world_size = next(dist.rendezvous("env://"))
-    backend = "cpu:gloo,cuda:nccl" if device.type == "cuda" else "gloo"
-    dist.init_process_group(backend, store=dist.PrefixStore("group", store), rank=rank, world_size=world_size)
+    dist.init_process_group(
+        "cpu:gloo,cuda:nccl" if device.type == "cuda" else "gloo",
+        store=dist.PrefixStore("group", store),
+        rank=rank,
+        world_size=world_size,
+        device_id=device if device.type == "cuda" else None,  # From PyTorch 2.15, NCCL ignores the current device.
+    )
 
     train, test = ((images.to(device), labels.to(device)) for images, labels in load_data(args.synthetic))
     dist.barrier()

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.distributed import FileStore  # type: ignore[attr-defined]
 from torch.multiprocessing.spawn import ProcessRaisedException, start_processes
 
-from ...runtime.comm.pending import choose_backend
+from ...runtime.comm.pending import choose_backend, init_group_on
 from ...runtime.gpu.streams import get_device_module, synchronize
 from .isolation import restrict_to_loopback
 from .outcome import Outcome, WrongResult
@@ -70,7 +70,7 @@ def _run_collectives(rank: int, devices: list[str], backend: str, store: str) ->
     device = torch.device(devices[rank])
     get_device_module(device).set_device(device)
     restrict_to_loopback()
-    dist.init_process_group(backend, store=FileStore(store, ranks), rank=rank, world_size=ranks)
+    init_group_on(device, backend, store=FileStore(store, ranks), rank=rank, world_size=ranks)
 
     tensor = (_make_pattern() + rank).to(device)
     dist.all_reduce(tensor)

@@ -223,8 +223,16 @@ def choose_backend(device: torch.device, one_gpu_per_rank: bool) -> str:
     return f"cpu:gloo,{device.type}:{gpu_backend}" if dist.is_backend_available(gpu_backend) else "gloo"
 
 
+def init_group_on(device: torch.device, backend: str, **options: Any) -> None:
+    """Call ``init_process_group`` with a backend from `choose_backend`, and bind NCCL to this rank's ``device``.
+
+    From PyTorch 2.15, NCCL ignores the current device. Without ``device_id``, it derives a GPU from the rank.
+    """
+    dist.init_process_group(backend, device_id=None if backend == "gloo" else device, **options)
+
+
 def connect_gpus(device: torch.device) -> None:
-    """Run and check a first collective on the GPU. NCCL connects lazily, which must not count as training time."""
+    """Run and check a first collective on the GPU. Its setup must not count as training time."""
     if is_gpu(device) and has_backend_for(device):
         values = torch.arange(2**12)
         total = values.to(device)

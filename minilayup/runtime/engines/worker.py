@@ -27,7 +27,7 @@ from torch.nn.parallel import DistributedDataParallel
 from ..checkpoint.device_rng import DeviceRNGStates, get_device_rng_states, set_device_rng_states
 from ..clocks import RealClock
 from ..comm.collectives import PollingCollectives, ProcessGroupCollectives
-from ..comm.pending import choose_backend, connect_gpus
+from ..comm.pending import choose_backend, connect_gpus, init_group_on
 from ..gpu.streams import select_device
 from ..memory import SharedMemory
 from ..plan import Plan
@@ -245,7 +245,8 @@ def _init_process_group(rank: int, plan: Plan, folder: Path) -> None:
     """Join the ``torch.distributed`` process group of all workers on this node."""
     workers = plan.method.workers
     devices = [plan.devices[worker % len(plan.devices)] for worker in range(workers)]
-    torch.distributed.init_process_group(
+    init_group_on(
+        devices[rank],
         choose_backend(devices[0], one_gpu_per_rank=len(set(devices)) == workers),
         store=FileStore(str(folder / "store"), workers),
         rank=rank,

@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ...errors import ArgumentError, WorkerLost
 from ...methods.base import Method
-from ..comm.pending import choose_backend, connect_gpus
+from ..comm.pending import choose_backend, connect_gpus, init_group_on
 from ..engines.process_state import LOOPBACK_INTERFACES
 from ..gpu.streams import get_device_module, is_gpu
 from .mesh import GRACE_SECONDS, Mesh
@@ -80,13 +80,15 @@ def _check_cpu_backend() -> None:
     if "cpu:" not in dist.get_backend_config():
         raise ArgumentError(
             f"The existing torch.distributed process group ({dist.get_backend_config()}) has no CPU backend, which "
-            "the ranks need to coordinate their steps. Create it with init_process_group('cpu:gloo,cuda:nccl')."
+            "the ranks need to coordinate their steps. Create it with "
+            "init_process_group('cpu:gloo,cuda:nccl', device_id=device), where device is this rank's GPU."
         )
 
 
 def _init_process_group(ranks: Ranks, store: Store, device: torch.device, timeout: float) -> None:
     with _select_interfaces(ranks):
-        dist.init_process_group(
+        init_group_on(
+            device,
             choose_backend(device, _has_one_gpu_per_rank(ranks, store, device)),
             store=store,
             rank=ranks.rank,

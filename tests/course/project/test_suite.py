@@ -9,9 +9,10 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
+import torch
 from forked import Forked
 
 from minilayup.course.grading.handout import export
@@ -210,6 +211,22 @@ def test_race_commands_do_not_need_the_host_name(starter):
     text = "".join((starter / name).read_text("utf-8") for name in ("README.md", "race.py"))
     (command,) = set(re.findall(r"torchrun --.*race\.py", text))
     assert "--local-addr 127.0.0.1" in command
+
+
+@pytest.mark.parametrize(("gpus", "device"), [(2, torch.device("cuda:1")), (1, None)])
+def test_race_binds_nccl_to_the_ranks_gpu(gpus, device, starter, monkeypatch):
+    monkeypatch.setitem(sys.modules, "mylayup", Mock())
+    monkeypatch.setattr("sys.argv", ["race.py"])
+    monkeypatch.setattr("torch.cuda.device_count", lambda: gpus)
+    monkeypatch.setattr("torch.cuda.set_device", lambda device: None)
+    monkeypatch.setattr("torch.distributed.rendezvous", lambda url: iter([(torch.distributed.HashStore(), 3, 4)]))
+    with (
+        patch.dict(os.environ, RANK="3", WORLD_SIZE="4", LOCAL_RANK="1", LOCAL_WORLD_SIZE="2"),
+        patch("torch.distributed.init_process_group", side_effect=InterruptedError) as init,
+        pytest.raises(InterruptedError),
+    ):
+        runpy.run_path(starter / "race.py")["main"]()
+    assert init.call_args.kwargs["device_id"] == device
 
 
 def test_race_fills_a_bucket_before_the_backward_pass_reaches_the_convolutions(starter, monkeypatch):

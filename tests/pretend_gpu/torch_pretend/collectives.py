@@ -10,6 +10,8 @@ NAME = "pretend-nccl"
 
 
 class Collectives(Backend):
+    supports_splitting = False  # PyTorch reads this if a group has a device_id.
+
     def __init__(self, store, rank, size, timeout):
         super().__init__(rank, size)
         self._gloo = ProcessGroupGloo(dist.PrefixStore("gloo", store), rank, size, timeout)
