@@ -32,6 +32,43 @@ if __name__ == "__main__":
     print(lu.train(task, lu.LayUp(2), samples=64, batch_size=8, engine="processes", progress=False).samples)
 """
 
+WORKER_IMPORTS_SCRIPT = """
+import sys
+inherited = set(sys.modules)  # In a worker, these come from the fork server.
+
+import multiprocessing
+import torch
+import minilayup as lu
+
+def loss(model, batch):
+    if multiprocessing.parent_process():
+        model.imports.fill_(len(sys.modules.keys() - inherited))
+    return model(batch).square().mean()
+
+if __name__ == "__main__":
+    model = torch.nn.Linear(4, 1)
+    model.register_buffer("imports", torch.tensor(float("inf")))
+    task = lu.Task(model, torch.ones(8, 4), torch.ones(8, 4), loss)
+    options = dict(epochs=1, batch_size=2, engine="processes", progress=False)
+    runs = [(lu.SyncSGD(2), None), (lu.SyncSGD(2), torch.optim.AdamW), (lu.DDP(2), None)]
+    print(max(lu.train(task, method, optimizer=each, **options).model.imports.item() for method, each in runs))
+"""
+
+PRELOAD_SCRIPT = """
+import importlib
+from unittest import mock
+import torch
+
+# Even counting the GPUs can initialize the driver.
+functions = ["_cuda_init", "_cuda_getDeviceCount", "_xpu_init", "_xpu_getDeviceCount", "_mps_is_available"]
+spies = {name: mock.Mock(wraps=getattr(torch._C, name)) for name in functions if hasattr(torch._C, name)}
+vars(torch._C).update(spies)
+
+for name in importlib.import_module("minilayup.runtime.engines.spawning").PRELOADED_MODULES:
+    importlib.import_module(name)
+print([name for name, spy in spies.items() if spy.called])
+"""
+
 FEATURE_HOOK_SCRIPT = """
 import torch
 import minilayup as lu
@@ -87,6 +124,15 @@ def test_model_defined_in_an_unguarded_script_suggests_a_main_guard(tmp_path):
 @pytest.mark.slow
 def test_lambda_and_top_level_function_share_the_globals_of_a_script(tmp_path):
     assert run_script(FEATURE_HOOK_SCRIPT, tmp_path) == "True"
+
+
+@pytest.mark.slow
+def test_workers_import_few_modules_with_any_optimizer(tmp_path):
+    assert float(run_script(WORKER_IMPORTS_SCRIPT, tmp_path)) < 50  # torch._dynamo imports about 800.
+
+
+def test_fork_server_initializes_no_gpu(tmp_path):
+    assert run_script(PRELOAD_SCRIPT, tmp_path) == "[]"
 
 
 def test_model_and_loss_defined_in_a_notebook_train(monkeypatch, capsys):
