@@ -53,7 +53,7 @@ app = typer.Typer(
 )
 app.command(epilog="Example: minilayup doctor")(doctor)
 app.command(epilog="Example: minilayup race --engine virtual --seeds 3")(race)
-app.command(epilog="Example: minilayup train layup --task fashion-mnist --model cnn --workers 2")(train)
+app.command(epilog="Example: minilayup train layup --probability 1.0 --model cnn --workers 2")(train)
 app.command(epilog="Example: minilayup resume run.pt --samples 400000")(resume)
 app.command(epilog="Example: minilayup compare sync-sgd hogwild layup --slow 4")(compare)
 app.command(epilog="Example: minilayup exchanges --seeds 1")(exchanges)

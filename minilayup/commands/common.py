@@ -7,14 +7,15 @@ import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
 import torch
 import typer
 
-from ..errors import ArgumentError, DataError, WorkerLost, choose, positive_int, warn
-from ..methods import BY_NAME, PDASGD, LayUp, Method
+from ..errors import ArgumentError, DataError, WorkerLost, choose, number, positive_int, warn
+from ..methods import BY_NAME, PDASGD, GoSGD, LayUp, Method
 from ..runtime.checkpoint.file import DISK_FULL_ERRNOS
 from ..runtime.results.table import Table
 from ..runtime.run import Diverged
@@ -37,6 +38,13 @@ WORKERS_HELP = (
 SKEW_HELP = "Label skew between the workers' data shards, from 0 (IID) to 1 (sorted by label)."
 
 Device = Annotated[str, typer.Option(help=DEVICE_HELP)]
+Probability = Annotated[
+    float | None,
+    typer.Option(
+        help="Probability that a step of layup or gosgd gossips. Use 1.0 for layup unless bandwidth is scarce. "
+        "Default: 0.5 for layup and 0.01 for gosgd."
+    ),
+]
 
 
 @contextmanager
@@ -129,3 +137,16 @@ def make_method(name: str, workers: int | None, exchange: str | None = None) -> 
     if method_class is LayUp and exchange is not None:
         return LayUp(workers, exchange=exchange)
     return method_class(workers)  # type: ignore[call-arg]
+
+
+def apply_probability(methods: list[Method], probability: float | None, is_tuned: bool = False) -> list[Method]:
+    """Return the methods with the ``--probability`` option applied, or warn if it has no effect on any of them."""
+    if probability is None:
+        return methods
+    number("probability", probability, 0, 1)
+    if not any(isinstance(each, (LayUp, GoSGD)) and each.workers > 1 for each in methods):
+        warn(f"--probability {probability} has no effect. It applies only to layup and gosgd with several workers.")
+    elif is_tuned and probability > 0:  # The search keeps a control without gossip.
+        warn(f"--probability {probability} has no effect, because --configurations tunes it. Omit one of them.")
+        return methods
+    return [replace(each, probability=probability) if isinstance(each, (LayUp, GoSGD)) else each for each in methods]

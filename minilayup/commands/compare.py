@@ -20,6 +20,8 @@ from .common import (
     FASHION_MNIST_MODELS,
     SKEW_HELP,
     WORKERS_HELP,
+    Probability,
+    apply_probability,
     has_one_thread,
     make_method,
     output_folder,
@@ -77,6 +79,7 @@ def compare(
         typer.Option(help=f"With --preset paper: {', '.join(WORKLOADS)}. Repeatable. Default: all whose data exists."),
     ] = None,
     download: Annotated[bool, typer.Option("--download", help="With --preset paper: download missing data.")] = False,
+    probability: Probability = None,
 ) -> None:
     """Compare methods on Fashion-MNIST, with equal tuning and significance tests."""
     with plain_errors():
@@ -84,7 +87,9 @@ def compare(
         if preset is not None:
             settings = {"model": model, "workers": workers, "samples": samples, "seeds": seeds, "target": target}
             settings |= {"slow": slow, "skew": skew, "engine": engine, "configurations": configurations}
-            run_preset(preset, out, cache, methods=methods or None, **settings, **paper_options)
+            run_preset(
+                preset, out, cache, methods=methods or None, probability=probability, **settings, **paper_options
+            )
             return
 
         if unused := [f"--{name}" for name, value in paper_options.items() if value is not None]:
@@ -96,9 +101,10 @@ def compare(
             workers = 4
         elif all(map(has_one_thread, methods)):
             warn(f"--workers {workers} has no effect, because each of these methods has one worker.")
+        contestants = [make_method(name, None if has_one_thread(name) else workers) for name in methods]
         comparison = compare_methods(
             fashion_mnist("small-mlp" if model is None else model, skew=skew or 0.0),
-            [make_method(name, None if has_one_thread(name) else workers) for name in methods],
+            apply_probability(contestants, probability, is_tuned=configurations is not None),
             samples=12_800 if samples is None else samples,
             seeds=3 if seeds is None else seeds,
             batch_size=32,

@@ -20,6 +20,8 @@ from .common import (
     SKEW_HELP,
     WORKERS_HELP,
     Device,
+    Probability,
+    apply_probability,
     has_one_thread,
     make_method,
     output_folder,
@@ -87,6 +89,7 @@ def train(
     resume: Annotated[
         bool, typer.Option("--resume", help="Continue from --save if that file exists, as a requeued job should.")
     ] = False,
+    probability: Probability = None,
 ) -> None:
     """Train a model with one method and print its learning curve."""
     with plain_errors():
@@ -96,7 +99,7 @@ def train(
             workers = Ranks.from_environment().ranks
         if samples is None and seconds is None:
             samples = DEFAULT_SAMPLES
-        training_method = make_method(method, workers, exchange)
+        (training_method,) = apply_probability([make_method(method, workers, exchange)], probability)
         folder = output_folder(out, "result.json", "trace.json") if out else None
 
         result = run_training(

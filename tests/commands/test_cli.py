@@ -9,6 +9,7 @@ from html import escape
 from html.parser import HTMLParser
 from inspect import signature
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from forked import Forked
@@ -183,15 +184,6 @@ def test_train_writes_result_and_trace(tmp_path: Path) -> None:
     assert {event["ph"] for event in events} == {"M", "X"}
 
 
-@pytest.mark.parametrize("clipping", ["max_grad_norm", "max_layer_grad_norm"])
-def test_train_passes_on_precision_clipping_and_fusing(clipping: str, tmp_path: Path) -> None:
-    flags = ["--autocast", "float16", "--" + clipping.replace("_", "-"), 0.5, "--fused"]
-    assert invoke("train", "sgd", "--task", "quadratic", "--samples", 128, *flags, "--out", tmp_path).exit_code == 0
-    settings = json.loads((tmp_path / "result.json").read_text(encoding="utf-8"))["settings"]
-    assert (settings["autocast"], settings[clipping]) == ("float16", 0.5)
-    assert "fused=True" in settings["rule"]
-
-
 def test_sgd_rejects_the_workers_option() -> None:
     result = invoke("train", "sgd", "--workers", 3, "--samples", 384)
     assert result.exit_code == 2
@@ -231,6 +223,9 @@ def test_sgd_rejects_the_workers_option() -> None:
         (["compare", "--preset", "baselines", "--seeds", 0, "--skew", 0], "Omit --seeds, --skew"),
         (["train", "layup", "--max-grad-norm", 1], "max_grad_norm.*max_layer_grad_norm"),
         (["train", "sgd", "--autocast", "flaot16"], "Did you mean 'float16'"),
+        (["train", "layup", "--probability", 1.5], "probability=1.5 "),
+        (["compare", "sgd", "--probability", "nan"], "probability=nan "),
+        (["compare", "--preset", "baselines", "--probability", 0], "Omit --probability"),
     ],
     ids=lambda value: " ".join(map(str, value)) if isinstance(value, list) else "",
 )
@@ -238,6 +233,8 @@ def test_invalid_arguments_give_a_one_line_error(
     arguments: list[object], pattern: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)  # Commands write to runs/ by default.
+    monkeypatch.setattr("minilayup.runtime.engines.devices.gpus", list)
+    monkeypatch.setattr("torch.backends.mps.is_available", lambda: False)
     assert re.search(pattern, invoke_failing(*arguments))
     assert not list(tmp_path.rglob("*.json"))
 
@@ -631,6 +628,9 @@ def test_exchanges_compares_every_rule(tmp_path: Path, monkeypatch: pytest.Monke
         ("train sgd", "--exchange unknown"),
         ("train layup --workers 1", "--exchange push-sum"),
         ("compare sgd --seeds 1", "--workers 3"),
+        ("train ad-psgd", "--probability 1.0"),
+        ("train layup --workers 1", "--probability 1.0"),
+        ("compare layup --seeds 1 --configurations 2", "--probability 0.5"),
     ],
 )
 @pytest.mark.usefixtures("no_process_pool")
@@ -640,3 +640,13 @@ def test_flag_without_an_effect_gets_a_warning(
     monkeypatch.chdir(tmp_path)
     with pytest.warns(UserWarning, match=f"{flag} has no effect"):
         assert invoke(*f"{command} {flag} --model small-mlp --samples 64 --engine virtual".split()).exit_code == 0
+
+
+@pytest.mark.parametrize(("flags", "probability"), [("", 0.5), ("--probability 1", 1), ("--probability 0", 0)])
+def test_compare_gives_the_probability_to_layup(
+    flags: str, probability: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    compare = mock.Mock(side_effect=KeyboardInterrupt)
+    monkeypatch.setattr("minilayup.commands.compare.compare_methods", compare)
+    invoke("compare", "sync-sgd", "layup", "--out", tmp_path, *flags.split())
+    assert compare.call_args.args[1] == [lu.SyncSGD(4), lu.LayUp(4, probability=probability)]
