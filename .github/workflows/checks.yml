@@ -11,7 +11,11 @@ permissions:
 
 jobs:
   quick:
-    runs-on: ubuntu-latest
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-latest, macos-latest]
+    runs-on: ${{ matrix.os }}
     timeout-minutes: 30
     env:
       # PyTorch's CPU build is much smaller than its CUDA build.

@@ -8,6 +8,7 @@ from __future__ import annotations
 import copy
 import math
 import os
+import sys
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -59,7 +60,7 @@ def banner(device: str) -> str:
 @contextmanager
 def sharing(device: str) -> Iterator[None]:
     """Make threads started in this context share one CPU core. Do nothing for a GPU or without affinity support."""
-    if device != "cpu" or not HAS_AFFINITY:
+    if sys.platform != "linux" or device != "cpu" or not HAS_AFFINITY:  # The first test is for mypy on macOS.
         yield
         return
 
