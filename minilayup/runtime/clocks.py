@@ -26,6 +26,7 @@ import torch
 from torch import Tensor
 
 from ..core.threads import DEADLOCK_MESSAGE
+from .limits import cores
 from .threads import Clock, Deadlock, Program, Stop
 
 
@@ -34,6 +35,16 @@ def make_pause_state() -> Tensor:
     state = torch.tensor([math.inf, 0.0, 0.0], dtype=torch.float64)
     state.share_memory_()
     return state
+
+
+def _keep_freed_memory() -> None:
+    """Allocate and free a large block, so that glibc does not return the activations to the system after every step.
+
+    glibc keeps twice as much free memory as the largest block freed so far (see M_MMAP_THRESHOLD in mallopt(3)), and
+    a new process has freed no large block.
+    """
+    large_block = bytes(2**24)
+    del large_block
 
 
 class RealClock(Clock):
@@ -54,10 +65,7 @@ class RealClock(Clock):
         self.rng_state: Any = None
         self._stopping = threading.Event()
         self._delivery = DeliveryThread(self)
-
-        # glibc keeps twice as much free memory as the largest block freed so far (see M_MMAP_THRESHOLD in mallopt(3)).
-        # A new process has freed no large block, and would return its activations to the system after every step.
-        bytes(2**24)
+        _keep_freed_memory()
 
     def start_at(self, start: float) -> None:
         """Measure time from the ``time.perf_counter()`` value ``start``, so that the processes of one node agree."""
@@ -255,12 +263,14 @@ class VirtualClock(Clock):
             torch.default_generator.set_state(program.rng_state)
         if hasattr(os, "sched_setaffinity"):
             # Only one thread runs at a time, so pin all to one core. A switch across cores costs more than most layers.
-            os.sched_setaffinity(0, {self._core})
+            os.sched_setaffinity(0, self._cores)
 
     @cached_property
-    def _core(self) -> int:
+    def _cores(self) -> set[int]:
         """The core on which the first thread starts. The kernel prefers an idle one, so two runs rarely share it."""
-        return int(ctypes.CDLL(None).sched_getcpu())
+        allowed = set(cores())
+        current = ctypes.CDLL(None).sched_getcpu()
+        return {current} if current in allowed else allowed  # Some containers report a core outside the affinity mask.
 
     def _resume(self, program: Program) -> None:
         heapq.heappush(self._ready, (self._time, next(self._order), program))

@@ -364,12 +364,13 @@ class Run:
 
     def _finish_round(self, first: int, batches: int, updates: int) -> None:
         """Let the last worker count a round of identical replicas, which brings the run to ``updates`` updates."""
-        size = self.budget.batch_size
+        samples_before = first * self.budget.batch_size
+        samples_after = (first + batches) * self.budget.batch_size
+        is_evaluation_due = samples_after // self.plan.every > samples_before // self.plan.every
         if self.collectives.finish_round():
             self._count_update(batches)
             self.collectives.on_batch_done()
-        elif first * size % self.plan.every + batches * size >= self.plan.every:
-            # An evaluation is due, and the next forward pass would change the buffers that it reads.
+        elif is_evaluation_due:  # The next forward pass would change the buffers that the evaluation reads.
             self.collectives.wait_until(lambda: self.updates >= updates)
             self.on_progress()
 

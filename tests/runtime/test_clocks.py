@@ -98,13 +98,21 @@ def test_virtual_clock_scales_to_1024_workers():
 @pytest.mark.skipif(not hasattr(os, "sched_setaffinity"), reason="This system does not pin threads")
 def test_virtual_threads_share_the_core_that_the_kernel_chose_for_the_first(monkeypatch):
     allowed = os.sched_getaffinity(0)
-    assert ctypes.CDLL(None).sched_getcpu() in allowed
     for order in ([min(allowed), max(allowed)], [max(allowed), min(allowed)]):
         monkeypatch.setattr(ctypes, "CDLL", lambda name, cores=order[:]: SimpleNamespace(sched_getcpu=cores.pop))
         seen = []
         run_threads(VirtualClock(), *2 * [lambda seen=seen: seen.append(os.sched_getaffinity(0))])
         assert seen == 2 * [{order[-1]}]
     assert os.sched_getaffinity(0) == allowed
+
+
+@pytest.mark.skipif(not hasattr(os, "sched_setaffinity"), reason="This system does not pin threads")
+@pytest.mark.parametrize("core", [-1, 100_000])
+def test_virtual_threads_are_not_pinned_to_a_core_outside_the_affinity_mask(core, monkeypatch):
+    monkeypatch.setattr(ctypes, "CDLL", lambda name: SimpleNamespace(sched_getcpu=lambda: core))
+    seen = []
+    run_threads(VirtualClock(), lambda: seen.append(os.sched_getaffinity(0)))
+    assert seen == [os.sched_getaffinity(0)]
 
 
 @pytest.mark.slow

@@ -116,8 +116,11 @@ class ParameterBindings:
                 self._bind(parameter, slot)
             return
 
-        previous = {self._storages[binding.parameter]() for binding in moved}
-        if is_lasting or previous <= {None, *(binding.parameter.untyped_storage() for binding in moved)}:
+        # The weak reference to a previous storage returns None unless a backup or another parameter still uses it.
+        surviving_storages = {self._storages[binding.parameter]() for binding in moved} - {None}
+        current_storages = {binding.parameter.untyped_storage() for binding in moved}
+        backups = surviving_storages - current_storages
+        if is_lasting or not backups:
             # Clone first, because two parameters may have swapped their storage.
             values = [binding.parameter.detach().clone() for binding in moved]
             for (_, parameter, slot), value in zip(moved, values):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable
 from functools import partial
-from itertools import count
 from typing import Any
 
 import torch
@@ -22,6 +21,14 @@ _TABLES: tuple[dict[int, Any], ...] = (
     torch_module._global_forward_hooks_always_called,
     torch_module._global_forward_hooks,
 )
+
+
+def _register_pre_hook(hook: Callable[..., None]) -> int:
+    """Register a global forward pre-hook under the first free negative key, and return that key."""
+    key = -1  # PyTorch's own keys are not negative.
+    while _PRE_HOOKS.setdefault(key, hook) is not hook:  # This is atomic, so two threads cannot take the same key.
+        key -= 1
+    return key
 
 
 class ForwardHooks:
@@ -55,8 +62,7 @@ class ForwardHooks:
         self._after = after
         self._on_recompute = on_recompute
         self._outermost: nn.Module | None = None
-        # PyTorch's own keys are not negative. setdefault() is atomic, so two threads cannot take the same key.
-        self._key = next(key for key in count(-1, -1) if _PRE_HOOKS.setdefault(key, self._on_call) == self._on_call)
+        self._key = _register_pre_hook(self._on_call)
         for table, value in zip(_TABLES, (True, True, self._on_return)):
             table[self._key] = value
         # PyTorch warns that global hooks also fire for the wrapper of a compiled module, which these hooks rely on.
