@@ -4,6 +4,7 @@ import copy
 from functools import partial
 
 import pytest
+import recipes
 import torch
 
 import minilayup as lu
@@ -123,3 +124,18 @@ def test_augmented_run_is_bitwise_reproducible():
         models.append(torch.cat([p.flatten() for p in result.model.parameters()]))
     assert torch.equal(models[0], models[1])
     assert not torch.equal(models[0], models[2])
+
+
+@pytest.mark.parametrize("skew", [0.0, 1.0])
+@pytest.mark.parametrize("method", [lu.SyncSGD(2), lu.LocalSGD(2, steps=3), lu.LayUp(3)], ids=str)
+def test_augment_receives_the_seed_and_each_batch_index_once(method, skew):
+    calls = []
+
+    def augment(batch, seed, index):
+        calls.append((seed, index))
+        return batch
+
+    recipes.train(recipes.make_task(augment=augment, skew=skew), method, seed=5)
+    assert sorted(calls[-recipes.STEPS :]) == [
+        (5, index) for index in range(recipes.STEPS)
+    ]  # Trial batches come first.

@@ -77,11 +77,15 @@ def test_torchrun_checkpoint_is_read_without_a_launcher(path):
         lu.resume(path.with_name("rank1.pt"), samples=0, task=make_task())
 
 
-@pytest.mark.parametrize(("target", "is_finished"), [(2.0, True), (0.01, False)])
-def test_run_has_finished_if_it_reached_its_target_but_not_if_a_callback_stopped_it(target, is_finished, path):
-    task = replace(make_task(), accuracy=None)
+@pytest.mark.parametrize(
+    ("metric", "target", "is_finished"),
+    [("loss", 2.0, True), ("loss", 0.01, False), ("accuracy", 0.01, True), ("accuracy", 0.99, False)],
+)
+def test_run_has_finished_if_it_reached_its_target_but_not_if_a_callback_stopped_it(metric, target, is_finished, path):
+    task = make_task() if metric == "accuracy" else replace(make_task(), accuracy=None)
     options = {"samples": 160, "target": target, "on_evaluation": lambda point, model: True, **OPTIONS}
     first = lu.train(task, lu.SGD(), engine="virtual", save=path, **options)
+    assert first.samples < 160
     assert lu.resume(path, task=task, progress=False).samples == (first.samples if is_finished else 160)
 
 

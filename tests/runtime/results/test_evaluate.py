@@ -182,3 +182,13 @@ def test_lost_worker_is_left_out_of_the_averaged_buffers():
     task = lu.Task(model, data, data, lu.tasks.classification_loss)
     result = lu.train(task, LosingWorker0(3, probability=0), samples=8, batch_size=2, engine="virtual", progress=False)
     assert result.model.owner == 1.5
+
+
+@pytest.mark.parametrize(("hold", "evaluations"), [(1, 2), (2, 5), (3, 9)])
+def test_target_must_be_held_in_consecutive_evaluations(hold, evaluations):
+    curve = [0.0, 1.0, 0.0, 1.0, 1.0, 0.0, *[1.0] * STEPS]
+    task = make_task(
+        lambda: torch.nn.BatchNorm1d(6), accuracy=lambda model, batch: torch.tensor(curve[model.num_batches_tracked])
+    )
+    result = train(task, target=0.5, hold=hold, evaluate_every=BATCH)
+    assert [point.score for point in result.points] == curve[:evaluations]
