@@ -21,6 +21,7 @@ from ..runtime.budget import Batch, Budget
 from ..runtime.comm.collectives import Collectives
 from ..runtime.copying import copy_model
 from ..runtime.engines.preflight import find_unused, try_loss
+from ..runtime.from_core import METHOD_HINT
 from ..runtime.gpu.formats import Loss, apply_formats, backward_weights
 from ..runtime.gpu.streams import SideStreams, wait_for
 from ..runtime.memory import Memory
@@ -34,6 +35,7 @@ from ..runtime.results.trace import Trace
 from ..runtime.run import Run
 from ..runtime.threads import Clock
 from ..runtime.transport import Link, LinkTransport
+from ..runtime.validation import check_task
 from ..runtime.view import Observer, View
 from ..task import Task
 from .device import GPU, Place, place
@@ -74,6 +76,13 @@ def fill_missing_losses(points: list[Point]) -> None:
     for index in range(1, len(points)):
         if math.isnan(points[index].loss):
             points[index] = replace(points[index], loss=points[index - 1].loss)
+
+
+def check_types(task: object, method: object = ...) -> None:
+    """Check the types of the task and, if it is given, the method."""
+    check_task(task)
+    if method is not ...:
+        check_type("method", method, Method, METHOD_HINT)
 
 
 def check_rule(rule: Any) -> None:

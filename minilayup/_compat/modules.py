@@ -257,6 +257,7 @@ MOVED_MODULES = {
     "speed.pairs": "experiments.benchmarks.timing",
     "speed.processes": "experiments.benchmarks.processes",
     "stragglers": "runtime.stragglers",
+    "streams": "runtime.gpu.streams",
     "study.baselines": "experiments.baselines",
     "study.bias": "experiments.bias",
     "study.compare": "experiments.compare",

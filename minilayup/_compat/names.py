@@ -513,7 +513,7 @@ MOVED_NAMES = {
     "runtime.run": {"nothing": "_noop"},
     "runtime.threads": {"STREAMS": "RNG_LOCK", "as_before": "preserve_torch_state"},
     "runtime.transport": {"InProcess": "_compat.adapters:InProcess", "LinkedPuts": "LinkTransport"},
-    "runtime.validation": {"check_types": "check_task"},
+    "runtime.validation": {"check_types": "_compat.adapters:check_types"},
     "topology": {"source": "gossip:make_worker_rng"},
 }
 

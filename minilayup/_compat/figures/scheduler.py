@@ -15,6 +15,7 @@ from .artists import Bars, add_marks, segments
 from .controls import Choice, Moves, Number, Prediction
 from .figure import Data, Figure, to_columns
 
+STEPS = ("read", "compute", "write")
 MAX_MOVES = 18  # Enough for three updates per thread.
 # Each goal is a predicate on the numbers of written, lost and stale updates.
 GOALS: dict[str, Callable[[int, int, int], bool]] = {

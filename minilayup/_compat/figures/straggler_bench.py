@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import chain
+from typing import Any
 
 from matplotlib.figure import SubFigure
 
 from ...experiments import theory
-from ...experiments.comparison import format_count as pluralize
+from ...experiments.comparison import format_count
 from ...experiments.measure import batch_intervals
 from ...runtime.results import observers, plotting
 from ...runtime.results.table import Table
@@ -206,9 +207,9 @@ class StragglerBench(Figure):
         jitter = f"{link} a jitter of {data['jitter']:g}" if data["jitter"] else ""
         return (
             f"In {SECONDS:g} virtual s, {n} workers, {slow}{jitter}, make "
-            f"{pluralize(updates, 'update')} of {n} batches "
+            f"{format_count(updates, 'update')} of {n} batches "
             f"with the barrier, and wait for {data['waiting']:.0%} of their time; without it the same workers make "
-            f"{pluralize(batches, 'update')} of 1 batch. One worker alone makes {data['alone']}."
+            f"{format_count(batches, 'update')} of 1 batch. One worker alone makes {data['alone']}."
         )
 
     def table(self) -> Table:
@@ -236,3 +237,8 @@ def _sum_shown(spans: Iterable[tuple[float, float]]) -> float:
 def done(ends: list[float]) -> int:
     """Count the batch end times that fall within the figure's time axis."""
     return sum(end <= SECONDS + 1e-9 for end in ends)
+
+
+def pluralize(number: int = 0, what: str = "", **renamed: Any) -> str:
+    """Format a count with a singular or plural noun. Release 0.6 named the arguments ``count`` and ``noun``."""
+    return format_count(**{"count": number, "noun": what, **renamed})

@@ -15,6 +15,7 @@ VERDICT_TEXT = {
     "does not hold": "not reached in this setting",
     "cannot be told": "inconclusive",
 }
+VERDICTS = tuple(VERDICT_TEXT)
 
 
 def interval(ratios: Sequence[float]) -> tuple[float, float, float]:

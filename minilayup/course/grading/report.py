@@ -30,9 +30,9 @@ def write_reports(book: Gradebook, enrollment: Enrollment | None = None) -> list
     return write_results(book.folder, load_results(book, enrollment.entries if enrollment else ()))
 
 
-def write_tables(book: Gradebook) -> list[Path]:
+def write_tables(book: Gradebook, enrollment: Enrollment | None = None) -> list[Path]:
     """Write only the grade tables, and return the spreadsheet followed by the import files."""
-    return _write_tables(book.folder, load_results(book))
+    return _write_tables(book.folder, load_results(book, enrollment.entries if enrollment else ()))
 
 
 def write_results(folder: Path, results: ClassResults) -> list[Path]:

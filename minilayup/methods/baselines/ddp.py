@@ -129,7 +129,7 @@ def _simulate_worker(run: Run, replica: Replica, broadcast: list[Tensor]) -> Non
             run.clock.sleep(sum(run.network.link.split_reliable_time(buffer_bytes)))
         loss = view.forward(batch)
         if replica.worker == 0:  # Copies, because this worker may be the first to start the next forward pass.
-            broadcast[:] = [buffer.clone() for buffer in replica.module.buffers()]
+            broadcast[:] = [buffer.detach().clone() for buffer in replica.module.buffers()]
         view.backward(loss)
         for index in range(len(buckets)):
             if index not in reductions:
@@ -144,7 +144,7 @@ def _simulate_worker(run: Run, replica: Replica, broadcast: list[Tensor]) -> Non
         run.step(view, {layer: means.pop(layer) for layer in replica.layers})
         if replica.worker > 0:
             for buffer, received in zip(replica.module.buffers(), broadcast):
-                buffer.copy_(received)
+                buffer.data.copy_(received)
 
 
 def make_buckets(layers: list[Layer], first_bytes: int, other_bytes: int) -> list[list[Layer]]:

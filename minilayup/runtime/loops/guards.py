@@ -32,12 +32,19 @@ class Guards:
     def __init__(self, find_checks: Callable[[Tensor], LoopChecks | None]) -> None:
         self._find_checks = find_checks
         self._lock = threading.Lock()
-        self._users: list[LoopChecks] = []
+        self._users = 0
+        self._contexts: list[LoopChecks] = []
         self._installed = ExitStack()
 
     @contextmanager
     def install(self, checks: LoopChecks) -> Iterator[None]:
         """Observe the calls for as long as a `layerwise` context with these checks is open."""
+        with self:
+            self._contexts.append(checks)
+            yield
+            self._contexts.remove(checks)
+
+    def __enter__(self) -> None:
         with self._lock:
             if not self._users:
                 # clip_grad_norm_ looks this function up on each call, however the loop has imported it.
@@ -46,10 +53,11 @@ class Guards:
                 self._installed.enter_context(patch.object(utils, "clip_grads_with_norm_", clip))
                 self._installed.enter_context(patch.object(GradScaler, "scale", GradScalerGuard(self._lacks_scaler)))
                 self._installed.enter_context(register_optimizer_step_pre_hook(self._on_step))
-            self._users.append(checks)
-        yield
+            self._users += 1
+
+    def __exit__(self, *exception: object) -> None:
         with self._lock:
-            self._users.remove(checks)
+            self._users -= 1
             if not self._users:
                 self._installed.close()
 
@@ -71,5 +79,5 @@ class Guards:
 
     def _on_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         owner = self._find_any(get_parameters(optimizer))
-        for checks in tuple(self._users):
+        for checks in filter(None, {owner, *self._contexts}):
             checks.on_any_step(optimizer, is_for_model=checks is owner)
