@@ -5,12 +5,13 @@ import time
 from importlib import import_module
 
 MODULES = [
+    "minilayup.runtime.engines.preload",
     "pytest",  # A child imports the test module that defines its function or model.
     "forked",
 ]
 
 gc.disable()
-for name in [*import_module("minilayup.runtime.engines.spawning").PRELOADED_MODULES, *MODULES]:
+for name in MODULES:
     import_module(name)
 gc.freeze()  # A collection in a child would scan these objects, and thereby copy all of the server's memory.
 gc.enable()

@@ -23,9 +23,6 @@ from .shared_payload import PayloadPickler
 
 SHARED_MEMORY = "/dev/shm"
 MIN_FREE_DISK_BYTES = 2**24
-# DDP and torch.optim import torch._dynamo on first use, which would take seconds in each worker. No module here may
-# initialize a GPU, or even call torch.cuda.is_available(), because the forked workers could then not use it.
-PRELOADED_MODULES = ["minilayup.runtime.engines.worker", "torch._dynamo"]
 
 IMPORT_HINT = "Move it to a separate file and import it from there (in a notebook, use %%writefile my_task.py)."
 UNPICKLABLE_HINT = (
@@ -56,7 +53,7 @@ def get_context(start: str) -> Any:
     """Return the multiprocessing context for a start method. A forkserver preloads PyTorch for all its children."""
     context = mp.get_context(start)
     if start == "forkserver":
-        context.set_forkserver_preload(PRELOADED_MODULES)
+        context.set_forkserver_preload(["minilayup.runtime.engines.preload"])
     return context
 
 

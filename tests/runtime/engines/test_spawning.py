@@ -55,7 +55,7 @@ if __name__ == "__main__":
 """
 
 PRELOAD_SCRIPT = """
-import importlib
+import tempfile
 from unittest import mock
 import torch
 
@@ -64,8 +64,8 @@ functions = ["_cuda_init", "_cuda_getDeviceCount", "_xpu_init", "_xpu_getDeviceC
 spies = {name: mock.Mock(wraps=getattr(torch._C, name)) for name in functions if hasattr(torch._C, name)}
 vars(torch._C).update(spies)
 
-for name in importlib.import_module("minilayup.runtime.engines.spawning").PRELOADED_MODULES:
-    importlib.import_module(name)
+import minilayup.runtime.engines.preload
+assert tempfile.tempdir is None
 print([name for name, spy in spies.items() if spy.called])
 """
 
@@ -104,7 +104,8 @@ def run_script(source, folder):
 
 
 @pytest.mark.slow
-def test_script_with_a_library_model_needs_no_main_guard(tmp_path):
+def test_script_with_a_library_model_needs_no_main_guard_or_compiler_cache(tmp_path, monkeypatch):
+    monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", f"{__file__}/cache")  # Not even root can create this folder.
     assert run_script(LIBRARY_MODEL_SCRIPT, tmp_path) == "640"
 
 
