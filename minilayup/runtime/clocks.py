@@ -267,7 +267,7 @@ class VirtualClock(Clock):
 
     @cached_property
     def _cores(self) -> set[int]:
-        """The core on which the first thread starts. The kernel prefers an idle one, so two runs rarely share it."""
+        """The affinity of all threads: the first one's core. The kernel prefers an idle one, which spreads runs."""
         allowed = set(cores())
         current = ctypes.CDLL(None).sched_getcpu()
         return {current} if current in allowed else allowed  # Some containers report a core outside the affinity mask.

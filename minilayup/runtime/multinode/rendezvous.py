@@ -238,7 +238,8 @@ def open_store(ranks: Ranks, limit: float) -> Store:
     except dist.DistError as error:
         if "already in use" in str(error) or (descriptor == NO_SOCKET and _has_listener(ranks)):
             raise ArgumentError(
-                f"Port {ranks.port} is in use, probably by another job. Give each job its own MASTER_PORT."
+                f"Port {ranks.port} is in use, probably by another job. Give each job its own MASTER_PORT. "
+                "Persistent DataLoader workers also hold the port of a destroyed process group, so destroy it last."
             ) from None
         raise
     job = os.environ.get(ranks.job_variable)
@@ -249,15 +250,18 @@ def open_store(ranks: Ranks, limit: float) -> Store:
 
 
 def _listen_locally(ranks: Ranks) -> int | None:
-    """Return the socket descriptor for the store of a job on one host. `TCPStore` itself listens on all addresses."""
+    """Return the socket descriptor for the store of a job on one host. `TCPStore` itself listens on all addresses.
+
+    Returns:
+        The descriptor, `NO_SOCKET` if the port has a listener, or None to let `TCPStore` bind it or report the error.
+    """
     if _has_listener(ranks):
         return NO_SOCKET
     family = socket.AF_INET6 if ":" in ranks.address else socket.AF_INET
     try:
         return socket.create_server((ranks.address, ranks.port), family=family).detach()
     except OSError:
-        # Another job may have just taken the port. Otherwise, TCPStore binds it or reports why it cannot.
-        return NO_SOCKET if _has_listener(ranks) else None
+        return NO_SOCKET if _has_listener(ranks) else None  # Another job may have just taken the port.
 
 
 def _has_listener(ranks: Ranks) -> bool:
