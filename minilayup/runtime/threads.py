@@ -7,14 +7,17 @@ both. Every wait is also a cancellation point: it raises `Stop` once the run is 
 
 from __future__ import annotations
 
+import gc
 import math
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import InitVar, dataclass, field
 from functools import partial
+from types import FrameType
 from typing import Any
 
 import torch
@@ -334,3 +337,14 @@ class Clock(ThreadGroup):
         for barrier in self._barriers:
             barrier.leave(self.program)
         super()._remove_thread()
+
+
+def get_thread_frame(identifier: int) -> FrameType | None:
+    """Return the innermost frame of the thread with this identifier, or None if it has ended."""
+    if not gc.isenabled():
+        return sys._current_frames().get(identifier)
+    gc.disable()  # In Python 3.11, a collection during the call can deadlock the process (python/cpython#106883).
+    try:
+        return sys._current_frames().get(identifier)
+    finally:
+        gc.enable()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import threading
 import traceback
 from collections.abc import Callable
@@ -14,7 +13,7 @@ from ..engines.reassignment import ReassignmentGuard
 from ..gpu.formats import apply_formats
 from ..gpu.streams import is_gpu
 from ..run import Run
-from ..threads import Program
+from ..threads import Program, get_thread_frame
 
 # A thread whose innermost Python frame is in one of these modules is waiting for a collective.
 COLLECTIVE_MODULES = ("torch.distributed", "torch.nn.parallel", "minilayup.runtime.comm")
@@ -74,7 +73,7 @@ class HangDetector:
             del self._threads[index]
 
     def _is_waiting(self, thread: int) -> bool:
-        frame = sys._current_frames().get(thread)
+        frame = get_thread_frame(thread)
         if frame is None or not _get_module(frame).startswith(self._waiting_modules):
             return False
         return not (_get_module(frame).startswith("torch.distributed") and _is_called_by_task(frame))
