@@ -184,6 +184,15 @@ def test_train_writes_result_and_trace(tmp_path: Path) -> None:
     assert {event["ph"] for event in events} == {"M", "X"}
 
 
+@pytest.mark.parametrize("clipping", ["max_grad_norm", "max_layer_grad_norm"])
+def test_train_passes_on_precision_clipping_and_fusing(clipping: str, tmp_path: Path) -> None:
+    flags = ["--autocast", "float16", "--" + clipping.replace("_", "-"), 0.5, "--fused"]
+    assert invoke("train", "sgd", "--task", "quadratic", "--samples", 128, *flags, "--out", tmp_path).exit_code == 0
+    settings = json.loads((tmp_path / "result.json").read_text(encoding="utf-8"))["settings"]
+    assert (settings["autocast"], settings[clipping]) == ("float16", 0.5)
+    assert "fused=True" in settings["rule"]
+
+
 def test_sgd_rejects_the_workers_option() -> None:
     result = invoke("train", "sgd", "--workers", 3, "--samples", 384)
     assert result.exit_code == 2
