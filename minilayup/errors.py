@@ -27,6 +27,8 @@ __all__ = [
 P = ParamSpec("P")
 R = TypeVar("R")
 
+DIVERGENCE_ADVICE = "Try a smaller learning rate, a warm-up (rules.WarmUp) or clipping (max_layer_grad_norm=)."
+
 
 class ArgumentError(ValueError):
     """An invalid argument. The message names the argument, its value and the allowed values."""

@@ -30,6 +30,7 @@ from .offload import offload
 from .options import (
     check_option_names,
     check_trial,
+    expect_divergence,
     has_worker_keys,
     keep_finished_runs,
     select_options,
@@ -330,7 +331,8 @@ def tune(
         return trial(task, methods[name], **select_options(run_options, name, methods))
 
     groups = {(name, lr): [make_trial(name, lr, seed) for seed in seeds] for name in methods for lr in rates}
-    scores = run_groups(groups, cache, done, summarize=partial(score_curve, accuracy=task.accuracy is not None))
+    with expect_divergence():
+        scores = run_groups(groups, cache, done, summarize=partial(score_curve, accuracy=task.accuracy is not None))
     return {name: {lr: fmean(scores[name, lr]) for lr in rates} for name in methods}
 
 

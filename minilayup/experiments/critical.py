@@ -21,6 +21,7 @@ from ..runtime.results.score import is_target_met
 from ..runtime.run import Diverged
 from ..task import Task
 from .comparison import format_count
+from .options import expect_divergence
 from .trials import Outcome, Trial, run_all
 
 
@@ -166,7 +167,8 @@ def critical_rate(
             Trial(task, method, {**options, "rule": rule(rates[index]), "seed": seed})
             for seed, index in indices.items()
         ]
-        outcomes = dict(run_all(trials, cache))
+        with expect_divergence():
+            outcomes = dict(run_all(trials, cache))
         return {seed: is_success(outcomes[position]) for position, seed in enumerate(indices)}
 
     # All seeds bisect in lockstep, so that their runs can execute in parallel.

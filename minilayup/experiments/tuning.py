@@ -19,6 +19,7 @@ from .. import methods, rules
 from ..errors import ArgumentError, Diverged
 from ..methods.base import Method
 from ..task import Task
+from .options import expect_divergence
 from .trials import Outcome, Trial, run_groups
 
 DEFAULT_RULE = rules.SGD(lr=0.1)
@@ -268,6 +269,7 @@ class Search:
         )
 
 
+@expect_divergence()
 def run_searches(
     searches: Sequence[Search], cache: str | Path | None = None, on_run_end: Callable[[], object] = lambda: None
 ) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 from matplotlib.figure import Figure as Canvas
 
 from ...errors import Diverged
+from ...experiments.options import expect_divergence
 from ...methods import Method
 from ...runtime.results import plotting
 from ...runtime.results.result import Point
@@ -68,7 +69,7 @@ class TrainingLab:
         options: dict[str, Any] = {"samples": self._samples, "batch_size": 32, "evaluate_every": 640, "progress": False}
         outcome = "diverged"
         self._timeline.value = ""
-        with suppress(Diverged):  # The outcome reports it.
+        with suppress(Diverged), expect_divergence():  # The outcome and the plot report it.
             result = train(small_task(), method, lr=lr, engine="virtual", on_evaluation=on_evaluation, **options)
             outcome = (
                 f"accuracy {result.score:.0%} after {result.seconds:.0f} s, mean τ {result.trace.mean_staleness():.1f}"

@@ -22,6 +22,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ...experiments.options import expect_divergence
 from ...methods import Method
 from ...rules import SGD
 from ...runtime.results.result import Result
@@ -119,6 +120,7 @@ def flatten(tensors: Iterable[Tensor]) -> Tensor:
     return torch.cat([tensor.flatten() for tensor in tensors])
 
 
+@expect_divergence()
 def simulate(task: Task, method: Method, lr: float, **options: Any) -> Result:
     """Train with SGD on the virtual clock, by default without tracing or intermediate evaluations.
 

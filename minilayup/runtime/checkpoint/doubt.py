@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from ...errors import DataError
+from ...errors import DIVERGENCE_ADVICE, DataError
 from .file import read, write
 
 
@@ -36,6 +36,8 @@ def write_with_doubt(path: str | Path, state: dict[str, Any], find_doubt: Callab
             return checkpoint
         side = checkpoint.with_name(f"{checkpoint.stem}.doubtful{checkpoint.suffix}")
         message = f"{doubt}, so {checkpoint} is unchanged. The state after {state['samples']:,} samples is in {side}."
+        if state.get("doubt"):
+            message += f" {DIVERGENCE_ADVICE}"
         return side
 
     destination = write(path, state, choose_destination)

@@ -1,4 +1,4 @@
-"""Checks that training could continue from a run's state, so that a diverged run never replaces a good checkpoint."""
+"""Checks of a run's state, so that a diverged run is reported and never replaces a good checkpoint."""
 
 from __future__ import annotations
 
@@ -21,9 +21,10 @@ from .group import Group
 from .preflight import load_trial_batch
 from .process_state import preserve_global_state
 
-# Both factors apply to the initial magnitude, or to 1 if that is smaller, because losses and weights may start at zero.
+# The factors apply to the initial magnitude, or to 1 if that is smaller, because losses and weights may start at zero.
 DOUBTFUL_LOSS_GROWTH = 1e4
 SUSPICIOUS_WEIGHT_GROWTH = 100.0
+DOUBTFUL_WEIGHT_GROWTH = 1e4
 
 
 class Health(NamedTuple):
@@ -61,7 +62,8 @@ def check_health(plan: Plan, run: Run, evaluator: Evaluator, initial_counts: Cou
     initial_losses = [plan.traits.initial_loss, evaluator.points[0].score]  # An accuracy is at most 1.
     limit = DOUBTFUL_LOSS_GROWTH * max([1.0, *(abs(loss) for loss in initial_losses if math.isfinite(loss))])
     losses = [evaluator.points[-1].loss, evaluator.get_recent_loss(*evaluator.loss_totals())]
-    has_grown = any(loss > limit for loss in losses) or _have_weights_grown(plan, replicas)
+    growths = [_find_grown_weights(plan, replica) for replica in replicas]
+    has_grown = any(loss > limit for loss in losses) or any(growths)
     has_defect = bool(count_non_finite_state(run) - initial_counts)
 
     # The loss may contain a collective, so all ranks must call it equally often.
@@ -73,10 +75,9 @@ def check_health(plan: Plan, run: Run, evaluator: Evaluator, initial_counts: Cou
 
     # An infinite variance ruins a normalization layer, although its output stays finite.
     problems = [f"the buffer '{name}' is not finite" for name in buffers if _is_norm_statistic(run.model, name)]
-    for replica in replicas[:1] if run.identical and not has_buffers else replicas:
-        with preserve_global_state(plan.devices):
-            if problem := _try_loss(plan, evaluator.copy_replica(replica), limit, in_both_modes=has_buffers):
-                problems.append(f"the loss of worker {replica.worker}'s model {problem}")
+    for replica, growth in zip(replicas[:1] if run.identical and not has_buffers else replicas, growths):
+        if problem := _try_model(plan, evaluator.copy_replica(replica), limit, growth, in_both_modes=has_buffers):
+            problems.append(f"on worker {replica.worker}, {problem}")
     return Health(doubt=group.share(f"Training may have diverged: {problems[0]}" if problems else ""))
 
 
@@ -98,13 +99,14 @@ def _is_norm_statistic(model: nn.Module, name: str) -> bool:
     return attribute in ("running_mean", "running_var") and hasattr(model.get_submodule(owner), "track_running_stats")
 
 
-def _have_weights_grown(plan: Plan, replicas: list[Replica]) -> bool:
-    initial = plan.traits.initial_magnitudes
-    return any(
-        get_magnitude(layer.flat) > SUSPICIOUS_WEIGHT_GROWTH * max(1, *(initial.get(name, 0) for name in layer.names))
-        for replica in replicas
+def _find_grown_weights(plan: Plan, replica: Replica) -> dict[str, float]:
+    """Return the growth factor of each parameter that has grown suspiciously, by name."""
+    growth = {
+        name: get_magnitude(tensor) / max(1, plan.traits.initial_magnitudes.get(name, 0))
         for layer in replica.layers
-    )
+        for name, tensor in zip(layer.names, layer.tensors, strict=True)
+    }
+    return {name: factor for name, factor in growth.items() if factor > SUSPICIOUS_WEIGHT_GROWTH}
 
 
 def get_magnitude(tensor: Tensor) -> float:
@@ -141,13 +143,23 @@ def _get_own_replicas(run: Run) -> list[Replica]:
     return [replica for replica in run.replicas if id(replica.flats[0]) in allocated]
 
 
-def _try_loss(plan: Plan, model: nn.Module, limit: float, in_both_modes: bool) -> str:
-    """Compute the loss on the batch that was tried before training, and say what is wrong with it, if anything."""
+def _try_model(plan: Plan, model: nn.Module, limit: float, growth: dict[str, float], in_both_modes: bool) -> str:
+    """Run a model on the batch that was tried before training, and say what is wrong with it, if anything.
+
+    Args:
+        plan: The training configuration.
+        model: A copy of a replica, whose weights this changes.
+        limit: The largest healthy loss.
+        growth: The replica's `_find_grown_weights`.
+        in_both_modes: Whether to try evaluation mode too.
+    """
     device = device_of(model)
     loss_function = apply_formats(plan.task.loss, device, plan.autocast, plan.channels_last)
+    initial_loss = plan.traits.initial_loss
 
     def compute_loss() -> float:
-        return float(loss_function(model, load_trial_batch(plan, device)).detach())
+        with preserve_global_state(plan.devices):
+            return float(loss_function(model, load_trial_batch(plan, device)).detach())
 
     eval_loss = 0.0
     if in_both_modes:
@@ -157,7 +169,22 @@ def _try_loss(plan: Plan, model: nn.Module, limit: float, in_both_modes: bool) -
         with torch.enable_grad():
             loss = compute_loss()
     except Exception as error:
-        return f"raises {error!r}"
+        return f"the loss raises {error!r}"
+
+    # Normalization hides an explosion from the loss. It also hides shrinking those weights, whereas a model that
+    # needs large weights then loses most of its progress.
+    for name in growth:
+        model.get_parameter(name).data.div_(10)
+    needs_large_weights = True
+    with suppress(Exception), torch.enable_grad():  # A loss that rejects the smaller weights needs the large ones.
+        needs_large_weights = loss < (initial_loss + loss) / 2 < compute_loss()
+
     if not -math.inf < loss <= limit:
-        return f"went from {plan.traits.initial_loss:.3g} to {loss:.3g}"
-    return "" if math.isfinite(eval_loss) else f"is {eval_loss} in evaluation mode"
+        return f"the loss went from {initial_loss:.3g} to {loss:.3g}"
+    if not math.isfinite(eval_loss):
+        return f"the loss is {eval_loss} in evaluation mode"
+    for name, factor in growth.items():
+        # The limit on the loss reflects the scale of the targets, with which healthy weights can grow.
+        if factor > DOUBTFUL_WEIGHT_GROWTH + limit and not needs_large_weights:
+            return f"the parameter '{name}' has grown by a factor of at least {factor:.2g}"
+    return ""

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ...errors import ArgumentError, DataError, Diverged, WorkerLost, warn
+from ...errors import DIVERGENCE_ADVICE, ArgumentError, DataError, Diverged, WorkerLost, warn
 from ..checkpoint.doubt import (
     describe_split,
     get_attempts,
@@ -75,7 +75,7 @@ class Saver:
         while True:
             state = {**get_state(), "doubt": health.doubt}
             if health.defect:
-                reason = f"Training diverged: {health.defect}. Any earlier checkpoint is unchanged."
+                reason = f"Training diverged: {health.defect}. Any earlier checkpoint is unchanged. {DIVERGENCE_ADVICE}"
                 return state, _describe_failure(state, reason)
 
             outcome = self._write(state, has_failed) if evaluator.complete else None
@@ -116,10 +116,8 @@ class Saver:
         return "This rank was evicted" if self._group.is_evicted else ""
 
 
-def get_checked_state(get_state: Callable[[], dict[str, Any]], health: Health | Callable[[], Health]) -> dict[str, Any]:
+def get_checked_state(get_state: Callable[[], dict[str, Any]], health: Health) -> dict[str, Any]:
     """Return the state for `Result.save`, or raise `Diverged` if training could not continue from it."""
-    if not isinstance(health, Health):
-        health = health()
     if health.defect:
         raise Diverged(
             f"Training could not continue from a checkpoint of this run: {health.defect}. "

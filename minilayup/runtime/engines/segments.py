@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ...errors import Diverged, WorkerLost, warn
+from ...errors import DIVERGENCE_ADVICE, Diverged, WorkerLost, warn
 from ..checkpoint.buffers import load_buffers, save_buffers
 from ..checkpoint.config import serialize_plan
 from ..checkpoint.file import random_state, set_random_state
@@ -27,7 +27,7 @@ from ..results.result import Point, Result
 from ..results.trace import Trace
 from ..run import Run
 from ..transport import warn_about_skipped_sends
-from .divergence import Health, check_health, count_non_finite_state, describe_diverged_weights
+from .divergence import check_health, count_non_finite_state, describe_diverged_weights
 from .group import ALONE, Group
 from .progress import ProgressLog, progress_bar
 from .saving import Saver, get_checked_state
@@ -194,7 +194,6 @@ def run_segments(
     has_other_frozen_weights = state is not None and not check_frozen_weights(plan, state)
     unsaved = ""
     sends: Counter[str] = Counter()
-    health: Health | Callable[[], Health]
     may_lose_state = getattr(plan.method, "_may_lose_state", False)
 
     def on_signal() -> None:
@@ -224,16 +223,15 @@ def run_segments(
                 program.body = _noop  # the original closure keeps views and their weights alive
                 program.warm_up = None
             get_state = partial(collect_state, plan, engine, run, evaluator, segment)
-            health = partial(check_health, plan, run, evaluator, segment.non_finite, group)
+            if saver.is_active and (diverged := group.share(describe_diverged_weights(run))):
+                raise Diverged(
+                    f"Training diverged: {diverged} at the end of the first {run.samples:,} samples, so they were "
+                    f"not saved. {DIVERGENCE_ADVICE}"
+                ) from segment.error
+            health = check_health(plan, run, evaluator, segment.non_finite, group)
             if not saver.is_active:
                 break
 
-            if diverged := group.share(describe_diverged_weights(run)):
-                raise Diverged(
-                    f"Training diverged: {diverged} at the end of the first {run.samples:,} samples, so they were "
-                    "not saved. Try a smaller learning rate."
-                ) from segment.error
-            health = health()
             has_warned = bool(unsaved)
             state, unsaved = saver.save(get_state, evaluator, health, has_failed=segment.error is not None)
             signals.message = unsaved or f"Checkpoint saved after {run.samples:,} samples in {saver.path}"
@@ -257,14 +255,14 @@ def run_segments(
 
     del state
     on_gpu = is_gpu(plan.devices[0])
-    if not isinstance(health, Health) and (on_gpu or group is not ALONE):  # Otherwise it can wait for Result.save.
-        health = health()
-
     result = evaluator.result(plan.method, settings)
     result.unsaved = unsaved
     # On GPUs, copy the state now, so that keeping the result does not keep the run's GPU memory allocated.
     result.state = partial(get_checked_state, partial(dict, get_state()) if on_gpu else get_state, health)
     warn_about_skipped_sends(**sends)
+    if any(health) and DIVERGENCE_ADVICE not in unsaved:  # Otherwise the warning about the checkpoint has said so.
+        finding = health.doubt or f"Training may have diverged: {health.defect}"
+        warn(f"{finding}. {DIVERGENCE_ADVICE}")
     return result
 
 

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...errors import Diverged, is_bool
+from ...errors import DIVERGENCE_ADVICE, Diverged, is_bool
 from ...methods.base import Method
 from ..budget import Batch
 from ..copying import copy_model, has_same_values, keep_on_gpu, lazy_clone, with_own_storage
@@ -200,8 +200,7 @@ class Evaluator:
         for replica in self._local_replicas():
             if names := find_non_finite_layers(replica.layers):
                 raise Diverged(
-                    f"The weights of layer '{names[0]}' are not finite at the end of training. "
-                    "Try a smaller learning rate."
+                    f"The weights of layer '{names[0]}' are not finite at the end of training. {DIVERGENCE_ADVICE}"
                 )
         final = self._finish_evaluations()
         self._trim_heap()
@@ -463,15 +462,12 @@ def _checksum(snapshot: Snapshot) -> object:
 def _describe_divergence(view: View, batch: Batch, loss: float) -> str:
     """Build the error message for a non-finite loss: where it occurred and what to try."""
     if names := find_non_finite_layers(view.layers):
-        advice = (
-            f"The first layer with non-finite weights is '{names[0]}'. Try a smaller learning rate, a warm-up "
-            "(rules.WarmUp) or fewer workers."
-        )
+        advice = f"The first layer with non-finite weights is '{names[0]}'. {DIVERGENCE_ADVICE}"
     else:
         largest = max(float(layer.flat.abs().max()) for layer in view.layers)
         advice = (
-            f"All weights are finite, and the largest magnitude is {largest:.2g}. If that is very large, try a smaller "
-            "learning rate. Otherwise check the loss function and the data in this batch."
+            f"All weights are finite, and the largest magnitude is {largest:.2g}. {DIVERGENCE_ADVICE} If the weights "
+            "are small, first check the loss function and the data in this batch."
         )
     location = f"{view.program}, batch {batch.index}, learning rate {batch.lr:g}"
     return f"Training diverged: the loss is {loss} at {location}. {advice}"

@@ -209,7 +209,9 @@ def test_non_finite_optimizer_state_is_never_written(options, path):
     with pytest.warns(UserWarning, match="optimizer"):
         saving = train(path, make_task(fault), **options)
     assert "optimizer" in saving.unsaved
-    for result in (saving, train(None, make_task(fault), **options)):
+    with pytest.warns(UserWarning, match="may have diverged.*optimizer"):
+        unsaved = train(None, make_task(fault), **options)
+    for result in (saving, unsaved):
         with pytest.raises(lu.Diverged, match="optimizer"):
             result.save(path)
     assert read(path)["samples"] == 32
@@ -219,7 +221,8 @@ def test_non_finite_optimizer_state_is_never_written(options, path):
 def test_non_finite_optimizer_state_does_not_end_a_comparison(path):
     task = replace(make_task(), loss=lambda module, batch: 1e25 * lu.tasks.classification_loss(module, batch))
     options = {"samples": 64, "batch_size": 8, "rule": lu.rules.AdamW(), "engine": "virtual", "progress": False}
-    comparison = lu.compare(task, {"first": lu.SGD(), "second": lu.LayUp(2)}, lr=0.01, seeds=1, **options)
+    with pytest.warns(UserWarning, match="may have diverged"):
+        comparison = lu.compare(task, {"first": lu.SGD(), "second": lu.LayUp(2)}, lr=0.01, seeds=1, **options)
     for name in ("first", "second"):
         (result,) = comparison.results[name]
         assert result.samples == 64
@@ -257,7 +260,9 @@ def test_doubtful_state_goes_to_the_side_file(fault, last_layer, phrase, path):
         saving = run(path)
     assert phrase in saving.unsaved
     assert read(side)["samples"] == 64
-    for result in (saving, run(None)):
+    with pytest.warns(UserWarning, match=f"may have diverged.*{phrase}"):
+        unsaved = run(None)
+    for result in (saving, unsaved):
         with pytest.warns(UserWarning, match=phrase):
             assert result.save(path) == side
     assert read(path)["samples"] == 32
