@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from .errors import ArgumentError, DataError, answering, check_type, choose, warn
+from .errors import DIVERGENCE_ADVICE, ArgumentError, DataError, answering, check_type, choose, warn
 from .methods.base import Method
 from .rules import Rule, Schedule
 from .runtime import validation
@@ -170,6 +170,8 @@ def _has_finished(state: dict[str, Any], task: Task) -> bool:
 def _load_result(plan: Plan, state: dict[str, Any], settings: dict[str, Any]) -> Result:
     """Average and score the replicas of a checkpoint in this process, without starting the method's threads."""
     check_frozen_weights(plan, state)
+    if doubt := state.get("doubt"):
+        warn(f"{doubt}. {DIVERGENCE_ADVICE}")
     if state["ranks"]:
         from .runtime.multinode.rejoin import assemble_saved_ranks  # Deferred because it loads ZeroMQ.
 

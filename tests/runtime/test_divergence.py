@@ -54,6 +54,8 @@ def test_explosion_is_reported_once_with_and_without_an_earlier_checkpoint(tmp_p
             result = train(make_task(), lu.SGD(), optimizer=make_exploding_optimizer, epochs=1, save=tmp_path / "a.pt")
         assert len(caught) == 1
         assert bool(result.unsaved) != is_first
+    with pytest.warns(UserWarning, match=REPORT):
+        lu.resume(tmp_path / "a.pt", task=make_task(), optimizer=make_exploding_optimizer)
 
 
 def test_resnet_with_eight_workers_explodes_only_without_clipping_and_keeps_its_checkpoint(tmp_path):
@@ -69,7 +71,7 @@ def test_resnet_with_eight_workers_explodes_only_without_clipping_and_keeps_its_
         healthy = path.read_bytes()
         with warnings.catch_warnings(record=True) as caught, suppress(lu.Diverged):
             warnings.simplefilter("always")
-            if 1e5 < get_largest(run(samples=1792, seed=seed, save=path, resume=True)) < 1e15:
+            if 5e3 < get_largest(run(samples=1792, seed=seed, save=path, resume=True)) < 1e15:
                 break
     else:
         pytest.fail("No run has exploded.")
@@ -95,6 +97,17 @@ def test_regression_with_large_weights_is_healthy(inputs, targets, criterion, ru
     result = train(task, lu.LayUp(2), rule=rule, epochs=4, save=tmp_path / "run.pt", save_every=256)
     assert get_largest(result) > 1e5
     assert not result.unsaved
+
+
+def test_regression_on_sorted_targets_is_healthy():
+    inputs = X[X[:, 0].argsort()]
+    data = inputs, 1e4 * inputs[:, :1].relu()  # The first batch has only zeros.
+
+    def get_error(module, batch):
+        return (module(batch[0]) - batch[1]).abs()
+
+    metrics = lambda *given: get_error(*given).square().mean(), lambda *given: get_error(*given).lt(4e3).float().mean()
+    assert train(lu.Task(partial(nn.Linear, 4, 1), data, data, *metrics), lu.SGD(), lr=0.05, epochs=8).score > 0.8
 
 
 def test_model_that_starts_with_large_weights_is_healthy(tmp_path):

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from ..copying import address
+from ..copying import address, copy_model
 from ..gpu.formats import apply_formats
 from ..plan import Plan
 from ..replica import Replica, non_trainable_tensors
@@ -24,7 +24,8 @@ from .process_state import preserve_global_state
 # The factors apply to the initial magnitude, or to 1 if that is smaller, because losses and weights may start at zero.
 DOUBTFUL_LOSS_GROWTH = 1e4
 SUSPICIOUS_WEIGHT_GROWTH = 100.0
-DOUBTFUL_WEIGHT_GROWTH = 1e4
+DOUBTFUL_WEIGHT_GROWTH = 1e3
+DOUBTFUL_BIAS_GROWTH = 1e5  # For vectors and scalars, which may hold a harmless offset.
 
 
 class Health(NamedTuple):
@@ -60,10 +61,10 @@ def check_health(plan: Plan, run: Run, evaluator: Evaluator, initial_counts: Cou
     replicas = _get_own_replicas(run)
     buffers = [name for replica in replicas for name in _find_non_finite_buffers(run, replica)]
     initial_losses = [plan.traits.initial_loss, evaluator.points[0].score]  # An accuracy is at most 1.
-    limit = DOUBTFUL_LOSS_GROWTH * max([1.0, *(abs(loss) for loss in initial_losses if math.isfinite(loss))])
+    scale = max([1.0, *(abs(loss) for loss in initial_losses if math.isfinite(loss))])
     losses = [evaluator.points[-1].loss, evaluator.get_recent_loss(*evaluator.loss_totals())]
     growths = [_find_grown_weights(plan, replica) for replica in replicas]
-    has_grown = any(loss > limit for loss in losses) or any(growths)
+    has_grown = any(loss > DOUBTFUL_LOSS_GROWTH * scale for loss in losses) or any(growths)
     has_defect = bool(count_non_finite_state(run) - initial_counts)
 
     # The loss may contain a collective, so all ranks must call it equally often.
@@ -73,12 +74,21 @@ def check_health(plan: Plan, run: Run, evaluator: Evaluator, initial_counts: Cou
     if not has_grown and not has_buffers:
         return Health()
 
-    # An infinite variance ruins a normalization layer, although its output stays finite.
-    problems = [f"the buffer '{name}' is not finite" for name in buffers if _is_norm_statistic(run.model, name)]
-    for replica, growth in zip(replicas[:1] if run.identical and not has_buffers else replicas, growths):
-        if problem := _try_model(plan, evaluator.copy_replica(replica), limit, growth, in_both_modes=has_buffers):
-            problems.append(f"on worker {replica.worker}, {problem}")
-    return Health(doubt=group.share(f"Training may have diverged: {problems[0]}" if problems else ""))
+    def find_problem(scale: float, shrink: bool) -> str:
+        # An infinite variance ruins a normalization layer, although its output stays finite.
+        problems = [f"the buffer '{name}' is not finite" for name in buffers if _is_norm_statistic(run.model, name)]
+        for replica, growth in zip(replicas[:1] if run.identical and not has_buffers else replicas, growths):
+            if problem := _try_model(plan, evaluator.copy_replica(replica), scale, growth, has_buffers, shrink):
+                problems.append(f"on worker {replica.worker} of {plan.method.name}, {problem}")
+        return group.share(f"Training may have diverged: {problems[0]}" if problems else "")
+
+    if not find_problem(scale, shrink=False):
+        return Health()
+    # Further calls of the loss may clear the run. In sorted data, the last targets can be far larger than the first.
+    with suppress(Exception):  # Zero weights stand in for the initial ones, but not every loss accepts them.
+        last_loss = _compute_loss(plan, copy_model(run.model, torch.zeros_like), start=-plan.batch_size)
+        scale = last_loss if scale < last_loss < math.inf else scale
+    return Health(doubt=find_problem(scale, shrink=True))
 
 
 def _find_non_finite_buffers(run: Run, replica: Replica) -> list[str]:
@@ -143,48 +153,51 @@ def _get_own_replicas(run: Run) -> list[Replica]:
     return [replica for replica in run.replicas if id(replica.flats[0]) in allocated]
 
 
-def _try_model(plan: Plan, model: nn.Module, limit: float, growth: dict[str, float], in_both_modes: bool) -> str:
-    """Run a model on the batch that was tried before training, and say what is wrong with it, if anything.
+def _compute_loss(plan: Plan, model: nn.Module, start: int = 0, with_grad: bool = True) -> float:
+    """Return the loss on a trial batch, by default the one that was tried before training."""
+    device = device_of(model)
+    loss_function = apply_formats(plan.task.loss, device, plan.autocast, plan.channels_last)
+    with preserve_global_state(plan.devices), torch.set_grad_enabled(with_grad):
+        return float(loss_function(model, load_trial_batch(plan, device, start)).detach())
+
+
+def _try_model(
+    plan: Plan, model: nn.Module, scale: float, growth: dict[str, float], in_both_modes: bool, shrink: bool
+) -> str:
+    """Run a model on the trial batch, and say what is wrong with it, if anything.
 
     Args:
         plan: The training configuration.
-        model: A copy of a replica, whose weights this changes.
-        limit: The largest healthy loss.
+        model: A copy of a replica, whose weights this may change.
+        scale: The size of the loss before training, at least 1.
         growth: The replica's `_find_grown_weights`.
         in_both_modes: Whether to try evaluation mode too.
+        shrink: Whether to test if the model needs its large weights.
     """
-    device = device_of(model)
-    loss_function = apply_formats(plan.task.loss, device, plan.autocast, plan.channels_last)
     initial_loss = plan.traits.initial_loss
-
-    def compute_loss() -> float:
-        with preserve_global_state(plan.devices):
-            return float(loss_function(model, load_trial_batch(plan, device)).detach())
-
     eval_loss = 0.0
     if in_both_modes:
-        with suppress(Exception), eval_mode(model), torch.no_grad():  # Not every loss supports evaluation mode.
-            eval_loss = compute_loss()
+        with suppress(Exception), eval_mode(model):  # Not every loss supports evaluation mode.
+            eval_loss = _compute_loss(plan, model, with_grad=False)
     try:
-        with torch.enable_grad():
-            loss = compute_loss()
+        loss = shrunk_loss = _compute_loss(plan, model)
+        if shrink:
+            for name in growth:
+                model.get_parameter(name).data.div_(10)
+            shrunk_loss = _compute_loss(plan, model)
     except Exception as error:
         return f"the loss raises {error!r}"
-
-    # Normalization hides an explosion from the loss. It also hides shrinking those weights, whereas a model that
-    # needs large weights then loses most of its progress.
-    for name in growth:
-        model.get_parameter(name).data.div_(10)
-    needs_large_weights = True
-    with suppress(Exception), torch.enable_grad():  # A loss that rejects the smaller weights needs the large ones.
-        needs_large_weights = loss < (initial_loss + loss) / 2 < compute_loss()
-
-    if not -math.inf < loss <= limit:
+    if not -math.inf < loss <= DOUBTFUL_LOSS_GROWTH * scale:
         return f"the loss went from {initial_loss:.3g} to {loss:.3g}"
     if not math.isfinite(eval_loss):
         return f"the loss is {eval_loss} in evaluation mode"
+
+    # Normalization hides exploded weights from the loss, and also their shrinking. A model that needs large weights
+    # loses most of its progress without them.
+    if loss < (initial_loss + loss) / 2 < shrunk_loss:
+        return ""
     for name, factor in growth.items():
-        # The limit on the loss reflects the scale of the targets, with which healthy weights can grow.
-        if factor > DOUBTFUL_WEIGHT_GROWTH + limit and not needs_large_weights:
+        limit = DOUBTFUL_WEIGHT_GROWTH if model.get_parameter(name).dim() > 1 else DOUBTFUL_BIAS_GROWTH
+        if factor > limit * math.sqrt(scale):  # For a squared error, the root is the size of the targets.
             return f"the parameter '{name}' has grown by a factor of at least {factor:.2g}"
     return ""
