@@ -30,13 +30,12 @@ from .offload import offload
 from .options import (
     check_option_names,
     check_trial,
-    expect_divergence,
     has_worker_keys,
     keep_finished_runs,
     select_options,
     show_warnings_once,
 )
-from .trials import Outcome, Trial, TrialHasher, cache_path, run_all, run_groups
+from .trials import Outcome, Trial, TrialHasher, cache_path, expect_divergence, run_all, run_groups
 from .tuning import Search, run_searches, score_curve
 
 RATES = (0.025, 0.05, 0.1, 0.2, 0.4, 0.8)

@@ -21,8 +21,7 @@ from ..runtime.results.score import is_target_met
 from ..runtime.run import Diverged
 from ..task import Task
 from .comparison import format_count
-from .options import expect_divergence
-from .trials import Outcome, Trial, run_all
+from .trials import Outcome, Trial, expect_divergence, run_all
 
 
 @dataclass(frozen=True)

@@ -138,11 +138,3 @@ def expect_skipped_sends() -> Iterator[None]:
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Gossip skipped")
         yield
-
-
-@contextmanager
-def expect_divergence() -> Iterator[None]:
-    """Hide the warning about divergence where unstable learning rates are tried on purpose. It is also a decorator."""
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "Training may have diverged")
-        yield

@@ -13,6 +13,7 @@ import os
 import tempfile
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from operator import itemgetter
@@ -169,6 +170,14 @@ def rebuild_trial(plain: dict[str, Any]) -> Trial:
 def load_task(recipe: str) -> Task:
     """Create a built-in task from its name and arguments, encoded as JSON."""
     return make_task(json.loads(recipe), "")
+
+
+@contextmanager
+def expect_divergence() -> Iterator[None]:
+    """Hide the warning about divergence where unstable learning rates are tried on purpose. It is also a decorator."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Training may have diverged")
+        yield
 
 
 def run_all(trials: Sequence[Trial], cache: str | Path | None = None) -> Iterator[tuple[int, Outcome]]:

@@ -19,8 +19,7 @@ from .. import methods, rules
 from ..errors import ArgumentError, Diverged
 from ..methods.base import Method
 from ..task import Task
-from .options import expect_divergence
-from .trials import Outcome, Trial, run_groups
+from .trials import Outcome, Trial, expect_divergence, run_groups
 
 DEFAULT_RULE = rules.SGD(lr=0.1)
 TIME_LIMIT = 1.5  # A run is cut off after this many times the duration of the best configuration's slowest run.

@@ -9,7 +9,7 @@ from typing import Any
 from matplotlib.figure import Figure as Canvas
 
 from ...errors import Diverged
-from ...experiments.options import expect_divergence
+from ...experiments.trials import expect_divergence
 from ...methods import Method
 from ...runtime.results import plotting
 from ...runtime.results.result import Point

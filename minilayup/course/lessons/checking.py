@@ -22,7 +22,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ...experiments.options import expect_divergence
+from ...experiments.trials import expect_divergence
 from ...methods import Method
 from ...rules import SGD
 from ...runtime.results.result import Result
