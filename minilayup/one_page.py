@@ -88,6 +88,7 @@ if __name__ == "__main__":
     for workers in (1, 2, 4):
         start = time.perf_counter()
         # One worker's step moves the mean of n replicas by only 1/n of its length, so scale the learning rate by n.
+        # Deep networks can explode with this rule. See "More workers" in docs/recipes.md.
         mean = layup(model, loss_of, batches, workers, lr=0.05 * workers)
         seconds = time.perf_counter() - start
         accuracy = (mean(x[48_000:]).argmax(dim=1) == y[48_000:]).float().mean()

@@ -36,7 +36,12 @@ def find_original_cells(lesson: str, cells: Sequence[str]) -> dict[str, str]:
     current = dict(code_cells(notebook(lesson)))
     earlier: list[dict[str, str]] = [json.loads(file.read_text("utf-8")).get(lesson, {}) for file in RELEASED_CELLS]
     submitted = {cell.strip() for cell in cells}
-    return max(current, *earlier, key=lambda handout: sum(text.strip() in submitted for text in handout.values()))
+
+    def match(handout: dict[str, str]) -> tuple[int, bool]:
+        found = sum(text.strip() in submitted for text in handout.values())
+        return found, 0 < found == len(handout)  # A later handout may only add cells, so a complete one wins a tie.
+
+    return max(current, *earlier, key=match)
 
 
 def choose_editions(records: Iterable[StudentRecord]) -> dict[str, int]:
