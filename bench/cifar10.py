@@ -2,6 +2,7 @@
 
     python bench/cifar10.py layup --download          # ResNet-20 on the CPU and the virtual clock
     python bench/cifar10.py layup --download --gpu    # ResNet-18 on all GPUs, in wall-clock time
+    python bench/cifar10.py layup --download --gpu --model resnet20 --workers 8    # A row of the README's table
 
 A checkpoint is saved after every epoch and on Ctrl-C. Repeat the command to continue an interrupted run.
 """
@@ -33,6 +34,7 @@ EPOCHS = 20
 BATCH_SIZE = 128  # Per worker.
 WEIGHT_DECAY = 5e-4
 WARM_UP = 0.15  # The fraction of the run in which the learning rate rises. A cosine decay to zero follows.
+MAX_BLOCK_GRAD_NORM = 0.2  # For more than `WORKERS` replicas.
 
 
 class Recipe(NamedTuple):
@@ -53,6 +55,18 @@ RECIPES = {
     "layup": Recipe(partial(lu.LayUp, probability=1.0), lr=2.4, momentum=0.6, gpu_engine="processes"),
     "layup-one-way": Recipe(partial(lu.LayUp, probability=1.0, exchange="push-sum"), lr=0.3, momentum=0.9),
 }
+
+
+def scale_recipe(recipe: Recipe, workers: int) -> tuple[float, dict[str, Any]]:
+    """Return the learning rate and the options of `lu.train` for a number of workers.
+
+    The rate grows with the replicas, but at most doubles. Beyond `WORKERS` replicas, each block's gradient is clipped.
+    Otherwise LayUp can explode, because gossip changes the weights between a forward and a backward pass.
+    bench/cifar10_scaling.py measures this rule.
+    """
+    replicas, tuned = recipe.method(workers).replicas, recipe.method(WORKERS).replicas
+    clipping = {"layers": "block", "max_layer_grad_norm": MAX_BLOCK_GRAD_NORM} if replicas > tuned else {}
+    return recipe.lr * min(replicas, 2 * tuned) / tuned, clipping
 
 
 def convolution(inputs: int, outputs: int, size: int, stride: int = 1) -> nn.Module:
@@ -77,6 +91,10 @@ def resnet20() -> nn.Module:
     widths = [16] + 3 * [16] + 3 * [32] + 3 * [64]
     head = nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10)
     return nn.Sequential(convolution(3, 16, 3), nn.ReLU(), *map(Block, widths, widths[1:]), *head)
+
+
+def get_model(name: str) -> Callable[[], nn.Module]:
+    return resnet20 if name == "resnet20" else partial(lu.models.resnet18, channels=3)
 
 
 def load(folder: Path | None, download: bool = False) -> tuple[Images, Images]:
@@ -156,15 +174,26 @@ def parse_arguments(words: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--download", action="store_true", help="download the data with torchvision if they are missing"
     )
-    parser.add_argument("--gpu", action="store_true", help="train ResNet-18 on the GPUs, in wall-clock time")
+    parser.add_argument("--gpu", action="store_true", help="train on the GPUs, in wall-clock time")
+    parser.add_argument("--model", choices=("resnet20", "resnet18"), help="default: resnet20, or resnet18 with --gpu")
+    parser.add_argument(
+        "--workers", type=int, help=f"default: {WORKERS}; with --gpu, DDP and LayUp have one per GPU, and at least 2"
+    )
     parser.add_argument("--epochs", type=int, default=EPOCHS)
-    parser.add_argument("--lr", type=float, help="default: the recipe's, in proportion to the number of replicas")
+    parser.add_argument("--lr", type=float, help="default: the recipe's for the number of replicas")
     parser.add_argument("--momentum", type=float, help="default: the recipe's")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--out", type=Path, default=Path("runs/cifar10"), help="folder for the checkpoints")
     arguments = parser.parse_args(words)
     if arguments.epochs < 1:
         parser.error(f"--epochs {arguments.epochs} is not allowed. Train for at least one epoch.")
+    if arguments.workers is not None:
+        if arguments.workers < 1:
+            parser.error(f"--workers {arguments.workers} is not allowed. Train with at least one worker.")
+        if (fixed := RECIPES[arguments.method].method(arguments.workers).threads) != arguments.workers:
+            parser.error(
+                f"--workers {arguments.workers} is not allowed, because {arguments.method} always has {fixed}."
+            )
     if arguments.gpu and not lu.gpus():
         parser.error("--gpu needs a GPU, but PyTorch finds none. Omit it to train on the CPU.")
     return arguments
@@ -174,32 +203,42 @@ def main(words: list[str] | None = None) -> lu.Result:
     """Train the method that a command line names, and print the test accuracy after each epoch."""
     arguments = parse_arguments(words)
     recipe = RECIPES[arguments.method]
-    tuned = method = recipe.method(WORKERS)
-    name, model = "resnet20", resnet20
-    options: dict[str, Any] = {"engine": "virtual"}
-    if arguments.gpu:
-        name, model = "resnet18", partial(lu.models.resnet18, channels=3)
-        if tuned.replicas > 1:  # The other methods share one replica, on one GPU.
-            method = recipe.method(max(2, len(lu.gpus())))
-        # Fewer, larger layers and no trace leave the host the most time to launch kernels.
-        options = {
-            "engine": recipe.gpu_engine,
-            "devices": lu.gpus()[: method.replicas],
-            "layers": "block",
-            "trace": False,
-        }
+    tuned = recipe.method(WORKERS)
+    default_model = "resnet18" if arguments.gpu else "resnet20"
+    default_workers = max(2, len(lu.gpus())) if arguments.gpu and tuned.replicas > 1 else tuned.threads
+    name, workers = arguments.model or default_model, arguments.workers or default_workers
+    method = recipe.method(workers)
+    if method.replicas == 1 and workers > WORKERS and arguments.lr is None:
+        print(f"The learning rate was tuned for {WORKERS} workers. With more on one replica, pass a smaller --lr.")
 
-    lr = recipe.lr * method.replicas / tuned.replicas if arguments.lr is None else arguments.lr
+    lr, clipping = scale_recipe(recipe, workers)
+    lr = lr if arguments.lr is None else arguments.lr
     momentum = recipe.momentum if arguments.momentum is None else arguments.momentum
     settings = f"epochs{arguments.epochs}_lr{lr:g}_momentum{momentum:g}_seed{arguments.seed}"
-    checkpoint = arguments.out / f"{name}_{arguments.method}_{settings}.pt"
-    task = make_task(model, *load(arguments.data, arguments.download))
+    stem = f"{name}_{arguments.method}_{settings}"
+
+    engine, options = "virtual", dict(clipping)
+    if arguments.gpu:
+        # Fewer, larger layers and no trace leave the host the most time to launch kernels.
+        options |= {"devices": lu.gpus()[: method.replicas], "layers": "block", "trace": False}
+        # Processes would take turns on a shared GPU, and do not run on Windows.
+        engine = recipe.gpu_engine if 1 < workers <= len(lu.gpus()) and sys.platform != "win32" else "threads"
+    checkpoint = arguments.out / f"{stem}_workers{workers}_{engine}.pt"
+
+    # Up to version 0.7.1, runs had shorter names, the default model and workers, and no clipping.
+    earlier = arguments.out / f"{stem}.pt"
+    if earlier.exists() and (name, workers) == (default_model, default_workers):
+        checkpoint, engine = earlier, recipe.gpu_engine if arguments.gpu else engine
+        options.pop("max_layer_grad_norm", None)
+    if method.needs_processes and engine == "threads":
+        method = lu.SyncSGD(workers)  # It makes the same updates as DDP.
+    task = make_task(get_model(name), *load(arguments.data, arguments.download))
 
     def print_epoch(point: lu.Point, model: nn.Module) -> None:
         print(f"Epoch {point.samples / len(task.train):.0f}: test accuracy {point.score:.1%}", flush=True)
 
     print(f"Training {name} with {method}. The checkpoint is {checkpoint}.", flush=True)
-    options |= {"seed": arguments.seed, "on_evaluation": print_epoch}
+    options |= {"engine": engine, "seed": arguments.seed, "on_evaluation": print_epoch}
     result = train(task, method, lr, momentum, arguments.epochs, checkpoint, **options)
     print(result.summary())
     return result

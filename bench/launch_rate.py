@@ -46,12 +46,15 @@ if __name__ == "__main__":
     if torch.cuda.device_count() < 2:
         raise SystemExit(__doc__)
     torch.backends.cudnn.enabled = False  # The null runtime has no cuDNN.
+    clipped = partial(measure_layup, layers="block", trace=False, max_layer_grad_norm=0.2)
     runs = {
         "plain loop, one GPU": measure_loop,
         "LayUp, defaults": partial(measure_layup, 1.0),
         "LayUp, defaults, no gossip": partial(measure_layup, 0.0),
         "LayUp, fast configuration": partial(measure_layup, 1.0, layers="block", trace=False),
         "LayUp, fast configuration, no gossip": partial(measure_layup, 0.0, layers="block", trace=False),
+        "LayUp, fast configuration, clipping": partial(clipped, 1.0),
+        "LayUp, fast configuration, clipping, no gossip": partial(clipped, 0.0),
     }
     rounds = [[run() for run in runs.values()] for _ in range(ROUNDS)]
     print(f"Steps per second on {torch.cuda.get_device_name()}:")

@@ -3,6 +3,8 @@
 import os
 import signal
 from dataclasses import replace
+from functools import partial
+from unittest import mock
 
 import cifar10
 import pytest
@@ -88,6 +90,47 @@ def test_interrupted_run_continues(run, monkeypatch, capsys):
     assert "Epoch 1:" not in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("method", ["ddp", "layup"])
+def test_workers_and_model_have_their_own_checkpoints(run, method, tmp_path, monkeypatch):
+    monkeypatch.setattr(lu.models, "resnet18", lambda channels: make_shallow().append(torch.nn.Tanh()))
+    run = partial(run, method, "--epochs", 2, "--lr", 0.1)
+    assert run().workers == 3
+    (path,) = (tmp_path / "runs").iterdir()
+    path.rename(path.with_name(f"resnet20_{method}_epochs2_lr0.1_momentum0.6_seed0.pt"))  # As in 0.7.1.
+    with pytest.warns(UserWarning, match="finished"):
+        run("--workers", 3, "--model", "resnet20")
+
+    for workers, limit in {2: None, 4: 0.2, 8: 0.2}.items():
+        result = run("--workers", workers)
+        assert (result.workers, result.settings.get("max_layer_grad_norm")) == (workers, limit)
+    assert isinstance(run("--model", "resnet18").model[-1], torch.nn.Tanh)
+    assert len(os.listdir(tmp_path / "runs")) == 5
+
+
+@pytest.mark.parametrize(
+    ("name", "gpus", "platform", "existing", "method", "engine"),
+    [
+        ("layup", 8, "linux", None, lu.LayUp(8, probability=1.0), "processes"),
+        ("layup", 1, "linux", None, lu.LayUp(2, probability=1.0), "threads"),
+        ("layup", 4, "win32", None, lu.LayUp(4, probability=1.0), "threads"),
+        ("ddp", 1, "linux", None, lu.SyncSGD(2), "threads"),
+        ("ddp", 2, "win32", None, lu.SyncSGD(2), "threads"),
+        ("ddp", 1, "linux", "resnet18_ddp_epochs20_lr0.8_momentum0.6_seed0.pt", lu.DDP(2), "processes"),
+        ("ddp", 2, "linux", None, lu.DDP(2), "processes"),
+    ],
+)
+def test_engine_suits_the_machine(run, name, gpus, platform, existing, method, engine, tmp_path, monkeypatch):
+    monkeypatch.setattr(lu, "gpus", lambda: [f"cuda:{index}" for index in range(gpus)])
+    monkeypatch.setattr(lu, "train", train := mock.Mock())
+    monkeypatch.setattr(cifar10, "sys", mock.Mock(platform=platform))
+    if existing:
+        (tmp_path / existing).touch()
+    run(name, "--gpu", out=".")
+    (_, trained), options = train.call_args
+    assert (trained, options["engine"], len(options["devices"])) == (method, engine, gpus)
+    assert options["save"].exists() == bool(existing)
+
+
 def test_folders_of_images_equal_the_download(tmp_path, monkeypatch):
     write_cifar(tmp_path, monkeypatch, count=60)
     for split in ("train", "test"):
@@ -132,7 +175,15 @@ def test_missing_data_are_explained(tmp_path):
         cifar10.load(tmp_path)
 
 
-@pytest.mark.parametrize(("words", "message"), [(["--epochs", "0"], "at least one"), (["--gpu"], "needs a GPU")])
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["--epochs", "0"], "at least one"),
+        (["--gpu"], "needs a GPU"),
+        (["--workers", "0"], "at least one"),
+        (["--workers", "4"], "always has 1"),
+    ],
+)
 def test_invalid_options_are_rejected(words, message, monkeypatch, capsys):
     monkeypatch.setattr(lu, "gpus", list)
     with pytest.raises(SystemExit):

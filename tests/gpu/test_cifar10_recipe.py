@@ -23,3 +23,15 @@ def test_resnet18_trains_in_wall_clock_time(method, replicas, tmp_path, monkeypa
     assert result.settings["devices"] == TWO_GPUS[:replicas]
     assert sum(parameter.numel() for parameter in result.model.parameters()) == 11_173_962
     assert (result.bytes_put > 0) == (replicas > 1)
+
+
+@pytest.mark.parametrize("method", ["ddp", "layup"])
+def test_workers_share_one_gpu_in_threads(method, tmp_path, monkeypatch):
+    write_image_folders(tmp_path, count=2, size=4)
+    monkeypatch.setattr(cifar10, "BATCH_SIZE", 5)
+    monkeypatch.setattr(lu, "gpus", lambda: TWO_GPUS[:1])
+
+    words = f"{method} --gpu --model resnet20 --workers 4 --epochs 1".split()
+    result = cifar10.main([*words, "--data", str(tmp_path), "--out", str(tmp_path)])
+    assert (result.workers, result.samples) == (4, 20)
+    assert result.settings["engine"].startswith("Threads")

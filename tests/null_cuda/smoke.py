@@ -119,6 +119,7 @@ if __name__ == "__main__":
         "core": train_in_core,
         "default": train_in_runtime,
         "fast": partial(train_in_runtime, layers="block", trace=False),
+        "clipped": partial(train_in_runtime, layers="block", trace=False, max_layer_grad_norm=0.2),
         "ddp": train_with_ddp,
     }
     counts = {name: count_per_step(train) for name, train in runs.items()}
