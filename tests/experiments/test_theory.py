@@ -14,6 +14,7 @@ from torch import nn
 
 import minilayup as lu
 from minilayup import theory
+from minilayup.experiments.trials import expect_divergence
 from minilayup.gossip import Average
 from minilayup.runtime.memory import Memory
 from minilayup.runtime.replica import Replica
@@ -230,7 +231,8 @@ def test_training_is_stable_only_below_the_threshold(slack):
     inside, taus = train_with_rate(0.97 * theory.delay_border(tau))
     assert taus == {tau}
     assert inside < 1e-3
-    assert train_with_rate(1.03 * theory.delay_border(tau))[0] > 1e3
+    with expect_divergence():
+        assert train_with_rate(1.03 * theory.delay_border(tau))[0] > 1e3
 
 
 @pytest.mark.parametrize("eta, tau", [(0.01, 1), (0.01, 5), (0.01, 20), (0.05, 5), (0.05, 10), (0.1, 5)])
