@@ -3,6 +3,7 @@
     python bench/cifar10_study.py FOLDER tuning    # 48 short runs, scored on a validation split
     python bench/cifar10_study.py FOLDER controls  # Short runs that each change one thing in a best setting
     python bench/cifar10_study.py FOLDER final     # 15 long runs with the best settings, scored on the test set
+    python bench/cifar10_study.py FOLDER timing    # The simulated time of DDP with a straggler
 
 Start a command once per core: the copies divide the runs among themselves. Repeat it to continue after an interruption.
 """
@@ -12,8 +13,9 @@ from __future__ import annotations
 import argparse
 import fcntl
 import json
+import tempfile
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -38,6 +40,7 @@ TUNING_SEED = 100
 TRIALS = 8  # Per method.
 MOMENTA = (0.0, 0.6, 0.9)
 SEEDS = (0, 1)
+STRAGGLER = {2: 4.0}
 
 # The recipe that each control starts from, its changes to the method, and its options of `cifar10.train`.
 CONTROLS: dict[str, tuple[str, dict[str, Any], dict[str, Any]]] = {
@@ -160,12 +163,13 @@ def format_results(results: dict[str, dict[str, Run]]) -> str:
     return "{\n" + ",\n".join(stages) + "\n}\n"
 
 
-def make_short_task(train: cifar10.Images) -> lu.Task:
+def make_short_task(train: cifar10.Images, model: str = "resnet20") -> lu.Task:
     """Split the training set for validation, and halve the resolution, which makes a step four times cheaper."""
     images, labels = F.avg_pool2d(train[0], 2), train[1]
     order = torch.randperm(len(images), generator=torch.Generator().manual_seed(0))
     held_out, kept = order[:VALIDATION_IMAGES], order[VALIDATION_IMAGES:]
-    return cifar10.make_task(cifar10.resnet20, (images[kept], labels[kept]), (images[held_out], labels[held_out]))
+    splits = (images[kept], labels[kept]), (images[held_out], labels[held_out])
+    return cifar10.make_task(cifar10.get_model(model), *splits)
 
 
 def tune(name: str, task: lu.Task) -> Setting:
@@ -219,8 +223,19 @@ def list_final_runs() -> Iterator[tuple[str, str, lu.Method, dict[str, Any]]]:
     # The average of independently trained networks can be useless, so this control also scores a single replica.
     isolated = replace(methods["layup"], probability=0.0)
     yield "layup without gossip", "layup", isolated, {"seed": 0, "score_worker0": True}
-    yield "layup with a straggler", "layup", methods["layup"], {"seed": 0, "slow": {2: 4.0}}
+    yield "layup with a straggler", "layup", methods["layup"], {"seed": 0, "slow": STRAGGLER}
     yield "layup in two processes", "layup", replace(methods["layup"], workers=2), {"seed": 0, "engine": "processes"}
+
+
+def simulate_seconds(method: lu.Method, images: int, **options: Any) -> float:
+    """Return the virtual seconds of a long run. They do not depend on the model, so a single layer stands in for it."""
+    data = torch.zeros(images, 1), torch.zeros(images, dtype=torch.long)
+    task = lu.Task(nn.Linear(1, 10), data, (data[0][:1], data[1][:1]), lu.tasks.classification_loss)
+    with tempfile.TemporaryDirectory() as folder:
+        result = cifar10.train(
+            task, method, 0.1, 0.0, cifar10.EPOCHS, Path(folder, "run.pt"), engine="virtual", **options
+        )
+    return round(result.points[-1].seconds, 1)
 
 
 def run_tuning(train: cifar10.Images, test: cifar10.Images) -> None:
@@ -257,19 +272,27 @@ def run_final(train: cifar10.Images, test: cifar10.Images) -> None:
                 measure("final", name, task, method, Setting(rate, momentum), cifar10.EPOCHS, **options)
 
 
-STAGES = {"tuning": run_tuning, "controls": run_controls, "final": run_final}
+def run_timing(train: cifar10.Images, test: cifar10.Images) -> None:
+    """Store DDP's time with the straggler. Its updates are the same as without one, so it need not train again."""
+    if "timing" not in read():
+        options = {"seed": 0, "slow": STRAGGLER}
+        seconds = simulate_seconds(lu.DDP(cifar10.WORKERS), len(train[0]), **options)
+        store("timing", "ddp with a straggler", {**options, "seconds": seconds})
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+STAGES = {"tuning": run_tuning, "controls": run_controls, "final": run_final, "timing": run_timing}
+
+
+def main(stages: Mapping[str, Callable[..., None]] = STAGES, description: str | None = __doc__) -> None:
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path, help="the data, as bench/cifar10.py reads them")
-    parser.add_argument("stages", nargs="+", choices=STAGES)
+    parser.add_argument("stages", nargs="+", choices=stages)
     arguments = parser.parse_args()
 
     torch.set_num_threads(1)
     train, test = cifar10.load(arguments.folder)
     for stage in arguments.stages:
-        STAGES[stage](train, test)
+        stages[stage](train, test)
 
 
 if __name__ == "__main__":

@@ -29,13 +29,8 @@ RECIPES = {  # The titles of the recipes of bench/cifar10.py.
     "layup": "LayUp, two-way",
     "layup-one-way": "LayUp, one-way",
 }
-CIFAR10_GROUPS = {  # The first recipe of a group is its baseline.
-    "Three replicas": ("ddp", "layup", "layup-one-way"),
-    "One replica": ("sgd", "pd-asgd", "hogwild"),
-}
 LAYUP_VARIANTS = {  # These long runs have one seed.
     "layup without gossip": "LayUp, no gossip",
-    "layup with a straggler": "LayUp, one 4× straggler",
     "layup in two processes": "LayUp, two real processes",
 }
 
@@ -50,9 +45,21 @@ def get_best_settings() -> dict[str, Any]:
     return {name: max((run for run in runs if run["name"] == name), key=itemgetter("accuracy")) for name in RECIPES}
 
 
-def get_final_runs(name: str) -> dict[int, Any]:
+def get_final_runs(name: str, stage: str = "final") -> dict[int, Any]:
     """Return a method's finished long runs on CIFAR-10, by seed."""
-    return {run["seed"]: run for run in load("cifar10")["final"].values() if run["name"] == name}
+    runs = [run for run in load("cifar10").get(stage, {}).values() if run["name"] == name]
+    return {run["seed"]: run | {"seconds": run["curve"]["seconds"][-1]} for run in runs}
+
+
+def group_final_runs() -> dict[str, dict[str, dict[int, Any]]]:
+    """Return the long runs on CIFAR-10 by group, recipe and seed. The first recipe of a group is its baseline."""
+    slow_ddp = get_final_runs("ddp")[0] | load("cifar10")["timing"]["ddp with a straggler"]
+    return {
+        "Three workers": {name: get_final_runs(name) for name in ("ddp", "layup", "layup-one-way")},
+        "Three, one 4× slower": {"ddp": {0: slow_ddp}, "layup": get_final_runs("layup with a straggler")},
+        "Eight workers": {name: get_final_runs(name, "eight_final") for name in ("ddp", "layup")},
+        "One replica": {name: get_final_runs(name) for name in ("sgd", "pd-asgd", "hogwild")},
+    }
 
 
 def render_cifar10() -> str:
@@ -62,17 +69,29 @@ def render_cifar10() -> str:
         replica = f" (one replica: {run['accuracy_of_worker_0']:.2%})" if "accuracy_of_worker_0" in run else ""
         return f"{run['accuracy']:.2%}{replica}"
 
-    def make_row(title: str, name: str, baseline: str, seeds: tuple[int, ...]) -> list[str]:
-        runs, rivals = get_final_runs(name), get_final_runs(baseline)
-        accuracies = [format_accuracy(runs[seed]) if seed in runs else "missing" for seed in seeds]
+    def make_cells(runs: dict[int, Any], rivals: dict[int, Any]) -> list[str]:
         gaps = [format_gap(runs[seed]["accuracy"] - rivals[seed]["accuracy"], 2) for seed in runs if seed in rivals]
-        gap = f"{', '.join(gaps)} against {RECIPES[baseline]}" if gaps and name != baseline else "–"
-        times = [f"{run['curve']['seconds'][-1]:,.0f}" for run in runs.values() if run["engine"] == "virtual"]
-        return [title, ", ".join(accuracies), gap, " and ".join(times) or "–"]
+        times = [f"{run['seconds']:,.0f}" for run in runs.values() if run["engine"] == "virtual"]
+        cells = ", ".join(map(format_accuracy, runs.values())), ", ".join(gaps), " and ".join(times)
+        return [cell or "–" for cell in cells]
 
-    rows = [make_row(RECIPES[name], name, group[0], (0, 1)) for group in CIFAR10_GROUPS.values() for name in group]
-    rows += [make_row(title, name, "ddp", (0,)) for name, title in LAYUP_VARIANTS.items()]
-    return render_markdown(["", "Final test accuracy", "Gap in points", "Virtual seconds"], rows)
+    rows = []
+    for title, group in group_final_runs().items():
+        baseline, *others = group
+        rows.append([f"**{title}**", RECIPES[baseline], *make_cells(group[baseline], {})])
+        rows += [["", RECIPES[name], *make_cells(group[name], group[baseline])] for name in others]
+    for k, (name, title) in enumerate(LAYUP_VARIANTS.items()):
+        rows.append(["" if k else "**Controls**", title, *make_cells(get_final_runs(name), {})])
+    return render_markdown(["", "Method", "Final test accuracy", "Gap in points", "Virtual seconds"], rows)
+
+
+def render_cifar10_rates() -> str:
+    """Tabulate the validation accuracies of eight workers, by the multiple of the best rate of three."""
+    best, runs = get_best_settings(), load("cifar10")["eight_tuning"].values()
+    scores = {(run["name"], run["lr"] / best[run["name"]]["lr"]): run["accuracy"] for run in runs}
+    names, factors = (sorted(set(values)) for values in zip(*scores))
+    rows = [[RECIPES[name], *(f"{scores[name, factor]:.1%}" for factor in factors)] for name in names]
+    return render_markdown(["Rate", *(f"{factor:g}×" for factor in factors)], rows)
 
 
 def render_cifar10_settings() -> str:
@@ -211,6 +230,7 @@ def fill(page: str) -> str:
         "cifar10": render_cifar10(),
         "claims": f"{render_claims(load('claims'))}\n\n{LEGEND}",
         "cifar10_settings": render_cifar10_settings(),
+        "cifar10_rates": render_cifar10_rates(),
         "cifar10_controls": render_cifar10_controls(),
         "wall_clock": render_wall_clock(),
         "link_equal_time": render_link_runs(link["equal_time"]["methods"], "Local SGD"),

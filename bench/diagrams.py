@@ -6,12 +6,10 @@ from pathlib import Path
 
 import matplotlib
 import numpy as np
-from comparisons_page import CIFAR10_GROUPS, RECIPES, get_final_runs
+from comparisons_page import RECIPES, group_final_runs
 from figures import hash_svg
 from matplotlib.figure import Figure
 from matplotlib.patches import Circle, FancyBboxPatch
-
-from minilayup.runtime.results.plotting import draw_curve
 
 FOLDER = Path(__file__).parents[1] / "notebooks" / "figures"
 GRAY, BLUE, GREEN, PINK = "#E4E4E4", "#BBDBEE", "#B5E3D6", "#EED0E0"
@@ -117,24 +115,30 @@ def draw_streams():
 
 
 def draw_cifar10():
-    """Plot the test accuracy of the long CIFAR-10 runs against epochs and time, with one line per seed."""
-    figure = Figure(figsize=(7.2, 5.4), layout="constrained")
-    rows = figure.subplots(2, 2, sharex="col", sharey=True)
-    for (by_epoch, by_time), (title, names) in zip(rows, CIFAR10_GROUPS.items()):
-        for k, name in enumerate(names):
-            for seed, run in get_final_runs(name).items():
-                accuracy = 100 * np.array(run["curve"]["accuracy"])
-                style = {"linewidth": 1.2, "markevery": [-1], "label": None if seed else RECIPES[name]}
-                draw_curve(by_epoch, k, np.array(run["curve"]["samples"]) / 50_000, accuracy, **style)
-                draw_curve(by_time, k, np.array(run["curve"]["seconds"]) / 1000, accuracy, **style)
-        by_epoch.set_title(title, loc="left", weight="bold", size="medium")
-        by_epoch.set(ylabel="Test accuracy (%)", ylim=(10, 93), xlim=(0, 21), xticks=range(0, 21, 5))
-        by_time.legend(loc="lower right", frameon=False)
-        for axes in (by_epoch, by_time):
-            axes.spines[["top", "right"]].set_visible(False)
-            axes.grid(axis="y", color=GRAY)
-    by_epoch.set(xlabel="Epochs")
-    by_time.set(xlabel="Simulated time (1,000 virtual seconds)", xlim=(0, None))
+    """Plot the final accuracy of the long CIFAR-10 runs, with one dot per seed, next to their mean time."""
+    groups = group_final_runs()
+    figure = Figure(figsize=(7.2, 4.4), layout="constrained")
+    rows = figure.subplots(len(groups), 2, sharex="col", sharey="row", height_ratios=list(map(len, groups.values())))
+    lines = []
+    for (dots, bars), (title, group) in zip(rows, groups.items()):
+        for k, (name, runs) in enumerate(group.items()):
+            accuracies = [round(100 * run["accuracy"], 2) for run in runs.values()]
+            seconds = np.mean([run["seconds"] for run in runs.values()])
+            color = "#0072B2" if k else "#777777"
+            dots.plot(accuracies, [k] * len(runs), "o", color=color, markeredgecolor="white", markersize=7)
+            bars.bar_label(bars.barh(k, seconds, 0.65, color=color), fmt="{:,.0f}", padding=3)
+            lines.append(f"{title}: {RECIPES[name]} reaches {accuracies} percent in {seconds:.0f} virtual seconds.")
+        dots.set_title(title, loc="left", weight="bold", size="medium")
+        dots.set(yticks=range(len(group)), yticklabels=[RECIPES[name] for name in group], ylim=(len(group) - 0.5, -0.5))
+        dots.grid(color=GRAY)
+        for axes in (dots, bars):
+            axes.spines[:].set_visible(False)
+            axes.tick_params(length=0)
+            axes.margins(x=0.2)
+    dots.locator_params("x", integer=True)
+    dots.set(xlabel="Final test accuracy (%), one dot per seed")
+    bars.set(xlabel="Simulated time (virtual seconds)", xticks=[])
+    figure.set_label(" ".join(lines))  # The SVG stores it, so that a test can compare the values with the results.
     return figure
 
 
@@ -144,7 +148,8 @@ def main() -> None:
     with matplotlib.rc_context({"font.size": 9.5, "svg.hashsalt": "minilayup"}):
         for name, draw in diagrams.items():
             figure = draw()
-            figure.savefig(FOLDER / f"{name}.svg", facecolor="white", metadata={"Date": None, "Creator": None})
+            metadata = {"Date": None, "Creator": None, "Description": figure.get_label() or None}
+            figure.savefig(FOLDER / f"{name}.svg", facecolor="white", metadata=metadata)
             metadata = {"Software": None, "source": hash_svg(FOLDER / f"{name}.svg")}
             figure.savefig(FOLDER / f"{name}.png", facecolor="white", dpi=96, metadata=metadata)
 

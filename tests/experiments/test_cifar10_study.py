@@ -1,8 +1,12 @@
 """``bench/cifar10_study.py`` on generated images, and the results that it has stored."""
 
+from xml.etree import ElementTree
+
 import cifar10
+import cifar10_scaling as scaling
 import cifar10_study as study
 import comparisons_page
+import diagrams
 import pytest
 import torch
 
@@ -30,6 +34,43 @@ def test_recipes_are_the_best_stored_settings():
     assert {name: (recipe.lr, recipe.momentum) for name, recipe in cifar10.RECIPES.items()} == best
 
 
+def test_recipe_gives_the_settings_of_the_published_runs():
+    results = study.read()
+    published = [(run, 3) for run in results["final"].values() if run["name"] in cifar10.RECIPES]
+    published += [(run, 8) for run in results["eight_final"].values()]
+    published += [(run, run["workers"]) for run in results["stability"].values() if run["rule"] == "recipe"]
+    for name in scaling.RIVALS:
+        tried = [run for run in results["eight_tuning"].values() if run["name"] == name]
+        published.append((max(tried, key=lambda run: run["accuracy"]), 8))
+
+    for run, workers in published:
+        options = {key: run[key] for key in ("layers", "max_layer_grad_norm") if key in run}
+        assert cifar10.scale_recipe(cifar10.RECIPES[run["name"]], workers) == (pytest.approx(run["lr"]), options)
+
+
+def test_only_the_control_explodes_in_the_stored_warm_ups():
+    runs = study.read()["stability"].values()
+    stored = {tuple(run[field] for field in scaling.WarmUp._fields) for run in runs}
+    assert stored >= {each for each in scaling.list_warm_ups() if (each.workers, each.model) == (8, "resnet20")}
+    assert {run["rule"] for run in runs if "diverged" in run or run["largest_weight"] >= 10} == {"linear"}
+
+
+def test_figure_shows_the_stored_results():
+    stored = ElementTree.parse(diagrams.FOLDER / "cifar10.svg").findtext(".//{*}description")
+    assert stored == diagrams.draw_cifar10().get_label(), "Run python bench/diagrams.py."
+
+
+def test_straggler_changes_only_the_time_of_ddp_and_a_stand_in_predicts_it(data, tmp_path):
+    task = cifar10.make_task(make_shallow, *data)
+    equal, slowed = (
+        cifar10.train(task, lu.DDP(3), 0.1, 0.6, 1, tmp_path / f"{k}.pt", engine="virtual", slow=slow)
+        for k, slow in enumerate([None, study.STRAGGLER])
+    )
+    torch.testing.assert_close(slowed.model.state_dict(), equal.model.state_dict())
+    assert slowed.seconds > 3 * equal.seconds
+    assert study.simulate_seconds(lu.DDP(3), 80, slow=study.STRAGGLER) == round(slowed.seconds, 1)
+
+
 def test_search_climbs_to_the_best_setting(monkeypatch):
     def measure(stage, name, task, method, setting, epochs):
         is_stable = setting.rate <= 4
@@ -51,11 +92,18 @@ def test_stages_store_each_run_once_and_only_the_final_one_reads_the_test_set(da
     study.run_tuning(train, None)
     study.run_controls(train, None)
     study.run_final(train, test)
+    study.run_timing(train, None)
+    monkeypatch.setattr(scaling, "TUNING_EPOCHS", 1)
+    monkeypatch.setattr(scaling, "list_warm_ups", lambda: [scaling.WarmUp("layup", 4, 6, 0)])
+    scaling.run_tuning(train, None)
+    scaling.run_stability(train, None)
+    scaling.run_final(train, test)
     results = study.read()
-    assert {stage: len(runs) for stage, runs in results.items()} == {"tuning": 12, "controls": 9, "final": 9}
+    counts = {"tuning": 12, "controls": 9, "final": 9, "timing": 1, "eight_tuning": 6, "stability": 1, "eight_final": 2}
+    assert {stage: len(runs) for stage, runs in results.items()} == counts
 
-    monkeypatch.delattr(cifar10, "train")
-    for run_stage in study.STAGES.values():
+    monkeypatch.delattr(lu, "train")
+    for run_stage in (*study.STAGES.values(), *scaling.STAGES.values()):
         run_stage(train, test)
     assert study.read() == results
 
