@@ -7,6 +7,9 @@ from gpus import PROCESSES, TWO_GPUS, two_gpus
 
 import minilayup as lu
 
+# One step per worker leaves no warm-up, so at the recipe's rate LayUp explodes if gossip arrives within that step.
+SHORT_RUN = ["--gpu", "--epochs", "1", "--lr", "1e-4"]
+
 
 @two_gpus
 @pytest.mark.parametrize(("method", "replicas"), [("pd-asgd", 1), ("ddp", 2), ("layup", 2), ("layup-one-way", 2)])
@@ -18,7 +21,7 @@ def test_resnet18_trains_in_wall_clock_time(method, replicas, tmp_path, monkeypa
     monkeypatch.setattr(cifar10, "BATCH_SIZE", 10)
     monkeypatch.setattr(lu, "gpus", lambda: TWO_GPUS)
 
-    result = cifar10.main([method, "--gpu", "--epochs", "1", "--data", str(tmp_path), "--out", str(tmp_path)])
+    result = cifar10.main([method, *SHORT_RUN, "--data", str(tmp_path), "--out", str(tmp_path)])
     assert (result.unit, result.samples) == ("s", 20)
     assert result.settings["devices"] == TWO_GPUS[:replicas]
     assert sum(parameter.numel() for parameter in result.model.parameters()) == 11_173_962
@@ -31,7 +34,7 @@ def test_workers_share_one_gpu_in_threads(method, tmp_path, monkeypatch):
     monkeypatch.setattr(cifar10, "BATCH_SIZE", 5)
     monkeypatch.setattr(lu, "gpus", lambda: TWO_GPUS[:1])
 
-    words = f"{method} --gpu --model resnet20 --workers 4 --epochs 1".split()
+    words = [method, *SHORT_RUN, "--model", "resnet20", "--workers", "4"]
     result = cifar10.main([*words, "--data", str(tmp_path), "--out", str(tmp_path)])
     assert (result.workers, result.samples) == (4, 20)
     assert result.settings["engine"].startswith("Threads")
