@@ -38,8 +38,9 @@ def find_original_cells(lesson: str, cells: Sequence[str]) -> dict[str, str]:
     submitted = {cell.strip() for cell in cells}
 
     def match(handout: dict[str, str]) -> tuple[int, bool]:
-        found = sum(text.strip() in submitted for text in handout.values())
-        return found, 0 < found == len(handout)  # A later handout may only add cells, so a complete one wins a tie.
+        missing = [id for id, text in handout.items() if text.strip() not in submitted]
+        # A later handout may only add cells, so one that differs only in the answers wins a tie.
+        return len(handout) - len(missing), bool(handout) and all(id.startswith("stub") for id in missing)
 
     return max(current, *earlier, key=match)
 

@@ -158,4 +158,6 @@ def test_more_than_five_curves_have_distinct_styles():
 @pytest.mark.parametrize("file", RELEASED_CELLS, ids=lambda file: file.stem)
 def test_grader_recognizes_the_cells_of_released_handouts(file):
     for lesson, cells in json.loads(file.read_text("utf-8")).items():
+        answered = [f"{text}  # My answer" if id.startswith("stub") else text for id, text in cells.items()]
         assert set(find_original_cells(lesson, list(cells.values())).values()) == set(cells.values())
+        assert len(find_original_cells(lesson, answered)) == len(cells), lesson
