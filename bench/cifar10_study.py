@@ -268,7 +268,7 @@ def run_final(train: cifar10.Images, test: cifar10.Images) -> None:
         with lock(f"final {name} {options['seed']}") as is_held:
             if is_held:
                 rate, momentum = get_best_setting(recipe, short_task)
-                rate *= method.replicas / cifar10.RECIPES[recipe].method(cifar10.WORKERS).replicas
+                rate, _ = cifar10.scale_recipe(cifar10.RECIPES[recipe]._replace(lr=rate), method.replicas)
                 measure("final", name, task, method, Setting(rate, momentum), cifar10.EPOCHS, **options)
 
 
