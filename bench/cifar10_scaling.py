@@ -46,7 +46,8 @@ def list_warm_ups() -> Iterator[WarmUp]:
         yield WarmUp(name, WORKERS, 3, seed, rule="linear")
     for seed in range(3):
         yield WarmUp("layup", WORKERS, 3, seed, engine="processes")
-        yield WarmUp("layup", WORKERS, 3, seed, model="resnet18")
+    for workers, seed in (WORKERS, 0), (WORKERS, 1), (2, 0):  # Two workers are the default on one GPU, and do not clip.
+        yield WarmUp("layup", workers, 3, seed, model="resnet18")
 
 
 def measure_warm_up(warm_up: WarmUp, train: cifar10.Images) -> study.Run:

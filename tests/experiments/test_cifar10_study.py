@@ -51,7 +51,7 @@ def test_recipe_gives_the_settings_of_the_published_runs():
 def test_only_the_control_explodes_in_the_stored_warm_ups():
     runs = study.read()["stability"].values()
     stored = {tuple(run[field] for field in scaling.WarmUp._fields) for run in runs}
-    assert stored >= {each for each in scaling.list_warm_ups() if (each.workers, each.model) == (8, "resnet20")}
+    assert stored == set(scaling.list_warm_ups())
     assert {run["rule"] for run in runs if "diverged" in run or run["largest_weight"] >= 10} == {"linear"}
 
 
