@@ -10,6 +10,7 @@ import minilayup as lu
 from minilayup import gossip
 from minilayup.core.gossip import merge_weights
 from tests.compat import make_jobs
+from tests.compat.api_snapshot import SNAPSHOTS
 from tests.compat.make_checkpoints import resume_copy
 
 CHECKPOINTS = sorted(path for path in Path(__file__).parent.glob("checkpoints/*/*.pt") if path.stem != "expected")
@@ -17,7 +18,7 @@ CHECKPOINTS = sorted(path for path in Path(__file__).parent.glob("checkpoints/*/
 
 def test_every_release_has_checkpoints():
     counts = Counter(path.parent.name for path in CHECKPOINTS)
-    assert counts == {"9e1a84e": 9, "ce1e980": 11, "1d36fb8": 16, "bf91c5b": 16, "62d90c3": 16, "7840a4a": 16}
+    assert counts == {path.stem: 16 for path in SNAPSHOTS.glob("*.json")} | {"9e1a84e": 9, "ce1e980": 11}
 
 
 @pytest.mark.sampled

@@ -34,12 +34,16 @@ def test_grade_book_of_format_2_keeps_its_points_without_a_kernel(release, lesso
     assert [points for _, points in course.points()] == totals
 
 
-def test_grade_book_of_a_zip_file_without_a_key_keeps_its_points(tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("release", "lesson", "totals"),
+    [("7840a4a", "04", ["2", "3", "3", "2", "0"]), ("638ff2d", "09", ["3", "1", "0"])],
+)
+def test_grade_book_of_a_zip_file_without_a_key_keeps_its_points(release, lesson, totals, tmp_path, monkeypatch):
     monkeypatch.setattr("minilayup.course.grading.runner.judge", None)
-    shutil.copytree(GRADEBOOKS / "7840a4a", tmp_path, dirs_exist_ok=True)
+    shutil.copytree(GRADEBOOKS / release, tmp_path, dirs_exist_ok=True)
     course = Course(tmp_path)
     expected = course.read("canvas.csv")
     (course.out / "canvas.csv").unlink()
-    assert "0 graded" in course.grade("submissions.zip", "--roster", tmp_path / "class.csv", "--lesson", "04")
+    assert "0 graded" in course.grade("submissions.zip", "--roster", tmp_path / "class.csv", "--lesson", lesson)
     assert course.read("canvas.csv") == expected
-    assert [points for _, points in course.points()] == ["2", "3", "3", "2", "0"]
+    assert [points for _, points in course.points()] == totals
