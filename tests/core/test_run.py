@@ -82,10 +82,10 @@ def test_put_halves_an_exchange_that_crosses_it(monkeypatch):
 
 
 def test_average_is_the_mean_of_the_replicas():
-    run = make_run()
-    run.replica(0).layers[0].flat.fill_(8)
-    run.replica(1).layers[0].flat.fill_(2)
-    assert (run.average()[0].weight == 5).all()
+    run = make_run(workers=4)
+    for worker, value in enumerate([8, 2, 1, 25]):  # No subset has the same mean.
+        run.replica(worker).layers[0].flat.fill_(value)
+    assert (run.average()[0].weight == 9).all()
 
 
 def test_trained_model_has_the_mean_batchnorm_statistics():

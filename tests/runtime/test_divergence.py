@@ -8,6 +8,7 @@ import cifar10
 import pytest
 import torch
 import torch.nn.functional as F
+from common import warns_if
 from recipes import ENGINES
 from torch import nn
 
@@ -56,6 +57,36 @@ def test_explosion_is_reported_once_with_and_without_an_earlier_checkpoint(tmp_p
         assert bool(result.unsaved) != is_first
     with pytest.warns(UserWarning, match=REPORT):
         lu.resume(tmp_path / "a.pt", task=make_task(), optimizer=make_exploding_optimizer)
+
+
+@pytest.mark.parametrize("worker", range(3))
+def test_explosion_of_one_replica_is_reported(worker):
+    def explode_one(run):
+        threads = lu.core.layup(run, probability=0)
+        run.replicas[worker].layers[0].flat.mul_(1e9)
+        return threads
+
+    with pytest.warns(UserWarning, match=rf"on worker {worker} .*'0\.weight' has grown"):
+        train(make_task(), lu.FromCore(explode_one, 3), epochs=1, evaluate_every=256)
+
+
+@pytest.mark.parametrize(
+    ("name", "magnitude", "is_reported"),
+    [("0.weight", 500, False), ("0.weight", 1e4, True), ("0.bias", 1e4, False), ("0.bias", 1e6, True)],
+)
+def test_matrices_have_a_lower_limit_than_biases(name, magnitude, is_reported):
+    def make_model():
+        return nn.Sequential(nn.Linear(4, 16), nn.BatchNorm1d(16), nn.Linear(16, 3))
+
+    def grow(run):
+        threads = lu.core.hogwild(run)
+        parameter = run.replicas[0].module.get_parameter(name).data
+        parameter.mul_(magnitude / parameter.abs().max())
+        return threads
+
+    task = lu.Task(make_model, (X, LABELS), (X, LABELS), *METRICS)
+    with warns_if(is_reported, f"'{name}' has grown"):
+        train(task, lu.FromCore(grow, 1), epochs=1, evaluate_every=256)
 
 
 def test_resnet_with_eight_workers_explodes_only_without_clipping_and_keeps_its_checkpoint(tmp_path):

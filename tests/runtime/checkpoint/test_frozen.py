@@ -41,6 +41,26 @@ def test_reading_warns_only_about_other_weights_which_are_hashed_once(path, engi
         lu.resume(path, task=start_script(2), samples=0)
 
 
+@pytest.mark.parametrize("name", ["0.bias", "2.weight", "2.bias"])
+def test_any_frozen_parameter_that_differs_is_named(path, name):
+    def create_task(change):
+        torch.manual_seed(0)
+        model = mlp()
+        model[:3].requires_grad_(False)
+        model.get_parameter(name).view(-1)[-1] += change
+        return make_task(model)
+
+    train(create_task(0), save=path, evaluate_every=96)
+    with pytest.warns(UserWarning, match=f"frozen parameter '{name}' differs"):
+        lu.resume(path, task=create_task(1), samples=0)
+
+
+def test_hash_covers_the_start_the_middle_and_the_end_of_a_large_tensor():
+    tensors = torch.zeros(4, 1_100_001)
+    tensors[1, 0] = tensors[2, 550_001] = tensors[3, -1] = 1
+    assert len(set(hash_tensors(list(tensors)))) == 4
+
+
 @pytest.mark.parametrize(
     "resume",
     [
