@@ -2,15 +2,19 @@
 #
 #   make race PYTHON=python3.12     PYTHON is the interpreter that creates .venv
 #   make test ARGS="-k hooks -x"    ARGS is passed to the command
+#   make test-all SUBSET=1          SUBSET leaves out the exhaustive tests, as .ci/run does
 
 PYTHON ?= python3
 CONDA  ?= $(shell command -v micromamba || command -v mamba || echo conda)
 ARGS   ?=
+SUBSET ?=
 
 VENV     := .venv
 PY       := $(VENV)/bin/python
 METADATA := pyproject.toml minilayup/_version.py
 PARALLEL := --numprocesses auto --maxprocesses 4 --dist worksteal
+# The pytest option that selects the tests with a marker. With SUBSET, it leaves out the exhaustive ones.
+marked = -m "$(1)$(if $(SUBSET), and not exhaustive)"
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 # The tests start many interpreters, each of which would otherwise compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -36,34 +40,35 @@ race: $(VENV)/.run ## compare the methods with and without a straggler, and writ
 lab: $(VENV)/.lab ## open your own copy of the lessons in JupyterLab (authors: ARGS=notebooks)
 	@$(PY) -m minilayup lab $(ARGS)
 
-test: $(VENV)/.dev ## run the quick test suite (4 to 10 minutes on two cores)
+test: $(VENV)/.dev ## run the quick test suite (up to 5 minutes on two cores)
 	@$(PY) -m pytest $(PARALLEL) -m "not (slow or browser or grading or hosts or minimum)" --ignore tests/gpu $(ARGS)
 
 test-all: test-slow test-gpu test-browser test-grading test-hosts test-minimum soak ## run everything that make test leaves out
 
 test-slow: $(VENV)/.dev ## run the tests marked slow
-	@$(PY) -m pytest $(PARALLEL) -m slow --ignore tests/gpu $(ARGS)
+	@$(PY) -m pytest $(PARALLEL) $(call marked,slow) --ignore tests/gpu $(ARGS)
 
 test-gpu: $(VENV)/.dev ## test on two simulated GPUs; needs g++ (on real GPUs: pytest tests/gpu)
-	@backend=$$($(PY) tests/pretend_gpu/build.py) && PYTHONPATH=$$backend $(PY) -m pytest $(PARALLEL) -rs tests/gpu $(ARGS)
+	@backend=$$($(PY) tests/pretend_gpu/build.py) && PYTHONPATH=$$backend \
+	  $(PY) -m pytest $(PARALLEL) $(if $(SUBSET),-m "not exhaustive") -rs tests/gpu $(ARGS)
 
 test-browser: $(VENV)/.browser ## test the notebooks in JupyterLab; needs Chromium (Debian: apt install chromium)
-	@$(PY) -m pytest --numprocesses 2 --dist loadgroup -m browser -rs tests/course/browser $(ARGS)
+	@$(PY) -m pytest --numprocesses 2 --dist loadgroup $(call marked,browser) -rs tests/course/browser $(ARGS)
 
 test-grading: $(VENV)/.dev ## test the grader on submissions for every lesson
-	@$(PY) -m pytest $(PARALLEL) --maxprocesses 2 -m grading -rs tests/course/grading $(ARGS)
+	@$(PY) -m pytest $(PARALLEL) --maxprocesses 2 $(call marked,grading) -rs tests/course/grading $(ARGS)
 
 test-hosts: $(VENV)/.dev ## test torchrun on three hosts; needs Linux, root and ip (Debian: apt install iproute2)
-	@$(PY) -m pytest -m hosts -rs tests/runtime/multinode $(ARGS)
+	@$(PY) -m pytest $(call marked,hosts) -rs tests/runtime/multinode $(ARGS)
 
 test-minimum: .venv-minimum/.complete ## test the core and two notebooks with Colab's and Kaggle's versions; needs conda
-	@.venv-minimum/bin/python -m pytest $(PARALLEL) -m "minimum or not slow" \
-	  tests/course/test_hosted_runtime.py tests/core tests/data tests/optimizers tests/test_*.py tests/runtime/test_*.py \
-	  tests/runtime/loops/test_aliases.py tests/runtime/loops/test_forward_hooks.py $(ARGS)
+	@.venv-minimum/bin/python -m pytest $(PARALLEL) -m "minimum or not exhaustive" \
+	  tests/course/test_hosted_runtime.py tests/core tests/optimizers tests/runtime/loops/test_forward_hooks.py \
+	  $(if $(SUBSET),,tests/data tests/test_*.py tests/runtime/test_*.py tests/runtime/loops/test_aliases.py) $(ARGS)
 
 soak: $(VENV)/.dev ## run each method and engine with each fault, and check for leaks
-	@$(PY) tests/support/soak.py $(ARGS)
-	@$(PY) tests/support/soak_ranks.py
+	@$(PY) tests/support/soak.py $(if $(SUBSET),--subset) $(ARGS)
+	@$(PY) tests/support/soak_ranks.py $(if $(SUBSET),--subset)
 
 lint: $(VENV)/.dev ## check style, formatting and types
 	$(PY) -m ruff check

@@ -3,7 +3,8 @@
 import gc
 import os
 import signal
-from collections import Counter
+from copy import deepcopy
+from fnmatch import fnmatchcase
 from functools import cache
 
 import pytest
@@ -33,6 +34,22 @@ def cached_cli():
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def cached_fashion_mnist():
+    """Unpack and verify the bundled images once for all tasks. Each task gets its own copy of them."""
+    from minilayup.data.datasets import data_folder, load_fashion_mnist, shipped_folder
+
+    load_once = cache(load_fashion_mnist)
+    bundled = shipped_folder()
+
+    def load(folder):
+        return deepcopy(load_once()) if data_folder(folder) == data_folder() == bundled else load_fashion_mnist(folder)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("minilayup.tasks.load_fashion_mnist", load)
+        yield
+
+
 @pytest.fixture(scope="module", autouse=True)
 def frozen_heap():
     """Exempt existing objects from garbage collection, or the collections in many runs would scan all modules."""
@@ -49,6 +66,12 @@ def cleared_dispatch_mode_flags():
     dispatch._is_in_non_infra_torch_dispatch_mode = False
     dispatch._is_in_any_mode_without_ignore_compile_internals = False
     dispatch.set_is_in_mode_without_ignore_compile_internals(False)
+
+
+@pytest.fixture
+def is_subset(pytestconfig):
+    """Whether the run leaves out the exhaustive tests, for a test whose exhaustive part is not a case of its own."""
+    return "not exhaustive" in pytestconfig.option.markexpr
 
 
 @pytest.fixture
@@ -76,15 +99,45 @@ def pytest_collection():
         gc.enable()
 
 
-@pytest.hookimpl(tryfirst=True)  # The marks must be in place before -m selects by them.
-def pytest_collection_modifyitems(config, items):
-    cases = Counter()
-    for item in items:
-        if item.get_closest_marker("sampled") and not item.get_closest_marker("slow"):
-            if cases[item.function] % SAMPLE_EVERY:
-                item.add_marker(pytest.mark.slow)
-            cases[item.function] += 1
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem():
+    """Mark the cases of one test function. This hook sees all of them, whatever the command line selects."""
+    collected = yield
+    if isinstance(collected, list) and collected:
+        mark_exhaustive_cases(collected)
+        mark_slow_cases(collected)
+    return collected
 
+
+def mark_exhaustive_cases(cases):
+    """Apply the marker ``ci_cases``. A pattern without a match is an error, because .ci/run would lose its cases."""
+    if marker := cases[0].get_closest_marker("ci_cases"):
+        kept = set()
+        for pattern in marker.args:
+            matches = {case for case in cases if fnmatchcase(case.callspec.id, pattern)}
+            if not matches:
+                pytest.fail(f"No case of {cases[0].originalname} matches {pattern!r}. Update its ci_cases marker.")
+            kept |= matches
+        for case in set(cases) - kept:
+            case.add_marker(pytest.mark.exhaustive)
+
+
+def mark_slow_cases(cases):
+    """Leave the exhaustive cases out of ``make test``, and all but every fourth of the other sampled ones."""
+    sampled = 0
+    for case in cases:
+        markers = {marker.name for marker in case.iter_markers()}
+        if "slow" in markers or not markers.isdisjoint(OPT_IN_MARKERS):
+            continue
+        if "exhaustive" in markers:
+            case.add_marker(pytest.mark.slow)
+        elif "sampled" in markers:
+            if sampled % SAMPLE_EVERY:
+                case.add_marker(pytest.mark.slow)
+            sampled += 1
+
+
+def pytest_collection_modifyitems(config, items):
     # Start the tests that need an extended timeout first. At the end of a run, they would leave the other workers idle.
     # Browser tests share open notebooks, so they keep their order.
     items.sort(key=lambda item: not item.get_closest_marker("timeout") or bool(item.get_closest_marker("browser")))

@@ -1,4 +1,5 @@
-# Runs lint and the quick suite with the newest dependencies. The weekly run finds what a new PyTorch release breaks.
+# Runs lint and the quick suite with the newest dependencies. Weekly and on demand, it also runs all of make test-all,
+# including the exhaustive tests that .ci/run leaves out. The weekly run finds what a new PyTorch release breaks.
 name: checks
 on:
   pull_request:
@@ -26,3 +27,21 @@ jobs:
         with:
           python-version: "3.14"
       - run: make lint test
+
+  all:
+    if: github.event_name != 'pull_request'
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [test-slow, test-gpu, test-browser, test-grading, test-hosts, test-minimum, soak]
+    runs-on: ubuntu-latest # It has g++, Node.js, Chrome, iproute2 and Miniconda.
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      # Network namespaces need root. On these runners, $CONDA is a folder, but the Makefile expects the executable.
+      - run: >-
+          ${{ matrix.target == 'test-hosts' && 'sudo' || '' }}
+          make ${{ matrix.target }} PYTHON="$(command -v python)" CONDA="$CONDA/bin/conda"

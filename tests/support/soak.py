@@ -1,7 +1,8 @@
 """Soak test: start and stop many runs with faults, and check that they leak no resources.
 
-Usage: ``make soak``, or ``python tests/support/soak.py [rounds] [seed]``. A round has 160 runs, one for each engine,
-fault and method. Their order and lengths are random.
+Usage: ``make soak``, or ``python tests/support/soak.py [--subset] [rounds] [seed]``. A round has 160 runs, one for each
+engine, fault and method. The seed determines their order and lengths. With ``--subset``, a round has 30 runs, in which
+each engine still meets every fault and every method.
 """
 
 import gc
@@ -77,7 +78,12 @@ def count_open_files():
     return len(os.listdir("/dev/fd"))
 
 
-def main(rounds=1, seed=0):
+def list_cases(faults, is_subset):
+    """Return the ``(fault, method)`` pairs of one engine and round."""
+    return list(zip(itertools.cycle(faults), METHODS) if is_subset else itertools.product(faults, METHODS))
+
+
+def main(rounds=1, seed=0, is_subset=False):
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job would ignore the injected SIGINT
     for engine in FAULTS:  # a first run imports modules and opens files permanently
         run_once(engine, "none", lu.SyncSGD(2), random.Random(0))
@@ -89,7 +95,7 @@ def main(rounds=1, seed=0):
     outcomes = Counter()
     for engine, faults in FAULTS.items():
         start = time.perf_counter()
-        cases = rounds * list(itertools.product(faults, METHODS))
+        cases = rounds * list_cases(faults, is_subset)
         rng.shuffle(cases)
         for fault, method in cases:
             outcomes[engine, fault, run_once(engine, fault, method, rng)] += 1
@@ -112,4 +118,4 @@ if __name__ == "__main__":
     start_forkserver()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         tempfile.tempdir = folder
-        main(*map(int, sys.argv[1:]))
+        main(*(int(word) for word in sys.argv[1:] if word != "--subset"), is_subset="--subset" in sys.argv)

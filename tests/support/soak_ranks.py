@@ -1,6 +1,7 @@
 """The second part of ``make soak``: start two ranks with torchrun repeatedly, inject faults and check for leaks.
 
-Usage: ``python tests/support/soak_ranks.py [runs] [seed]``. The default 16 runs cover every method with every fault.
+Usage: ``python tests/support/soak_ranks.py [--subset] [rounds] [seed]``. A round has 16 runs, one for each method and
+fault. The seed determines their order. With ``--subset``, a round has 4 runs, in which each method meets one fault.
 """
 
 import itertools
@@ -19,22 +20,13 @@ from forked import Forked
 from ranks import TIMEOUT, format_options, free_port
 
 RANK_RUN = str(Path(__file__).resolve().with_name("rank_run.py"))
-METHOD_PAIRS = [("average", "sync-sgd"), ("push-sum", "ddp")]
+METHODS = ["push-sum", "ddp", "average", "sync-sgd"]
 FAULT_OPTIONS = {
     "none": format_options(samples=1600),
     "exception": format_options(fault="exception", victim=1),
     "kill": format_options(fault="kill", victim=1),
     "ctrl-c": format_options(fault="external", victim=1),
 }
-
-
-def generate_cases(seed):
-    """Yield ``(method, fault)`` pairs endlessly, without repeating one before all have occurred."""
-    faults = random.Random(seed).sample(list(FAULT_OPTIONS), len(FAULT_OPTIONS))
-    for offset in itertools.count():
-        for index, fault in enumerate(faults, offset):
-            for method in METHOD_PAIRS[index % len(METHOD_PAIRS)]:
-                yield method, fault
 
 
 def find_processes_in(folder):
@@ -100,20 +92,22 @@ def check_run(method, fault, folder):
     return f"exit code {exit_code}, ranks {sorted(report.get('error', 'finished') for report in reports)}"
 
 
-def main(runs=16, seed=0):
+def main(rounds=1, seed=0, is_subset=False):
+    cases = rounds * list((zip if is_subset else itertools.product)(METHODS, FAULT_OPTIONS))
+    random.Random(seed).shuffle(cases)
     start = time.perf_counter()
     outcomes = Counter()
-    for method, fault in itertools.islice(generate_cases(seed), runs):
+    for method, fault in cases:
         with tempfile.TemporaryDirectory() as folder:
             outcomes[fault, check_run(method, fault, folder)] += 1
 
-    print(f"torchrun: {runs} runs in {time.perf_counter() - start:.0f} s")
+    print(f"torchrun: {len(cases)} runs in {time.perf_counter() - start:.0f} s")
     for (fault, outcome), count in sorted(outcomes.items()):
         print(f"  {fault:<10} -> {outcome:<65} {count}")
 
 
 if __name__ == "__main__":
     if sys.platform == "linux":
-        main(*map(int, sys.argv[1:]))
+        main(*(int(word) for word in sys.argv[1:] if word != "--subset"), is_subset="--subset" in sys.argv)
     else:
         print("torchrun: skipped, because the leak checks need /proc and /dev/shm")
