@@ -1,6 +1,7 @@
 """Ranks pause together for an evaluation, whose callback can stop them and whose failure never blocks them."""
 
 import math
+from unittest import mock
 
 import pytest
 import rank_recipes
@@ -9,10 +10,23 @@ from ranks import TIMEOUT, check_agreement, outcome
 
 import minilayup as lu
 from minilayup.methods import DDP, SGP, DiLoCo, LocalSGD
+from minilayup.runtime.multinode.evaluation import RankEvaluator
+from minilayup.runtime.results.snapshot import Snapshot
 
 slow = pytest.mark.slow
 
 
+def test_training_loss_is_the_mean_over_batches_and_not_over_ranks():
+    def make_report(loss, batches):
+        return {"snapshot": vars(Snapshot(32, 4, 1.0, loss, [], [], [])), "batches": batches}
+
+    leader = mock.MagicMock()
+    with mock.patch("minilayup.runtime.multinode.evaluation.asdict"):
+        RankEvaluator._evaluate_on_leader(leader, [make_report(1.0, 3), make_report(5.0, 1), make_report(math.nan, 0)])
+    assert leader.evaluate.call_args.args[0].loss == (1 + 1 + 1 + 5) / 4
+
+
+@slow
 def test_callback_runs_on_the_leader_and_stops_all_ranks_after_the_round():
     leader, other = lu.launch(rank_recipes.stop_at_third_point, 2, [lu.SyncSGD(2), LocalSGD(2, steps=4), lu.LayUp(2)])
     for report, other_report in zip(leader, other):
@@ -66,6 +80,7 @@ def test_recipes_match_the_virtual_clock_across_checkpoints(tmp_path):
             torch.testing.assert_close(report[key], virtual[key])
 
 
+@pytest.mark.ci_cases("LayUp()")
 @slow
 @pytest.mark.parametrize("method", [lu.SyncSGD(2), lu.LayUp(2)], ids=str)
 def test_slow_evaluation_is_neither_training_time_nor_a_timeout(method):
@@ -73,6 +88,7 @@ def test_slow_evaluation_is_neither_training_time_nor_a_timeout(method):
     assert max(lu.launch(rank_recipes.evaluate_slowly, 2, method, patience)) < 3.5 * patience
 
 
+@slow
 @pytest.mark.parametrize("fault", ["kill", pytest.param("exception", marks=slow), pytest.param("freeze", marks=slow)])
 def test_next_rank_completes_the_evaluation_of_a_lost_leader(fault):
     silence = 3 if fault == "freeze" else TIMEOUT
