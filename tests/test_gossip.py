@@ -28,6 +28,7 @@ LINKS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("rule", ["push-sum", "inbox"])
 @pytest.mark.parametrize("link", LINKS)
 def test_push_sum_conserves_mass_and_weighted_sum_including_messages_in_flight(link, rule):
@@ -52,6 +53,7 @@ def test_push_sum_conserves_mass_and_weighted_sum_including_messages_in_flight(l
         assert sum(gossip.masses(0)) == gossip.workers
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("link", LINKS)
 def test_average_conserves_sum_including_messages_in_flight(link):
     gossip = GossipSimulation("average", link=LINKS[link])
@@ -65,6 +67,7 @@ def test_average_conserves_sum_including_messages_in_flight(link):
 GRAPHS = {**{name: name for name in TOPOLOGIES}, "a path": nx.path_graph(5), "a wheel": nx.wheel_graph(5)}
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None, derandomize=True)
 @given(
     exchange=st.sampled_from(["average", "push-sum", "relaxed", "inbox"]),
@@ -87,6 +90,7 @@ def test_conservation_holds_on_every_topology(exchange, graph, link, seed, sends
         assert all(mass / GRAIN == int(mass / GRAIN) for mass in gossip.masses(k))
 
 
+@pytest.mark.ci_cases("*-complete-*", "*-latency")
 @pytest.mark.parametrize("link", [slow_case("immediate"), slow_case("latency"), "loss, returned"])
 @pytest.mark.parametrize("graph", [name if name in ("complete", "ring") else slow_case(name) for name in GRAPHS])
 @pytest.mark.parametrize("exchange", ["average", "push-sum", "relaxed"])
@@ -197,6 +201,7 @@ def threaded_stats():
     return json.loads(process.stdout)
 
 
+@pytest.mark.slow
 def test_masses_and_counts_are_exact_on_real_threads(threaded_stats):
     """The message count depends on the interleaving, except for pairwise averaging with immediate delivery."""
     for stats in threaded_stats:

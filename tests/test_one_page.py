@@ -130,6 +130,7 @@ def train_with_library(task, method, slow):
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("slow", [{}, {0: 4.0}], ids=["equal", "straggler"])
 @pytest.mark.parametrize("workers", [1, 2, slow_case(4)])
 def test_layup_script_matches_library(task, workers, slow, monkeypatch):
@@ -156,6 +157,7 @@ def test_pd_asgd_script_matches_library(task, forwards, backwards, slow, monkeyp
     assert max(run.staleness()) > 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("blocks", [2, 3])
 def test_bll_script_matches_library(task, blocks):
     """The script runs on real threads here, because its result does not depend on their interleaving."""
@@ -199,6 +201,7 @@ def test_one_batch_in_flight_matches_torch_optim(task, train):
     assert is_bitwise_equal(trained, model)
 
 
+@pytest.mark.ci_cases("minilayup.one_page")
 @pytest.mark.slow
 @pytest.mark.parametrize("page", [one_page, one_page_pd_asgd, one_page_bll])
 def test_script_runs_standalone_and_learns(page, tmp_path):

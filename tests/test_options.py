@@ -274,6 +274,7 @@ def test_every_option_and_method_is_classified():
     assert set(BY_NAME.values()) == {type(method) for method in METHODS}
 
 
+@pytest.mark.ci_cases("virtual-all-*", "*-LayUp*", "processes-all-SyncSGD*", "*-all-Hogwild*")
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "method, engine, name",
@@ -304,6 +305,7 @@ def test_observing_a_run_does_not_change_it(method, engine, name, tmp_path, monk
         assert observed.score == plain.score
 
 
+@pytest.mark.ci_cases("*-LayUp*", "*-DDP*", "*-PDASGD*", "*-Pipeline*", "*-CO2*", "processes-*")
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "method, engine, key", list(sample_cases(EFFECTS, virtual=(50, 75), threads=(6, 19), processes=(1, 23)))

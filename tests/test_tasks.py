@@ -48,6 +48,7 @@ def test_language_model_loss_predicts_the_next_token() -> None:
 # Image tasks
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("model", ["mlp", "cnn", "resnet18"])
 def test_fashion_mnist_supports_each_model(model: str) -> None:
     task = tasks.fashion_mnist(model, skew=0.25)

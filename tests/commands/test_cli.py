@@ -37,6 +37,14 @@ def no_process_pool(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("minilayup.experiments.trials.map_in_processes", lambda work, jobs: enumerate(map(work, jobs)))
 
 
+@pytest.fixture
+def few_images(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shrink Fashion-MNIST for tests that ignore the score, because evaluation would dominate their short runs."""
+    (images, labels), _ = tasks.load_fashion_mnist(None)
+    splits = (images[:256], labels[:256]), (images[-16:], labels[-16:])
+    monkeypatch.setattr(tasks, "load_fashion_mnist", lambda folder: splits)
+
+
 def invoke(*arguments: object) -> Result:
     result = CliRunner().invoke(app, [str(argument) for argument in arguments])
     assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
@@ -110,12 +118,14 @@ def test_preset_help_counts_its_methods_and_names_the_rest() -> None:
     assert all(name in text for name in BY_NAME if BY_NAME[name] not in included)
 
 
+@pytest.mark.slow
 def test_doctor_reports_on_torch() -> None:
     result = invoke("doctor")
     assert result.exit_code == 0
     assert "torch" in result.stdout.lower()
 
 
+@pytest.mark.ci_cases("arguments0")
 @pytest.mark.slow
 @pytest.mark.parametrize("arguments", [["--help"], ["train", "--help"]])
 def test_cli_runs_as_a_module(arguments: list[str]) -> None:
@@ -127,6 +137,7 @@ def test_cli_runs_as_a_module(arguments: list[str]) -> None:
     assert process.stderr == ""
 
 
+@pytest.mark.slow
 def test_train_prints_a_curve() -> None:
     result = invoke("train", "layup", "--model", "small-mlp", "--samples", 128)
     assert result.exit_code == 0
@@ -136,6 +147,7 @@ def test_train_prints_a_curve() -> None:
     assert "LayUp() on Fashion-MNIST subset, small-mlp: test accuracy" in result.stdout
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("method", "threads"), [("sgd", 1), ("sync-sgd", 3), ("hogwild", 3), ("pd-asgd", 3), ("layup", 3)]
 )
@@ -148,6 +160,7 @@ def test_train_reports_the_loss_of_a_task_without_accuracy(method: str, threads:
 
 
 @pytest.mark.parametrize("name", BY_NAME)
+@pytest.mark.usefixtures("few_images")
 def test_train_every_method(name: str) -> None:
     single_threaded = ("sgd", "feedback-alignment")
     workers = [] if name in single_threaded else ["--workers", 3]
@@ -509,7 +522,7 @@ def test_interrupted_race_reports_finished_runs(tmp_path: Path) -> None:
     assert saved["notes"][-1] in (tmp_path / "report.html").read_text(encoding="utf-8")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_interrupted_preview_reports_finished_runs(tmp_path: Path) -> None:
     code, output, errors = interrupt_race("race", "--workers", 2, "--engine", "threads", "--out", tmp_path)
     assert code == 130, output + errors
@@ -531,7 +544,7 @@ def test_interrupted_train_ends_quietly(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("no_process_pool")
+@pytest.mark.usefixtures("no_process_pool", "few_images")
 def test_compare_passes_workers_only_to_multithreaded_methods(tmp_path: Path) -> None:
     names = ["feedback-alignment", "greedy"]
     options = ["--workers", 2, "--samples", 64, "--seeds", 1, "--out", tmp_path / "out", "--cache", tmp_path / "cache"]
@@ -629,6 +642,7 @@ def test_exchanges_compares_every_rule(tmp_path: Path, monkeypatch: pytest.Monke
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("command", "flag"),
     [
@@ -642,7 +656,7 @@ def test_exchanges_compares_every_rule(tmp_path: Path, monkeypatch: pytest.Monke
         ("compare layup --seeds 1 --configurations 2", "--probability 0.5"),
     ],
 )
-@pytest.mark.usefixtures("no_process_pool")
+@pytest.mark.usefixtures("no_process_pool", "few_images")
 def test_flag_without_an_effect_gets_a_warning(
     command: str, flag: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

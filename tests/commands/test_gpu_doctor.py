@@ -211,6 +211,7 @@ def test_tf32_rounding_is_well_within_the_tolerance(inject, name):
     assert 0 < CHECKS[name](["cpu"]).values["error"] < agreement.ROUNDING / 3
 
 
+@pytest.mark.ci_cases("layup-*", "sync-sgd-1", "pd-asgd-0", "lapsgd-1", "pipeline-0")
 @pytest.mark.slow
 @pytest.mark.parametrize("straggler", [0, 1])
 @pytest.mark.parametrize("name", METHODS)

@@ -57,6 +57,7 @@ def test_package_includes_notebooks_but_not_solutions() -> None:
     assert set(list_packaged_files(LESSONS)) == {file for file in LESSONS.rglob("*.*") if not excluded & {*file.parts}}
 
 
+@pytest.mark.slow
 def test_installed_package_copies_only_missing_notebooks(installed: Path) -> None:
     folder = bundled.lesson_folder(Path("mine"))
     assert folder == installed / "mine"
@@ -127,6 +128,7 @@ def course(tmp_path, monkeypatch):
     return course
 
 
+@pytest.mark.slow
 def test_answers_do_not_block_a_pull_and_only_untouched_files_are_updated(course, capsys):
     assert bundled.lesson_folder() == course.own
     assert not list(course.own.rglob("solutions"))
@@ -156,6 +158,7 @@ def test_answers_do_not_block_a_pull_and_only_untouched_files_are_updated(course
     assert not capsys.readouterr().out
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("change", ["run", "damaged", "project", "no record", "damaged record"])
 def test_upgrade_keeps_any_work(course, change, capsys):
     bundled.lesson_folder()
@@ -176,6 +179,7 @@ def test_upgrade_keeps_any_work(course, change, capsys):
     assert file.name in capsys.readouterr().out
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("has_pulled", [False, True], ids=["before the pull", "after a conflict"])
 def test_answers_in_the_checkout_come_along(course, has_pulled, capsys):
     course.answer(course.tracked)
@@ -225,6 +229,8 @@ UPGRADES = [
 ]
 
 
+@pytest.mark.sampled
+@pytest.mark.ci_cases("pull --autostash", "stash*", "commit -am Answers", "*--theirs*", "*--rebase --autostash", "mv *")
 @pytest.mark.parametrize("steps", UPGRADES)
 def test_work_arrives_from_any_state_and_survives_two_upgrades(course, steps, capsys):
     course.answer(course.tracked)
@@ -263,6 +269,7 @@ def test_every_version_that_the_advice_discards_arrives_and_other_changes_stay(c
     assert "Answers" in git(course.clone, "log", "--branches")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("strategy", ["patience", "ours"], ids=["conflict", "clean merge"])
 def test_work_that_was_pushed_to_a_fork_arrives_and_its_history_stays(course, strategy, capsys):
     git(course.clone, "clone", "--bare", ".", "../fork")
@@ -330,6 +337,7 @@ def test_only_real_links_to_the_repository_change(course):
     assert course.read("damaged.ipynb") == link
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("place", ["notebooks/project", "minilayup-lessons", "minilayup-lessons/project"])
 def test_start_from_a_subfolder_of_a_moved_clone_opens_the_answers(course, place, monkeypatch):
     course.answer(bundled.lesson_folder())
@@ -402,6 +410,7 @@ def test_authors_open_the_notebooks_themselves(course):
     assert not git(course.clone, "status", "--porcelain", "--ignored")
 
 
+@pytest.mark.slow
 def test_folder_of_a_checkout_has_working_links_and_solutions_only_through_reveal(tmp_path, monkeypatch, capsys):
     folder = bundled.lesson_folder(tmp_path)
     for file in [*folder.glob("*.ipynb"), *folder.rglob("*.md")]:
@@ -425,6 +434,7 @@ def test_unwritable_folder_is_rejected(installed: Path) -> None:
         bundled.lesson_folder(Path("file"))
 
 
+@pytest.mark.slow
 def test_lab_starts_jupyterlab_in_notebook_folder(installed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     commands: list[list[str]] = []
     monkeypatch.setattr("minilayup.commands.course.find_spec", lambda name: object())
@@ -447,6 +457,7 @@ def test_lab_starts_jupyterlab_in_notebook_folder(installed: Path, monkeypatch: 
     ]
 
 
+@pytest.mark.slow
 def test_every_link_in_a_student_folder_opens(installed: Path) -> None:
     shutil.copytree(ROOT / "docs", bundled.PACKAGE / "_docs")
     shutil.copytree(ROOT / "data", bundled.PACKAGE / "_data")

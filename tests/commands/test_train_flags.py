@@ -57,6 +57,7 @@ def test_cases_cover_every_flag():
     assert used | {"method"} == set(signature(command.train).parameters)
 
 
+@pytest.mark.sampled
 @pytest.mark.filterwarnings("ignore:Nothing is downloaded")
 @pytest.mark.parametrize(("flags", "task_options", "options"), CASES, ids=[case[0].split()[0] for case in CASES])
 def test_flags_match_the_same_call_of_train(flags, task_options, options, tmp_path, monkeypatch):

@@ -99,7 +99,7 @@ def test_gossip_module_has_all_exchange_rules():
 
 
 @pytest.mark.slow
-def test_grading_functions_export_grade_and_write(tmp_path):
+def test_grading_functions_export_grade_and_write(tmp_path, forked_kernels):
     from minilayup.course import grading
 
     grading.export(tmp_path / "handout", ["00"])

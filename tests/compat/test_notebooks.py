@@ -18,12 +18,19 @@ def read_code_cells(text):
 
 FOLDER = Path(__file__).with_name("notebooks")
 CURRENT = [read_code_cells(path.read_bytes()) for path in FOLDER.parents[2].glob("notebooks/*.ipynb")]
-NOTEBOOKS = {
-    f"{path.stem}-{name}": cells
-    for path in sorted(FOLDER.glob("*.json"))
-    for name, cells in json.loads(path.read_text(encoding="utf-8")).items()
-    if cells not in CURRENT  # tests/course runs those.
-}
+
+
+def find_distinct_notebooks():
+    """Return the cells of each released notebook once, except for the current ones, which tests/course runs."""
+    notebooks = {}
+    for path in sorted(FOLDER.glob("*.json")):
+        for name, cells in json.loads(path.read_text(encoding="utf-8")).items():
+            if cells not in [*CURRENT, *notebooks.values()]:
+                notebooks[f"{path.stem}-{name}"] = cells
+    return notebooks
+
+
+NOTEBOOKS = find_distinct_notebooks()
 
 
 def run_cells(name, folder):
@@ -37,6 +44,7 @@ def run_cells(name, folder):
         shell.run_cell(cell).raise_error()
 
 
+@pytest.mark.ci_cases("9e1a84e-09_*", "ce1e980-04_*", "1d36fb8-07_*", "bf91c5b-01_*", "62d90c3-03_*")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NOTEBOOKS)
 def test_released_notebook_runs(name, tmp_path):

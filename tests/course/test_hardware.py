@@ -30,6 +30,7 @@ def runs(hardware):
     return [hardware.run(lu.SyncSGD(2), "$ync <b>", samples=512), hardware.run(lu.Hogwild(4), samples=512)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "method, options, speedup, staleness",
     [
@@ -46,16 +47,20 @@ def test_prediction_follows_from_the_step_time(method, options, speedup, stalene
     assert predicted.staleness == pytest.approx(staleness, rel=0.2)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", [lu.SyncSGD(2), lu.SyncPipeline(2)], ids=str)
 def test_tiny_batches_predict_the_communication_of_full_ones(method):
     link = lu.Link(bandwidth=2e6)
     engine = lu.Virtual(forward=0.04 / 3, backward=0.08 / 3, cost="flops", jitter=0)
-    full = lu.train(small_task(), method, samples=64 * 24, link=link, engine=engine, progress=False)
+    full = lu.train(
+        small_task(), method, samples=64 * 24, link=link, engine=engine, evaluate_every=10**9, progress=False
+    )
     predicted = predict(small_task(), method, 64, STEP, link=link)
     assert predicted.traffic == pytest.approx(full.bytes_put / 24 / 1e6)
     assert predicted.throughput == pytest.approx(full.samples_per_second, rel=0.05)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("method", "steady"), [(lu.Hogwild(8), 6.0), (lu.PDASGD(1, 1, slack=8, update="block"), 9.0)], ids=str
 )
@@ -63,6 +68,7 @@ def test_predicted_staleness_is_that_of_a_long_run(method, steady):
     assert predict(lu.tasks.fashion_mnist("cnn"), method, 64, STEP).staleness == pytest.approx(steady, rel=0.05)
 
 
+@pytest.mark.slow
 def test_run_measures_a_learning_curve_on_request(hardware, monkeypatch):
     monkeypatch.setitem(hardware._step_times, "vision", STEP)
     assert len(hardware.run(lu.SGD(), samples=2_048).result.points) == 2
@@ -138,6 +144,7 @@ def test_gpu_workload_is_large_and_trains(name):
     assert loss.isfinite()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", WORKLOADS)
 @pytest.mark.parametrize(("free", "least"), [(3.2e9, 8), (14.5e9, 40), (80e9, 128)], ids=["4 GB", "T4", "80 GB"])
 def test_gpu_workload_fits_at_every_slider_position(monkeypatch, name, free, least):
@@ -155,6 +162,7 @@ def test_gpu_workload_fits_at_every_slider_position(monkeypatch, name, free, lea
     assert batch_size >= least
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", [lu.LayUp(2), lu.BLL(2)], ids=str)
 def test_prediction_for_the_gpu_workload_computes_about_one_tiny_batch(monkeypatch, method):
     products = []

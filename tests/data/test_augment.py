@@ -112,6 +112,7 @@ def test_cifar_augmentation_is_opt_in(monkeypatch, name):
         tasks.make("fashion-mnist", augment=True)
 
 
+@pytest.mark.slow
 def test_augmented_run_is_bitwise_reproducible():
     rng = torch.Generator().manual_seed(0)
     x = torch.randn(64, 1, 28, 28, generator=rng)
@@ -126,6 +127,7 @@ def test_augmented_run_is_bitwise_reproducible():
     assert not torch.equal(models[0], models[2])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("skew", [0.0, 1.0])
 @pytest.mark.parametrize("method", [lu.SyncSGD(2), lu.LocalSGD(2, steps=3), lu.LayUp(3)], ids=str)
 def test_augment_receives_the_seed_and_each_batch_index_once(method, skew):

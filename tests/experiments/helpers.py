@@ -22,6 +22,7 @@ def toy_task(name: str = "toy") -> lu.Task:
 def compare(methods, task: lu.Task | None = None, **options) -> lu.Comparison:
     """Run a short comparison on the virtual clock, without tuning unless ``rates`` is passed."""
     defaults = {"engine": "virtual", "samples": 96, "batch_size": 8, "seeds": 2, "progress": False}
+    defaults["evaluate_every"] = options.get("samples", 96) // 2  # The default ten would cost more than the training.
     if "rates" not in options:
         defaults["rule"] = lu.rules.SGD()
     return lu.compare(task or toy_task(), methods, **{**defaults, **options})

@@ -24,4 +24,5 @@ def make_task() -> lu.Task:
 
 def train(method: lu.Method, **options) -> lu.Result:
     defaults = {"engine": NO_JITTER, "samples": 40 * BATCH, "batch_size": BATCH, "progress": False}
+    defaults["evaluate_every"] = 20 * BATCH
     return lu.train(make_task(), method, **{**defaults, **options})

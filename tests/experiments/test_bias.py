@@ -18,6 +18,7 @@ def test_bias_is_zero_without_staleness(method: lu.Method) -> None:
     assert all(s.cosine == pytest.approx(1, abs=1e-6) and s.norm == pytest.approx(1, abs=1e-6) for s in bias.samples)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", [lu.SGD("block"), lu.SyncSGD(2)], ids=str)
 @pytest.mark.parametrize("option", [{"max_grad_norm": 0.01}, {"autocast": "float16"}], ids=str)
 def test_clipping_and_loss_scaling_are_not_bias(method: lu.Method, option: dict) -> None:
@@ -53,6 +54,7 @@ def test_bias_on_a_quadratic_matches_delayed_descent() -> None:
     assert bias.relative_error() == bias.relative_error(layer=0) == pytest.approx(sum(errors) / len(errors))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", [lu.Hogwild(3), lu.LayUp(2), lu.PDASGD(1, 2)], ids=str)
 def test_measuring_does_not_change_a_virtual_run(method: lu.Method) -> None:
     def loss_with_dropout(module: nn.Module, batch: tuple[torch.Tensor, torch.Tensor]) -> torch.Tensor:

@@ -75,6 +75,7 @@ def test_sgd_equals_a_plain_loop(run, tmp_path):
     torch.testing.assert_close(list(result.model.parameters()), list(model.parameters()), atol=1e-4, rtol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("default_sigint_handler")
 def test_interrupted_run_continues(run, monkeypatch, capsys):
     def interrupt(*words, **options):
@@ -90,6 +91,7 @@ def test_interrupted_run_continues(run, monkeypatch, capsys):
     assert "Epoch 1:" not in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["ddp", "layup"])
 def test_workers_and_model_have_their_own_checkpoints(run, method, tmp_path, monkeypatch):
     monkeypatch.setattr(lu.models, "resnet18", lambda channels: make_shallow().append(torch.nn.Tanh()))

@@ -13,6 +13,7 @@ from minilayup.experiments.compare import best_rate, score_curve
 from tests.experiments.helpers import METHODS, QUADRATIC, compare, runs_with_scores
 
 
+@pytest.mark.slow
 def test_all_methods_start_from_the_same_weights() -> None:
     comparison = compare(METHODS, rule=lu.rules.SGD(lr=0.0))  # The final weights equal the initial ones.
     assert list(comparison.results) == [str(method) for method in METHODS]
@@ -47,6 +48,7 @@ def test_each_method_gets_at_most_one_device_per_replica() -> None:
         compare([lu.SGD(), lu.SyncSGD(2)], devices=["cuda:77", "cuda:78"])
 
 
+@pytest.mark.slow
 def test_tuning_selects_the_best_rate_per_method() -> None:
     """With curvature 1, learning rate 1 converges in one step, but it is unstable at staleness 1."""
     grid = (0.25, 1.0, 1.75, 1e30)
@@ -88,6 +90,7 @@ def test_diverged_runs_are_reported_and_excluded_from_means() -> None:
     json.dumps(comparison.to_dict(), allow_nan=False)
 
 
+@pytest.mark.slow
 def test_interrupted_comparison_keeps_finished_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     train = trials.train
     done = []

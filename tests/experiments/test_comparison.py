@@ -50,6 +50,7 @@ def test_best_final_score_depends_on_the_metric(metric: str, best: str) -> None:
     assert next(iter(lu.Comparison("two seeds", results).rank())) == best
 
 
+@pytest.mark.slow
 def test_table_has_one_row_per_method_and_explains_caveats() -> None:
     comparison = compare(METHODS, target=0.99)
     table = comparison.table()
@@ -120,6 +121,7 @@ def test_html_is_escaped() -> None:
     assert "script" not in TextCollector(comparison.table()._repr_html_()).tags
 
 
+@pytest.mark.slow
 def test_plot_gives_each_method_a_distinct_style() -> None:
     from matplotlib import pyplot as plt
 
@@ -132,6 +134,7 @@ def test_plot_gives_each_method_a_distinct_style() -> None:
     plt.close("all")
 
 
+@pytest.mark.slow
 def test_json_and_csv_contain_every_run(tmp_path: Path) -> None:
     comparison = compare(METHODS, target=0.2)
     saved = json.loads(comparison.to_json(tmp_path / "all.json").read_text("utf-8"), parse_constant=pytest.fail)
@@ -208,6 +211,7 @@ def test_display_without_a_target_compares_throughput_and_states_the_step_time()
     assert str(lu.Comparison("empty", {"a": []})).startswith("a has no finished run")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("method", "differs"),
     [(lu.LayUp(4), False), (lu.LocalSGD(4, steps=3), False), (lu.BackupSGD(4, backup=0), False), (lu.Hogwild(4), True)],

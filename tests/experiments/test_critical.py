@@ -61,6 +61,7 @@ def test_threshold_with_constant_staleness_matches_theory(slack: int) -> None:
     assert critical.mean == pytest.approx(theory.delay_border(1 + slack), rel=critical.resolution + 0.01)
 
 
+@pytest.mark.slow
 def test_bracket_has_adjacent_rates_that_succeed_and_fail() -> None:
     critical = search(steps=4, samples=3200)
     reached, failed = critical.brackets[0]
@@ -109,6 +110,7 @@ def test_optimizer_schedule_and_stragglers_are_passed_to_train() -> None:
     assert search(lu.Hogwild(2), slow={1: 2.0}, steps=3, samples=800).method == "Hogwild()"
 
 
+@pytest.mark.slow
 def test_search_takes_one_run_per_step_and_untested_bound() -> None:
     assert search(steps=5, samples=800).runs == 5
     assert search(low=1.9, steps=2).runs == 3  # The search ends at low, so it must test low too.
@@ -130,6 +132,7 @@ def test_result_has_statistics_text_and_json(capsys: pytest.CaptureFixture[str])
     assert capsys.readouterr().out == ""
 
 
+@pytest.mark.slow
 def test_bounds_that_exclude_the_threshold_are_rejected() -> None:
     with pytest.raises(ArgumentError, match=r"low=3 does not reach .* with seed 0.*Decrease low="):
         search(low=3.0, steps=2)
@@ -137,6 +140,7 @@ def test_bounds_that_exclude_the_threshold_are_rejected() -> None:
         search(high=1.5, steps=2)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "options, pattern",
     [

@@ -81,6 +81,7 @@ def test_key_survives_redefinition_comments_and_training():
     assert run_notebook("# A comment.\nunused = 1\n" + NOTEBOOK).key() == key
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("old", "new"),
     [
@@ -171,6 +172,7 @@ def test_tensors_of_any_layout_and_dtype_are_told_apart():
     assert len({fingerprint(tensor, "tensor") for tensor in tensors}) == len(tensors)
 
 
+@pytest.mark.slow
 def test_notebook_code_runs_in_the_pool_and_is_cached(tmp_path, monkeypatch):
     expected = run_notebook(NOTEBOOK + HOOK).run()
     monkeypatch.setattr(trials, "train", lambda *_, **__: pytest.fail("The trial ran in this process."))

@@ -22,6 +22,7 @@ def test_flop_count_matches_closed_form() -> None:
     assert counted.beta == counted.backward / counted.forward
 
 
+@pytest.mark.slow
 def test_utilization_is_achieved_rate_over_peak() -> None:
     run = train(lu.SGD(), engine="threads")
     task = make_task()
@@ -70,6 +71,7 @@ def precisions() -> Iterator[None]:
     conv.fp32_precision = previous_conv
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("precisions")
 def test_peak_follows_the_tf32_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     def get_format(task: lu.Task, **options) -> str:

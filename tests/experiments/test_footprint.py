@@ -11,6 +11,7 @@ from tests.experiments.small_mlp import BATCH, CLASSES, INPUTS, LAYER_SIZES, NO_
 ACTIVATION_BYTES = 4 * BATCH * (INPUTS + 2 * WIDTH + CLASSES) + 4
 
 
+@pytest.mark.slow
 def test_activation_memory_scales_with_batches_in_flight() -> None:
     options = {"samples": 60 * BATCH, "batch_size": BATCH, "engine": NO_JITTER}
     per_batch = footprint(make_task(), lu.SGD(), **options).activations

@@ -10,6 +10,7 @@ from minilayup.experiments.measure import ages, in_flight, instrument, staleness
 from tests.experiments.small_mlp import BATCH, train
 
 
+@pytest.mark.slow
 def test_idle_fractions_match_closed_forms() -> None:
     """With a straggler that is three times slower, the other synchronous workers are idle two thirds of the time."""
     assert train(lu.SyncSGD(3), slow={2: 3.0}).waiting == pytest.approx([2 / 3, 2 / 3, 0])
@@ -20,6 +21,7 @@ def test_idle_fractions_match_closed_forms() -> None:
     assert train(lu.SGD(), trace=False).waiting == []
 
 
+@pytest.mark.slow
 def test_straggler_delay_does_not_count_as_idle_time() -> None:
     run = train(lu.Hogwild(1), engine="threads", slow={0: 20.0})
     slept = sum(event.end - event.start for event in run.trace.events("slowed"))
@@ -28,6 +30,7 @@ def test_straggler_delay_does_not_count_as_idle_time() -> None:
     assert run.waiting[0] < 0.5
 
 
+@pytest.mark.slow
 def test_batches_in_flight_equal_threads_plus_slack() -> None:
     run = train(lu.PDASGD(1, 1, slack=1), samples=400 * BATCH)
     fractions = in_flight(run.trace, 100.0, 700.0)

@@ -34,6 +34,7 @@ def test_finished_runs_keep_no_replica(monkeypatch):
     assert alive == [0, 0]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_writable", [True, False])
 def test_run_of_a_comparison_can_be_resumed(is_writable, tmp_path, monkeypatch, recwarn):
     direct = lu.train(toy_task(), lu.LayUp(2), rule=RULE, samples=96, batch_size=8, engine="virtual", progress=False)

@@ -218,6 +218,7 @@ def test_callback_sees_each_run_once_and_can_stop_it_at_the_start():
     assert len(comparison.table().rows) == 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_cached", [False, True])
 def test_warnings_are_shown_once_per_call(is_cached, tmp_path):
     def schedule(samples):

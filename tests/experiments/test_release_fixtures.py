@@ -57,6 +57,7 @@ def test_results_json_loads_without_loss(release: Path) -> None:
     assert [row[0] for row in comparison.table().rows] == ["stable"]
 
 
+@pytest.mark.ci_cases("ce1e980")
 @pytest.mark.slow
 def test_rerun_leaves_old_cache_intact_and_keeps_the_results_format(release: Path, tmp_path: Path) -> None:
     folder = shutil.copytree(release / "cache", tmp_path / "cache")

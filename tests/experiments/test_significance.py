@@ -21,7 +21,7 @@ def test_two_methods_are_compared_by_a_paired_t_test() -> None:
     assert p_values == {"same": 1.0, "always 1 more": 0.0}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_false_positives_are_rare_and_real_differences_are_detected() -> None:
     rng = np.random.default_rng(0)
     false_positives = 0

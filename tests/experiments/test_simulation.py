@@ -21,6 +21,7 @@ def simulate(method, model=LAYERS, **options):
     return prediction
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "method, options, step_time, exchanges",
     [
@@ -47,6 +48,7 @@ def waiting(step_time, options):
     return 1 - 0.06 * (1.25 if "slow" in options else 1) / step_time
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("exchange, models", [("average", 2), ("push-sum", 1)])
 def test_gossip_completes_no_more_than_the_link_can_carry(exchange, models):
     prediction = simulate(lu.LayUp(4, exchange=exchange, probability=1.0), link=lu.Link(bandwidth=5e8))
@@ -55,6 +57,7 @@ def test_gossip_completes_no_more_than_the_link_can_carry(exchange, models):
     assert 0.6 * limit < prediction.exchanges <= limit
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "method, models",
     [

@@ -23,6 +23,7 @@ def test_sweep_compares_under_each_condition(tmp_path: Path) -> None:
             target=0.4,
             samples=480,
             batch_size=8,
+            evaluate_every=160,
             seeds=3,
             rule=lu.rules.SGD(lr=0.3),
             engine="virtual",

@@ -78,6 +78,7 @@ def test_throughput_is_exact_without_jitter_away_from_critical_load(forward, bac
     assert rate == pytest.approx(theory.throughput(forward, backward, beta), rel=1e-9)
 
 
+@pytest.mark.ci_cases("1-2-1")
 @pytest.mark.slow
 @pytest.mark.parametrize("forward, backward, slack", [(1, 1, 1), (1, 2, 0), (1, 2, 1), (1, 2, 4), (1, 3, 1), (2, 1, 1)])
 def test_throughput_is_within_three_percent_with_jitter(forward, backward, slack):
@@ -127,6 +128,7 @@ def staleness(layout: str, seed: int, batches: int = 100) -> Staleness:
     return Staleness(mean=fmean(taus), maximum=max(taus))
 
 
+@pytest.mark.ci_cases("hogwild layer-*")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "layout, mean, largest",
@@ -154,6 +156,7 @@ def test_hogwild_in_lockstep_has_mean_staleness_one():
     assert [trace.mean_staleness(layer) for layer in range(1, LAYERS)] == [1.0] * (LAYERS - 1)
 
 
+@pytest.mark.ci_cases("1:2 queue 1-*")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "layout, low, high",
@@ -207,6 +210,7 @@ def test_stability_threshold_matches_reference_values():
     assert {tau: round(theory.delay_border(tau), 4) for tau in expected} == expected
 
 
+@pytest.mark.ci_cases("1")
 @pytest.mark.slow
 @pytest.mark.parametrize("slack", [0, 1, 3])
 def test_training_is_stable_only_below_the_threshold(slack):
@@ -363,6 +367,7 @@ def test_layup_drift_is_the_fixed_point_of_the_covariance(workers, probability):
     assert theory.layup_drift(0.1, 3, workers, probability) == pytest.approx(drift, abs=1e-9)
 
 
+@pytest.mark.slow
 def test_drift_of_layup_matches_training():
     method = lu.LayUp(4, probability=0.5)
     result, start = train_noisy_quadratic(method, curvature=0.0, eta=1e-4, batches=1_200, every=7, jitter=1.0)

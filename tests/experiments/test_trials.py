@@ -37,6 +37,7 @@ print("done")
 """
 
 
+@pytest.mark.slow
 def test_cached_outcomes_match_direct_runs_and_are_reused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     jobs = [Trial(QUADRATIC, method, {**OPTIONS, "slow": {0: 3.0}}) for method in METHODS]
     jobs += [Trial(QUADRATIC, lu.SGD(), {**OPTIONS, "rule": lu.rules.SGD(1e30)})]
@@ -88,6 +89,7 @@ def test_key_depends_on_every_argument_and_the_machine(monkeypatch: pytest.Monke
     assert reference.key() != before
 
 
+@pytest.mark.slow
 def test_abandoned_run_all_resumes_from_the_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pending = [Trial(QUADRATIC, lu.SGD(), {**OPTIONS, "seed": seed}) for seed in range(6)]
     outcomes = run_all(pending, tmp_path)
@@ -108,7 +110,7 @@ def test_abandoned_run_all_resumes_from_the_cache(tmp_path: Path, monkeypatch: p
     assert len(submitted) == 4
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_interrupted_script_leaves_no_process(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(SCRIPT)
     command = [sys.executable, str(tmp_path / "script.py"), str(tmp_path / "cache")]

@@ -10,7 +10,7 @@ import minilayup as lu
 from minilayup.experiments.tuning import PARAMETERS, Search
 from tests.experiments.tiny_task import make_tiny_task
 
-OPTIONS = {"samples": 256, "batch_size": 8, "engine": "virtual", "progress": False}
+OPTIONS = {"samples": 256, "batch_size": 8, "evaluate_every": 128, "engine": "virtual", "progress": False}
 
 
 def search_landscape(method, get_seconds, budget, **options):
@@ -69,6 +69,7 @@ def test_adamw_is_tuned_around_its_own_rate():
     assert search.best.rule == lu.rules.AdamW(0.004, betas=(0.9, 0.999), weight_decay=0.5)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("target", [None, 0.8])
 def test_compare_runs_and_reports_the_tuned_configurations(target):
     methods = {"sync": lu.SyncSGD(2), "local": lu.LocalSGD(2)}

@@ -11,6 +11,7 @@ import minilayup as lu
 SHORT_RUN = ["--gpu", "--epochs", "1", "--lr", "1e-4"]
 
 
+@pytest.mark.ci_cases("layup-one-way-2")
 @two_gpus
 @pytest.mark.parametrize(("method", "replicas"), [("pd-asgd", 1), ("ddp", 2), ("layup", 2), ("layup-one-way", 2)])
 def test_resnet18_trains_in_wall_clock_time(method, replicas, tmp_path, monkeypatch):

@@ -48,6 +48,7 @@ def shuffle_on(device):
             yield x[indices], y[indices]
 
 
+@pytest.mark.ci_cases("*-cpu-two GPUs", "layup-*")
 @simulated_only
 @placements
 @pytest.mark.parametrize("source", ["cpu", ONE_GPU[0]])

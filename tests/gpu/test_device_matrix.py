@@ -8,6 +8,7 @@ from tests.project.support_matrix import can_train, read_matrix
 MATRIX = read_matrix()
 
 
+@pytest.mark.ci_cases("*-devices1")
 @pytest.mark.parametrize(
     ("column", "devices"), [("One GPU", ONE_GPU), pytest.param("Several GPUs", TWO_GPUS, marks=two_gpus)]
 )

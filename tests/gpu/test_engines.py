@@ -49,6 +49,7 @@ def test_layup_averaged_model_matches_the_cpu(devices, engine):
         assert torch.allclose(displacement, torch.full((15,), -lr * 100 / 4), atol=0.1 * lr * 100 / 4)
 
 
+@pytest.mark.ci_cases("DDP-*", "LayUp average-*", "SGP-two GPUs", "CO2-two GPUs")
 @placements
 @pytest.mark.parametrize("name", MULTIPROCESS_METHODS)
 def test_methods_learn_on_the_process_engine_and_free_gpu_memory(name, devices):
@@ -70,6 +71,7 @@ def test_methods_learn_on_the_process_engine_and_free_gpu_memory(name, devices):
     assert gpu.memory_allocated(0) <= before
 
 
+@pytest.mark.exhaustive
 @simulated_only
 def test_workers_release_cuda_ipc_memory():
     """CUDA IPC memory that a worker does not release stays allocated until the allocating process exits."""
@@ -78,6 +80,7 @@ def test_workers_release_cuda_ipc_memory():
     assert gpu.never_closed() == 0
 
 
+@pytest.mark.ci_cases("DDP-two GPUs", "LayUp average-*", "LayUp push-sum-two GPUs", "DiLoCo-two GPUs")
 @placements
 @pytest.mark.parametrize("name", MULTIPROCESS_METHODS)
 def test_methods_learn_under_torchrun(name, devices):

@@ -40,6 +40,7 @@ def run_groups(groups, count, folder):
     return texts
 
 
+@pytest.mark.exhaustive
 def test_quick_experiment_runs_on_the_available_gpus(count, tmp_path):
     sources = [source for _, source in code_cells(NOTEBOOKS / "quick_gpu_experiment.ipynb")]
     (texts,) = run_groups([sources], count, tmp_path)
@@ -50,8 +51,9 @@ def test_quick_experiment_runs_on_the_available_gpus(count, tmp_path):
     assert f"{DEVICE_TYPE}:{count}" not in printed
 
 
-def test_lessons_train_on_the_available_gpus(count, tmp_path):
-    lessons = sorted([*METHOD_LESSONS, "10"])
+@pytest.mark.ci_cases("layup-2")
+@pytest.mark.parametrize("lessons", [["09"], sorted({*METHOD_LESSONS, "10"} - {"09"})], ids=["layup", "others"])
+def test_lessons_train_on_the_available_gpus(lessons, count, tmp_path):
     groups = [
         [source for id, source in code_cells(notebook(lesson)) if id == "setup" or id.startswith(HARDWARE_PREFIX)]
         for lesson in lessons

@@ -62,6 +62,7 @@ def test_host_cost_benchmark_uses_the_gpus(library, monkeypatch):
     assert " none " in suite.main_table([result])  # It has no bound.
 
 
+@pytest.mark.ci_cases("GPU")
 @pytest.mark.filterwarnings("ignore:The schedule keeps")  # This short race ends early in its warm-up.
 @pytest.mark.parametrize("devices", [["cpu"], ONE_GPU], ids=["CPU", "GPU"])
 def test_race_uses_the_fast_configuration_only_on_gpus_and_says_so(devices):

@@ -23,6 +23,7 @@ train_module = import_module("minilayup.train")  # the attribute minilayup.train
 methods = pytest.mark.parametrize("method", METHODS, ids=str)
 
 
+@pytest.mark.ci_cases("*-two GPUs")
 @simulated_only
 @placements
 @methods
@@ -45,6 +46,7 @@ def test_method_matches_the_cpu_bit_for_bit(monkeypatch, method, devices):
     assert on_gpu.bytes_put == on_cpu.bytes_put
 
 
+@pytest.mark.ci_cases("*-two GPUs")
 @simulated_only
 @placements
 @methods
@@ -55,6 +57,7 @@ def test_threads_race_only_on_weights(races, method, devices):
     assert {race: count for race, count in races().items() if not race.startswith("weights")} == {}
 
 
+@pytest.mark.ci_cases("LayUp*-two GPUs", "SyncSGD*", "PDASGD*-one GPU")
 @simulated_only
 @placements
 @methods

@@ -63,6 +63,7 @@ class RecordOperations(TorchDispatchMode):
         return output
 
 
+@pytest.mark.ci_cases("LayUp*")
 @simulated_only
 @two_gpus
 @pytest.mark.parametrize(

@@ -166,6 +166,7 @@ def test_divergence_is_detected_in_the_last_batch():
         lu.train(small_task(), lu.Hogwild(2), devices=ONE_GPU, rule=lu.rules.SGD(1e30), **{**OPTIONS, "samples": 48})
 
 
+@pytest.mark.ci_cases("LayUp()")
 @pytest.mark.parametrize("method", [lu.SGD(), lu.LayUp(2), lu.PDASGD(1, 2)], ids=str)
 def test_result_keeps_only_its_model_in_gpu_memory(method, tmp_path):
     def allocated_bytes():

@@ -80,6 +80,7 @@ def test_only_a_trace_or_a_link_paces_and_its_events_do_not_spin(scheduler):
         assert scheduler.waits.count(False) <= spinning + 2
 
 
+@pytest.mark.ci_cases("LayUp*", "PDASGD*")
 @pytest.mark.parametrize("trace", [True, False])
 @pytest.mark.parametrize("method", [lu.SyncSGD(4), lu.Hogwild(4), lu.PDASGD(2, 2), lu.LayUp(3)], ids=str)
 def test_no_work_runs_off_the_clock_during_evaluations(method, trace):

@@ -45,6 +45,7 @@ def train(task, method, **settings):
     return lu.train(task, method, **settings)
 
 
+@pytest.mark.ci_cases("*-mlp", "LayUp*-cnn")
 @pytest.mark.parametrize("model", ["mlp", "cnn"])
 @pytest.mark.parametrize("name", METHODS)
 def test_trained_weights_match_the_cpu(device, no_tf32, note, name, model):
@@ -68,6 +69,7 @@ def test_augmentation_matches_the_cpu(device):
 
 
 # -- several workers, several devices ----------------------------------------------------------------------------------
+@pytest.mark.ci_cases("processes")
 @engines
 def test_two_workers_learn_on_one_gpu(device, note, engine):
     method = lu.LayUp(2, probability=1.0)
@@ -80,6 +82,7 @@ def test_two_workers_learn_on_one_gpu(device, note, engine):
     assert result.score > MIN_ACCURACY
 
 
+@pytest.mark.ci_cases("threads-LayUp*")
 @two_gpus
 @pytest.mark.parametrize("method", [lu.LayUp(2, probability=1.0), lu.SyncSGD(2)], ids=str)
 @engines

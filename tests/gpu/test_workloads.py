@@ -30,6 +30,7 @@ def test_lstm_trains_as_on_the_cpu():
     torch.testing.assert_close(gpu.model.cpu().state_dict(), cpu.model.state_dict(), atol=1e-4, rtol=1e-3)
 
 
+@pytest.mark.exhaustive
 @two_gpus
 def test_resnet50_gossips_between_two_gpus(tmp_path, monkeypatch):
     write_cifar(tmp_path, monkeypatch, count=2)
@@ -40,6 +41,7 @@ def test_resnet50_gossips_between_two_gpus(tmp_path, monkeypatch):
     assert 0 <= result.score <= 1
 
 
+@pytest.mark.exhaustive
 @two_gpus
 @pytest.mark.usefixtures("reviews")
 def test_paper_preset_fills_only_the_rows_that_it_ran(tmp_path, monkeypatch):

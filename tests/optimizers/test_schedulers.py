@@ -36,6 +36,7 @@ def resolve(scheduler, **options):
     return resolve_optimizer(make_model(), scheduler=scheduler, **options)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("scheduler", SCHEDULERS.values(), ids=SCHEDULERS)
 @pytest.mark.parametrize(("optimizer", "reference"), OPTIMIZERS.values(), ids=OPTIMIZERS)
 def test_matches_torch_after_pickling(scheduler, optimizer, reference):

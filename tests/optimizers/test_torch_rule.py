@@ -95,6 +95,7 @@ CLASSES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("cls", CLASSES.values(), ids=CLASSES)
 def test_class_matches_torch(cls):
     model = make_model().append(nn.Conv2d(2, 3, 2).to(memory_format=torch.channels_last))

@@ -23,7 +23,11 @@ EXPECTED_OUTPUT = {
     "docs/from-ddp.md": "DDP() is the baseline",
     "docs/experiments.md": "SyncSGD()",
 }
-MARKS = {"README.md": [], "docs/from-ddp.md": [pytest.mark.slow, pytest.mark.filterwarnings("error::UserWarning")]}
+MARKS = {
+    "README.md": [],
+    "docs/from-ddp.md": [pytest.mark.slow, pytest.mark.filterwarnings("error::UserWarning")],
+    "docs/experiments.md": [pytest.mark.exhaustive],
+}
 
 
 def read(page):

@@ -60,7 +60,10 @@ def test_examples_are_found_in_each_notation():
 
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(name, marks=[pytest.mark.slow] * ("claims" in name)) for name in sorted(EXAMPLES.keys() - FRAGMENTS)],
+    [
+        pytest.param(name, marks=[pytest.mark.exhaustive] * ("claims" in name))
+        for name in sorted(EXAMPLES.keys() - FRAGMENTS)
+    ],
 )
 def test_example_runs(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

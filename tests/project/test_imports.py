@@ -7,6 +7,8 @@ from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
+import pytest
+
 from minilayup._compat.modules import MOVED_MODULES
 
 PACKAGE = Path(__file__).parents[2] / "minilayup"
@@ -81,6 +83,7 @@ def test_no_module_is_shadowed_by_an_old_path():
     assert not set(MOVED_MODULES) & set(FILES)
 
 
+@pytest.mark.slow
 def test_course_zeromq_and_retired_figures_load_only_on_request():
     code = "import sys, minilayup; print(*sys.modules); from minilayup import course, figures; print(*sys.modules)"
     library, lesson = map(str.split, subprocess.check_output([sys.executable, "-c", code], text=True).splitlines())

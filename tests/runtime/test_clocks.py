@@ -79,7 +79,7 @@ def test_virtual_clock_runs_earliest_thread_and_breaks_ties_fifo():
     assert clock.ended == 9.0
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_virtual_clock_scales_to_1024_workers():
     result = lu.train(
         tiny_task(),

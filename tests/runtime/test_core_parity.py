@@ -30,6 +30,7 @@ import minilayup as lu
 from minilayup import core
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", [*METHODS, "local_sgd"])
 def test_both_drivers_give_the_same_weights(name):
     alone, runtime = train_with_both_drivers(name)

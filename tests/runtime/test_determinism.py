@@ -96,9 +96,9 @@ def print_fingerprints():
 QUICK_CASES = ["sync", "hogwild, layer", "pd", "layup, average", "layup, push-sum"]
 
 
-@pytest.mark.parametrize(
-    "names", [pytest.param(QUICK_CASES, id="main methods"), pytest.param(list(CASES), id="all", marks=pytest.mark.slow)]
-)
+@pytest.mark.slow
+@pytest.mark.ci_cases("main methods")
+@pytest.mark.parametrize("names", [QUICK_CASES, list(CASES)], ids=["main methods", "all"])
 def test_run_repeats_in_the_same_process(names):
     expected = {name: expected_fingerprint(name) for name in names}
     torch.manual_seed(99)  # The global RNG state must not matter.
@@ -126,6 +126,7 @@ def test_run_repeats_in_another_process_under_load():
     assert json.loads(process.stdout) == {name: expected_fingerprint(name) for name in CASES}
 
 
+@pytest.mark.ci_cases("sgd", "layup*", "diloco")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_different_seed_changes_weights_and_events(name):

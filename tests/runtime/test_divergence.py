@@ -41,6 +41,7 @@ def make_exploding_optimizer(model):
     return torch.optim.SGD([{"params": others}, {"params": [first], "lr": 1e9}], lr=0.1)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("norm", [nn.BatchNorm1d, nn.LayerNorm])
 def test_explosion_is_reported_although_the_loss_falls(norm, engine):
@@ -89,6 +90,7 @@ def test_matrices_have_a_lower_limit_than_biases(name, magnitude, is_reported):
         train(task, lu.FromCore(grow, 1), epochs=1, evaluate_every=256)
 
 
+@pytest.mark.slow
 def test_resnet_with_eight_workers_explodes_only_without_clipping_and_keeps_its_checkpoint(tmp_path):
     generator = torch.Generator().manual_seed(0)
     images, labels = torch.randn(2048, 3, 8, 8, generator=generator), torch.arange(2048) % 10
@@ -111,6 +113,7 @@ def test_resnet_with_eight_workers_explodes_only_without_clipping_and_keeps_its_
     assert get_largest(run(samples=1792, seed=seed, max_layer_grad_norm=cifar10.MAX_BLOCK_GRAD_NORM)) < 10
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("inputs", "targets", "criterion", "rule"),
     [

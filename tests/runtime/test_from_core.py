@@ -26,7 +26,7 @@ TWINS = {
 
 
 def train(method, **options):
-    return lu.train(toy_task(), method, **OPTIONS | options)
+    return lu.train(toy_task(), method, **OPTIONS | {"evaluate_every": 64} | options)
 
 
 def assert_same_run(name, **options):
@@ -38,6 +38,7 @@ def assert_same_run(name, **options):
     return ours
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", TWINS)
 @pytest.mark.parametrize(
     "options",
@@ -51,6 +52,7 @@ def test_core_methods_equal_their_classes(name, options):
     assert assert_same_run(name, **options).samples == 192
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "options"),
     [
@@ -138,6 +140,7 @@ def with_loader_thread(run):
     return [lambda: [step(run, view, batch) for batch in queue], load]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ["virtual", "threads", "processes"])
 @pytest.mark.parametrize(
     ("function", "workers"),
@@ -194,6 +197,7 @@ def test_unsupported_use_is_explained(action, message):
         train(lu.FromCore(partial(each_batch, action=action)))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ["virtual", "processes"])
 def test_unused_optimizer_gets_a_warning(engine):
     options = {"optimizer": lu.rules.SGD(momentum=0.5, weight_decay=0.1), "engine": engine}
@@ -207,6 +211,7 @@ def plain_update(run, view, layer, grads):
         tensor.add_(grad, alpha=-run.lr)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ["virtual", "processes"])
 @pytest.mark.parametrize(
     "options",
@@ -286,6 +291,7 @@ def warm_up_by_counting(run):
     return [worker]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ["virtual", "threads", "processes"])
 def test_first_restart_of_a_users_function_gets_one_warning(engine, tmp_path):
     method = lu.FromCore(warm_up_by_counting)
@@ -306,11 +312,13 @@ def test_resuming_restarts_the_threads_but_reading_does_not(tmp_path):
         resume(samples=200)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", TWINS)
 def test_core_methods_restart_without_a_warning(name, tmp_path):
     assert_same_run(name, save=tmp_path / "run.pt", save_every=48)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("options", [{"engine": "processes"}, {"save_every": 96}])
 def test_python_counters_get_a_warning_where_they_are_lost(options, tmp_path):
     warnings.filterwarnings("ignore", f".*{RESTART}")
@@ -327,6 +335,7 @@ def test_direct_access_gets_a_warning_about_the_link():
         train(lu.FromCore(elastic, 2), link=lu.Link(latency=1.0))
 
 
+@pytest.mark.slow
 def test_experiments_accept_the_wrapper():
     methods = [lu.DDP(2), lu.FromCore(local_sgd, 2), lu.FromCore(partial(core.layup, probability=0.5), 2)]
     results = compare(methods, slow={1: 4.0}, samples=320).results

@@ -27,6 +27,7 @@ def steep_loss(module, batch):
     return 40 * loss(module, batch)  # Overflows at the first few scales.
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", [lu.SGD(), lu.Hogwild(1), lu.ADPSGD(1), lu.LocalSGD(1), lu.SyncSGD(1)], ids=str)
 def test_global_clipping_matches_torch(method):
     assert_same(train(method=method, max_grad_norm=0.05).model, train_plain(clip=clip_model))

@@ -81,6 +81,7 @@ def test_port_matches_a_slot_by_slot_reservation(seed):
         assert port.reserve(now, earliest, duration) == (slots[0], slots[-1] + 1)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seconds", [0.4, 1.5, 6.0])
 def test_ddp_overlaps_its_all_reduce_with_the_backward_pass(seconds):
     expected = FORWARD + max(BACKWARD + seconds / LAYERS, BACKWARD / LAYERS + seconds)
@@ -93,6 +94,7 @@ def test_ddp_with_torch_buckets_cannot_overlap_a_small_model():
     assert result.seconds == pytest.approx(4 * (STEP + 1.5))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("options", [{}, {"micro_batches": 2}, {"max_grad_norm": 0.01}])
 def test_virtual_ddp_equals_sync_sgd(options):
     options = {"rule": lu.rules.SGD(0.1, momentum=0.9), "engine": "virtual", "slow": {1: 3.0}, **options}
@@ -102,6 +104,7 @@ def test_virtual_ddp_equals_sync_sgd(options):
     assert ddp.bytes_put == pytest.approx(sync.bytes_put, rel=1e-2)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("algorithm, workers, messages", [("ring", 4, 6), ("tree", 4, 4), ("tree", 5, 6)])
 def test_all_reduce_pays_one_latency_per_sequential_message(algorithm, workers, messages):
     result = train(lu.DDP(workers), link=lu.Link(latency=1, all_reduce=algorithm))
@@ -117,6 +120,7 @@ def test_loss_costs_a_collective_its_expected_repetitions(loss):
     assert train(lu.LocalSGD(4, steps=4), link=link).seconds == pytest.approx(4 * STEP + all_reduce)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "method", [lu.DDP(2), lu.BackupSGD(3), lu.SGP(2), lu.CO2(2, steps=1), lu.Pipeline(2), lu.SyncPipeline(2)], ids=str
 )
@@ -143,6 +147,7 @@ def test_loss_on_an_instant_link_warns():
         train(lu.SyncSGD(2), link=lu.Link(loss=0.5))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", [lu.LayUp(4), lu.LayUp(4, probability=0), lu.GoSGD(4), lu.ADPSGD(4)], ids=str)
 def test_final_averaging_is_charged(method):
     with warns_if(isinstance(method, lu.ADPSGD), "Gossip skipped"):
@@ -158,6 +163,7 @@ def test_time_to_target_includes_the_whole_averaging_even_before_the_first_evalu
     assert result.to_target(halfway) == pytest.approx(6e6 + 2 * STEP)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("exchange", ["push-sum", "relaxed", "increment", "cumulative"])
 def test_one_message_per_peer_and_layer_is_in_flight(exchange):
     with pytest.warns(UserWarning, match="Gossip skipped 90%"):
@@ -165,6 +171,7 @@ def test_one_message_per_peer_and_layer_is_in_flight(exchange):
     assert result.bytes_put == 4 * 3 * SIZE
 
 
+@pytest.mark.sampled
 @pytest.mark.filterwarnings("ignore:Gossip skipped")
 @pytest.mark.parametrize(
     ("exchange", "least", "most"), [("average", 0.85, 1), ("push-sum", 0.4, 0.6), ("relaxed", 0.4, 0.6)]

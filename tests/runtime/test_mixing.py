@@ -38,6 +38,7 @@ sizes = pytest.mark.parametrize("workers", [2, 3, 8])
 methods = pytest.mark.parametrize(("method", "rule"), METHODS.values(), ids=METHODS)
 
 
+@pytest.mark.sampled
 @sizes
 @methods
 @pytest.mark.parametrize("condition", CONDITIONS)
@@ -67,12 +68,14 @@ def test_sgp_reaches_the_mean_in_logarithmically_many_rounds(workers, rounds):
     assert lu.train(task, SGP(workers), samples=workers * rounds, **options).points[-1].drift < 1e-10
 
 
+@pytest.mark.sampled
 @sizes
 @pytest.mark.parametrize("lockstep", ["sends", "kernels"])
 def test_core(lockstep, workers):
     assert_mixes(mix_in_core(workers, lockstep), workers)
 
 
+@pytest.mark.sampled
 @methods
 @pytest.mark.parametrize(("engine", "workers"), [("threads", 2), ("threads", 3), ("threads", 8), ("processes", 2)])
 def test_shared_memory(engine, workers, method, rule):
@@ -92,6 +95,7 @@ def test_link_on_the_real_clock():
     assert remaining < 1e-10
 
 
+@pytest.mark.sampled
 @sizes
 @pytest.mark.parametrize("rule", RULES)
 def test_sockets(rule, workers):
@@ -126,6 +130,7 @@ def test_exchange_rule_of_the_manual():
     assert remaining < 1e-10  # Each round averages another tenth.
 
 
+@pytest.mark.slow
 def test_label_sorted_shards_are_learned_only_with_gossip():
     task = lu.tasks.fashion_mnist("small-mlp").skewed(1.0)
     train = partial(lu.train, task, samples=12_800, batch_size=32, lr=0.1, evaluate_every=10**9, progress=False)
@@ -137,10 +142,12 @@ def test_label_sorted_shards_are_learned_only_with_gossip():
 # Skipped sends
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["average", "push-sum", "GoSGD"])
 @pytest.mark.parametrize(("latency", "shares"), [(0.1, []), (2.0, []), (7.0, ["80%"])])
 def test_run_warns_once_if_most_sends_are_skipped(name, latency, shares, tmp_path):
     options = {"samples": 40, "batch_size": 1, "save": tmp_path / "run.pt", "save_every": 20, "progress": False}
+    options["evaluate_every"] = 20
     with warnings.catch_warnings(record=True) as warned:
         warnings.simplefilter("always")
         lu.train(tiny_task(), METHODS[name][0](2), engine=LOCKSTEP, link=lu.Link(latency), **options)
@@ -159,6 +166,7 @@ def test_context_warns_once_if_most_sends_are_skipped():
     assert len(warned) == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_layer_in_several_frames_is_averaged(dtype):
     mixing.assert_large_layer_is_averaged(dtype)

@@ -50,6 +50,7 @@ def train_reference(factory):
     return train_plain(make_model)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("factory", [Probe, make_nested])
 def test_overrides_match_a_plain_loop_across_evaluations_and_checkpoints(factory, engine, tmp_path):

@@ -33,6 +33,7 @@ def loss_with_nan_gradient_for_zeros(model, batch):
     return loss if batch[0].any() else loss + (0 * loss).sqrt()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ["virtual", "processes"])
 @pytest.mark.parametrize("method", [lu.SGD(), lu.SyncSGD(2), lu.DDP(2), lu.SyncPipeline(2)], ids=str)
 def test_run_keeps_the_weights_from_before_the_bad_batches(method, engine):
@@ -40,6 +41,7 @@ def test_run_keeps_the_weights_from_before_the_bad_batches(method, engine):
     x[48:] = 0
     task = lu.Task(make_mlp, (x, y), (x, y), loss_with_nan_gradient_for_zeros)
     options = {"batch_size": 8, "shuffle": False, "max_grad_norm": 1.0, "engine": engine, "progress": False}
+    options["evaluate_every"] = 32
     with pytest.warns(UserWarning, match="not finite.*skipped"):
         result = lu.train(task, method, samples=64, optimizer=torch.optim.AdamW, **options)
     assert_same_weights(result.model, lu.train(task, method, samples=48, optimizer=torch.optim.AdamW, **options).model)

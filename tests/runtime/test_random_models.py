@@ -250,6 +250,7 @@ def test_process_engine_matches_torch_optim(scenario, method):
     assert_same_state(train_with_minilayup(scenario, "processes", method), train_with_torch_optim(scenario))
 
 
+@pytest.mark.slow
 @deterministic_settings(max_examples=60)
 @given(SCENARIOS)
 def test_layerwise_loop_matches_torch_optim(scenario):

@@ -33,6 +33,7 @@ def assert_saves_whole(model):
         assert len(set(addresses.values())) == len(addresses)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ["virtual", "processes"])
 @pytest.mark.parametrize("method", [lu.SGD(), lu.Hogwild(2), lu.LayUp(2)], ids=str)
 def test_results_callbacks_and_resumed_runs(method, engine, tmp_path):
@@ -47,7 +48,7 @@ def test_results_callbacks_and_resumed_runs(method, engine, tmp_path):
     assert not torch.equal(models[0][0].weight, models[-1][0].weight)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="measures glibc's allocator")
 @pytest.mark.parametrize("callback", ["None", "lambda point, model: None"])
 def test_copy_for_the_user_reuses_the_memory_of_the_gradients(callback):

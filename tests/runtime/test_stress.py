@@ -74,7 +74,8 @@ def run_case(name: str, batches: int) -> dict:
     return json.loads(process.stdout)
 
 
-@pytest.mark.parametrize("name, batches", [slow_case("pd", 6_000), ("pd, stashed", 1_000), slow_case("hogwild", 6_000)])
+@pytest.mark.ci_cases("*-1000")
+@pytest.mark.parametrize("name, batches", [("pd", 6_000), ("pd, stashed", 1_000), ("hogwild", 6_000)])
 def test_shared_replica_applies_every_gradient_once(name, batches):
     counts = run_case(name, batches)
     assert counts["updates"] == batches

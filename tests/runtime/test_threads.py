@@ -56,6 +56,7 @@ def test_exception_in_tick_stops_the_run(clock_type):
         clock.run([Program(0, forever)], tick=lambda: 1 / 0)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", METHODS, ids=str)
 @pytest.mark.parametrize("engine", ["threads", lu.Virtual()])
 def test_exception_in_loss_names_worker_thread_and_step(method, engine):
@@ -176,6 +177,7 @@ def train_until_interrupted(engine, method):
         print(*(thread.name for thread in threading.enumerate()), flush=True)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", ["layup", "pd", "sync"])
 @pytest.mark.parametrize("engine", ["threads", "virtual"])
 def test_ctrl_c_joins_all_threads(engine, method):

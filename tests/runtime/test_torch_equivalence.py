@@ -19,6 +19,7 @@ METHODS_AND_ENGINES = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method, engine", METHODS_AND_ENGINES)
 @pytest.mark.parametrize("rule", RULES)
 def test_single_worker_matches_torch_optim(rule, method, engine):
@@ -30,6 +31,8 @@ def test_single_worker_matches_torch_optim(rule, method, engine):
         assert_bitwise_equal(actual, expected)
 
 
+@pytest.mark.sampled
+@pytest.mark.ci_cases("*-layup-threads", "gpt-*", "cnn*")
 @pytest.mark.parametrize(
     "method, engine",
     [
@@ -42,6 +45,7 @@ def test_single_worker_matches_torch_optim_for_every_model(model, method, engine
     assert_bitwise_equal(trained_weights(model, "nesterov", method, engine), reference_weights(model, "nesterov"))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("schedule", list(SCHEDULES)[1:])
 def test_single_worker_matches_torch_optim_with_schedule(schedule, method):
@@ -50,6 +54,7 @@ def test_single_worker_matches_torch_optim_with_schedule(schedule, method):
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method, engine", METHODS_AND_ENGINES)
 @pytest.mark.parametrize("model", ["mlp", "partly used"])
 def test_micro_batches_match_gradient_accumulation(model, method, engine):
@@ -58,6 +63,7 @@ def test_micro_batches_match_gradient_accumulation(model, method, engine):
         assert_bitwise_equal(trained_weights(model, "momentum", method, engine, micro_batches=4), expected)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("model, layers", [("mlp", "parameter"), ("mlp", ["1", "3"]), ("gpt", "block")])
 @pytest.mark.parametrize("method", ["sgd-layer", "layup", "pd-live"])
 def test_layer_granularity_does_not_affect_single_worker(method, model, layers):

@@ -366,6 +366,7 @@ def test_drift_supports_complex_and_half_precision_weights():
 # Concurrent runs
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ["threads", "virtual"])
 def test_concurrent_runs_are_initialized_from_their_seeds(engine):
     deep = make_task(
@@ -405,6 +406,7 @@ class MaxNormLinear(nn.Linear):
         return out
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ["threads", "virtual"])
 @pytest.mark.parametrize("method", [lu.SGD(), lu.LayUp(1), lu.Hogwild(1), lu.SyncSGD(1)])
 def test_reassigning_weights_and_buffers_matches_torch_optim(method, engine):

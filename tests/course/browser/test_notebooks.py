@@ -17,7 +17,10 @@ CASES = [
 ]
 
 pytestmark = [pytest.mark.browser, pytest.mark.timeout(900)]
-each_notebook = pytest.mark.parametrize("notebook", CASES, indirect=True)
+
+
+def each_notebook(test):
+    return pytest.mark.ci_cases("09_layup")(pytest.mark.parametrize("notebook", CASES, indirect=True)(test))
 
 
 @each_notebook
@@ -68,6 +71,7 @@ HOLD_MESSAGES = """() => {
 }"""
 
 
+@pytest.mark.exhaustive
 def test_page_is_not_idle_while_a_request_is_in_transit(context, lab: Lab) -> None:
     code = """
 import ipywidgets

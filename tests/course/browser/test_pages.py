@@ -169,6 +169,7 @@ MOVE_CONTROLS = """(figure, end) => {
 }"""
 
 
+@pytest.mark.ci_cases("index-*", "09_*", "00_*-phone", "04_*-phone", "13_*-phone")
 @pytest.mark.parametrize("screen", SCREENS)
 @pytest.mark.parametrize("name", ["index", *LESSONS])
 def test_course_page_opens_on_its_figure_and_fits(course: Path, page: Any, name: str, screen: str) -> None:

@@ -12,7 +12,7 @@ import pytest
 from tests.course.browser.lab import Lab
 from tests.course.browser.page import SCREENSHOT_DIR, Notebook
 
-pytestmark = [pytest.mark.browser, pytest.mark.timeout(900), pytest.mark.xdist_group("saved")]
+pytestmark = [pytest.mark.browser, pytest.mark.exhaustive, pytest.mark.timeout(900), pytest.mark.xdist_group("saved")]
 
 SETUP = """
 from IPython.display import HTML

@@ -27,6 +27,7 @@ def notebook(context: Any, lab: Lab) -> Iterator[Notebook]:
         yield opened
 
 
+@pytest.mark.exhaustive
 def test_every_control_moves_with_the_keyboard(notebook: Notebook) -> None:
     """Check that a figure's first control changes its description, and that the others change at least its state."""
     assert len(notebook.figures) == len(NAMES)
@@ -37,6 +38,7 @@ def test_every_control_moves_with_the_keyboard(notebook: Notebook) -> None:
                 notebook.press(figure, part, STATUS if k == 0 else STATE)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["StalenessLab", "Scheduler", "LaneView"], ids=["slider", "button", "dropdown"])
 def test_held_key_does_not_queue_redraws(notebook: Notebook, name: str) -> None:
     """Check that only the redraw in progress and the final one follow the release, at any machine speed."""
@@ -47,12 +49,14 @@ def test_held_key_does_not_queue_redraws(notebook: Notebook, name: str) -> None:
     assert late <= 2, f"{notebook.describe(part)}: {late} of {redraws} redraws followed the key's release."
 
 
+@pytest.mark.exhaustive
 def test_images_and_controls_have_names_after_redraws(notebook: Notebook) -> None:
     assert notebook.find_unnamed_images() == []
     assert notebook.find_unnamed_controls() == []
     assert notebook.page.locator(f"{STATUS}[role=status][aria-live=polite]").count() == len(NAMES)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("theme", ["Light", "Dark"])
 def test_text_has_contrast_in_both_themes(notebook: Notebook, theme: str) -> None:
     notebook.set_theme(theme)
@@ -62,6 +66,7 @@ def test_text_has_contrast_in_both_themes(notebook: Notebook, theme: str) -> Non
         notebook.set_theme("Light")
 
 
+@pytest.mark.exhaustive
 def test_nothing_is_clipped_at_400_percent_zoom(notebook: Notebook) -> None:
     notebook.resize(320, 256)
     try:
@@ -70,6 +75,7 @@ def test_nothing_is_clipped_at_400_percent_zoom(notebook: Notebook) -> None:
         notebook.resize(1280, 900)
 
 
+@pytest.mark.exhaustive
 def test_no_errors_or_external_requests(notebook: Notebook) -> None:
     """Check the logs accumulated by the tests above."""
     notebook.wait_until_idle()
@@ -120,6 +126,7 @@ INJECT_FAULTS = """figure => {
 }"""
 
 
+@pytest.mark.exhaustive
 def test_checks_detect_injected_faults(context, lab: Lab) -> None:
     """Run the checks on a notebook that contains every fault they look for."""
     lab.write_notebook("faulty.ipynb", FAULTY, "1 / 0", "'not run'")

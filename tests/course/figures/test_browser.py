@@ -106,6 +106,7 @@ def round_numbers(svg):
     return re.sub(r"\d+(\.\d+)?", lambda number: f"{float(number[0]):.6f}", svg)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("key", LIVING)
 def test_preview_is_current_and_its_alt_text_gives_no_instructions(key):
     svg, alt_text = teaser(key)
@@ -125,6 +126,7 @@ def inspect_preview(module, expression):
     return node.node(module, f"(() => {{ let result; still({spy}, data); return result; }})()")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("module", sorted(set(MODULES) - SHOW_DATA_AT_TIME_ZERO))
 def test_preview_runs_and_names_a_case_other_than_the_predicted_one(module):
     drawings = "[model, figure.start(view.settings, data)].map(m => figure.draw(m, view))"
@@ -138,6 +140,7 @@ def test_preview_runs_and_names_a_case_other_than_the_predicted_one(module):
     assert root.get("aria-label").endswith(f"{case} {description}")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("module", ["race", "lanes", "write_at_once", "machine", "ink", "vote", "gpu_sharing"])
 def test_outcome_of_previewed_case_is_not_the_answer(module):
     shown, answer = inspect_preview(module, "[view.settings, figure.bet.at].map(at => figure.bet.outcome(at, data))")
@@ -163,6 +166,7 @@ def get_batch_spans(events, worker):
     return [[begin, end] for begin, end in zip(begins, ends) if end <= 36]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("slow", [1, 3, 4, 10])
 def test_race_matches_virtual_clock(slow):
     run = f"(m => {{ figure.advance(m, 36); return m.teams.map(team => team.spans); }})(figure.start({{slow: {slow}}}))"
@@ -171,6 +175,7 @@ def test_race_matches_virtual_clock(slow):
         assert team == [get_batch_spans(events, worker) for worker in range(4)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("workers, factor", [(2, 1), (5, 2), (8, 6)])
 def test_lanes_match_virtual_clock(workers, factor):
     settings = f"{{workers: {workers}, factor: {factor}, jitter: 0, stumble: 0}}"

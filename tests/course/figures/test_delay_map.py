@@ -17,6 +17,7 @@ def run_trial(workers, rate, expression):
     return node.node("delay_map", f"(m => {{ figure.advance(m, figure.ends); return {expression}; }})({start})")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("workers, rate", [(1, 1.9), (2, 0.7), (8, 0.2), (8, 0.22), (20, 0.08)])
 def test_trajectory_matches_delayed_descent(workers, rate):
     path = run_trial(workers, rate, "m.path")

@@ -27,7 +27,9 @@ SVG = "{http://www.w3.org/2000/svg}"
 
 # The quick suite draws each figure that needs no training, and checks the inherited behavior on these two.
 QUICK = ("00 sampler", "03")
-CASES = {key: pytest.param(key, marks=[] if key in QUICK else pytest.mark.slow) for key in FIGURES}
+EXHAUSTIVE = ("00", "05", "06", "08")  # These take the longest to compute, and no current lesson shows them.
+MARKS = dict.fromkeys(QUICK, ()) | dict.fromkeys(EXHAUSTIVE, pytest.mark.exhaustive)
+CASES = {key: pytest.param(key, marks=MARKS.get(key, pytest.mark.slow)) for key in FIGURES}
 
 
 @cache
@@ -95,6 +97,7 @@ def test_has_title_finding_and_controls(figure):
     assert figure.controls
 
 
+@pytest.mark.ci_cases("00 sampler", "03", "07", "09")
 def test_every_control_value_gives_valid_output(figure):
     for name, control in figure.controls.items():
         before = figure.text()

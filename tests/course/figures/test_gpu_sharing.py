@@ -11,6 +11,7 @@ from minilayup.course.figures.gpu_sharing import Sharing
 pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("workers, gpus, loading", [(1, 1, 1.5), (2, 1, 1.5), (3, 2, 0.5), (4, 1, 9), (4, 2, 0)])
 def test_schedule_matches_virtual_clock(workers, gpus, loading):
     settings = json.dumps({"workers": workers, "gpus": gpus, "loading": loading})

@@ -138,6 +138,7 @@ def test_simulation_matches_virtual_clock(settings):
         assert versions == [sum(e.layer == k and e.end <= time for e in writes) for k in range(LAYERS)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("workers", [1, 2, 3])
 def test_weights_follow_delayed_descent(workers):
     for rate in (0.95 * theory.delay_border(workers - 1), 1.05 * theory.delay_border(workers - 1)):
@@ -149,6 +150,7 @@ def test_weights_follow_delayed_descent(workers):
         )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("module", "outcome", "old"),
     [

@@ -18,6 +18,7 @@ def test_retired_figure_is_exported_but_unused(figure):
     assert not any(f"figures.{figure.__name__}" in path.read_text("utf-8") for path in NOTEBOOKS)
 
 
+@pytest.mark.ci_cases("minilayup.figures")
 @pytest.mark.slow
 @pytest.mark.parametrize("package", ["minilayup.figures", "minilayup._compat.figures"])
 def test_retired_module_can_be_imported_first(package):

@@ -126,7 +126,7 @@ def create_lab(outputs, samples):
     return lab, controls.children[-1], status
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_training_lab_diverges_with_staleness_and_recovers_with_a_lower_rate(outputs, monkeypatch):
     monkeypatch.setitem(sys.modules, "anywidget", None)
     lab, button, status = create_lab(outputs, 12_800)
@@ -139,6 +139,7 @@ def test_training_lab_diverges_with_staleness_and_recovers_with_a_lower_rate(out
     assert all(label in lab._plot.value for label, _ in lab.runs)
 
 
+@pytest.mark.slow
 def test_widget_enables_the_widget_manager_of_colab_before_it_is_displayed(outputs, monkeypatch):
     displayed = []
     colab = SimpleNamespace(enable_custom_widget_manager=lambda: displayed.append(len(outputs)))
@@ -147,6 +148,7 @@ def test_widget_enables_the_widget_manager_of_colab_before_it_is_displayed(outpu
     assert displayed == [0]
 
 
+@pytest.mark.slow
 def test_training_lab_draws_during_a_run_and_survives_an_interrupt(outputs):
     lab, button, status = create_lab(outputs, 640)
 

@@ -16,6 +16,7 @@ from minilayup import theory
 pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("eta, tau", [(0.3, 0), (0.2, 1), (0.1, 12)])
 def test_runs_match_virtual_clock(eta, tau):
     """Each run is one coordinate of a quadratic task, whose training samples are the figure's noise."""

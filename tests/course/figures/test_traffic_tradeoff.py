@@ -17,6 +17,7 @@ def test_figure_shows_stored_runs_by_decreasing_volume():
     assert volumes == sorted(volumes, reverse=True)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "name, method, local_steps",
     [

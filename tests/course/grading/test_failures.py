@@ -149,6 +149,7 @@ def test_error_inside_a_check_is_the_machines_unless_the_answers_value_explains_
     assert raise_in("<cell>").startswith("It was raised in")
 
 
+@pytest.mark.ci_cases("killed")
 @pytest.mark.grading
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "stopped"])
 def test_answer_whose_kernel_is_interrupted_once_earns_its_point(course, monkeypatch, number):
@@ -161,6 +162,7 @@ def test_answer_whose_kernel_is_interrupted_once_earns_its_point(course, monkeyp
     assert course.points() == [("Anna Berg", "1")]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.grading
 def test_kernel_that_is_stopped_during_a_check_is_starved(monkeypatch):
     monkeypatch.setattr("minilayup.course.grading.judge.CHECK_TIMEOUT", 5.0)

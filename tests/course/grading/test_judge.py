@@ -154,6 +154,7 @@ def test_names_from_deleted_cells_are_restored():
     assert "NameError: name 'missing_everywhere' is not defined" in note
 
 
+@pytest.mark.exhaustive
 def test_crashing_and_hanging_cells_are_skipped():
     uninterruptible = (
         "while True:\n    try:\n        import time; time.sleep(1)\n    except BaseException:\n        pass"
@@ -214,6 +215,7 @@ def read_environment(process):
         return {}
 
 
+@pytest.mark.ci_cases("01", "04", "07", "10")
 @pytest.mark.parametrize("lesson", LESSONS)
 @forked
 def test_untouched_notebook_is_unattempted_and_reference_solutions_pass(lesson, tmp_path, monkeypatch):

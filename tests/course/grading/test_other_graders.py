@@ -20,7 +20,8 @@ from minilayup.course.grading.handout import export
 from minilayup.course.grading.otter import write_tests
 from minilayup.course.notebook import source
 
-pytestmark = [pytest.mark.grading, pytest.mark.timeout(900)]  # The first run installs the graders.
+# The first run installs the graders.
+pytestmark = [pytest.mark.grading, pytest.mark.exhaustive, pytest.mark.timeout(900)]
 
 GRADERS = Path(__file__).parents[3] / ".venv" / "graders"
 PACKAGES = ["nbgrader==0.9.6", "otter-grader==7.0.0"]

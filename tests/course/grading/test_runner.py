@@ -51,6 +51,7 @@ def test_grading_resumes_after_kill(tmp_path):
     assert [record.points(["04"]) for record in book] == [1, 1, 1]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.grading
 def test_interrupt_kills_kernels(tmp_path, default_sigint_handler):
     write_notebook(tmp_path / "in" / "ann.ipynb", ["answer_04_1 = 8\nimport time\ntime.sleep(600)"])

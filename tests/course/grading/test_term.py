@@ -204,6 +204,7 @@ class Term:
 QUICK_SEEDS = (0, 4, 8)  # One per platform. Twelve consecutive seeds cover every platform, roster and key.
 
 
+@pytest.mark.ci_cases("0", "3", "4", "7", "8", "11")
 @pytest.mark.parametrize("seed", [seed if seed in QUICK_SEEDS else slow_case(seed) for seed in range(24)])
 def test_every_point_reaches_its_author_for_a_whole_term(course, seed):
     Term(course, seed).run()

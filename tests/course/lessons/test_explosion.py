@@ -3,8 +3,10 @@
 from pathlib import Path
 
 import nbformat
+import pytest
 
 
+@pytest.mark.slow
 def test_layup_explodes_but_not_with_clipping_or_exact_gradients():
     notebook = nbformat.read(Path(__file__).parents[3] / "notebooks" / "09_layup.ipynb", 4)
     names = {}

@@ -74,7 +74,9 @@ def test_relative_links_resolve(path):
 
 @pytest.mark.slow
 @each_notebook
-def test_notebook_runs_twice_in_one_kernel_without_leaks(path, forked_kernels):
+def test_notebook_runs_twice_in_one_kernel_without_leaks(path, forked_kernels, is_subset):
+    """The subset of .ci/run runs every lesson, but only the one on threads a second time."""
+    passes = 1 if is_subset and path.stem != "03_threads" else 2
     nbclient = pytest.importorskip("nbclient")
     document = nbformat.read(path, as_version=4)
     code = [cell for cell in document.cells if cell.cell_type == "code"]
@@ -82,7 +84,7 @@ def test_notebook_runs_twice_in_one_kernel_without_leaks(path, forked_kernels):
     client = nbclient.NotebookClient(document, timeout=120, resources={"metadata": {"path": str(ROOT / "notebooks")}})
     with client.setup_kernel(env=env):
         run_cell(client, nbformat.v4.new_code_cell(NETWORK_GUARD))
-        for _ in range(2):
+        for _ in range(passes):
             for cell in code:
                 run_cell(client, cell)
             run_cell(client, nbformat.v4.new_code_cell(RESOURCE_CHECK))

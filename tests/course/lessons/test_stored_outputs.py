@@ -56,6 +56,7 @@ def test_listings_show_the_current_source(path, tmp_path):
             assert shown == "".join(output["data"]["text/plain"]) == repr(eval(source(cell), namespace)), cell["id"]
 
 
+@pytest.mark.sampled
 @pytest.mark.skipif(not node.found(), reason="Node.js is not installed")
 def test_figures_ask_their_question_before_the_collapsed_result(path):
     for cell in read_code(path):

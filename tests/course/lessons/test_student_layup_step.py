@@ -60,6 +60,7 @@ def per_module_with_temporary_hooks(i, replicas, lr):
     return step
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "answer",
     [

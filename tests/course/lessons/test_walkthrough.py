@@ -49,7 +49,7 @@ def test_results_precede_the_exercises_which_are_in_order(number):
     assert not [id for id in homework if id.startswith(("widget", "timeline", "hardware")) or id.endswith("figure")]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_whole_model_gossip_keeps_up_with_layup_and_no_exchange_does_not():
     cells, namespace = read_cells("09"), {}
     exec(f"{cells['setup']}\n{cells['scratch']}", namespace)
@@ -90,6 +90,7 @@ def test_every_function_gets_the_same_weights_and_batches():
     assert seconds == sorted(seconds)
 
 
+@pytest.mark.ci_cases("04.4", "07.5", "10.4")
 @pytest.mark.slow
 @pytest.mark.parametrize("id", MAIN_EXERCISES)
 def test_race_trains_with_the_reference_solution(id, monkeypatch):
@@ -115,7 +116,7 @@ def test_race_trains_with_the_reference_solution(id, monkeypatch):
         assert min(scores) > 40
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_lesson_10_loses_accuracy_without_gossip(capsys, monkeypatch):
     monkeypatch.delenv("MINILAYUP_FAST", raising=False)
     cells = read_cells("10")
@@ -155,6 +156,7 @@ def test_more_than_five_curves_have_distinct_styles():
     assert len({str(plotting.get_line_style(k)) for k in range(25)}) == 25
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("file", RELEASED_CELLS, ids=lambda file: file.stem)
 def test_grader_recognizes_the_cells_of_released_handouts(file):
     for lesson, cells in json.loads(file.read_text("utf-8")).items():

@@ -13,6 +13,7 @@ OUTCOME = re.compile(r"after \d+ s|mean τ \d\.\d")
 LESSONS = [path.name[:2] for path in NOTEBOOKS if "TrainingLab" in path.read_text("utf-8")]
 
 
+@pytest.mark.ci_cases("04")
 @pytest.mark.slow
 @pytest.mark.parametrize("number", LESSONS)
 def test_instructions_lead_to_the_answer(number):

@@ -242,6 +242,7 @@ def test_starter_is_unattempted(starter):
     assert "Not yet" not in output
 
 
+@pytest.mark.ci_cases("bucketed_overlap-*")
 @pytest.mark.parametrize(
     ("design", "points"), [("bucketed_overlap", 12), ("swapping_gossip", 36), ("server_gossip", 36)]
 )
@@ -256,6 +257,7 @@ def short_time_limit(solved):
     edit(solved / "tests" / "ranks.py", {"TIME_LIMIT = 8": "TIME_LIMIT = 1"})
 
 
+@pytest.mark.ci_cases("mean in close")
 @pytest.mark.parametrize("design", WITHOUT_GOSSIP)
 def test_parts_4_and_5_earn_nothing_without_gossip(solved, short_time_limit, design):
     edit(install(solved, "gossip"), WITHOUT_GOSSIP[design])
@@ -265,6 +267,7 @@ def test_parts_4_and_5_earn_nothing_without_gossip(solved, short_time_limit, des
     assert "not run" not in output
 
 
+@pytest.mark.exhaustive
 def test_polling_of_isend_is_explained(solved, short_time_limit):
     send = "send(torch.tensor([kind, index]), peer, self.group, tag=HEADER_TAG)"
     polling = f"work = dist.i{send}\n            while not work.is_completed(): pass"
@@ -273,6 +276,7 @@ def test_polling_of_isend_is_explained(solved, short_time_limit):
     assert "is_completed()" in (solved / "README.md").read_text("utf-8")
 
 
+@pytest.mark.ci_cases("sum of gradients", "no momentum", "update without the lock")
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_mistake_is_explained(solved, mistake):
     design, replacements, test, explanation = MISTAKES[mistake]

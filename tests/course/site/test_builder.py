@@ -162,6 +162,7 @@ display({"image/png": "iVBO"}, raw=True)
 display({"text/html": "<script></script>", "image/png": "UHJl", "text/plain": "Preview"}, raw=True)"""
 
 
+@pytest.mark.slow
 def test_cell_outputs_are_rendered_and_sanitized(tmp_path: Path) -> None:
     pytest.importorskip("nbclient")
     write_notebook(
@@ -255,6 +256,7 @@ def test_rebuild_replaces_only_generated_pages(lessons: Path, tmp_path: Path) ->
         build(site, tmp_path)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("content", "message"),
     [

@@ -119,6 +119,7 @@ def test_unclosed_elements_do_not_swallow_later_cells() -> None:
     assert render('<div class="notebook"><details>').strip().endswith("</details></div>")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
 def test_katex_accepts_every_formula_of_the_course() -> None:
     formulas = [

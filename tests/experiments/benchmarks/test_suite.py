@@ -36,6 +36,17 @@ def test_every_benchmark_group_is_represented():
     assert QUICK <= set(REPRESENTATIVES)
 
 
+@pytest.mark.ci_cases(
+    "*-mlp",
+    "put",
+    "*slow-4",
+    "cost-cpu-sgd",
+    "host-cost-train-1",
+    "gradient-memory",
+    "hogwild-recipe",
+    "trace",
+    "virtual-*",
+)
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "name", [name if name in QUICK else pytest.param(name, marks=pytest.mark.slow) for name in REPRESENTATIVES]

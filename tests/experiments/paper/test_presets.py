@@ -100,7 +100,7 @@ def test_foreign_claims_file_is_not_overwritten(invoke, tmp_path):
     assert (tmp_path / "out" / "claims.json").read_text() == "[1]"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the peak memory from /proc")
 def test_1024_workers_fit_in_1300_megabytes():
     script = (

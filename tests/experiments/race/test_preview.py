@@ -39,6 +39,7 @@ def test_bars_show_the_mean_over_all_seeds(preview_race: tuple[lu.Sweep, str]) -
     assert race.comparisons["slowed"].results["SGD"] == race.comparisons["equal"].results["SGD"]
 
 
+@pytest.mark.slow
 def test_replay_data_contains_every_traced_batch(preview_race: tuple[lu.Sweep, str]) -> None:
     race, _ = preview_race
     data = json.loads(json.dumps(encode_race(race)))

@@ -91,6 +91,7 @@ def test_ad_psgd_matches_reference():
     assert_exact(weights.sum(0), workers * initial_weights() + steps)  # Pairwise averaging conserves the sum.
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "workers, late, latency", [(2, 0, 0), (4, 0, 0), (3, 1, 0), (4, 2, 0), (4, 5, 7.0), (3, 2, 100.0)]
 )

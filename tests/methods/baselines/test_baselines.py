@@ -23,6 +23,7 @@ REDUCE_TO_SGD = [
 BASELINES = [*REDUCE_TO_SGD, lu.SlowMo(2, steps=6), lu.DiLoCo(2, steps=10), lu.StreamingDiLoCo(2), lu.CO2(2, steps=5)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", REDUCE_TO_SGD, ids=str)
 def test_single_worker_matches_sgd(method):
     rule = lu.rules.SGD(LR, momentum=0.9, weight_decay=0.1, nesterov=True)
@@ -55,6 +56,7 @@ def test_baseline_trains_on_real_engines(method, engine):
     assert result.score < result.points[0].score
 
 
+@pytest.mark.ci_cases("streaming-diloco", "sgp")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["local-sgd", "streaming-diloco", "co2", "sgp"])
 def test_multi_rank_run_matches_single_process(name):

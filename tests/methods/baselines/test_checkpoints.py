@@ -80,6 +80,7 @@ def test_lppsgd_keeps_alternating_across_checkpoints(tmp_path):
     assert sum(saved.staleness().values()) == 2 * 2 * 3 + 2 * 3
 
 
+@pytest.mark.ci_cases("co2")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["streaming-diloco", "co2"])
 def test_save_every_does_not_change_a_multi_rank_run(name, tmp_path):

@@ -93,6 +93,7 @@ def test_streaming_diloco_with_one_fragment_and_no_delay_matches_diloco():
     assert_exact(train(lu.StreamingDiLoCo(3, 6, fragments=1, delay=0)).weights, train(lu.DiLoCo(3, 6)).weights)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "method, idle_seconds",
     [
@@ -143,6 +144,7 @@ def test_co2_with_one_round_matches_local_sgd():
     assert_exact(train(lu.CO2(3, STEPS, phi=None)).weights, train(lu.LocalSGD(3, STEPS)).weights)
 
 
+@pytest.mark.ci_cases("1.0-1.0")
 @pytest.mark.slow
 @pytest.mark.parametrize("gap, loss_ratio", [(1.0, 1.0), (2.0, 0.01)])
 def test_co2_oscillates_without_staleness_penalty(gap, loss_ratio):

@@ -56,6 +56,7 @@ def large_loss(module, batch):
     return 8 * F.cross_entropy(module(batch[0]), batch[1])  # Overflows at the initial loss scale.
 
 
+@pytest.mark.sampled
 @each_baseline
 def test_one_worker_matches_grad_scaler_with_clipping(baseline):
     model = make_model()
@@ -76,6 +77,7 @@ def test_one_worker_matches_grad_scaler_with_clipping(baseline):
     torch.testing.assert_close(result.model.state_dict(), model.state_dict())
 
 
+@pytest.mark.sampled
 @each_baseline
 def test_sparse_gradients_match_dense_ones(baseline):
     sparse = train(make_model(sparse=True), baseline(2), max_layer_grad_norm=0.1)
@@ -84,6 +86,7 @@ def test_sparse_gradients_match_dense_ones(baseline):
     assert (sparse.bytes_put < dense.bytes_put) == (baseline.func is lu.DDP)  # The others send weights.
 
 
+@pytest.mark.sampled
 @each_baseline
 def test_bfloat16_weights_follow_float32_ones(baseline):
     initial = make_model()[-1].weight

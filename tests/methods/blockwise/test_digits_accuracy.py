@@ -19,6 +19,7 @@ REFERENCE_ACCURACIES = [
 ]
 
 
+@pytest.mark.ci_cases("FeedbackAlignment*")
 @pytest.mark.slow
 @pytest.mark.parametrize("method, mean, deviation", REFERENCE_ACCURACIES, ids=str)
 def test_accuracy_matches_independent_implementation(method, mean, deviation):

@@ -24,6 +24,7 @@ DFA = lu.DirectFeedbackAlignment(2)
 
 def train(task, method, **options):
     defaults = dict(samples=SAMPLES, batch_size=BATCH_SIZE, rule=lu.rules.SGD(LR), engine="virtual", progress=False)
+    defaults["evaluate_every"] = options.get("samples", SAMPLES) // 2
     return lu.train(task, method, **defaults | options)
 
 
@@ -37,6 +38,7 @@ def backpropagation(task):
     return train(task, lu.SGD())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", [lu.Greedy, lu.BLL, lu.DNI, lu.DirectFeedbackAlignment])
 def test_single_block_matches_backpropagation(task, backpropagation, method):
     assert all(compare_parameters(train(task, method(1)).model, backpropagation.model))
@@ -102,6 +104,7 @@ def test_released_bll_trains_heads_only_when_repaired(task, monkeypatch, repaire
     assert is_trained == [True, bool(repaired)] * 3  # Each block boundary has a feedback network, then a head.
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("quirk", QUIRKS)
 def test_repairing_each_quirk_changes_the_weights(task, quirk):
     as_released = train(task, lu.BLL(feedback="released"))
@@ -129,6 +132,7 @@ METHODS = [
 ]
 
 
+@pytest.mark.ci_cases("Greedy()", "BLL()", "DNI()", "DirectFeedbackAlignment()")
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS, ids=str)
 def test_method_learns_fashion_mnist(full_task, method):
@@ -222,6 +226,7 @@ def test_training_loss_decreases_for_varied_dtypes_and_targets(task, variant, me
     assert points[-1].score < points[0].score
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", [lu.Greedy(2), lu.BLL(2), lu.DNI(2), DFA], ids=str)
 def test_auxiliary_shapes_follow_augmented_samples(task, method):
     def crop(batch, seed=0, index=0):

@@ -41,6 +41,7 @@ def scaled_loss(factor, module, batch):
 LARGE_LOSS = partial(scaled_loss, 20.0)  # Overflows at the first few loss scales.
 
 
+@pytest.mark.sampled
 @each(EXACT)
 @pytest.mark.parametrize("engine", ["virtual", "threads"])
 @pytest.mark.parametrize("autocast", [None, "float16"])
@@ -85,6 +86,7 @@ def test_torch_optimizer_and_scheduler_match_builtin_ones(method):
         assert_same_weights(train(method, optimizer=optimizer, scheduler=HALVING), expected)
 
 
+@pytest.mark.sampled
 @each(ALL)
 def test_layer_clipping_bounds_every_update(method, monkeypatch):
     auxiliary_steps = []
@@ -103,6 +105,7 @@ def test_layer_clipping_bounds_every_update(method, monkeypatch):
         assert max(auxiliary_steps) == pytest.approx(1e-4, rel=0.01)
 
 
+@pytest.mark.sampled
 @each([*EXACT, lu.Pipeline(BLOCKS), lu.DirectFeedbackAlignment(BLOCKS), lu.DNI(BLOCKS), lu.Greedy(BLOCKS)])
 def test_float16_gradients_do_not_underflow_between_blocks(method):
     options = dict(loss=partial(scaled_loss, 1e-7), lr=1e6)
@@ -148,6 +151,7 @@ def test_saving_changes_neither_weights_nor_staleness(method, batches, tmp_path)
     assert actual.staleness() == expected.staleness()
 
 
+@pytest.mark.sampled
 @each(ALL)
 def test_hooked_and_frozen_parameters_keep_their_values(method):
     model = make_model()
@@ -244,6 +248,7 @@ class Residual(nn.Sequential):
         return x + self[0](x.tanh()).tanh()
 
 
+@pytest.mark.ci_cases("Pipeline*")
 @pytest.mark.slow
 @each([*EXACT, lu.Pipeline(BLOCKS), lu.DNI(BLOCKS)])
 def test_compiled_blocks_match_eager_ones(method):

@@ -15,7 +15,7 @@ from minilayup.methods.blockwise.partition import partition_model, sequential_mo
 from minilayup.methods.blockwise.stage import Stage
 from minilayup.runtime.engines.preflight import leaves
 
-OPTIONS = dict(samples=96, batch_size=16, engine="virtual", progress=False)
+OPTIONS = dict(samples=96, batch_size=16, evaluate_every=48, engine="virtual", progress=False)
 METHODS = [lu.Greedy, lu.BLL, lu.DNI, lu.DirectFeedbackAlignment, lu.Pipeline, lu.SyncPipeline]
 
 
@@ -138,6 +138,7 @@ def test_custom_model_is_split_by_in_order():
     assert max(result.staleness()) == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", METHODS)
 def test_autograd_graph_ends_at_block_weights_and_input(method, monkeypatch):
     graph_leaves = {}
@@ -156,6 +157,7 @@ def test_autograd_graph_ends_at_block_weights_and_input(method, monkeypatch):
     assert graph_leaves == block_parameters
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("engine", ["threads", pytest.param("processes", marks=pytest.mark.slow)])
 def test_every_block_updates_on_every_batch(method, engine):
@@ -165,6 +167,7 @@ def test_every_block_updates_on_every_batch(method, engine):
     assert [sum(result.trace.staleness(layer).values()) for layer in range(4)] == [6] * 4
 
 
+@pytest.mark.slow
 def test_straggler_block_slows_the_whole_pipeline():
     options = OPTIONS | {"samples": 640, "evaluate_every": 640}
     fast = lu.train(make_task(lu.models.cnn), lu.Pipeline(4), **options)

@@ -75,6 +75,7 @@ def make_sequence_model():
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("model", [make_tied_model, make_partly_frozen_model, make_sequence_model])
 @pytest.mark.parametrize("split", [False, True])
 def test_sync_pipeline_is_exact_for_tied_frozen_and_sequence_models(task, model, split):
@@ -199,6 +200,7 @@ def test_loss_that_needs_the_whole_model_is_rejected(task, loss):
         train(replace(task, loss=loss), lu.SyncPipeline(2))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "method", [lu.SyncPipeline(2), lu.Pipeline(2), lu.DirectFeedbackAlignment(2), lu.DNI(2)], ids=str
 )

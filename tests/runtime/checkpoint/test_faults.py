@@ -75,6 +75,7 @@ def path(tmp_path):
 # Paths and failed writes
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("bad", ["no/run.pt", ".", "", "x" * 300, "~/no/run.pt", "dangling", "run.pt/x", "a\0", True])
 def test_bad_path_is_rejected_before_training(bad, path, monkeypatch):
     monkeypatch.chdir(path.parent)
@@ -109,6 +110,7 @@ def test_failed_write_returns_the_model_and_keeps_the_checkpoint(function, error
     assert read(result.save(path))["samples"] == 64
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not os.access(spawning.SHARED_MEMORY, os.W_OK), reason="needs a shared memory folder")
 def test_worker_processes_restart_when_the_temporary_folder_is_full(path, monkeypatch):
     def fill_disk(point, model):
@@ -241,6 +243,7 @@ class Centered(nn.Module):
         return inputs - (inputs.mean(0) if self.training else self.center)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "fault, last_layer, phrase",
     [
@@ -462,6 +465,7 @@ def train_and_terminate_group(path, moment):
         train(path, lu.tasks.quadratic(), lu.SyncSGD(2), engine=engine, samples=10**6, evaluate_every=16, lr=0.01)
 
 
+@pytest.mark.ci_cases("evaluation", "DataLoader")
 @pytest.mark.slow
 @pytest.mark.parametrize("moment", ["startup", "evaluation", "DataLoader"])
 def test_sigterm_to_the_process_group_saves(moment, path):
@@ -479,6 +483,7 @@ def test_sigterm_to_the_process_group_saves(moment, path):
 # Restarting
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "options",
     [{}, {"seconds": 7}, {"target": 0.01}, {"on_evaluation": lambda point, model: point.samples == 16}],
@@ -568,6 +573,7 @@ def test_worker_detects_wrong_values_in_shared_memory(monkeypatch):
         train(None, lu.tasks.quadratic(), engine="processes")
 
 
+@pytest.mark.ci_cases("5", "8", "15", "16")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [2, 3, 5, 8, 15, 16, 20, 21])
 def test_fault_campaign(seed, tmp_path):

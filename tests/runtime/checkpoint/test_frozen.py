@@ -61,6 +61,7 @@ def test_hash_covers_the_start_the_middle_and_the_end_of_a_large_tensor():
     assert len(set(hash_tensors(list(tensors)))) == 4
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "resume",
     [

@@ -58,12 +58,14 @@ def train_until_interrupted(path, method, engine):
     return summarize(result)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ["virtual", "threads", "processes"])
 def test_interrupted_checkpoint_is_read_with_zero_samples(engine, path):
     expected = train_until_interrupted(path, lu.LayUp(2, exchange="push-sum"), engine)
     assert summarize(read_without_training(path, samples=0)) == expected
 
 
+@pytest.mark.slow
 def test_torchrun_checkpoint_is_read_without_a_launcher(path):
     expected, _ = lu.launch(train_until_interrupted, 2, path, lu.LayUp(2, exchange="push-sum"), "torchrun")
     result = read_without_training(path, samples=0)
@@ -105,6 +107,7 @@ def test_saving_while_reading_gets_a_warning(path):
         read_without_training(path, save=path.with_name("other.pt"))
 
 
+@pytest.mark.slow
 def test_command_line_run_is_read_without_further_arguments(path, monkeypatch):
     train = f"train layup --model small-mlp --samples 256 --engine virtual --save {path}"
     outputs = [CliRunner().invoke(app, command.split()) for command in (train, f"resume {path} --samples 0")]

@@ -75,6 +75,7 @@ def assert_same_result(expected, actual):
 QUICK = ("sgd", "pd-asgd", "gosgd")  # tests/methods has further quick tests of checkpoints.
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", [name if name in QUICK else slow_case(name) for name in METHODS])
 def test_resumed_virtual_run_matches_uninterrupted_run(name, tmp_path):
     rule = lu.rules.AdamW(lr=0.003) if name in ("hogwild", "average") else lu.rules.SGD(lr=0.05, momentum=0.9)
@@ -181,6 +182,8 @@ def run_interrupted(path, engine, signal_number, returncode):
     return stdout
 
 
+@pytest.mark.sampled
+@pytest.mark.ci_cases("threads", "virtual")
 @pytest.mark.parametrize("engine", ["threads", "virtual", pytest.param("processes", marks=pytest.mark.slow)])
 def test_first_ctrl_c_saves_a_checkpoint_and_stops(engine, tmp_path):
     path = tmp_path / "run"
@@ -191,6 +194,7 @@ def test_first_ctrl_c_saves_a_checkpoint_and_stops(engine, tmp_path):
     assert lu.resume(path, samples=samples + 800, progress=False).samples == samples + 800
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ["threads", "virtual"])
 def test_killed_run_resumes_from_its_last_checkpoint(engine, tmp_path):
     path = tmp_path / "run"

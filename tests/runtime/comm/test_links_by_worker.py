@@ -14,15 +14,17 @@ DELAYED = {3: lu.Link(latency=1.0)}
 
 
 def train(method, **options):
-    return lu.train(lu.tasks.quadratic(), method, **OPTIONS | options)
+    return lu.train(lu.tasks.quadratic(), method, evaluate_every=80, **OPTIONS | options)
 
 
+@pytest.mark.slow
 def test_one_delayed_link_holds_up_ddp_but_not_layup():
     assert train(lu.DDP(4), link=DELAYED).seconds == pytest.approx(40 * (3 + 6 + 1))  # The model has a buffer.
     layup = lu.train(make_tiny_task(), lu.LayUp(4), link=DELAYED, **OPTIONS)
     assert layup.seconds == pytest.approx(40 * 3 + 6)  # With the final averaging.
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", [lu.DDP(4), lu.LayUp(4), lu.SGP(4), lu.GoSGD(4, probability=1.0)], ids=str)
 def test_equal_links_are_one_link(method):
     link = lu.Link(latency=0.5, bandwidth=8.0, loss=0.2)

@@ -50,6 +50,7 @@ class Elastic(lu.Method):
         return [lu.Program(i, partial(worker, i)) for i in range(self.workers)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("center", ["clone", "views"])
 def test_tensors_of_a_method_are_shared_and_checkpointed(center, engine, tmp_path):

@@ -31,7 +31,7 @@ def make_task(model, loss=cross_entropy, train_data=(X, Y)):
 
 def train(task, method=None, **options):
     options = {"samples": 400, "batch_size": 10, "rule": lu.rules.SGD(0.1), "progress": False, **options}
-    return lu.train(task, method or lu.SGD(), **options)
+    return lu.train(task, method or lu.SGD(), **{"evaluate_every": 200} | options)
 
 
 # -- frozen weights that the model updates itself ----------------------------------------------------------------------
@@ -153,6 +153,7 @@ class TensorList(torch.utils.data.Dataset):
         return self.samples[index], Y[index]
 
 
+@pytest.mark.slow
 def test_processes_accept_models_and_datasets_with_hundreds_of_tensors():
     deep = nn.Sequential(*(nn.Linear(6, 6) for _ in range(150)), nn.Linear(6, 3))
     result = train(make_task(deep, train_data=TensorList()), lu.LayUp(2), samples=40, engine="processes")
@@ -182,6 +183,7 @@ def call_step(module, batch):
     return module.step(batch)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", [lu.SyncSGD(2), lu.DDP(2)])
 def test_synchronous_workers_may_use_different_layers(method):
     rule = lu.rules.SGD(0.1, weight_decay=0.01)
@@ -203,6 +205,7 @@ def train_on_rank(folder):
     return teacher_distance(student), conditional.state_dict()
 
 
+@pytest.mark.slow
 def test_torchrun_engine_matches_threads(tmp_path):
     (distance_0, state), (distance_1, _) = lu.launch(train_on_rank, 2, str(tmp_path))
     assert distance_0 == distance_1 < 0.7

@@ -38,6 +38,7 @@ class Checkpointed(nn.Module):
         return checkpoint(block, self.first(x), use_reentrant=self.reentrant) if self.training else block(self.first(x))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize(
     ("method", "reentrant"), [(lu.LayUp(2), False), (lu.PDASGD(), False), (lu.SyncSGD(2), True)], ids=str
@@ -67,6 +68,7 @@ def make_feature_task(store, load):
     return make_task(make_model, lambda module, batch: loss(module, batch) * load(module).square().mean())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ["virtual", "threads"])
 @pytest.mark.parametrize(
     ("convert", "read"), [(torch.clone, dict.get), (torch.detach, dict.get), (torch.clone, dict.pop)]

@@ -44,6 +44,7 @@ def test_one_worker_matches_sgd_bit_for_bit(method, rule):
     assert [point.score for point in expected.points] == [point.score for point in actual.points]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", [lu.SyncSGD, lu.DDP])
 def test_synchronous_workers_match_one_large_batch(method):
     task = make_task()

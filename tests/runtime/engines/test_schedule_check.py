@@ -76,6 +76,7 @@ PER_EPOCH = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", PER_EPOCH)
 def test_scheduler_for_epochs_warns_unless_it_steps_per_epoch(name):
     assert plan_only(scheduler=PER_EPOCH[name], scheduler_every="epoch").samples == 0
@@ -104,6 +105,7 @@ def test_correct_schedule_is_quiet(options):
     assert plan_only(**options).samples == 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", [lu.SyncSGD(2), lu.LayUp(2), lu.PDASGD()], ids=str)
 @pytest.mark.parametrize("epochs", [1, 2, 3, 90])
 def test_cosine_over_the_epochs_warns_for_any_length(method, epochs):

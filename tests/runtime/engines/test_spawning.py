@@ -122,7 +122,7 @@ def test_model_defined_in_an_unguarded_script_suggests_a_main_guard(tmp_path):
     assert 'if __name__ == "__main__":' in last_line
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_lambda_and_top_level_function_share_the_globals_of_a_script(tmp_path):
     assert run_script(FEATURE_HOOK_SCRIPT, tmp_path) == "True"
 
@@ -132,6 +132,7 @@ def test_workers_import_few_modules_with_any_optimizer(tmp_path):
     assert float(run_script(WORKER_IMPORTS_SCRIPT, tmp_path)) < 50  # torch._dynamo imports about 800.
 
 
+@pytest.mark.slow
 def test_fork_server_initializes_no_gpu(tmp_path):
     assert run_script(PRELOAD_SCRIPT, tmp_path) == "[]"
 

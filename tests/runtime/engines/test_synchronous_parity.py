@@ -239,6 +239,7 @@ def check(name, engine, actual):
     torch.testing.assert_close(actual, expected, rtol=1e-9, atol=1e-9, msg=lambda text: f"{name}: {text}")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "engine"),
     [
@@ -253,6 +254,7 @@ def test_engine_matches_plain_pytorch(name, engine, tmp_path):
     check(name, engine, read(name, tmp_path))
 
 
+@pytest.mark.slow
 def test_every_torchrun_rank_matches_plain_pytorch(tmp_path):
     reports = lu.launch(train_on_rank, WORKERS, tmp_path)
     torch.testing.assert_close(reports[0][1], compute_expected("DDP")["state"], rtol=1e-9, atol=1e-9)

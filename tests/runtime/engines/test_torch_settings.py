@@ -31,6 +31,7 @@ def adopt(settings):
     return get_torch_settings()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("code", CHANGES, ids=range(len(CHANGES)))
 def test_old_and_new_interfaces_carry_over(code):
     (settings,) = lu.launch(change, 1, code)  # PyTorch cannot undo every change, so this process makes none.

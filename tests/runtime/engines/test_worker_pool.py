@@ -106,6 +106,7 @@ def test_nan_loss_in_a_worker_raises_diverged():
     assert "loss is nan" in outcome["text"]
 
 
+@pytest.mark.ci_cases("average")
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["average", "hogwild", "ddp"])
 def test_ctrl_c_stops_all_workers_without_leaks(method):
@@ -115,6 +116,7 @@ def test_ctrl_c_stops_all_workers_without_leaks(method):
     assert outcome["leaked"] == [], stderr
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", ["average", "sync-sgd", DDP])
 def test_watch_stop_ends_the_run_normally(method):
     outcome = train_with_fault(method, "stop")

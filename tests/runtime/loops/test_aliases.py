@@ -87,6 +87,7 @@ def train_with_ema(model, optimizer, validate, keep=lambda data: data, dtype=tor
     return scores, [average.tolist() for average in averages.values()]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "options",
     [
@@ -155,6 +156,7 @@ def permute_in_place(model):
     model[2].weight.data = model[2].weight.data.t()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("assign", [clamp, transpose, permute_in_place])
 @pytest.mark.parametrize("keeps_aliases", [False, True])
 def test_lasting_assignment_is_trained(port, assign, keeps_aliases):

@@ -63,6 +63,7 @@ def train_scripts(folder, *names):
     return [import_module(name).train(Subset(import_module("script").train_set, range(SIZE)), 2) for name in names]
 
 
+@pytest.mark.slow
 def test_first_step_equals_ddp_with_one_rank(folder):
     ported = apply_diff((folder / "with_ddp.py").read_text("utf-8"), get_diffs()[0])
     (folder / "ported.py").write_text(ported, encoding="utf-8")
@@ -105,6 +106,7 @@ def run_gan_rank(folder):
     return models, [{int(state["step"]) for state in optimizer.state.values()} for optimizer in optimizers]
 
 
+@pytest.mark.slow
 def test_gan_with_two_ranks_trains_each_model_once_per_batch(folder):
     (first, first_steps), (second, second_steps) = lu.launch(run_gan_rank, 2, folder)
     assert first_steps == second_steps == [{2 * STEPS}, {2 * STEPS}]
@@ -156,6 +158,7 @@ def assert_schedule_has_ended(folder):
     assert states["optimizer"]["param_groups"][0]["lr"] == pytest.approx(0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("calls", [[(2, False)], [(1, False), (2, True)]], ids=["uninterrupted", "resumed"])
 def test_equal_ranks_have_the_samples_and_rates_of_ddp(folder, calls):
     launches = [lu.launch(run_rank, 2, folder, (1, 1), *call) for call in calls]
@@ -167,6 +170,7 @@ def test_equal_ranks_have_the_samples_and_rates_of_ddp(folder, calls):
     assert_schedule_has_ended(folder)
 
 
+@pytest.mark.slow
 def test_epoch_ends_after_40_percent_of_the_steps_that_ddp_needs_from_a_straggler(folder):
     fast, slow = lu.launch(run_rank, 2, folder, (1, 4), 2, False)
     for epoch in range(2):

@@ -53,6 +53,7 @@ def run_job(function, argument, number, recipient, *, ranks=2, start="forkserver
         job.wait()
 
 
+@pytest.mark.ci_cases("15-group")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "recipient"),

@@ -29,6 +29,7 @@ def set_rank(monkeypatch, rank, world_size, port):
         monkeypatch.setenv(name, value)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("exchange", EXCHANGES)
 def test_layup_context_matches_the_layup_method(exchange, monkeypatch):
     [(x, y)] = make_batches(1, size=16)
@@ -82,6 +83,7 @@ def make_contexts(monkeypatch, models, make_options):
     return contexts
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("exchange", "update"), [("average", "layer"), ("cumulative", "block")])
 def test_recipes_match_the_builtin_rule_and_leave_frozen_weights_unchanged(exchange, update, monkeypatch):
     initial, _ = make_twins()
@@ -145,6 +147,7 @@ def test_fast_rank_takes_the_rest_of_a_shared_budget_in_each_epoch(monkeypatch):
         assert_same_weights(*models)
 
 
+@pytest.mark.slow
 def test_ranks_learn_and_end_with_the_averaged_model():
     reports = lu.launch(loops.train, 3, 100)
     assert [report["steps"] for report in reports] == [100, 200, 300]

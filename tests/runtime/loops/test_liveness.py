@@ -12,6 +12,7 @@ def test_late_rank_is_awaited(tmp_path):
     assert [report["error"] for report in reports] == ["", ""]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("event", "rank"), [("exits", 1), ("killed", 0)])  # Rank 0 also hosts the rendezvous store.
 def test_dead_rank_is_noticed(event, rank, tmp_path):
     survivor = outcome(2, event, str(rank), str(tmp_path / "store"), script="between_contexts")[1 - rank]

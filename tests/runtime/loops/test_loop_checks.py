@@ -34,6 +34,7 @@ def clip_in_two_calls(model):
     nn.utils.clip_grads_with_norm_(iter(parameters), max_norm=0.2, total_norm=norm)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("options", "before_step"),
     [
@@ -92,6 +93,7 @@ def halve_rate(model, optimizer):
     optimizer.param_groups[0]["lr"] /= 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("options", "loop", "message"),
     [

@@ -100,12 +100,14 @@ def count_micro_batches(loop):
     return 2 if train_critic_in_two_passes in loop else 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("contexts", ["one", "two", "critic"])
 @pytest.mark.parametrize("loop", LOOPS.values(), ids=LOOPS)
 def test_loop_that_freezes_the_critic_is_exact_and_quiet(loop, contexts):
     assert_same_weights(run(loop, contexts, freezes=True, micro_batches=count_micro_batches(loop)), run(loop))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("contexts", ["one", "critic"])
 @pytest.mark.parametrize("loop", LOOPS.values(), ids=LOOPS)
 @pytest.mark.parametrize("iterations", [1, 4])

@@ -38,7 +38,7 @@ def check_resumes(world_size, path):
     return result
 
 
-@pytest.mark.slow
+@slow
 def test_job_resumes_after_losing_its_leader_and_then_another_rank(path):
     options = {"fault": "kill", "save": path}
     _, *survivors = outcome(3, "push-sum", victim=0, silence=TIMEOUT, save_every=800, **options)

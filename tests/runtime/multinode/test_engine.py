@@ -30,6 +30,7 @@ def test_ranks_take_disjoint_batches_from_a_common_budget():
     assert first.taken == 8
 
 
+@pytest.mark.ci_cases("average", "push-sum")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "exchange", [name if name == "average" else pytest.param(name, marks=pytest.mark.slow) for name in EXCHANGES]
@@ -48,6 +49,7 @@ def test_every_gradient_is_counted_once_and_all_ranks_agree(exchange):
         assert min(layer_masses) > 0
 
 
+@pytest.mark.slow
 def test_final_model_is_the_mean_of_all_ranks():
     reports = outcome(2, "increment", samples=800)
     result = check_agreement(reports)
@@ -56,6 +58,7 @@ def test_final_model_is_the_mean_of_all_ranks():
     torch.testing.assert_close(torch.tensor(result["head"]), mean, rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["sync-sgd", pytest.param("ddp", marks=pytest.mark.slow)])
 def test_synchronous_methods_match_a_single_process(method):
     options = {"samples": 2400, "shuffle": False}
@@ -75,6 +78,7 @@ def test_single_rank_trains():
     assert result["samples"] == 800
 
 
+@pytest.mark.slow
 def test_reaching_the_target_stops_all_ranks():
     result = check_agreement(outcome(2, "average", target=0.25, seconds=60, evaluate_every=800))
     assert max(result["scores"]) >= 0.25
@@ -114,6 +118,7 @@ def count_gossip(exchange):
     return result.bytes_put, result.updates - result.skipped
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("exchange", "messages"), [("average", 2), ("push-sum", 1)])
 def test_gossip_bytes_include_all_ranks(exchange, messages):
     for bytes_put, sends in lu.launch(count_gossip, 2, exchange):

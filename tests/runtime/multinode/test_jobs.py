@@ -104,6 +104,7 @@ def intrude(driver, path):
         events.set("intruder has tried")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("driver", ["loop", "engine"])
 def test_rank_of_another_job_does_not_replace_a_late_rank(driver, start, tmp_path):
     ranks = [start("train_twice", rank, driver, tmp_path / "events", rank == 1) for rank in range(2)]
@@ -127,6 +128,7 @@ def train_in_between(path):
     events.set("other job has finished")
 
 
+@pytest.mark.slow
 def test_another_job_can_use_the_port_between_two_contexts(start, tmp_path):
     entries = ["train_and_wait_for_another_job", "train_in_between"]
     reports = collect_reports([start(entry, rank, tmp_path / "events") for entry in entries for rank in range(2)])
@@ -208,6 +210,7 @@ def train_in_a_row(order):
     print(json.dumps({"jobs": jobs}))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("order", ["engine engine loop group engine", "group loop engine engine"])
 def test_jobs_in_a_row_share_the_port_with_the_users_process_group(order, start):
     reports = collect_reports([start("train_in_a_row", rank, order.split()) for rank in range(2)])
@@ -233,6 +236,7 @@ def open_a_group_per_trial(driver, path):
     print(json.dumps({"totals": totals}))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("driver", ["loop", "engine"])
 def test_each_trial_can_open_its_own_process_group(driver, start, tmp_path):
     reports = collect_reports([start("open_a_group_per_trial", rank, driver, tmp_path / "events") for rank in range(2)])
@@ -254,6 +258,7 @@ def train_with_new_partners():
     print(json.dumps({"jobs": jobs}))
 
 
+@pytest.mark.slow
 def test_rank_0_can_start_a_new_partner_for_each_job(start):
     (report,) = collect_reports([start("train_with_new_partners", 0)])
     assert report.get("jobs") == [0, 1], report
@@ -286,6 +291,7 @@ def train_and_list_listeners():
     print(json.dumps({"listeners": list(set(listeners)), "store": int(os.environ["MASTER_PORT"])}))
 
 
+@pytest.mark.slow
 def test_ranks_without_a_launcher_listen_on_loopback(start):
     first, second = collect_reports([start("train_and_list_listeners", rank) for rank in range(2)])
     assert [LOOPBACK, first["store"]] in first["listeners"]
@@ -318,7 +324,7 @@ def test_ranks_on_one_node_ignore_the_address_of_its_host_name(monkeypatch):
 
 
 # -- macOS -------------------------------------------------------------------------------------------------------------
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform != "linux" or not shutil.which("g++"), reason="needs Linux and g++")
 def test_these_tests_pass_with_the_socket_rules_of_macos(tmp_path):
     library = tmp_path / "bind.so"

@@ -20,6 +20,7 @@ def get_error_text(report):
     return report.get("message", "") + report["stderr"]
 
 
+@pytest.mark.ci_cases("0-push-sum", "2-average", "2-cumulative")
 @pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["average", "push-sum", pytest.param("cumulative", marks=slow)])
 @pytest.mark.parametrize("rank", [0, pytest.param(2, marks=slow)])
@@ -50,6 +51,7 @@ def test_hung_rank_notifies_its_peers_and_exits():
     assert check_agreement(survivors)["lost"]["1"].startswith("is hung (no batch for 2 s)")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("fault", "error"), [("exception", "ProgramError"), ("interrupt", "KeyboardInterrupt")])
 def test_exception_is_raised_on_its_rank_and_reported_to_the_peers(fault, error):
     victim, survivors = run_with_fault("average", fault, world_size=2)
@@ -58,6 +60,7 @@ def test_exception_is_raised_on_its_rank_and_reported_to_the_peers(fault, error)
     assert check_agreement(survivors)["lost"]["1"].startswith(f"failed with {error}")
 
 
+@pytest.mark.ci_cases("kill-*", "freeze-ddp")
 @pytest.mark.parametrize("method", ["sync-sgd", pytest.param("ddp", marks=slow)])
 @pytest.mark.parametrize(
     ("fault", "silence", "reason"),
@@ -80,6 +83,7 @@ def test_evicted_synchronous_rank_exits_although_its_worker_is_blocked():
     assert "minilayup: " in victim["stderr"]
 
 
+@pytest.mark.ci_cases("worker")
 @slow
 @pytest.mark.parametrize(
     "options",

@@ -8,6 +8,7 @@ import minilayup as lu
 from minilayup.methods import DDP
 
 
+@pytest.mark.ci_cases("layup")
 @pytest.mark.slow
 @pytest.mark.parametrize("has_own_loop", [False, True], ids=["train", "layup"])
 def test_slow_link_loses_no_rank(has_own_loop):

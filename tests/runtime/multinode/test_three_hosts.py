@@ -87,6 +87,7 @@ def test_cli_run_finishes_on_all_hosts_and_counts_every_gradient_once(network, t
     assert sum(result["staleness"].values()) == layers * result["updates"]
 
 
+@pytest.mark.exhaustive
 def test_no_rank_waits_for_a_slow_link(network):
     width = 8000
     mbits = 50
@@ -107,6 +108,7 @@ def test_no_rank_waits_for_a_slow_link(network):
     assert leader["lost"] == {}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("method", ["sync-sgd", "ddp"])
 def test_collective_that_outlasts_every_timeout_loses_no_rank(network, method):
     for rank in range(3):
@@ -117,6 +119,7 @@ def test_collective_that_outlasts_every_timeout_loses_no_rank(network, method):
         assert report.get("lost") == {}, report
 
 
+@pytest.mark.ci_cases("unplug")
 @pytest.mark.parametrize(
     ("exchange", "victim", "fault", "expected_reason"),
     [
@@ -146,6 +149,7 @@ def test_layup_survives_a_lost_host(network, exchange, victim, fault, expected_r
     assert leader["head"] == pytest.approx(average, abs=1e-6)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", ["kill", "unplug"])
 @pytest.mark.parametrize("method", ["sync-sgd", "ddp"])
 def test_synchronous_method_stops_and_names_the_lost_host(network, method, fault):
@@ -159,6 +163,7 @@ def test_synchronous_method_stops_and_names_the_lost_host(network, method, fault
     assert time.monotonic() - failure_time < MAX_SECONDS_TO_STOP
 
 
+@pytest.mark.exhaustive
 def test_multinode_benchmark_runs():
     benchmark = multinode.measure_multinode(1, tiny=True)
     assert benchmark.met is not None

@@ -34,6 +34,7 @@ def test_mean_drift_does_not_depend_on_the_evaluations():
     assert never.mean_drift == pytest.approx(dense.mean_drift, rel=0.3)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("trace", [True, False])
 def test_table_and_csv_report_the_time_average(trace):
     found = lu.compare(make_tiny_task(), [lu.LocalSGD(4, steps=8)], seeds=1, trace=trace, **OPTIONS)

@@ -17,6 +17,7 @@ from minilayup.runtime.results.score import score
 from minilayup.runtime.results.snapshot import CPU_CHUNK, Snapshot, average_into
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("method", [lu.SGD(), lu.Hogwild(2), lu.LayUp(2), lu.DiLoCo(2, steps=3)], ids=str)
 def test_callback_gets_each_point_with_a_model_that_it_can_keep(method, engine):

@@ -34,6 +34,7 @@ def make_event(kind: str = "write", program: int = 0, layer: int = 0, read: int 
 METHODS = [lu.SGD(), lu.SyncSGD(2), lu.Hogwild(3), lu.PDASGD(1, 2), lu.LayUp(2, probability=1.0)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ["virtual", "threads"])
 @pytest.mark.parametrize("method", METHODS, ids=str)
 def test_events_are_complete_and_in_order(method: lu.Method, engine: str) -> None:
