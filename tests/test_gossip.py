@@ -90,7 +90,6 @@ def test_conservation_holds_on_every_topology(exchange, graph, link, seed, sends
         assert all(mass / GRAIN == int(mass / GRAIN) for mass in gossip.masses(k))
 
 
-@pytest.mark.ci_cases("*-complete-*", "*-latency")
 @pytest.mark.parametrize("link", [slow_case("immediate"), slow_case("latency"), "loss, returned"])
 @pytest.mark.parametrize("graph", [name if name in ("complete", "ring") else slow_case(name) for name in GRAPHS])
 @pytest.mark.parametrize("exchange", ["average", "push-sum", "relaxed"])

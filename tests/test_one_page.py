@@ -201,13 +201,18 @@ def test_one_batch_in_flight_matches_torch_optim(task, train):
     assert is_bitwise_equal(trained, model)
 
 
+@pytest.mark.parametrize("page", [one_page, one_page_pd_asgd, one_page_bll])
+def test_script_fits_on_a_page_and_does_not_use_the_package(page):
+    source = Path(page.__file__).read_text(encoding="utf-8")
+    assert source.count("\n") < 100
+    assert "minilayup" not in re.sub('""".*?"""', "", source, flags=re.DOTALL)
+
+
 @pytest.mark.ci_cases("minilayup.one_page")
 @pytest.mark.slow
 @pytest.mark.parametrize("page", [one_page, one_page_pd_asgd, one_page_bll])
 def test_script_runs_standalone_and_learns(page, tmp_path):
     source = Path(page.__file__).read_text(encoding="utf-8")
-    assert source.count("\n") < 100
-    assert "minilayup" not in re.sub('""".*?"""', "", source, flags=re.DOTALL)
     (tmp_path / "page.py").write_text(source, encoding="utf-8")
     process = subprocess.run([sys.executable, "page.py"], cwd=tmp_path, capture_output=True, text=True, timeout=300)
     assert process.returncode == 0, process.stderr

@@ -44,7 +44,7 @@ def run_cells(name, folder):
         shell.run_cell(cell).raise_error()
 
 
-@pytest.mark.ci_cases("9e1a84e-09_*", "ce1e980-04_*", "1d36fb8-07_*", "bf91c5b-01_*", "62d90c3-03_*")
+@pytest.mark.ci_cases("9e1a84e-09_*", "ce1e980-04_*", "1d36fb8-07_*", "bf91c5b-01_*", "62d90c3-03_*", "7840a4a-02_*")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NOTEBOOKS)
 def test_released_notebook_runs(name, tmp_path):

@@ -43,10 +43,8 @@ FAULTS = {
 MAX_NEW_FILES = 5
 
 
-def run_once(engine, fault, method, rng):
+def run_once(engine, fault, method, samples):
     """Train with a fault, and return "finished" or the name of the exception."""
-    # Long runs are needed only so that a fault strikes in the middle of training.
-    samples = rng.choice([64, 640, 6_400] if fault == "none" else [64, 6_400, 64_000])
     has_interrupted = False
 
     def inject_fault(watch):
@@ -86,7 +84,7 @@ def list_cases(faults, is_subset):
 def main(rounds=1, seed=0, is_subset=False):
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job would ignore the injected SIGINT
     for engine in FAULTS:  # a first run imports modules and opens files permanently
-        run_once(engine, "none", lu.SyncSGD(2), random.Random(0))
+        run_once(engine, "none", lu.SyncSGD(2), samples=640)
     resources = list_resources()
     open_files = count_open_files()
     gc.freeze()  # otherwise each run of the process engine scans all imported modules for garbage
@@ -98,7 +96,10 @@ def main(rounds=1, seed=0, is_subset=False):
         cases = rounds * list_cases(faults, is_subset)
         rng.shuffle(cases)
         for fault, method in cases:
-            outcomes[engine, fault, run_once(engine, fault, method, rng)] += 1
+            # A fault strikes in the middle of training only in a long run, so the few runs of the subset are long.
+            lengths = [64, 640, 6_400] if fault == "none" else [64, 6_400, 64_000]
+            samples = lengths[-1] if is_subset else rng.choice(lengths)
+            outcomes[engine, fault, run_once(engine, fault, method, samples)] += 1
             changed = list_resources() ^ resources
             assert not changed, f"{method} on {engine} with fault {fault} leaked or removed {changed}."
         print(f"{engine}: {len(cases)} runs in {time.perf_counter() - start:.0f} s")

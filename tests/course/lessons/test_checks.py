@@ -62,7 +62,7 @@ def test_reference_solution_passes(id):
     assert verdict.yours
 
 
-@pytest.mark.ci_cases("*.1", "0[0-35-9].2", "1[0-3].2", "0[0-689].3", "1[013].3", "09.5", "10.4")
+@pytest.mark.ci_cases(*set(IDS) - SLOW_IDS, "09.5")
 @pytest.mark.sampled
 @pytest.mark.parametrize("id", MARKED_IDS)
 def test_each_known_mistake_gets_its_own_feedback(id):

@@ -88,6 +88,8 @@ def test_notebook_runs_twice_in_one_kernel_without_leaks(path, forked_kernels, i
             for cell in code:
                 run_cell(client, cell)
             run_cell(client, nbformat.v4.new_code_cell(RESOURCE_CHECK))
+        if passes == 1:  # The first pass includes all imports, so it gets more than half of the time.
+            run_cell(client, nbformat.v4.new_code_cell("assert _seconds < 45, _seconds"))
 
     outputs = [output.get("text", "") for cell in code for output in cell.outputs]
     stubs = sum(cell.get("id", "").startswith("stub-") for cell in code)

@@ -53,16 +53,17 @@ def run_job(function, argument, number, recipient, *, ranks=2, start="forkserver
         job.wait()
 
 
-@pytest.mark.ci_cases("15-group")
+@pytest.mark.ci_cases("SIGINT-group", "SIGTERM-launcher")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "recipient"),
     [
         (signal.SIGINT, "group"),
-        pytest.param(signal.SIGTERM, "launcher", marks=slow),
-        pytest.param(signal.SIGTERM, "group", marks=slow),
-        pytest.param(signal.SIGTERM, "everyone", marks=slow),
+        (signal.SIGTERM, "launcher"),
+        (signal.SIGTERM, "group"),
+        (signal.SIGTERM, "everyone"),
     ],
+    ids=lambda value: getattr(value, "name", value),
 )
 def test_ranks_save_before_a_signal_ends_the_launcher(number, recipient, tmp_path):
     path = tmp_path / "run.pt"
