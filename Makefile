@@ -40,7 +40,7 @@ race: $(VENV)/.run ## compare the methods with and without a straggler, and writ
 lab: $(VENV)/.lab ## open your own copy of the lessons in JupyterLab (authors: ARGS=notebooks)
 	@$(PY) -m minilayup lab $(ARGS)
 
-test: $(VENV)/.dev ## run the quick test suite (up to 5 minutes on two cores)
+test: $(VENV)/.dev ## run the quick test suite (about 5 minutes on two cores)
 	@$(PY) -m pytest $(PARALLEL) -m "not (slow or browser or grading or hosts or minimum)" --ignore tests/gpu $(ARGS)
 
 test-all: test-slow test-gpu test-browser test-grading test-hosts test-minimum soak ## run everything that make test leaves out
@@ -62,7 +62,7 @@ test-hosts: $(VENV)/.dev ## test torchrun on three hosts; needs Linux, root and 
 	@$(PY) -m pytest $(call marked,hosts) -rs tests/runtime/multinode $(ARGS)
 
 test-minimum: .venv-minimum/.complete ## test the core and two notebooks with Colab's and Kaggle's versions; needs conda
-	@.venv-minimum/bin/python -m pytest $(PARALLEL) -m "minimum or not exhaustive" \
+	@.venv-minimum/bin/python -m pytest $(PARALLEL) -m "minimum or not slow or (sampled and not exhaustive)" \
 	  tests/course/test_hosted_runtime.py tests/core tests/optimizers tests/runtime/loops/test_forward_hooks.py \
 	  $(if $(SUBSET),,tests/data tests/test_*.py tests/runtime/test_*.py tests/runtime/loops/test_aliases.py) $(ARGS)
 
