@@ -44,6 +44,8 @@ def worker(i: int, replicas: list[nn.Module], loss_of: Loss, batches: Iterator[A
             layer.is_exchanging = True
             # If two workers send each other this layer at once, two half steps would swap x and y. Take quarter steps.
             change = (x - y) / (4 if getattr(theirs, "is_exchanging", False) else 2)
+            if y.element_size() == 2:  # In 16 bits, move x only as far as y moves after rounding.
+                change = (y + change) - y
             # Applying a difference, rather than assigning the midpoint, preserves concurrent updates and
             # the sum x + y (unless two threads write the same element at the same instant, which is rare).
             y += change

@@ -19,6 +19,7 @@ from minilayup.runtime.threads import Program
 from minilayup.runtime.transport import Link
 from minilayup.topology import TOPOLOGIES, choose_peer
 
+DTYPES = [torch.double, torch.bfloat16, torch.float16]
 LINKS = {
     "immediate": None,
     "latency": Link(latency=0.7),
@@ -55,8 +56,9 @@ def test_push_sum_conserves_mass_and_weighted_sum_including_messages_in_flight(l
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("link", LINKS)
-def test_average_conserves_sum_including_messages_in_flight(link):
-    gossip = GossipSimulation("average", link=LINKS[link])
+@pytest.mark.parametrize("dtype", DTYPES, ids=str)
+def test_average_conserves_sum_including_messages_in_flight(link, dtype):
+    gossip = GossipSimulation("average", link=LINKS[link], dtype=dtype)
     gossip.run(check=gossip.check_sum)
     gossip.check_sum()
     assert sum(gossip.transport.merges) > 100
@@ -80,6 +82,8 @@ def test_conservation_holds_on_every_topology(exchange, graph, link, seed, sends
     gossip = GossipSimulation(exchange, 5, GRAPHS[graph], LINKS[link], seed).run(sends)
     if exchange == "average":
         gossip.check_sum()
+        for dtype in (torch.bfloat16, torch.float16):
+            GossipSimulation(exchange, 5, GRAPHS[graph], LINKS[link], seed, dtype=dtype).run(sends).check_sum()
     elif exchange in ("push-sum", "inbox"):
         gossip.check_masses()
         gossip.check_weighted_sum()
@@ -108,8 +112,9 @@ def test_gossip_without_updates_reaches_consensus(exchange, graph, link):
     assert gossip.spread() < (1e-4 if exchange == "relaxed" else 1e-8)
 
 
-def test_increments_reach_one_peer_each():
-    gossip = GossipSimulation("increment", link=LINKS["loss, returned"]).run()
+@pytest.mark.parametrize("dtype", DTYPES, ids=str)
+def test_increments_reach_one_peer_each(dtype):
+    gossip = GossipSimulation("increment", link=LINKS["loss, returned"], dtype=dtype).run()
     for k in range(gossip.layers):
         unsent = sum(replica.layers[k].steps for replica in gossip.replicas)
         written = gossip.steps[k].sum(0)
@@ -117,8 +122,9 @@ def test_increments_reach_one_peer_each():
         torch.testing.assert_close(gossip.flat(k).sum(0), expected, rtol=0, atol=1e-10)
 
 
-def test_cumulative_steps_reach_every_peer_once_despite_message_loss():
-    gossip = GossipSimulation("cumulative", link=LINKS["loss, counted"]).run()
+@pytest.mark.parametrize("dtype", DTYPES, ids=str)
+def test_cumulative_steps_reach_every_peer_once_despite_message_loss(dtype):
+    gossip = GossipSimulation("cumulative", link=LINKS["loss, counted"], dtype=dtype).run()
     gossip.transport.link = None  # Finish with a lossless send between all pairs.
     for i in range(gossip.workers):
         for j in gossip.peers[i]:

@@ -41,6 +41,11 @@ def merge_weights(theirs: Tensor, weights: Tensor, scale: Tensor | float = 1.0) 
     """Move the peer's weights halfway to the sender's ``weights``, and return the difference as the reply."""
     difference = weights - theirs
     difference *= scale
+    if theirs.element_size() == 2:
+        # In bfloat16 and float16, an update often changes only the last bit. Both sides would round half of it the same
+        # way, which can undo it. So the sender gives up only as much as the peer's weights can take after rounding.
+        rounded = theirs.add(difference, alpha=0.5)
+        difference = 2 * (rounded - theirs)
     theirs.add_(difference, alpha=0.5)
     return difference
 

@@ -74,7 +74,8 @@ def make_layup_step(i, replicas, lr):
         parameter.grad = None
         if current_peer is not None:
             other = parameters[current_peer][index].data
-            half = (own - other) / 2
+            midpoint = other + (own - other) / 2
+            half = midpoint - other  # The change after rounding, which conserves the sum in bfloat16 too.
             own -= half
             other += half
 

@@ -47,3 +47,14 @@ def test_crossed_exchanges_swap_the_weights_unless_they_are_halved(scale, expect
     gossip.merge_reply(a, reply_to_a)
     gossip.merge_reply(b, reply_to_b)
     assert (a, b) == expected
+
+
+@pytest.mark.parametrize("scale", [1, 0.5])
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+def test_average_conserves_the_sum_of_weights_that_differ_in_their_last_bits(dtype, scale):
+    unit = torch.finfo(dtype).eps
+    before = 1 + unit * torch.cartesian_prod(torch.arange(12), torch.arange(12)).T
+    mine, theirs = before.to(dtype)
+    gossip.average(mine, theirs, scale)
+    assert torch.equal(mine.float() + theirs.float(), before.sum(0))
+    assert (theirs - before[1].lerp(before[0], scale / 2)).abs().max() <= unit / 2

@@ -28,7 +28,8 @@ class GossipSimulation:
         dropped: Sum of the dropped messages of each layer, each multiplied by its push-sum weight.
     """
 
-    def __init__(self, exchange, workers=4, graph="complete", link=None, seed=0, clock=None):
+    def __init__(self, exchange, workers=4, graph="complete", link=None, seed=0, clock=None, dtype=torch.double):
+        self.dtype = dtype
         self.clock = clock or VirtualClock()
         self.workers = workers
         self.seed = seed
@@ -37,10 +38,12 @@ class GossipSimulation:
         noise = torch.Generator().manual_seed(seed)
         self.replicas = []
         for i in range(workers):
-            replica = Replica(nn.Sequential(nn.Linear(3, 5), nn.Linear(5, 2)).double(), i, writers=workers + 1)
+            replica = Replica(nn.Sequential(nn.Linear(3, 5), nn.Linear(5, 2)).to(dtype), i, writers=workers + 1)
             for layer in replica.layers:
                 for tensor in layer.tensors:
                     tensor.copy_(torch.randn(tensor.shape, generator=noise, dtype=tensor.dtype))
+                if dtype.itemsize == 2:
+                    layer.flat.copy_(1.5 + self.draw_step(len(layer.flat), noise))
             self.replicas.append(replica)
         self.layers = len(self.replicas[0].layers)
         self.exchange.begin(self.layers, workers, Memory())
@@ -62,7 +65,13 @@ class GossipSimulation:
 
     def flat(self, k):
         """Stack all workers' weights of layer k, shape [worker, elements]."""
-        return torch.stack([replica.layers[k].flat for replica in self.replicas])
+        return torch.stack([replica.layers[k].flat for replica in self.replicas]).double()
+
+    def draw_step(self, size, noise):
+        """Return a random step. In 16 bits, it changes only the last bit of a weight between 1 and 2."""
+        if self.dtype.itemsize == 2:
+            return torch.finfo(self.dtype).eps * torch.randint(-1, 2, (size,), generator=noise)
+        return torch.randn(size, generator=noise, dtype=self.dtype)
 
     def masses(self, k):
         return [self.exchange.ledger.mass(k, i) for i in range(self.workers)]
@@ -103,7 +112,7 @@ class GossipSimulation:
                 self.transport.take(self.replicas[i], i)
                 for k in range(self.layers):
                     if writes:
-                        self.write(i, k, torch.randn(self.start[k].shape[1], generator=noise, dtype=torch.double))
+                        self.write(i, k, self.draw_step(self.start[k].shape[1], noise))
                     self.transport.put(self.replicas[i], self.replicas[j], k, i, rng)
                 check()
 

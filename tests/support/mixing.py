@@ -208,3 +208,18 @@ def assert_large_layer_is_averaged(dtype, devices=("cpu", "cpu")):
             assert all(torch.equal(model.weight.cpu(), weights.mean(0)) for model in models)
     finally:
         exit_contexts(contexts)
+
+
+def assert_sockets_keep_small_updates(dtype, devices=("cpu", "cpu")):
+    """Let one rank raise its weights by their last bit eight times. Each rank must end with half of that."""
+    unit = torch.finfo(dtype).eps
+    models = [make_model(dtype=dtype, device=device) for device in devices]
+    for model in models:
+        nn.init.ones_(model.weight)
+    contexts = enter_contexts(models, rule=lu.rules.SGD(lr=unit))
+    for _ in range(8):
+        (-loss(models[0], DATA.to(devices[0], dtype))).backward()
+        contexts[0]._group.transport.flush()
+        core.gpu.synchronize(map(torch.device, devices))
+    exit_contexts(contexts)
+    assert [model.weight.cpu().unique().item() for model in models] == [1 + 4 * unit] * 2

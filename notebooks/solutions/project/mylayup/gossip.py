@@ -62,7 +62,8 @@ class GossipTrainer(LayerwiseTrainer):
         """Move a parameter halfway to a peer's copy, and reply with the change."""
         weights = self.parameters[index].data
         with self.lock:
-            change = (theirs - weights) / 2
+            midpoint = weights + (theirs - weights) / 2
+            change = midpoint - weights  # The change after rounding, which conserves the sum in bfloat16 too.
             # Two crossed exchanges would swap the copies instead of averaging them, so the higher rank declines.
             if self.pending.get(index) == peer and self.rank > peer:
                 change.zero_()
