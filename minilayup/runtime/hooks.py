@@ -69,6 +69,16 @@ class Gradients(GradientHooks):
         elif remaining:
             self._write_all({index: self._take(index) for index in remaining})
 
+    def take(self, parameters: set[Tensor]) -> dict[int, Grads]:
+        """Move the gradients of some parameters out of ``.grad``, and return them by layer index."""
+        grads: dict[int, Grads] = {}
+        for index, leaves in enumerate(self._leaves):
+            for position, leaf in enumerate(leaves):
+                if leaf.grad is not None and leaf in parameters:
+                    grads.setdefault(index, [None] * len(leaves))[position] = leaf.grad
+                    leaf.grad = None
+        return grads
+
     def clear(self) -> None:
         """Discard the gradients and counts of the previous batch, even if an exception interrupted it."""
         self.accumulating = False

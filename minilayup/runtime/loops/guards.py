@@ -74,7 +74,8 @@ class Guards:
             owners = {self._find_checks(parameter) for parameter in parameters if parameter.requires_grad}
             if max_norm == checks.max_grad_norm and owners <= {checks}:
                 return checks.on_clipping(parameters)  # Clipping twice would round differently.
-            checks.on_other_clipping(max_norm)
+            if not checks.can_clip(parameters):
+                checks.on_other_clipping(max_norm)
         original(parameters, max_norm, *args, **kwargs)
 
     def _on_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:

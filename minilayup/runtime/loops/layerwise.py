@@ -1,7 +1,7 @@
 """Layer-wise updates for a custom training loop.
 
 Inside `layerwise`, ``loss.backward()`` updates each layer as soon as its gradient is ready. The loop may keep
-``optimizer.step()``, which then only marks the end of a step.
+``optimizer.step()``, which applies only the gradients that are left.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from .bindings import InPlaceReplica, ParameterBindings, ParameterState, copy_op
 from .forward_hooks import ForwardHooks
 from .grad_scaler import GradScalerAdapter
 from .guards import Guards
-from .loop_checks import LoopChecks
+from .loop_checks import LoopChecks, get_parameters
 from .pass_through import PassThroughGuard
 from .torch_optimizers import TorchOptimizers
 
@@ -51,7 +51,8 @@ class layerwise:
     layer's gradient exists at a time. On exit, hooks and gradients are removed.
 
     ``optimizer.step()`` is optional. It applies the gradients of a step that has fewer than ``micro_batches`` backward
-    passes, and lets the context warn if the loop disagrees with its options.
+    passes, and those that the loop has assigned to ``.grad``. It also lets the context warn if the loop disagrees with
+    its options.
 
     When ``backward()`` returns, the gradients have been applied and freed. If your loop needs them between
     ``backward()`` and ``step()``, use these alternatives:
@@ -130,6 +131,8 @@ class layerwise:
 
         self.steps = 0
         self._lr: float | None = None  # Of the current step, from its first update on.
+        self._previous_lr: float | None = None
+        self._awaited: set[Optimizer] = set()  # Their next step() belongs to the step that was counted last.
         self._micro_batch = 0  # Index within the current step.
         self._was_entered = False
         self._is_in_backward = False
@@ -412,20 +415,45 @@ class layerwise:
         self._micro_batch += 1
         if self._micro_batch == self._micro_batches:
             self._finish_step()
+            self._awaited = set(self.optimizers)
         else:
             self._gradients.rewind()
             self._prepare_micro_batch()
         self._checks.on_backward()
 
     def _on_optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any] | None = None) -> Any:
-        """Stand in for the loop's ``optimizer.step()``: apply any gradients that are still accumulating."""
+        """Stand in for the loop's ``optimizer.step()``: apply the gradients that are still in ``.grad``."""
         with torch.enable_grad():
             loss = closure and closure()
         self._checks.on_step(self._bindings.has_assignments())
         if self._micro_batch:
             self._finish_step()
+        elif _has_grads(optimizer):
+            self._apply_assigned_grads(optimizer)
+        self._awaited = set(filter(_has_grads, self._awaited - {optimizer}))
         self._checks.on_step_end(optimizer)
         return loss
+
+    def _apply_assigned_grads(self, optimizer: Optimizer) -> None:
+        """Apply the gradients that the loop has assigned, as a new step or as the rest of the latest one."""
+        self._pick_up_model_changes()
+        self._has_seen_forward = False
+        self._checks.check_assigned_grads()
+        needs_all_grads = self._transform.max_norm is not None or self._loss_scale is not None
+        grads = self._gradients.take(set(self._bindings.parameters if needs_all_grads else get_parameters(optimizer)))
+        if not grads:
+            return
+
+        if optimizer in self._awaited:
+            if needs_all_grads:
+                self._checks.on_split_step("max_grad_norm= and scaler= need all gradients at once")
+            self._lr = self._previous_lr
+            self._update_layers(grads)
+            self._lr = None
+        else:
+            self._update_layers(grads)
+            self._on_step_end()
+            self._awaited = set(self.optimizers)
 
     def _finish_step(self) -> None:
         self._micro_batch = 0
@@ -438,9 +466,14 @@ class layerwise:
         self.steps += 1
         if self._loss_scale is not None and self._lr is not None:
             self._loss_scale.end_step(self._transform.overflowed, self._replica.device)
+        self._previous_lr = self._lr
         self._lr = None
         if isinstance(self.rule, TorchOptimizers):
             self.rule.end_step()
+
+
+def _has_grads(optimizer: Optimizer) -> bool:
+    return any(parameter.grad is not None for parameter in get_parameters(optimizer))
 
 
 def _check_clipping(max_grad_norm: float | None, max_layer_grad_norm: float | None, update: str) -> None:

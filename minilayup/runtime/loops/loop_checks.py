@@ -100,6 +100,27 @@ class LoopChecks:
             )
         self._passes = 0
 
+    def check_assigned_grads(self) -> None:
+        """Report gradients for parameters that this step has already updated, or remove them if they are zero."""
+        for parameter in self._unstepped:
+            if parameter.grad is not None and parameter.grad.any():
+                self.on_split_step("some parameters are now updated twice")
+            else:
+                parameter.grad = None  # A loop that fills in missing gradients takes the applied ones for missing.
+
+    def on_split_step(self, problem: str) -> None:
+        """Report a step that differs from plain PyTorch because ``backward()`` and ``step()`` each apply a part."""
+        self._report(
+            "assigned",
+            f"The loop assigns .grad after backward() has applied its own gradients, and {problem}. "
+            f"Pass micro_batches={self.micro_batches + 1}, so that the whole update waits for step().",
+        )
+
+    def can_clip(self, parameters: list[Tensor]) -> bool:
+        """Return whether ``clip_grad_norm_`` works as usual, because it finds unscaled gradients and misses none."""
+        has_grads = any(parameter.grad is not None for parameter in parameters)
+        return has_grads and self._unstepped.isdisjoint(parameters) and not self.has_scaler
+
     def on_step_end(self, optimizer: Optimizer) -> None:
         """Record the loop's call of ``optimizer.step()``, and check that the loop has clipped the update as a whole."""
         if self._clipped and not any(map(self._unstepped.issubset, self._clipped)):

@@ -78,6 +78,7 @@ class TorchOptimizers(Rule):
 
     def begin_step(self) -> None:
         """Find each parameter's optimizer and group, which the user may have changed since the previous step."""
+        self._ended_groups: dict[Optimizer, list[dict[str, Any]]] = {}
         self._members = {
             id(parameter): (parameter, optimizer, index)
             for optimizer in self.optimizers
@@ -98,7 +99,8 @@ class TorchOptimizers(Rule):
         # As with the built-in rules, the rest of the backward pass may read the updated weights.
         with torch.autograd._unsafe_preserve_version_counter(tuple(parameters)):  # type: ignore[attr-defined]
             for optimizer, groups in due.items():
-                _step_subset(optimizer, self._steps[optimizer], groups, lr)
+                settings = self._ended_groups.get(optimizer, optimizer.param_groups)
+                _step_subset(optimizer, self._steps[optimizer], groups, settings, lr)
         for parameter in parameters:
             parameter.grad = None
 
@@ -106,7 +108,9 @@ class TorchOptimizers(Rule):
         """Advance the schedulers that ``scheduler=`` has created."""
         for optimizer in self.optimizers:
             vars(optimizer)["_opt_called"] = True  # Otherwise schedulers warn if the first step has overflowed.
-        for scheduler in self.schedulers:
+        for optimizer, scheduler in zip(self.optimizers, self.schedulers):
+            # The loop may still assign gradients that belong to this step, and need its hyperparameters.
+            self._ended_groups[optimizer] = list(map(dict, optimizer.param_groups))
             scheduler.step()
 
     def add_new_parameters(self) -> None:
@@ -158,12 +162,14 @@ class TorchOptimizers(Rule):
         return True
 
 
-def _step_subset(optimizer: Optimizer, step: Callable[[], Any], due: Groups, multiplier: float) -> None:
+def _step_subset(
+    optimizer: Optimizer, step: Callable[[], Any], due: Groups, settings: list[dict[str, Any]], multiplier: float
+) -> None:
     """Call an optimizer's ``step`` for some parameters only. The others may hold incomplete gradients."""
     all_groups = optimizer.param_groups
     groups = []
     for index, parameters in sorted(due.items()):
-        group = all_groups[index]
+        group = settings[index]
         groups.append({**group, "params": parameters, "lr": group["lr"] * multiplier})
         if "param_names" in group:
             names = dict(zip(group["params"], group["param_names"]))
