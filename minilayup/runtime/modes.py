@@ -6,6 +6,8 @@ from inspect import getfullargspec
 
 from torch import nn
 
+SET_BY_TRAIN = "_minilayup_mode_set_by_train"  # An attribute of a module, so that copies of the model keep it.
+
 
 def call_train(model: nn.Module) -> None:
     """Call ``model.train()``, unless the model uses that name for something else, such as ``train(loader)``."""
@@ -33,7 +35,13 @@ def set_modes(modes: dict[nn.Module, bool]) -> None:
 
 
 def enter_training_mode(model: nn.Module) -> None:
-    """Call ``model.train()`` as a plain loop does, but leave the submodules that are in evaluation mode in it."""
-    modes = get_modes(model)
+    """Call ``model.train()`` as a plain loop does, but keep the submodules that the user put into evaluation mode.
+
+    Those that ``train()`` itself leaves in that mode are marked, so that it decides about them again in the next run.
+    """
+    modes = {module: vars(module).pop(SET_BY_TRAIN, module.training) for module in model.modules()}
     call_train(model)
+    for module in modes:
+        if not module.training:
+            vars(module)[SET_BY_TRAIN] = True
     set_modes({module: was_training and module.training for module, was_training in modes.items()})

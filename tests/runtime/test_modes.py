@@ -111,3 +111,18 @@ def test_train_may_have_another_signature(override):
             return nn.Module.train(self, False)
 
     assert_same(train(make_task(lambda: Model(6, 3)), lr=0.05).model, train_plain(lambda: nn.Linear(6, 3)))
+
+
+def test_second_stage_releases_what_train_froze_but_not_what_the_user_did():
+    class Staged(nn.Sequential):
+        is_frozen = True
+
+        def train(self, mode=True):
+            super().train(mode)
+            self[1].train(mode and not self.is_frozen)
+
+    model = Staged(*make_layers(), nn.BatchNorm1d(6).eval())
+    for is_frozen, batches in [(True, 0), (True, 0), (False, 2), (True, 2)]:
+        model.is_frozen = is_frozen
+        model = train(make_task(model), samples=2 * BATCH).model
+        assert (model[1].num_batches_tracked, model[2].num_batches_tracked) == (batches, 0)
