@@ -74,21 +74,39 @@ def check_health(plan: Plan, run: Run, evaluator: Evaluator, initial_counts: Cou
     if not has_grown and not has_buffers:
         return Health()
 
-    def find_problem(scale: float, shrink: bool) -> str:
-        # An infinite variance ruins a normalization layer, although its output stays finite.
-        problems = [f"the buffer '{name}' is not finite" for name in buffers if _is_norm_statistic(run.model, name)]
-        for replica, growth in zip(replicas[:1] if run.identical and not has_buffers else replicas, growths):
-            if problem := _try_model(plan, evaluator.copy_replica(replica), scale, growth, has_buffers, shrink):
+    # An infinite variance ruins a normalization layer, although its output stays finite.
+    ruined = [f"the buffer '{name}' is not finite" for name in buffers if _is_norm_statistic(run.model, name)]
+    distinct_replicas = replicas[:1] if run.identical and not has_buffers else replicas
+
+    def try_replicas(*, loss_scale: float, shrink: bool) -> str:
+        """Describe the first problem on any rank, or return an empty string."""
+        problems = list(ruined)
+        for replica, growth in zip(distinct_replicas, growths):
+            problem = _try_model(
+                plan,
+                evaluator.copy_replica(replica),
+                scale=loss_scale,
+                growth=growth,
+                in_both_modes=has_buffers,
+                shrink=shrink,
+            )
+            if problem:
                 problems.append(f"on worker {replica.worker} of {plan.method.name}, {problem}")
         return group.share(f"Training may have diverged: {problems[0]}" if problems else "")
 
-    if not find_problem(scale, shrink=False):
+    # One call of the loss per replica clears most runs. The others get a second, more lenient trial with further calls.
+    if not try_replicas(loss_scale=scale, shrink=False):
         return Health()
-    # Further calls of the loss may clear the run. In sorted data, the last targets can be far larger than the first.
+    return Health(doubt=try_replicas(loss_scale=_include_last_batch(plan, run, scale), shrink=True))
+
+
+def _include_last_batch(plan: Plan, run: Run, scale: float) -> float:
+    """Raise the scale of the loss to that of the last batch, whose targets can be far larger in sorted data."""
     with suppress(Exception):  # Zero weights stand in for the initial ones, but not every loss accepts them.
         last_loss = _compute_loss(plan, copy_model(run.model, torch.zeros_like), start=-plan.batch_size)
-        scale = last_loss if scale < last_loss < math.inf else scale
-    return Health(doubt=find_problem(scale, shrink=True))
+        if scale < last_loss < math.inf:
+            return last_loss
+    return scale
 
 
 def _find_non_finite_buffers(run: Run, replica: Replica) -> list[str]:
@@ -162,7 +180,7 @@ def _compute_loss(plan: Plan, model: nn.Module, start: int = 0, with_grad: bool 
 
 
 def _try_model(
-    plan: Plan, model: nn.Module, scale: float, growth: dict[str, float], in_both_modes: bool, shrink: bool
+    plan: Plan, model: nn.Module, *, scale: float, growth: dict[str, float], in_both_modes: bool, shrink: bool
 ) -> str:
     """Run a model on the trial batch, and say what is wrong with it, if anything.
 
@@ -194,7 +212,9 @@ def _try_model(
 
     # Normalization hides exploded weights from the loss, and also their shrinking. A model that needs large weights
     # loses most of its progress without them.
-    if loss < (initial_loss + loss) / 2 < shrunk_loss:
+    has_improved = loss < initial_loss
+    needs_large_weights = shrunk_loss > (initial_loss + loss) / 2
+    if has_improved and needs_large_weights:
         return ""
     for name, factor in growth.items():
         limit = DOUBTFUL_WEIGHT_GROWTH if model.get_parameter(name).dim() > 1 else DOUBTFUL_BIAS_GROWTH
