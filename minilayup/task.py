@@ -22,7 +22,8 @@ from .runtime.modes import call_train, enter_training_mode
 
 TENSOR_WARNING = (
     "collate_fn= {} applied to the test tensor, which earlier releases have handled differently. To be explicit, pass "
-    "test=DataLoader(tensor, collate_fn=collate_fn) to apply it, or test=DataLoader(tensor) to use the tensor as it is."
+    "test=DataLoader(tensor, batch_size, collate_fn=collate_fn) to apply it, or the same without collate_fn to use the "
+    "tensor as it is."
 )
 TUPLE_WARNING = (
     "With collate_fn=, each entry of the tuple is read as one sample, whereas an earlier release read it as a field. "
@@ -40,7 +41,7 @@ class Task:
             evaluation mode stay in it, unless the model itself is in that mode, as ``from_pretrained`` returns it.
         train: Training data: tensors, a list of samples, a map-style Dataset or a `DataLoader`. It is wrapped in
             `Rows`. A loader provides its samples, its ``collate_fn``, and defaults for ``batch_size`` and ``shuffle``.
-        test: Test data, in any of the same forms.
+        test: Test data, in any of the same forms. A loader's batch size applies if it is below that of training.
         loss: Function ``(module, batch)`` that returns the mean loss of the batch as a scalar tensor.
         accuracy: Function ``(module, batch)`` that returns the fraction of correct predictions as a scalar tensor.
             If None, evaluation reports the loss. Evaluation averages over test batches, weighted by their sizes.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -323,6 +324,13 @@ def run_plan(
         validation.check_resumable(plan)
     if isinstance(engine, (Threads, Virtual)) or plan.method.threads > plan.method.workers:
         validation.warn_about_serial_passes(plan, is_virtual=isinstance(engine, Virtual))
+
+    # PyTorch detects its launcher by this variable too.
+    if not isinstance(engine, Torchrun) and "TORCHELASTIC_RUN_ID" in os.environ and os.getenv("WORLD_SIZE", "1") != "1":
+        warn(
+            "Each rank of torchrun that makes this call trains a separate run, with its own workers. To train one run "
+            "together, pass engine='torchrun' (--engine torchrun), or start the script without torchrun."
+        )
 
     start = 0 if state is None else state["samples"]
     end = plan.samples if plan.seconds is None and plan.target is None else None

@@ -43,10 +43,11 @@ def train(
     After an error in any thread, or Ctrl-C, all threads exit before the exception is raised here. If a thread is stuck,
     a warning shows the exception, and Ctrl-C then ends the wait.
 
-    Five things may differ from what you expect of a training loop:
+    Six things may differ from what you expect of a training loop:
 
     * Training runs on ``devices``, which is the CPU by default, even if the model is on a GPU.
     * Hooks from ``parameter.register_hook`` are not copied, so they do not run.
+    * The result lacks the forward pass's changes to plain attributes, such as a step counter. Use a buffer.
     * Threads share PyTorch's RNG, so activation checkpointing may recompute another dropout mask.
     * The model's mode is kept. Call ``model.train()`` first if you override it or use ``from_pretrained``.
     * A ``torch.autocast`` around this call does not reach the threads. Put it inside ``loss``.

@@ -57,7 +57,8 @@ class Rows:
             return
 
         self.loader_options: dict[str, Any] = {}
-        if isinstance(source, DataLoader):
+        is_loader = isinstance(source, DataLoader)
+        if is_loader:
             self.collate_fn = collate_fn = None if source.collate_fn is default_collate else source.collate_fn
             source, self.loader_options = unpack_loader(source)
         if type(source) is TensorDataset and collate_fn is None:  # A subclass may transform its items.
@@ -65,7 +66,8 @@ class Rows:
         elif collate_fn is not None and _has_fields(source, collate_fn):
             source = StackDataset(**source) if isinstance(source, Mapping) else StackDataset(*source)
         is_container = isinstance(source, (Tensor, tuple, list, Mapping)) and not isinstance(source, Dataset)
-        self.is_dataset = collate_fn is not None or not is_container or _is_list_of_samples(source)
+        is_loaders_list = is_loader and isinstance(source, list)
+        self.is_dataset = collate_fn is not None or not is_container or is_loaders_list or _is_list_of_samples(source)
 
         if self.is_dataset:
             _check_dataset(source, collate_fn or default_collate)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import gc
 import os
 import tempfile
-from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any, NoReturn
 
 import torch
 
 from ..errors import Diverged, warn
+from ..runtime.checkpoint.frozen import LazyState
 from ..runtime.memory import count_bytes
 from ..runtime.results.result import Result
 
@@ -20,9 +21,10 @@ LARGE_MODEL_BYTES = 2**21  # For smaller models, a garbage collection can take l
 
 def offload(result: Result) -> None:
     """Move a result's model to the CPU, and its replicas and optimizer state to disk. `Result.save` still works."""
-    get_state: Callable[[], dict[str, Any]] | None
+    get_state = result.state
     try:
-        get_state = None if result.state is None else partial(dict, _move_to_disk(result.state()))
+        if isinstance(get_state, LazyState):
+            get_state = replace(get_state, collect=partial(dict, _move_to_disk(get_state.collect())))
     except Diverged as error:  # Only a checkpoint is impossible. The model and its scores are valid.
         get_state = partial(_raise_diverged, str(error))
     release_state(result)

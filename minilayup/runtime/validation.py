@@ -6,6 +6,7 @@ return the value to use. The checks of models, losses and data are in `minilayup
 
 from __future__ import annotations
 
+import copy
 import inspect
 import math
 import os
@@ -242,7 +243,7 @@ def dry_run(plan: Plan) -> Plan:
         size = eval_batch_size(plan.task, plan.batch_size // plan.micro_batches)
         traits = replace(traits, eval_batch_size=enlarge_eval_batch(plan.task, plan.model, size))
         if traits.eval_batch_size is None:  # Otherwise that trial has scored a batch.
-            check_score(plan.task, plan.model, size)
+            plan = replace(plan, task=_check_test_batches(plan.task, plan.model, size))
 
     if traits.sparse and isinstance(method, (SyncSGD, BackupSGD)):
         raise ArgumentError(
@@ -252,6 +253,21 @@ def dry_run(plan: Plan) -> Plan:
     if traits.unused and isinstance(method, DDP):
         method = replace(method, find_unused_parameters=True)
     return replace(plan, method=method, rule=plan.rule.for_sparse(traits.sparse), traits=traits)
+
+
+def _check_test_batches(task: Task, model: nn.Module, size: int) -> Task:
+    """Try the metric, and return the task, without its test loader's batch size if only ``size`` works."""
+    try:
+        check_score(task, model, size)
+    except Exception as error:
+        if task.test.loader_options.get("batch_size", size) >= size:
+            raise
+        task = copy.copy(task)
+        task.test = copy.copy(task.test)
+        task.test.loader_options = {}
+        check_score(task, model, size)
+        warn(f"The test DataLoader's batch size raises {error!r}, so evaluation uses batches of about {size} samples.")
+    return task
 
 
 def _check_master_weights(model: nn.Module) -> None:

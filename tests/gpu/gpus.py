@@ -19,9 +19,7 @@ real_only = pytest.mark.skipif(IS_SIMULATED, reason="a simulated GPU computes sy
 simulated_only = pytest.mark.skipif(not IS_SIMULATED, reason="needs the simulated GPU's detectors: make test-gpu")
 two_gpus = pytest.mark.skipif(DEVICE_TYPE is None or gpu.device_count() < 2, reason="needs two GPUs")
 
-FORKSERVER = lu.Processes(start="forkserver")  # starts faster than "spawn", the default on GPUs
-PROCESSES = FORKSERVER if IS_SIMULATED else "processes"
-engines = pytest.mark.parametrize("engine", ["threads", PROCESSES], ids=["threads", "processes"])
+engines = pytest.mark.parametrize("engine", ["threads", "processes"])
 placements = pytest.mark.parametrize(
     "devices", [ONE_GPU, pytest.param(TWO_GPUS, marks=two_gpus)], ids=["one GPU", "two GPUs"]
 )

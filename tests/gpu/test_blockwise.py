@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
-from gpus import IS_SIMULATED, ONE_GPU, PROCESSES, TWO_GPUS, flatten_state, gpu, placements, simulated_only, two_gpus
+from gpus import IS_SIMULATED, ONE_GPU, TWO_GPUS, flatten_state, gpu, placements, simulated_only, two_gpus
 from torch import nn
 
 import minilayup as lu
@@ -195,7 +195,7 @@ def test_checkpoint_resumes_on_other_devices(tmp_path, method):
 @pytest.mark.parametrize("method", [lu.DNI(3), lu.Pipeline(3)], ids=str)
 def test_process_engine_matches_the_cpu(method):
     torch.manual_seed(0)
-    assert_matches_cpu(method, task=make_task(make_mlp()), engine=PROCESSES)
+    assert_matches_cpu(method, task=make_task(make_mlp()), engine="processes")
 
 
 def test_checkpoints_do_not_change_dropout_masks(tmp_path):

@@ -3,7 +3,7 @@
 import cifar10
 import pytest
 from generated_data import write_image_folders
-from gpus import PROCESSES, TWO_GPUS, two_gpus
+from gpus import TWO_GPUS, two_gpus
 
 import minilayup as lu
 
@@ -16,9 +16,6 @@ SHORT_RUN = ["--gpu", "--epochs", "1", "--lr", "1e-4"]
 @pytest.mark.parametrize(("method", "replicas"), [("pd-asgd", 1), ("ddp", 2), ("layup", 2), ("layup-one-way", 2)])
 def test_resnet18_trains_in_wall_clock_time(method, replicas, tmp_path, monkeypatch):
     write_image_folders(tmp_path, count=2, size=4)
-    recipe = cifar10.RECIPES[method]
-    if recipe.gpu_engine == "processes":
-        monkeypatch.setitem(cifar10.RECIPES, method, recipe._replace(gpu_engine=PROCESSES))
     monkeypatch.setattr(cifar10, "BATCH_SIZE", 10)
     monkeypatch.setattr(lu, "gpus", lambda: TWO_GPUS)
 

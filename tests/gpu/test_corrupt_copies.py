@@ -4,7 +4,7 @@ import os
 
 import pytest
 import torch
-from gpus import ONE_GPU, OPTIONS, PROCESSES, TWO_GPUS, small_task, two_gpus
+from gpus import ONE_GPU, OPTIONS, TWO_GPUS, small_task, two_gpus
 
 import minilayup as lu
 
@@ -26,7 +26,7 @@ def corrupt_copies(monkeypatch, source, target):
 
 @pytest.mark.parametrize("direction", [TWO_GPUS, TWO_GPUS[::-1]], ids="-".join)
 @pytest.mark.parametrize(
-    ("method", "engine"), [(lu.LayUp(2), "threads"), (lu.Pipeline(2), "threads"), (lu.DDP(2), PROCESSES)], ids=str
+    ("method", "engine"), [(lu.LayUp(2), "threads"), (lu.Pipeline(2), "threads"), (lu.DDP(2), "processes")], ids=str
 )
 def test_corrupt_copies_are_found_before_training(method, engine, direction, monkeypatch):
     corrupt_copies(monkeypatch, *direction)

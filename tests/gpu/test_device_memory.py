@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 import torch
-from gpus import ONE_GPU, PROCESSES, TWO_GPUS, flatten_state, gpu, placements, simulated_only, two_gpus
+from gpus import ONE_GPU, TWO_GPUS, flatten_state, gpu, placements, simulated_only, two_gpus
 from torch import nn
 
 import minilayup as lu
@@ -94,7 +94,7 @@ def test_warm_up_of_a_worker_process_does_not_copy_shared_memory():
     data = make_task().test
     task = lu.Task(nn.Sequential(nn.BatchNorm1d(64), nn.Linear(64, 2048)), data, data, check_worker_memory)
     options = {**OPTIONS, "samples": 8, "batch_size": 2, "rule": lu.rules.AdamW()}
-    assert lu.train(task, lu.LayUp(2, probability=0), engine=PROCESSES, devices=ONE_GPU, **options).samples == 8
+    assert lu.train(task, lu.LayUp(2, probability=0), engine="processes", devices=ONE_GPU, **options).samples == 8
 
 
 def train_and_resume_rank(method, path):
@@ -116,7 +116,7 @@ def test_parent_process_empties_its_cache_after_each_evaluation(monkeypatch):
     events = []
     monkeypatch.setattr(gpu, "empty_cache", lambda: events.append("empty"))
     options = {**OPTIONS, "evaluate_every": 32, "on_evaluation": lambda point, model: events.append(point.samples)}
-    lu.train(make_task(), lu.SyncSGD(2), engine=PROCESSES, devices=ONE_GPU, **options)
+    lu.train(make_task(), lu.SyncSGD(2), engine="processes", devices=ONE_GPU, **options)
     assert [events[events.index(samples) + 1] for samples in (0, 32)] == ["empty", "empty"]
 
 

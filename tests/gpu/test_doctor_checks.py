@@ -4,7 +4,7 @@ import json
 
 import pytest
 import torch
-from gpus import ONE_GPU, PROCESSES, TWO_GPUS, gpu, placements, simulated_only, small_task, two_gpus
+from gpus import ONE_GPU, TWO_GPUS, gpu, placements, simulated_only, small_task, two_gpus
 from typer.testing import CliRunner
 
 import minilayup as lu
@@ -57,7 +57,7 @@ def test_processes_communicate_but_nccl_is_skipped():
 
 @two_gpus
 def test_peak_memory_includes_worker_processes():
-    values = CHECKS["speed-ddp-processes"].function(TWO_GPUS, engine=PROCESSES).values
+    values = CHECKS["speed-ddp-processes"].function(TWO_GPUS).values
     assert values["worker_processes"] == 2
     assert values["peak_bytes"][TWO_GPUS[1]] > 2048 * 28 * 28 * 4  # Only worker 1 copies the data there.
 

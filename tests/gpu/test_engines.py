@@ -3,7 +3,6 @@
 import pytest
 import torch
 from gpus import (
-    FORKSERVER,
     LEARNING,
     MULTIPROCESS_METHODS,
     ONE_GPU,
@@ -57,11 +56,11 @@ def test_methods_learn_on_the_process_engine_and_free_gpu_memory(name, devices):
     method = MULTIPROCESS_METHODS[name]
     if name in ("LayUp push-sum", "LayUp relaxed"):
         with pytest.raises(lu.ArgumentError, match=r"engine='processes' on GPUs.*order"):
-            lu.train(small_task(), method, engine=FORKSERVER, devices=devices, **OPTIONS)
+            lu.train(small_task(), method, engine="processes", devices=devices, **OPTIONS)
         return
 
     before = gpu.memory_allocated(0)
-    result = lu.train(small_task(), method, engine=FORKSERVER, devices=devices, **LEARNING)
+    result = lu.train(small_task(), method, engine="processes", devices=devices, **LEARNING)
     assert result.samples == 960
     assert result.score > 0.4
     assert result.lost_workers == {}

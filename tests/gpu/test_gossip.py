@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from gpus import FORKSERVER, TWO_GPUS, gpu, placements
+from gpus import TWO_GPUS, gpu, placements
 from ranks import TIMEOUT
 
 pytest.importorskip("torch_pretend", reason="needs the simulated GPU's scheduler: make test-gpu")
@@ -23,7 +23,7 @@ def test_exchanges_that_execute_long_after_their_launch_mix(workers, devices):
 
 
 def test_processes_mix():
-    assert_mixes(mix_in_runtime(lu.ADPSGD(2), "kernels", devices=TWO_GPUS, engine=FORKSERVER), 2)
+    assert_mixes(mix_in_runtime(lu.ADPSGD(2), "kernels", devices=TWO_GPUS, engine="processes"), 2)
 
 
 @pytest.mark.parametrize("rule", ["push-sum", "relaxed"])
@@ -100,3 +100,7 @@ def test_next_forward_pass_of_a_custom_loop_waits_for_its_sends(ranks):
     assert gpu.default_stream(0).record_event().query()
     ranks.models[0](ranks.inputs[0])
     assert not gpu.default_stream(0).record_event().query()
+
+
+def test_small_updates_survive_in_bfloat16():
+    mixing.assert_sockets_keep_small_updates(torch.bfloat16, TWO_GPUS)

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from gpus import ONE_GPU, PROCESSES, TWO_GPUS, gpu, simulated_only, small_task, two_gpus
+from gpus import ONE_GPU, TWO_GPUS, gpu, simulated_only, small_task, two_gpus
 
 import minilayup as lu
 from minilayup import course
@@ -42,7 +42,7 @@ def test_stream_model_agrees_with_the_race_detector(device, races, mistake):
 
 @pytest.mark.parametrize(
     ("method", "engine", "devices"),
-    [(lu.LayUp(2), "threads", ONE_GPU), pytest.param(lu.DDP(2), PROCESSES, TWO_GPUS, marks=two_gpus)],
+    [(lu.LayUp(2), "threads", ONE_GPU), pytest.param(lu.DDP(2), "processes", TWO_GPUS, marks=two_gpus)],
     ids=["threads", "processes"],
 )
 def test_timeline_has_every_pass(method, engine, devices):

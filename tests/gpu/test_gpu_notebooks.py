@@ -16,12 +16,6 @@ NOTEBOOKS = Path(__file__).parents[2] / "notebooks"
 # These lessons train one replica, which is on one device.
 ONE_GPU_LESSONS = ("01", "04", "05", "06", "07")
 
-# "spawn", the default on GPUs, would import PyTorch again in every worker of every run. test_porting.py covers it.
-FORK_WORKERS = """
-from minilayup.runtime.engines import processes, spawning
-processes.get_context = lambda start, context=spawning.get_context("forkserver"): context
-"""
-
 pytestmark = [simulated_only, pytest.mark.timeout(900), pytest.mark.parametrize("count", [1, 2])]
 
 
@@ -33,7 +27,7 @@ def run_groups(groups, count, folder):
     with client.setup_kernel(env={**os.environ, "MINILAYUP_FAST": "1", "PRETEND_GPUS": str(count)}):
         for sources in groups:
             outputs = []
-            for source in [FORK_WORKERS, "%reset -f", *sources]:
+            for source in ["%reset -f", *sources]:
                 document.cells.append(nbformat.v4.new_code_cell(source))
                 outputs += client.execute_cell(document.cells[-1], len(document.cells) - 1).outputs
             texts.append([output.get("text", output.get("data", {}).get("text/plain", "")) for output in outputs])

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from gpus import ONE_GPU, PROCESSES, TWO_GPUS, small_task, two_gpus
+from gpus import ONE_GPU, TWO_GPUS, small_task, two_gpus
 
 import minilayup as lu
 from minilayup.commands.gpu_doctor import communication
@@ -34,7 +34,7 @@ def train(method, engine, devices):
 
 @pytest.mark.parametrize(("method", "devices"), [(lu.DDP(2), SWAPPED), (lu.SyncSGD(2), ONE_GPU)], ids=str)
 def test_engines_bind_the_group_to_each_ranks_gpu(method, devices):
-    assert train(method, PROCESSES, devices)
+    assert train(method, "processes", devices)
     assert lu.launch(train, 2, method, "torchrun", devices) == [True, True]
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 import torch
 from generated_data import make_reviews, write_cifar, write_imdb
-from gpus import IS_SIMULATED, ONE_GPU, PROCESSES, TWO_GPUS, two_gpus
+from gpus import IS_SIMULATED, ONE_GPU, TWO_GPUS, two_gpus
 from typer.testing import CliRunner
 
 import minilayup as lu
@@ -45,7 +45,6 @@ def test_resnet50_gossips_between_two_gpus(tmp_path, monkeypatch):
 @two_gpus
 @pytest.mark.usefixtures("reviews")
 def test_paper_preset_fills_only_the_rows_that_it_ran(tmp_path, monkeypatch):
-    monkeypatch.setattr("minilayup.experiments.paper.workloads.ENGINE", PROCESSES)
     workload = WORKLOADS["lstm-imdb"]
     monkeypatch.setitem(WORKLOADS, "lstm-imdb", replace(workload, protocol=replace(workload.protocol, seed_sets=1)))
     arguments = ["compare", "--preset", "paper", "--device", "gpu", "--workload", "lstm-imdb", "--seeds", 2]

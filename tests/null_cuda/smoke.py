@@ -19,6 +19,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 import minilayup as lu
 from minilayup import core
+from minilayup.runtime.engines.process_state import get_worker_environment
 from tests.null_cuda import memory
 
 GPUS = ["cuda:0", "cuda:1"]
@@ -111,6 +112,9 @@ if __name__ == "__main__":
     warnings.filterwarnings("error", message="(?s).*stream")
     torch.backends.cudnn.enabled = False
     torch.cuda.init()  # From now on, PyTorch counts the null GPUs instead of the machine's.
+    visible = os.getenv("CUDA_VISIBLE_DEVICES")
+    with mock.patch.dict(os.environ, CUDA_VISIBLE_DEVICES="7"):  # This process keeps its GPUs, and so must its workers.
+        assert get_worker_environment().get("CUDA_VISIBLE_DEVICES") == visible
 
     train_in_core(GPUS[1:])
     train_in_runtime(GPUS[1:])

@@ -163,7 +163,7 @@ def find_runs(function):
 
 def summarize(result, rank):
     """Return the values that tests check, from the result and from this rank's `Run`."""
-    run = next(find_runs(result.state))
+    run = next(find_runs(result.state.collect))
     ledger = run.transport.exchange.ledger
     layers = run.replicas[rank].layers
     weights = torch.cat([tensor.detach().flatten() for tensor in (*result.model.parameters(), *result.model.buffers())])

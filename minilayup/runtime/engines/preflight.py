@@ -6,6 +6,7 @@ and leave the RNG state unchanged.
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
@@ -19,11 +20,11 @@ from ...data.batches import describe_batch, tensors, to_device
 from ...errors import ArgumentError, check_type, choose, number, positive_int, warn
 from ...task import Task
 from ..copying import copy_model, is_compiled, lazy_clone
-from ..gpu.formats import AUTOCAST_DTYPES, Loss
+from ..gpu.formats import AUTOCAST_DTYPES, Loss, apply_formats
 from ..hooks import graph_nodes
 from ..modes import call_train, get_modes
 from ..plan import Plan
-from ..results.score import call_metric, device_of, eval_mode, score_batch, split_indices
+from ..results.score import call_metric, device_of, eval_mode, score_batch, split_test_set
 from .process_state import preserve_global_state
 
 
@@ -157,6 +158,26 @@ def load_trial_batch(plan: Plan, device: torch.device, start: int = 0) -> Any:
     return plan.task.batch(indices % len(plan.task.train), device, plan.seed, 0)
 
 
+def prepare_trial_passes(plan: Plan) -> list[Callable[[nn.Module], float]]:
+    """Return two functions of a model: its score on a fixed test batch, and its loss on a fixed training batch."""
+    task = plan.task
+    device = plan.devices[0]
+    with preserve_global_state(plan.devices):
+        test_batch = to_device(task.test.batch(split_test_set(task, plan.batch_size // plan.micro_batches)[0]), device)
+        train_batch = load_trial_batch(plan, device)
+    loss = apply_formats(task.loss, device, plan.autocast, plan.channels_last)
+
+    def compute_score(model: nn.Module) -> float:
+        with preserve_global_state(plan.devices), eval_mode(model):
+            return score_batch(task, model, copy.deepcopy(test_batch))
+
+    def compute_loss(model: nn.Module) -> float:
+        with preserve_global_state(plan.devices):
+            return loss(model, copy.deepcopy(train_batch)).item()
+
+    return [compute_score, compute_loss]  # The loss is last, so that it consumes any features that hooks collect.
+
+
 def try_loss(loss_function: Loss, model: nn.Module, data: Any, stashed: bool = False) -> tuple[nn.Module, Tensor]:
     """Compute the loss of one batch on a copy of the model, and check that the model can be trained with it.
 
@@ -229,7 +250,7 @@ def check_score(task: Task, model: nn.Module, batch_size: int) -> None:
     model_copy = copy_model(model, lazy_clone)
     metric = "loss" if task.accuracy is None else "accuracy"
 
-    test_batches = split_indices(len(task.test), batch_size)
+    test_batches = split_test_set(task, batch_size)
     selected = [test_batches[0]]
     if len(test_batches[-1]) != len(test_batches[0]):
         selected.append(test_batches[-1])

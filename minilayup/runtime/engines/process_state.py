@@ -21,6 +21,11 @@ LOOPBACK_INTERFACES = dict.fromkeys(
     ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"), "lo" if sys.platform == "linux" else "lo0"
 )
 
+# CUDA reads these once, so changing them afterward does not change which GPUs a process sees.
+GPU_VARIABLES = ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER")
+_AT_CUDA_INIT: dict[str, str | None] = {}
+torch.cuda._lazy_call(lambda: _AT_CUDA_INIT.update({name: os.getenv(name) for name in GPU_VARIABLES}))
+
 
 def is_in_kernel() -> bool:
     """Return whether this process is a Jupyter kernel."""
@@ -77,6 +82,11 @@ def set_library_rng_states(states: list[Any] | None) -> None:
         (version, words, gauss), numpy_state = states
         random.setstate((version, tuple(words), gauss))
         np.random.set_state(tuple(numpy_state))
+
+
+def get_worker_environment() -> dict[str, str]:
+    """Return the environment variables with which a worker process sees the same GPUs as this process."""
+    return {name: value for name, value in {**os.environ, **_AT_CUDA_INIT}.items() if value is not None}
 
 
 def inherit_environment(variables: dict[str, str]) -> None:

@@ -51,7 +51,7 @@ class Processes:
     Args:
         start: The multiprocessing start method. "forkserver" forks workers almost instantly from a server that has
             imported PyTorch and stays alive until Python exits. "spawn" starts a new interpreter per worker, which
-            takes seconds. Default: "spawn" on GPUs, otherwise "forkserver".
+            takes seconds. Default: "forkserver".
         patience: Seconds without a heartbeat after which a worker is considered hung.
     """
 
@@ -86,7 +86,7 @@ def run_in_processes(
     on_gpu = is_gpu(plan.devices[0])
     if on_gpu:
         _check_gpu_merge_order(plan.method)
-    context = get_context(engine.start or ("spawn" if on_gpu else "forkserver"))
+    context = get_context(engine.start or "forkserver")
     worker_plan = _make_worker_plan(plan, on_gpu)
     imports_main = check_sendable(worker_plan)
 
@@ -132,6 +132,7 @@ def run_in_processes(
         reasons = " ".join(f"Worker {rank} {reason}." for rank, reason in run.failures.items())
         raise WorkerLost(f"All workers were lost. {reasons}")
     segment.rng_states = pool.rng_states
+    segment.attributes = pool.attributes
     segment.seconds = run.clock.ended
     return run, evaluator
 

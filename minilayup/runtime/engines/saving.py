@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from ...errors import DIVERGENCE_ADVICE, ArgumentError, DataError, Diverged, WorkerLost, warn
 from ..checkpoint.doubt import (
@@ -23,6 +23,13 @@ from .divergence import Health
 from .group import Group
 
 
+class _Outcome(NamedTuple):
+    """The result of the leader's write. The message says why the state is not the checkpoint, or is empty."""
+
+    message: str
+    is_in_side_file: bool = False
+
+
 class Saver:
     """The writer of one run's checkpoints. All ranks construct and call it together, and the leader writes.
 
@@ -35,6 +42,7 @@ class Saver:
         path: The absolute path, or None.
         is_active: Whether any rank has a path.
         attempts: The `get_attempts` of this run's states.
+        has_reported_health: Whether the latest `save` has given a defect or a doubt in its `Health` as the reason.
 
     Raises:
         DataError: If the leader cannot write to ``path``.
@@ -54,6 +62,7 @@ class Saver:
         self.path = path
         self.is_active = any(has_paths)
         self.attempts = [*(get_attempts(state) if state else []), identifiers[0]]
+        self.has_reported_health = False
         self._group = group
         self._known_version = None if path is None else get_file_version(path)
 
@@ -72,6 +81,7 @@ class Saver:
             The state, and why it is not the checkpoint now, or an empty string.
         """
         has_failed = any(self._group.all_gather(has_failed))
+        self.has_reported_health = bool(health.defect)
         while True:
             state = {**get_state(), "doubt": health.doubt}
             if health.defect:
@@ -80,27 +90,29 @@ class Saver:
 
             outcome = self._write(state, has_failed) if evaluator.complete else None
             try:
-                outcomes = [each for each in self._group.all_gather(outcome) if each is not None]
+                outcomes = [each for each in self._group.all_gather(outcome and list(outcome)) if each is not None]
             except WorkerLost:
-                if outcome:
-                    warn(outcome)
+                if outcome and outcome.message:
+                    warn(outcome.message)
                 raise
             if outcomes:
-                return state, outcomes[0]
+                message, is_in_side_file = outcomes[0]
+                self.has_reported_health = is_in_side_file and bool(health.doubt)
+                return state, message
             if evaluator.run.synchronous:
                 return state, _describe_failure(state, "The leader rank was lost.")
             self._group.gather_again()
 
-    def _write(self, state: dict[str, Any], has_failed: bool) -> str:
+    def _write(self, state: dict[str, Any], has_failed: bool) -> _Outcome:
         if self.path is None:
-            return _describe_failure(state, "The leader rank has no save= path.")
+            return _Outcome(_describe_failure(state, "The leader rank has no save= path."))
         try:
             _, message = write_with_doubt(self.path, state, partial(self._find_doubt, state, has_failed))
         except (ArgumentError, DataError) as error:
-            return _describe_failure(state, str(error))
+            return _Outcome(_describe_failure(state, str(error)))
         if not message:
             self._known_version = get_file_version(self.path)
-        return message
+        return _Outcome(message, is_in_side_file=bool(message))
 
     def _find_doubt(self, state: dict[str, Any], has_failed: bool, checkpoint: Path) -> str:
         if not state["samples"] and not state["stopped_early"]:

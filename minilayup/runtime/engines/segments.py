@@ -19,7 +19,7 @@ from ...errors import DIVERGENCE_ADVICE, Diverged, WorkerLost, warn
 from ..checkpoint.buffers import load_buffers, save_buffers
 from ..checkpoint.config import serialize_plan
 from ..checkpoint.file import random_state, set_random_state
-from ..checkpoint.frozen import check_frozen_weights, describe_frozen_weights
+from ..checkpoint.frozen import LazyState, defer_hashing, find_omitted
 from ..gpu.streams import is_gpu
 from ..plan import Plan
 from ..results.evaluate import Evaluator
@@ -27,7 +27,9 @@ from ..results.result import Point, Result
 from ..results.trace import Trace
 from ..run import Run
 from ..transport import warn_about_skipped_sends
+from .attributes import Attributes, find_changed_attributes, warn_about_lost_attributes
 from .divergence import check_health, count_non_finite_state, describe_diverged_weights
+from .frozen_check import check_frozen_weights
 from .group import ALONE, Group
 from .progress import ProgressLog, progress_bar
 from .saving import Saver, get_checked_state
@@ -58,6 +60,7 @@ class Segment:
         attempts: The `Saver.attempts`.
         has_other_frozen_weights: Whether the run resumed from a checkpoint that was trained with other frozen weights.
         log: The previous segment's progress log, whose clock continues.
+        attributes: The plain attributes of the model that the workers have changed.
     """
 
     state: dict[str, Any] | None
@@ -76,6 +79,7 @@ class Segment:
     attempts: list[str] = field(default_factory=list)
     has_other_frozen_weights: bool = False
     log: ProgressLog | None = None
+    attributes: Attributes = field(default_factory=dict)
 
     @property
     def is_resumed(self) -> bool:
@@ -219,9 +223,11 @@ def run_segments(
             evaluator.on_evaluation = plan.on_evaluation
             segment.state = state = None
             segment.points = [asdict(point) for point in evaluator.points]
+            segment.attributes |= find_changed_attributes(plan.model, [each._module for each in run.trace.programs])
             for program in run.trace.programs:
                 program.body = _noop  # the original closure keeps views and their weights alive
                 program.warm_up = None
+                program._module = None
             get_state = partial(collect_state, plan, engine, run, evaluator, segment)
             if saver.is_active and (diverged := group.share(describe_diverged_weights(run))):
                 raise Diverged(
@@ -233,7 +239,9 @@ def run_segments(
                 break
 
             has_warned = bool(unsaved)
-            state, unsaved = saver.save(get_state, evaluator, health, has_failed=segment.error is not None)
+            state, unsaved = saver.save(
+                LazyState(get_state, plan.frozen_digests.copy), evaluator, health, has_failed=segment.error is not None
+            )
             signals.message = unsaved or f"Checkpoint saved after {run.samples:,} samples in {saver.path}"
 
             position, is_last = _decide_next(run, segment, signals, group)
@@ -258,9 +266,12 @@ def run_segments(
     result = evaluator.result(plan.method, settings)
     result.unsaved = unsaved
     # On GPUs, copy the state now, so that keeping the result does not keep the run's GPU memory allocated.
-    result.state = partial(get_checked_state, partial(dict, get_state()) if on_gpu else get_state, health)
+    get_state = partial(get_checked_state, partial(dict, get_state()) if on_gpu else get_state, health)
+    get_digests = plan.frozen_digests.copy if saver.is_active else defer_hashing(plan.model, result.model)
+    result.state = LazyState(get_state, get_digests)
+    warn_about_lost_attributes(plan, result.model, segment.attributes, group)
     warn_about_skipped_sends(**sends)
-    if any(health) and DIVERGENCE_ADVICE not in unsaved:  # Otherwise the warning about the checkpoint has said so.
+    if any(health) and not saver.has_reported_health:
         finding = health.doubt or f"Training may have diverged: {health.defect}"
         warn(f"{finding}. {DIVERGENCE_ADVICE}")
     return result
@@ -287,14 +298,14 @@ def _noop() -> None:
 
 
 def collect_state(plan: Plan, engine: str, run: Run, evaluator: Evaluator, segment: Segment) -> dict[str, Any]:
-    """Return the checkpoint of a paused or finished run, as plain Python values and tensors."""
+    """Return the checkpoint of a paused or finished run, as plain Python values and tensors, for `LazyState`."""
     memory = save_buffers(run)
     return {
         "what": {**serialize_plan(plan), "engine": engine},
         "samples": run.samples,
         "seconds": segment.seconds,
         "memory": memory,
-        "frozen": describe_frozen_weights(plan, run, memory),
+        "frozen": find_omitted(run, memory),
         "has_other_frozen_weights": segment.has_other_frozen_weights,
         "workers": [random_state(run.random(worker)) for worker in range(run.workers)],
         "streams": segment.rng_states,

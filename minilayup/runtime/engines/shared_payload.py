@@ -65,7 +65,7 @@ class SharedPayload:
         pickler = PayloadPickler(file)
         pickler.dump(obj)
         self._pickled = file.getvalue()
-        self._gpu_tensors = pickler.gpu_tensors
+        self.gpu_tensors = pickler.gpu_tensors
         self._next_hook_id = RemovableHandle.next_id
         self._settings = get_torch_settings()
 
@@ -94,8 +94,8 @@ class SharedPayload:
         return obj
 
     def _look_up(self, key: int) -> Any:
-        if key in self._gpu_tensors:
-            return self._gpu_tensors[key]
+        if key in self.gpu_tensors:
+            return self.gpu_tensors[key]
         if key in self._separate:
             return self._separate[key]
         buffer = self._packed.numpy()[self._spans[key]]

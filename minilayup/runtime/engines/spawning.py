@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import pickle
 import shutil
 import sys
 import tempfile
@@ -11,14 +12,18 @@ import types
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
+from multiprocessing import spawn
+from multiprocessing.reduction import ForkingPickler
 from typing import Any, NamedTuple
 
 import torch
 import torch.multiprocessing as mp
 
 from ...errors import ArgumentError
+from ..gpu.streams import is_gpu
 from ..plan import Plan
 from .code_pickler import is_script_importable
+from .process_state import inherit_environment
 from .shared_payload import PayloadPickler
 
 SHARED_MEMORY = "/dev/shm"
@@ -179,6 +184,35 @@ def hide_main_module(hidden: bool) -> Iterator[None]:
         sys.modules["__main__"] = main
 
 
+class StartArgument:
+    """An argument for a new process, which receives ``value`` after taking on the environment and importing the script.
+
+    Start the process under ``hide_main_module(True)``. Python would otherwise import the script first, which has two
+    problems. The script could initialize CUDA with the fork server's old ``CUDA_VISIBLE_DEVICES``. And if it failed,
+    the parent would block on writing an argument that exceeds the pipe's capacity (python/cpython#118981).
+
+    Args:
+        value: The argument. The script is imported unless it is hidden when this object is created.
+        environment: The environment variables for the process.
+    """
+
+    def __init__(self, value: Any, environment: dict[str, str]) -> None:
+        self._value = value
+        self._environment = environment
+        self._preparation = spawn.get_preparation_data("")
+        del self._preparation["name"]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _load_argument, (bytes(ForkingPickler.dumps(self._value)), self._environment, self._preparation)
+
+
+def _load_argument(pickled: bytes, environment: dict[str, str], preparation: dict[str, Any]) -> Any:
+    inherit_environment(environment)
+    spawn.prepare(preparation)
+    inherit_environment(environment)  # The script may have set variables that the parent has changed since.
+    return pickle.loads(pickled)
+
+
 def suggest_startup_fixes(imports_main: bool) -> str:
     """Return hints on why a worker process may have died during startup, to append to an error message.
 
@@ -195,3 +229,10 @@ def suggest_startup_fixes(imports_main: bool) -> str:
     if imports_main:
         hints.append(MAIN_GUARD_HINT)
     return "".join(f". {hint}" for hint in hints)
+
+
+def suggest_nccl_fix(is_synchronous: bool, device: torch.device) -> str:
+    """Return a sentence to append to the error for a hang, or an empty string if the run cannot be using NCCL."""
+    if is_synchronous and is_gpu(device):
+        return " If NCCL hangs, set the environment variable NCCL_P2P_DISABLE=1, and run `minilayup doctor --gpu`."
+    return ""

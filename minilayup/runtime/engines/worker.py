@@ -34,7 +34,8 @@ from ..plan import Plan
 from ..run import Diverged
 from ..threads import ProgramError, Stop
 from .assembly import Assembly
-from .process_state import get_library_rng_states, inherit_environment, seeded, set_library_rng_states
+from .attributes import Attributes, find_changed_attributes
+from .process_state import get_library_rng_states, seeded, set_library_rng_states
 from .shared_payload import SharedPayload, verify_blocks
 from .signals import handle_in_this_process
 
@@ -47,7 +48,6 @@ class WorkerConfig:
         rank: The worker's index.
         device: The device to select as the current one.
         seed: Seed for the RNGs that have no saved state.
-        environment: The parent's environment variables.
         payload: The pickled `Plan`.
         blocks: The shared memory that holds the run's state, as one uint8 tensor per device.
         folder: Temporary directory for the lock file and the process group's store.
@@ -65,7 +65,6 @@ class WorkerConfig:
     rank: int
     device: torch.device
     seed: int
-    environment: dict[str, str]
     payload: SharedPayload
     blocks: dict[str, Tensor]
     folder: Path
@@ -103,6 +102,7 @@ class Finished:
         device_rng_states: The same for the worker's GPUs.
         peer_rng_state: The final state of the RNG that selects the worker's peers.
         warnings: Messages for the parent to issue as warnings.
+        attributes: The plain attributes of the model that the worker has changed.
         cpu_seconds: `Program.cpu_seconds` of each thread in ``traces``.
     """
 
@@ -113,6 +113,7 @@ class Finished:
     library_rng_states: list[Any]
     device_rng_states: DeviceRNGStates
     peer_rng_state: tuple[Any, ...]
+    attributes: Attributes
     cpu_seconds: tuple[float, ...] = ()
 
 
@@ -133,7 +134,6 @@ class Failed:
 
 def main(config: WorkerConfig, pipe: Connection) -> None:
     """Run a worker process and report its outcome to the parent through ``pipe``."""
-    inherit_environment(config.environment)  # first, because unpickling the plan imports modules that may read it
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C and stops the workers
     if config.is_saved:
         handle_in_this_process(signal.SIGTERM, lambda _: None)  # SLURM signals every process of a job
@@ -147,6 +147,7 @@ def main(config: WorkerConfig, pipe: Connection) -> None:
         pipe.close()
         # CUDA IPC memory that a worker does not release stays allocated until the parent exits.
         config.blocks.clear()
+        config.payload.gpu_tensors.clear()
         gc.collect()
         if torch.distributed.is_initialized():
             os._exit(0)  # skip the process group's teardown, which would wait for dead peers
@@ -231,6 +232,7 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection) -> Finished:
         library_rng_states=get_library_rng_states(),
         device_rng_states=get_device_rng_states(devices),
         peer_rng_state=run.random(rank).getstate(),
+        attributes=find_changed_attributes(plan.model, [program._module for program in programs]),
         cpu_seconds=tuple(program.cpu_seconds for program in programs),
     )
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from contextlib import suppress
 from multiprocessing.connection import Connection, wait
@@ -17,9 +16,11 @@ from ..clocks import RealClock, make_pause_state
 from ..run import Run
 from ..threads import ProgramError
 from . import worker
+from .attributes import Attributes
+from .process_state import get_worker_environment
 from .segments import Segment
 from .shared_payload import SharedPayload
-from .spawning import suggest_startup_fixes
+from .spawning import StartArgument, hide_main_module, suggest_nccl_fix, suggest_startup_fixes
 
 STARTUP_TIMEOUT = 120.0  # minimum seconds to wait for workers; importing PyTorch from a cold disk is slow
 EXIT_TIMEOUT = 2.0  # seconds that a worker gets to exit before it is killed
@@ -42,11 +43,13 @@ class WorkerPool:
     Attributes:
         active: Ranks that have neither finished nor been lost.
         rng_states: The final RNG states of the finished workers, for `Segment.rng_states`.
+        attributes: Their changes to the model's plain attributes, for `Segment.attributes`.
     """
 
     def __init__(self, run: Run, folder: Path, patience: float, imports_main: bool) -> None:
         self.active: set[int] = set()
         self.rng_states: dict[str, Any] = {}
+        self.attributes: Attributes = {}
         self._run = run
         self._folder = folder
         self._patience = patience
@@ -83,7 +86,6 @@ class WorkerPool:
                 rank=rank,
                 device=self._run.device(rank),
                 seed=seed,
-                environment=dict(os.environ),
                 payload=payload,
                 blocks=blocks,
                 folder=self._folder,
@@ -98,8 +100,10 @@ class WorkerPool:
                 is_saved=segment.is_saved,
             )
             parent_pipe, child_pipe = context.Pipe()
-            process = context.Process(target=worker.main, args=(config, child_pipe), name=f"minilayup-{rank}")
-            process.start()
+            argument = StartArgument(config, get_worker_environment())
+            process = context.Process(target=worker.main, args=(argument, child_pipe), name=f"minilayup-{rank}")
+            with hide_main_module(True):
+                process.start()
             child_pipe.close()
 
             self._processes[rank] = process
@@ -115,7 +119,7 @@ class WorkerPool:
             if time.perf_counter() > deadline:
                 raise WorkerLost(
                     f"Workers {sorted(self.active - self._ready)} did not start within {timeout:g} s. "
-                    "To wait longer, pass engine=lu.Processes(patience=...)."
+                    f"To wait longer, pass engine=lu.Processes(patience=...).{self._suggest_nccl_fix()}"
                 )
 
     def start_training(self, seconds: float) -> None:
@@ -189,6 +193,7 @@ class WorkerPool:
             run.trace.programs[thread_index].cpu_seconds = seconds
         for warning in report.warnings:
             warn(warning)
+        self.attributes |= report.attributes
         run.clock.ended = max(run.clock.ended, report.seconds)
         run.random(rank).setstate(report.peer_rng_state)
         self.rng_states[str(rank)] = list(report.torch_rng_state)
@@ -242,12 +247,15 @@ class WorkerPool:
         suspects = [rank for rank in silence if silence[rank] > self._patience / 2]
         if self._run.plan.method.needs_processes and len(suspects) > 1:
             # DDP blocks every worker before its forward pass, so the hung one cannot be identified.
-            raise WorkerLost(f"One of the workers {suspects} is hung and sent {symptom}.")
+            raise WorkerLost(f"One of the workers {suspects} is hung and sent {symptom}.{self._suggest_nccl_fix()}")
 
         hung_rank = max(silence, key=lambda rank: silence[rank])
         self._processes[hung_rank].kill()
         self._processes[hung_rank].join()
         self._mark_lost(hung_rank, f"sent {symptom}")
+
+    def _suggest_nccl_fix(self) -> str:
+        return suggest_nccl_fix(self._run.synchronous, self._run.device(0))
 
     def _get_last_heartbeat(self, rank: int) -> float:
         """Return the clock time of the latest heartbeat from any thread of a worker."""

@@ -23,10 +23,11 @@ from torch.multiprocessing.spawn import ProcessExitedException, start_processes
 
 from ...errors import WorkerLost, positive_int
 from ..engines.children import is_running, signal_group, wait_for_parent_exit
-from ..engines.process_state import LOOPBACK, inherit_environment
+from ..engines.process_state import LOOPBACK
 from ..engines.shared_payload import SharedPayload
 from ..engines.signals import DeferredSignals
 from ..engines.spawning import (
+    StartArgument,
     check_importable,
     check_system,
     explain_shared_memory_errors,
@@ -90,12 +91,13 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
                     _run_rank,
                     world_size=ranks,
                     port=store.port,
-                    environment=dict(os.environ),
                     payload=SharedPayload((function, arguments), move_weights=True),
                     result_paths=result_paths,
                     has_own_session=signals.is_active,
                 )
-                context = start_processes(run_rank, nprocs=ranks, join=False, start_method=start)
+                target = StartArgument(run_rank, dict(os.environ))
+                with hide_main_module(True):
+                    context = start_processes(target, nprocs=ranks, join=False, start_method=start)
             processes = context.processes
             while not signals.received and not context.join(POLL_SECONDS):
                 pass
@@ -142,7 +144,6 @@ def _run_rank(
     *,
     world_size: int,
     port: int,
-    environment: dict[str, str],
     payload: SharedPayload,
     result_paths: list[Path],
     has_own_session: bool,
@@ -156,7 +157,6 @@ def _run_rank(
             signal.signal(signal.SIGINT, signal.default_int_handler)
     threading.Thread(target=_stop_after_parent, name="parent-watcher", daemon=True).start()
 
-    inherit_environment(environment)
     function, arguments = payload.open()
     torch.set_num_threads(1)
     numpy.random.seed()  # Every rank inherits the forkserver's NumPy RNG state. Python's `random` reseeds itself.

@@ -17,6 +17,7 @@ from ..engines.assembly import Assembly
 from ..engines.group import Group
 from ..engines.process_state import get_library_rng_states, seeded, set_library_rng_states
 from ..engines.segments import Segment
+from ..engines.spawning import suggest_nccl_fix
 from ..engines.watch import Watch
 from ..plan import Plan
 from ..run import Diverged, Run
@@ -357,6 +358,7 @@ class RankRunner(Group):
             return (
                 f"Could not create the torch.distributed process group within {self._start_timeout:g} s. "
                 "Check that the nodes can reach each other on any TCP port, or increase Torchrun(start=)."
+                f"{suggest_nccl_fix(self.plan.method.synchronous, self.plan.devices[0])}"
             )
         return None
 

@@ -36,6 +36,7 @@ from .sockets import Listener
 
 TOKEN_BYTES = 16  # Length of the random token that names a run's namespace and identifies its frames.
 RETRY_SECONDS = 0.02
+LISTENER_SECONDS = 0.1
 CHECK_SECONDS = 0.5
 CONNECT_SECONDS = 120.0  # Time to reach ranks that have already joined. Only a blocked port takes that long.
 SIBLING_SECONDS = 30.0  # Time for which a rank waits for a rank 0 that has the same parent process.
@@ -203,6 +204,8 @@ def _connect_with_retries(ranks: Ranks, deadline: Deadline, silence: float) -> t
         The rendezvous store with its keys prefixed by this run's ID, and the `Mesh` of connections to the other ranks.
     """
     while True:
+        while ranks.rank and not deadline.is_expired and not _has_listener(ranks):
+            time.sleep(LISTENER_SECONDS)  # TCPStore would wait too, but at intervals that grow to many seconds.
         try:
             return connect_through_store(ranks, open_store(ranks, deadline.remaining), deadline, silence)
         except dist.DistError as error:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -49,6 +49,13 @@ def split_indices(rows: int, size: int) -> list[Tensor]:
     return [indices.sort().values for indices in batches]
 
 
+def split_test_set(task: Task, size: int) -> Sequence[Tensor]:
+    """Return the indices of test batches of about ``size`` samples, or those of a test loader with smaller batches."""
+    rows = len(task.test)
+    loader_size = task.test.loader_options.get("batch_size", size)
+    return torch.split(torch.arange(rows), loader_size) if loader_size < size else split_indices(rows, size)
+
+
 def device_of(model: nn.Module) -> torch.device:
     """Return the device of a model's first parameter, or the CPU if it has no parameters."""
     return next((parameter.device for parameter in model.parameters()), torch.device("cpu"))
@@ -57,12 +64,12 @@ def device_of(model: nn.Module) -> torch.device:
 def score(model: nn.Module, task: Task, size: int) -> float:
     """Compute a model's test accuracy, or its test loss if the task defines no accuracy.
 
-    The model runs in evaluation mode on batches of about ``size`` samples. Each batch is weighted by its size.
+    The model runs in evaluation mode on the batches of `split_test_set`. Each batch is weighted by its size.
     """
     device = device_of(model)
     total = 0.0
     with eval_mode(model):
-        for indices in split_indices(len(task.test), size):
+        for indices in split_test_set(task, size):
             total += len(indices) * score_batch(task, model, to_device(task.test.batch(indices), device))
     return total / len(task.test)
 

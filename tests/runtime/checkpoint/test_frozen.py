@@ -4,12 +4,13 @@ from unittest.mock import patch
 
 import pytest
 import torch
+from common import warns_if
 from recipes import ENGINES, assert_same, make_task, mlp, train
 from torch import nn
 from torch.testing._internal.two_tensor import TwoTensor
 
 import minilayup as lu
-from minilayup.runtime import plan
+from minilayup.runtime import copying, plan
 from minilayup.runtime.checkpoint.file import read, write
 from minilayup.runtime.copying import hash_tensors, lazy_clone
 from tests.runtime.test_modes import Probe
@@ -126,3 +127,70 @@ def test_unused_original_of_a_peft_head_may_differ(path):
 def test_quantized_and_wrapped_weights_are_hashed_by_value(wrap):
     first, same, other = hash_tensors([wrap(torch.full((3,), value)) for value in (1.0, 1.0, 2.0)])
     assert first == same != other
+
+
+class Pooled(nn.Module):
+    """A model whose frozen ``pooler`` is new in every job. ``use`` decides whether it affects the output."""
+
+    def __init__(self, use):
+        super().__init__()
+        self.spare = nn.Linear(6, 6).requires_grad_(False)
+        self.pooler = nn.Linear(6, 6, bias=False).requires_grad_(False)
+        self.head = nn.Linear(6, 3)
+        self.use = use
+        nn.init.zeros_(self.head.weight)  # At first, the value of the loss depends on no other weight.
+
+    def forward(self, x):
+        with torch.no_grad():
+            x = self.use(self, x.clone(), self.pooler(x))
+        return self.head(x)
+
+
+def write_to_view(model, x, pooled):
+    x[:, 0] = pooled[:, 0]
+    return x
+
+
+NOISE = torch.Generator()
+USES = {
+    "unused": lambda model, x, pooled: x,
+    "unused, with noise": lambda model, x, pooled: x + torch.rand(x.shape, generator=NOISE),
+    "argmax": lambda model, x, pooled: x * pooled.argmax(1, keepdim=True),
+    "branch": lambda model, x, pooled: x if pooled.sum() > 0 else -x,
+    "NumPy": lambda model, x, pooled: torch.tensor(pooled.numpy()),
+    "view": write_to_view,
+    "evaluation": lambda model, x, pooled: x if model.training else pooled,
+    "training": lambda model, x, pooled: pooled if model.training else x,
+}
+
+
+@pytest.mark.parametrize("use", USES)
+def test_restarted_job_advances_its_checkpoint_unless_it_uses_other_weights(path, use):
+    is_used = not use.startswith("unused")
+    train(make_task(Pooled(USES[use])), samples=8, save=path)
+    with warns_if(is_used, "frozen") as caught:
+        train(make_task(Pooled(USES[use])), samples=16, save=path, resume=True)
+    assert read(path)["samples"] == (8 if is_used else 16)
+    assert not is_used or "'pooler.weight'" in str(caught[0].message)
+
+
+def test_job_continues_after_replacing_the_checkpoint_as_the_warning_advises(path):
+    train(start_script(1), samples=8, save=path)
+    with pytest.warns(UserWarning, match="frozen") as caught:
+        train(start_script(2), samples=16, save=path, resume=True)
+    assert all(word in str(caught[0].message) for word in ("dtype", "rounding", ".doubtful"))
+    path.with_name("run.doubtful.pt").replace(path)
+    train(start_script(2), samples=24, save=path, resume=True)
+    assert read(path)["samples"] == 24
+
+
+def test_comparison_hashes_only_when_a_run_is_saved(path):
+    with patch.object(copying, "hashlib", None):
+        result = lu.compare(
+            start_script(1), [lu.SGD()], samples=64, seeds=1, engine="threads", progress=False
+        ).first_run
+    result.model[0].weight.data += 1
+    result.save(path)
+    lu.resume(path, task=start_script(1))
+    with pytest.warns(UserWarning, match=WARNING):
+        lu.resume(path, task=start_script(2))

@@ -1,8 +1,10 @@
-"""Evaluation uses larger batches only where they leave the score unchanged."""
+"""Evaluation uses a test loader's smaller batches, and larger ones only where they leave the score unchanged."""
 
 import pytest
+import torch
 from recipes import X, Y, loss, train
 from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
 import minilayup as lu
 from minilayup.runtime.engines import eval_batch
@@ -35,3 +37,24 @@ def test_batch_grows_only_if_safe(width, last, metric, is_enlarged, monkeypatch)
     result = train(task, batch_size=4, samples=8)
     assert (sizes[-1] > 4) == is_enlarged
     assert result.score == pytest.approx(score(result.model, task, 4), rel=1e-5)
+
+
+@pytest.mark.parametrize("size", [1, 2, 3])
+def test_smaller_batches_of_a_test_loader_may_differ_in_shape(size):
+    def mean_square(model, batch):
+        return model(batch).square().mean()
+
+    loader = DataLoader([X[: 1 + index // size] for index in range(7)], batch_size=size)
+    result = train(lu.Task(nn.Linear(6, 3), X, loader, mean_square), samples=8)
+    expected = sum(len(batch) * mean_square(result.model, batch).item() for batch in loader) / 7
+    assert result.score == pytest.approx(expected)
+
+
+def test_loader_whose_batch_size_fails_is_scored_as_before_with_a_warning():
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(6, 3), nn.BatchNorm1d(3, track_running_stats=False))
+    task = lu.Task(model, (X, Y), DataLoader(TensorDataset(X, Y)), loss)
+    with pytest.warns(UserWarning, match="batches of about 8"):
+        result = train(task, samples=8)
+    assert result.score == train(lu.Task(model, (X, Y), (X, Y), loss), samples=8).score
+    assert task.test.loader_options["batch_size"] == 1

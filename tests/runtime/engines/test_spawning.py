@@ -1,5 +1,6 @@
 """Starting worker processes from scripts and notebooks, and the errors for unmet prerequisites."""
 
+import runpy
 import subprocess
 import sys
 import threading
@@ -8,9 +9,11 @@ from types import ModuleType
 import fault_task
 import pytest
 import torch
+from common import slow_case
 
 import minilayup as lu
 from minilayup.errors import ArgumentError
+from minilayup.runtime.engines import process_state
 from minilayup.runtime.engines.spawning import suggest_startup_fixes
 
 LIBRARY_MODEL_SCRIPT = """
@@ -89,6 +92,42 @@ task = lu.Task(Net, data, data, loss)
 options = dict(samples=64, batch_size=8, progress=False)
 results = [lu.train(task, lu.SGD(), engine=engine, **options) for engine in ("virtual", "processes")]
 print(torch.equal(*(result.model.weight for result in results)))
+"""
+
+LARGE_UNGUARDED_SCRIPT = """
+import numpy as np
+import torch
+import minilayup as lu
+
+def loss(model, batch):
+    return model(batch).mean()
+
+model = torch.nn.Linear(4, 1)
+model.table = np.zeros(100_000)  # More than a pipe holds.
+task = lu.Task(model, torch.ones(8, 4), torch.ones(8, 4), loss)
+"""
+
+VISIBLE_DEVICES_SCRIPT = """
+import os
+import torch
+import minilayup as lu
+
+VISIBLE = os.getenv("CUDA_VISIBLE_DEVICES", "-1")  # A script may initialize CUDA on import.
+
+def get_visible():
+    return int(VISIBLE)
+
+def loss(model, batch):
+    model.visible.fill_(get_visible())
+    return model(batch).mean()
+
+if __name__ == "__main__":
+    model = torch.nn.Linear(4, 1)
+    model.register_buffer("visible", torch.tensor(0))
+    task = lu.Task(model, torch.ones(8, 4), torch.ones(8, 4), loss)
+    for os.environ["CUDA_VISIBLE_DEVICES"] in "57":
+        result = lu.train(task, lu.SGD(), samples=8, batch_size=8, engine="processes", progress=False)
+        print(int(result.model.visible), *lu.launch(get_visible, 1))
 """
 
 
@@ -188,3 +227,31 @@ def test_expandable_segments_hint_appears_only_with_cuda(monkeypatch):
 
     monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
     assert "expandable_segments" in suggest_startup_fixes(imports_main=False)
+
+
+def run_as_main(source, folder):
+    """Run a script in this process, whose fork server is already running."""
+    (folder / "script.py").write_text(source, encoding="utf-8")
+    runpy.run_path(str(folder / "script.py"), run_name="__main__")
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "lu.train(task, lu.SGD(), samples=8, batch_size=8, engine='processes')",
+        "lu.launch(loss, 1, model, torch.ones(4))",
+        slow_case("lu.train(task, lu.SGD(), samples=8, batch_size=8, engine=lu.Processes('spawn'))"),
+    ],
+    ids=["train", "launch", "spawn"],
+)
+def test_unguarded_script_with_a_large_model_gets_the_advice(call, tmp_path):
+    with pytest.raises(lu.WorkerLost, match='if __name__ == "__main__":'):
+        run_as_main(LARGE_UNGUARDED_SCRIPT + call, tmp_path)
+
+
+@pytest.mark.slow
+def test_workers_import_the_script_with_the_current_visible_devices(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "3")
+    monkeypatch.setattr(process_state, "_AT_CUDA_INIT", {})  # An earlier test may have used a GPU.
+    run_as_main(VISIBLE_DEVICES_SCRIPT, tmp_path)
+    assert capsys.readouterr().out == "5 5\n7 7\n"

@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 
 import pytest
 import zmq
+from common import warns_if
 from ranks import LOOPBACK, TIMEOUT, free_port, make_local_ranks, map_in_threads
 
 import minilayup as lu
@@ -113,3 +114,40 @@ def test_messages_from_outside_the_run_are_ignored():
         return connect(ranks, store)
 
     check_connected_and_close(map_in_threads(join, environments))
+
+
+def test_early_rank_opens_the_store_only_once_it_listens(monkeypatch):
+    """TCPStore's own retries would keep the rank waiting long after rank 0 has arrived."""
+    port = free_port()
+    has_tried = threading.Event()
+    has_listener = rendezvous._has_listener
+    was_listening = {}
+
+    def poll(ranks):
+        is_listening = has_listener(ranks)
+        has_tried.set()
+        return is_listening
+
+    def record_and_open(ranks, limit):
+        was_listening[ranks.rank] = poll(ranks)
+        return open_store(ranks, limit)
+
+    def join(rank):
+        assert rank or has_tried.wait(TIMEOUT)
+        return connect_ranks(make_local_ranks(rank, 2, port), TIMEOUT, TIMEOUT)
+
+    monkeypatch.setattr(rendezvous, "_has_listener", poll)
+    monkeypatch.setattr(rendezvous, "open_store", record_and_open)
+    check_connected_and_close([mesh for _, mesh in map_in_threads(join, [0, 1])])
+    assert was_listening[1]
+
+
+@pytest.mark.parametrize("world_size", [1, 2])
+def test_ranks_of_torchrun_that_train_separately_get_a_warning(world_size, monkeypatch, tmp_path):
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "none")
+    monkeypatch.setenv("WORLD_SIZE", str(world_size))
+    with warns_if(world_size > 1, "separate run"):
+        lu.train(lu.tasks.quadratic(), lu.SGD(), samples=64, save=tmp_path / "run.pt", progress=False)
+    with warns_if(world_size > 1, "separate run"):
+        lu.resume(tmp_path / "run.pt", samples=128, progress=False)
+    assert lu.resume(tmp_path / "run.pt").samples == 64

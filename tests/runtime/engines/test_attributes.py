@@ -1,0 +1,149 @@
+"""A plain attribute that the forward pass changes gets a warning if, and only if, the output depends on it."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.distributed as dist
+from common import slow_case
+from recipes import X, assert_same, loss, make_task, train, train_plain
+from torch import nn
+
+import minilayup as lu
+
+
+class Stateful(nn.Linear):
+    def __init__(self, function):
+        super().__init__(6, 6)
+        self.function = function
+        self.is_ready = False
+        self.steps = 0
+        self.mean = torch.zeros(6)
+        self.helper = SimpleNamespace(history=[])
+        self.table = None
+
+    def forward(self, x):
+        self.attention = x.softmax(-1)
+        self.steps += self.training
+        return self.function(self, super().forward(x))
+
+
+def initialize(self, y):
+    if self.training and not self.is_ready:
+        self.bias.data -= y.detach().mean(0)
+        self.is_ready = True
+    return y + self.bias
+
+
+def fade_in(self, y):
+    return y * min(1, self.steps / 20)
+
+
+def switch_late(self, y):
+    return y.relu() if self.steps > 10 else y
+
+
+def center_in_evaluation(self, y):
+    if self.training:
+        self.mean.lerp_(y.detach().mean(0), 0.001)
+        return y
+    return y - self.mean
+
+
+def log(self, y):
+    self.helper.history.append(y.detach().numpy().std())
+    return y
+
+
+def scale_by_history(self, y):
+    return log(self, y) / max(self.helper.history)
+
+
+def cache(self, y):
+    if not self.is_ready:
+        self.table = torch.arange(6).sin()
+        self.is_ready = True
+    return y + self.table
+
+
+def store_distribution(self, y):
+    self.posterior = torch.distributions.Normal(y, 1)
+    return self.posterior.rsample()
+
+
+def create_model(function):
+    return nn.Sequential(nn.Linear(6, 6), Stateful(function), nn.Dropout(0.1), nn.Linear(6, 3))
+
+
+def run(function, method=None, loss=loss, **options):
+    task = make_task(lambda: create_model(function), loss, accuracy=lu.tasks.classification_accuracy)
+    return train(task, method, evaluate_every=len(X), **options)
+
+
+def warns_about(name):
+    return pytest.warns(UserWarning, match=f"plain attribute '1.{name}', on which")
+
+
+@pytest.mark.parametrize(
+    ("function", "name"),
+    [
+        (initialize, "is_ready"),
+        (fade_in, "steps"),
+        (switch_late, "steps"),
+        (center_in_evaluation, "mean"),
+        (scale_by_history, "helper.history"),
+    ],
+)
+def test_only_the_attribute_that_matters_is_named(function, name):
+    with warns_about(name):
+        run(function)
+
+
+@pytest.mark.parametrize("function", [log, cache, store_distribution])
+def test_logs_caches_and_stored_activations_get_no_warning(function, recwarn):
+    run(function)
+    assert not recwarn
+
+
+def test_loss_with_its_own_generator_gets_no_warning(recwarn):
+    generator = torch.Generator().manual_seed(0)
+    run(log, loss=lambda model, batch: loss(model, batch) * torch.rand((), generator=generator))
+    assert not recwarn
+
+
+def test_trial_passes_leave_the_result_unchanged():
+    with pytest.warns(UserWarning, match="'is_ready'"):
+        result = train(make_task(lambda: Stateful(initialize)))
+    assert_same(result.model, train_plain(lambda: Stateful(initialize)))
+
+
+@pytest.mark.parametrize(
+    ("method", "engine"),
+    [(lu.PDASGD(), "threads"), (lu.Pipeline(2), "virtual"), slow_case(lu.LayUp(2), "processes")],
+    ids=str,
+)
+def test_every_engine_warns(method, engine):
+    with warns_about("steps"):
+        run(fade_in, method, engine=engine)
+
+
+def train_rank():
+    def loss_with_collective(model, batch):
+        if dist.is_initialized():
+            dist.barrier()
+        return loss(model, batch)
+
+    with warns_about("steps"):
+        return run(fade_in, lu.SyncSGD(2), loss_with_collective, engine="torchrun").samples
+
+
+@pytest.mark.slow
+def test_ranks_make_the_same_trial_passes():
+    assert lu.launch(train_rank, 2) == [len(X)] * 2
+
+
+def test_reading_a_checkpoint_warns_too(tmp_path):
+    with warns_about("is_ready"):
+        run(initialize, save=tmp_path / "run.pt")
+    with warns_about("is_ready"):
+        lu.resume(tmp_path / "run.pt", task=make_task(create_model(initialize)))
