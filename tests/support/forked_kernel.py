@@ -7,7 +7,7 @@ import tempfile
 
 from forked import Forked
 
-from minilayup.runtime.engines.process_state import inherit_environment
+from minilayup.runtime.engines.process_state import inherit_environment, reset_start_method
 
 STARTED = "The kernel has its own process group."
 
@@ -42,6 +42,7 @@ def main(arguments, environment, folder):
     os.chdir(folder)
     multiprocessing.process.ORIGINAL_DIR = os.getcwd()  # The kernel's children import from it.
     inherit_environment(environment)
+    reset_start_method()
     tempfile.tempdir = None
 
     import matplotlib

@@ -90,14 +90,17 @@ def get_worker_environment() -> dict[str, str]:
 
 
 def inherit_environment(variables: dict[str, str]) -> None:
-    """Replace a child process's environment with its parent's ``variables`` and reset the start method.
+    """Replace a child process's environment with its parent's ``variables``.
 
-    A forkserver outlives a run. Without this call, its children would see the environment of the first run and would
-    start DataLoader workers with "forkserver" instead of the platform's default method.
+    A forkserver outlives a run. Without this call, its children would see the environment of the first run.
 
     The child communicates only within this host, so its process groups are restricted to loopback.
     """
-    multiprocessing.set_start_method(None, force=True)
     for name in set(os.environ) - set(variables):
         del os.environ[name]
     os.environ.update(variables | LOOPBACK_INTERFACES)
+
+
+def reset_start_method() -> None:
+    """Let a child process start DataLoader workers with the platform's default method, instead of with its own."""
+    multiprocessing.set_start_method(None, force=True)

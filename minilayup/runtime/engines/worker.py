@@ -35,7 +35,7 @@ from ..run import Diverged
 from ..threads import ProgramError, Stop
 from .assembly import Assembly
 from .attributes import Attributes, find_changed_attributes
-from .process_state import get_library_rng_states, seeded, set_library_rng_states
+from .process_state import get_library_rng_states, reset_start_method, seeded, set_library_rng_states
 from .shared_payload import SharedPayload, verify_blocks
 from .signals import handle_in_this_process
 
@@ -134,6 +134,7 @@ class Failed:
 
 def main(config: WorkerConfig, pipe: Connection) -> None:
     """Run a worker process and report its outcome to the parent through ``pipe``."""
+    reset_start_method()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C and stops the workers
     if config.is_saved:
         handle_in_this_process(signal.SIGTERM, lambda _: None)  # SLURM signals every process of a job

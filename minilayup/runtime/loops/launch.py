@@ -23,7 +23,7 @@ from torch.multiprocessing.spawn import ProcessExitedException, start_processes
 
 from ...errors import WorkerLost, positive_int
 from ..engines.children import is_running, signal_group, wait_for_parent_exit
-from ..engines.process_state import LOOPBACK
+from ..engines.process_state import LOOPBACK, reset_start_method
 from ..engines.shared_payload import SharedPayload
 from ..engines.signals import DeferredSignals
 from ..engines.spawning import (
@@ -157,6 +157,7 @@ def _run_rank(
             signal.signal(signal.SIGINT, signal.default_int_handler)
     threading.Thread(target=_stop_after_parent, name="parent-watcher", daemon=True).start()
 
+    reset_start_method()
     function, arguments = payload.open()
     torch.set_num_threads(1)
     numpy.random.seed()  # Every rank inherits the forkserver's NumPy RNG state. Python's `random` reseeds itself.
