@@ -29,7 +29,8 @@ from torch import nn
 
 import minilayup as lu
 from minilayup.runtime.checkpoint.file import read
-from minilayup.runtime.engines import processes
+from minilayup.runtime.engines import processes, worker_pool
+from minilayup.runtime.engines.process_state import LOOPBACK_INTERFACES
 
 BATCH = 8
 SAVE_EVERY = 12  # In batches, like the next two. It is a whole number of rounds for all methods.
@@ -153,6 +154,8 @@ def job(case, folder, path, batches):
     os.fsync = partial(faulty_fsync, case, folder)
     tempfile.tempdir = str(folder)  # A killed job cannot delete its temporary directory.
     processes.get_context = lambda _: multiprocessing.get_context("fork")  # A new fork server would import PyTorch.
+    worker_pool.StartArgument = lambda value, environment: value  # Forking pickles nothing.
+    os.environ.update(LOOPBACK_INTERFACES)
 
     result = train(case, partial(faulty_loss, case, folder), path, batches)
     outcome = {name: getattr(result, name) for name in ("samples", "unsaved", "lost_workers")}

@@ -23,7 +23,7 @@ from torch.multiprocessing.spawn import ProcessExitedException, start_processes
 
 from ...errors import WorkerLost, positive_int
 from ..engines.children import is_running, signal_group, wait_for_parent_exit
-from ..engines.process_state import LOOPBACK, reset_start_method
+from ..engines.process_state import LOOPBACK, LOOPBACK_INTERFACES, reset_start_method
 from ..engines.shared_payload import SharedPayload
 from ..engines.signals import DeferredSignals
 from ..engines.spawning import (
@@ -95,8 +95,9 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
                     result_paths=result_paths,
                     has_own_session=signals.is_active,
                 )
-                target = StartArgument(run_rank, dict(os.environ))
-                with hide_main_module(True):
+                is_pickled = start != "fork"
+                target = StartArgument(run_rank, dict(os.environ)) if is_pickled else run_rank
+                with hide_main_module(is_pickled):
                     context = start_processes(target, nprocs=ranks, join=False, start_method=start)
             processes = context.processes
             while not signals.received and not context.join(POLL_SECONDS):
@@ -163,7 +164,7 @@ def _run_rank(
     numpy.random.seed()  # Every rank inherits the forkserver's NumPy RNG state. Python's `random` reseeds itself.
 
     ranks = Ranks(rank=rank, ranks=world_size, local=rank, here=world_size, address=LOOPBACK, port=port)
-    os.environ.update(ranks.environment(), TORCHELASTIC_USE_AGENT_STORE="True")
+    os.environ.update(ranks.environment() | LOOPBACK_INTERFACES, TORCHELASTIC_USE_AGENT_STORE="True")
     try:
         torch.save(function(*arguments), result_paths[rank], pickle_module=cloudpickle)
     except KeyboardInterrupt as interrupt:
