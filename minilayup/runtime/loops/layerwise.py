@@ -135,6 +135,7 @@ class layerwise:
         self._awaited: set[Optimizer] = set()  # Their next step() belongs to the step that was counted last.
         self._micro_batch = 0  # Index within the current step.
         self._was_entered = False
+        self._has_used_backward = False
         self._is_in_backward = False
         self._has_seen_forward = False  # Since the last backward pass. A compiled function hides the forward pass.
         self._has_parameter_grads = False  # Whether the current backward pass has reached a parameter.
@@ -334,6 +335,8 @@ class layerwise:
         self._checks.on_forward()
         if torch.is_grad_enabled():  # Changes for an evaluation may be undone before training continues.
             self._has_seen_forward = True
+            if len(self._awaited) < len(self.optimizers):  # The loop has called step(), so this starts another one.
+                self._awaited.clear()
             self._pick_up_model_changes()
 
     def _pick_up_model_changes(self) -> None:
@@ -412,6 +415,7 @@ class layerwise:
             self._pick_up_model_changes()
         self._has_seen_forward = False
 
+        self._has_used_backward = True
         self._micro_batch += 1
         if self._micro_batch == self._micro_batches:
             self._finish_step()
@@ -440,6 +444,7 @@ class layerwise:
         self._has_seen_forward = False
         self._checks.check_assigned_grads()
         needs_all_grads = self._transform.max_norm is not None or self._loss_scale is not None
+        assigned = {parameter: parameter.grad for parameter in get_parameters(optimizer)}
         grads = self._gradients.take(set(self._bindings.parameters if needs_all_grads else get_parameters(optimizer)))
         if not grads:
             return
@@ -454,6 +459,11 @@ class layerwise:
             self._update_layers(grads)
             self._on_step_end()
             self._awaited = set(self.optimizers)
+
+        # The loop may refill these tensors, so they stay unless backward() or another step() would apply them again.
+        if not self._has_used_backward and (len(self.optimizers) == 1 or not needs_all_grads):
+            for parameter, grad in assigned.items():
+                parameter.grad = grad
 
     def _finish_step(self) -> None:
         self._micro_batch = 0

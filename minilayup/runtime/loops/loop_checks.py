@@ -38,6 +38,7 @@ class LoopChecks:
     has_scaler: bool
     _passes: int = 0  # Backward passes since the loop last called step().
     _rates: list[float] | None = None  # Learning rates after the latest backward pass.
+    _has_discarded: bool = False  # Whether zero_grad() has removed a micro-batch since the last step().
     _has_stepped: bool = False  # Whether the loop calls step() at all, which is optional.
     _unstepped: set[Tensor] = field(default_factory=set)  # Updated since the loop last stepped their optimizer.
     _is_skipped: bool = False  # Whether, since the latest pass, the loop has stepped only other optimizers.
@@ -71,6 +72,13 @@ class LoopChecks:
     def on_accumulation(self) -> None:
         """Check that the gradients of earlier micro-batches still exist when another one begins."""
         if all(parameter.grad is None for parameter in self.model.parameters()):
+            self._has_discarded = True
+        # If step() comes before the last micro-batch, as in gradient surgery, the update is that of plain PyTorch.
+        if self._passes + 1 >= self.micro_batches:
+            self._check_discarded()
+
+    def _check_discarded(self) -> None:
+        if self._has_discarded:
             self._report(
                 "steps",
                 f"zero_grad() has discarded gradients before micro_batches={self.micro_batches} backward passes had "
@@ -99,6 +107,7 @@ class LoopChecks:
                 f"the previous ones. Pass micro_batches={self._passes + 1}, so that the update waits for step().",
             )
         self._passes = 0
+        self._has_discarded = False
 
     def check_assigned_grads(self) -> None:
         """Report gradients for parameters that this step has already updated, or remove them if they are zero."""
@@ -159,6 +168,7 @@ class LoopChecks:
 
     def on_unfinished_step(self, passes: int) -> None:
         """Report the backward passes whose gradients are discarded when the context exits."""
+        self._check_discarded()
         self._report(
             "steps",
             f"The gradients of the last {passes} of micro_batches={self.micro_batches} backward passes were never "

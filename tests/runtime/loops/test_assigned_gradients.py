@@ -139,3 +139,40 @@ def test_layup_sends_the_update_and_counts_the_step(loop):
     assert contexts[0].global_steps == 1
     for model in models:
         assert_same_weights(model, reference, atol=1e-6)
+
+
+def refill_buffers(model, optimizers):
+    buffers = [torch.zeros_like(parameter) for parameter in model.parameters()]
+    assign(model.parameters(), buffers)
+    for batch in BATCHES:
+        torch._foreach_copy_(buffers, torch.autograd.grad(compute_loss(model, *batch), list(model.parameters())))
+        for optimizer in optimizers:
+            optimizer.step()
+
+
+def take_turns(model, optimizers):
+    for batch, optimizer in zip(BATCHES, 2 * optimizers):
+        assign_all(model, *batch)
+        optimizer.step()
+
+
+def combine_two_tasks(model, optimizers):
+    def combine(model, x, y):
+        grads = []
+        for labels in (y, y.flip(0)):
+            model.zero_grad()
+            compute_loss(model, x, labels).backward()
+            grads.append([parameter.grad for parameter in model.parameters()])
+        assign(model.parameters(), map(torch.maximum, *grads))
+
+    train(model, combine, optimizers)
+
+
+@pytest.mark.parametrize(("loop", "micro_batches"), [(refill_buffers, 1), (take_turns, 1), (combine_two_tasks, 3)])
+def test_loop_that_manages_its_gradients_matches_plain_pytorch(loop, micro_batches):
+    model, reference = make_twins()
+    loop(reference, make_optimizers(reference, 2))
+    with lu.layerwise(model, make_optimizers(model, 2), micro_batches=micro_batches) as context:
+        loop(model, context.optimizers)
+    assert_same_weights(model, reference)
+    assert context.steps == len(BATCHES)
