@@ -37,11 +37,16 @@ def set_modes(modes: dict[nn.Module, bool]) -> None:
 def enter_training_mode(model: nn.Module) -> None:
     """Call ``model.train()`` as a plain loop does, but keep the submodules that the user put into evaluation mode.
 
-    Those that ``train()`` itself leaves in that mode are marked, so that it decides about them again in the next run.
+    A module that overrides ``train()`` records the submodules that it has left in that mode. Otherwise the next run
+    would take their mode for the user's choice, and ``train()`` could not release them.
     """
-    modes = {module: vars(module).pop(SET_BY_TRAIN, module.training) for module in model.modules()}
+    modes = get_modes(model)
+    owners = [module for module in modes if type(module).train is not nn.Module.train]
+    for owner in owners:
+        names = vars(owner).pop(SET_BY_TRAIN, ())
+        modes |= {module: True for name, module in owner.named_modules() if name in names}
     call_train(model)
-    for module in modes:
-        if not module.training:
-            vars(module)[SET_BY_TRAIN] = True
+    for owner in owners:
+        if names := tuple(name for name, module in owner.named_modules() if not module.training):
+            vars(owner)[SET_BY_TRAIN] = names
     set_modes({module: was_training and module.training for module, was_training in modes.items()})

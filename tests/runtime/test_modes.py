@@ -126,3 +126,6 @@ def test_second_stage_releases_what_train_froze_but_not_what_the_user_did():
         model.is_frozen = is_frozen
         model = train(make_task(model), samples=2 * BATCH).model
         assert (model[1].num_batches_tracked, model[2].num_batches_tracked) == (batches, 0)
+
+    reused = train(make_task(nn.Sequential(model[0], model[1].eval())), samples=BATCH).model
+    assert reused[1].num_batches_tracked == 2
