@@ -58,6 +58,7 @@ class Rows:
 
         self.loader_options: dict[str, Any] = {}
         is_loader = isinstance(source, DataLoader)
+        self._drops_last = is_loader and source.drop_last
         if is_loader:
             self.collate_fn = collate_fn = None if source.collate_fn is default_collate else source.collate_fn
             source, self.loader_options = unpack_loader(source)

@@ -44,8 +44,7 @@ def split_indices(rows: int, size: int) -> list[Tensor]:
     Returns:
         One sorted int64 tensor of sample indices per batch.
     """
-    order = torch.randperm(rows, generator=torch.Generator().manual_seed(0))
-    batches = order.tensor_split(max(1, round(rows / size)))
+    batches = _permute(rows).tensor_split(max(1, round(rows / size)))
     return [indices.sort().values for indices in batches]
 
 
@@ -53,7 +52,15 @@ def split_test_set(task: Task, size: int) -> Sequence[Tensor]:
     """Return the indices of test batches of about ``size`` samples, or those of a test loader with smaller batches."""
     rows = len(task.test)
     loader_size = task.test.loader_options.get("batch_size", size)
-    return torch.split(torch.arange(rows), loader_size) if loader_size < size else split_indices(rows, size)
+    if loader_size >= size:
+        return split_indices(rows, size)
+    order = _permute(rows) if task.test.loader_options["shuffle"] else torch.arange(rows)
+    batches = torch.split(order, loader_size)
+    return batches[: max(1, rows // loader_size)] if task.test._drops_last else batches
+
+
+def _permute(rows: int) -> Tensor:
+    return torch.randperm(rows, generator=torch.Generator().manual_seed(0))
 
 
 def device_of(model: nn.Module) -> torch.device:
@@ -67,11 +74,12 @@ def score(model: nn.Module, task: Task, size: int) -> float:
     The model runs in evaluation mode on the batches of `split_test_set`. Each batch is weighted by its size.
     """
     device = device_of(model)
+    batches = split_test_set(task, size)
     total = 0.0
     with eval_mode(model):
-        for indices in split_test_set(task, size):
+        for indices in batches:
             total += len(indices) * score_batch(task, model, to_device(task.test.batch(indices), device))
-    return total / len(task.test)
+    return total / sum(map(len, batches))
 
 
 @contextmanager

@@ -58,3 +58,11 @@ def test_loader_whose_batch_size_fails_is_scored_as_before_with_a_warning():
         result = train(task, samples=8)
     assert result.score == train(lu.Task(model, (X, Y), (X, Y), loss), samples=8).score
     assert task.test.loader_options["batch_size"] == 1
+
+
+@pytest.mark.parametrize("shuffle", [False, True])
+def test_smaller_batches_follow_the_loaders_shuffle_and_drop_last(shuffle):
+    loader = DataLoader(torch.arange(21.0), batch_size=4, shuffle=shuffle, drop_last=True)
+    task = lu.Task(nn.Linear(6, 3), X, loader, lambda model, batch: batch.max() - batch.min())
+    spread = score(task.model(), task, 8)
+    assert spread > 6 if shuffle else spread == 3
