@@ -270,6 +270,7 @@ def run_segments(
     get_digests = plan.frozen_digests.copy if saver.is_active else defer_hashing(plan.model, result.model)
     result.state = LazyState(get_state, get_digests)
     warn_about_lost_attributes(plan, result.model, segment.attributes, group)
+    segment.attributes.clear()  # The result keeps the segment alive.
     warn_about_skipped_sends(**sends)
     if any(health) and not saver.has_reported_health:
         finding = health.doubt or f"Training may have diverged: {health.defect}"

@@ -19,8 +19,10 @@ class Stateful(nn.Linear):
         self.is_ready = False
         self.steps = 0
         self.mean = torch.zeros(6)
-        self.helper = SimpleNamespace(history=[])
+        self.helpers = [SimpleNamespace(history=[])]
+        self.written = self.read = {}
         self.table = None
+        self.identity = nn.Identity()
 
     def forward(self, x):
         self.attention = x.softmax(-1)
@@ -51,19 +53,36 @@ def center_in_evaluation(self, y):
 
 
 def log(self, y):
-    self.helper.history.append(y.detach().numpy().std())
+    self.helpers[0].history.append(y.detach().float().numpy().std())
     return y
 
 
 def scale_by_history(self, y):
-    return log(self, y) / max(self.helper.history)
+    return log(self, y) / sum(self.helpers[0].history)
 
 
 def cache(self, y):
     if not self.is_ready:
-        self.table = torch.arange(6).sin()
+        self.table = torch.arange(6).sin().to(y.dtype)
         self.is_ready = True
     return y + self.table
+
+
+def create_helper(self, y):
+    self.table = self.table or SimpleNamespace(scale=y.detach().std())
+    return y / self.table.scale
+
+
+def install_hook(self, y):
+    if not self.is_ready:
+        self.identity.register_forward_hook(lambda module, inputs, output: 2 * output)
+        self.is_ready = True
+    return self.identity(y)
+
+
+def share_dict(self, y):
+    self.written["y"] = y
+    return self.read["y"]
 
 
 def store_distribution(self, y):
@@ -91,7 +110,8 @@ def warns_about(name):
         (fade_in, "steps"),
         (switch_late, "steps"),
         (center_in_evaluation, "mean"),
-        (scale_by_history, "helper.history"),
+        (scale_by_history, "helpers.0.history"),
+        (create_helper, "table"),
     ],
 )
 def test_only_the_attribute_that_matters_is_named(function, name):
@@ -99,9 +119,10 @@ def test_only_the_attribute_that_matters_is_named(function, name):
         run(function)
 
 
-@pytest.mark.parametrize("function", [log, cache, store_distribution])
-def test_logs_caches_and_stored_activations_get_no_warning(function, recwarn):
-    run(function)
+@pytest.mark.parametrize("function", [log, cache, install_hook, share_dict, store_distribution])
+@pytest.mark.parametrize("autocast", [None, "bfloat16"])
+def test_logs_caches_and_stored_activations_get_no_warning(function, autocast, recwarn):
+    run(function, autocast=autocast)
     assert not recwarn
 
 
@@ -147,3 +168,10 @@ def test_reading_a_checkpoint_warns_too(tmp_path):
         run(initialize, save=tmp_path / "run.pt")
     with warns_about("is_ready"):
         lu.resume(tmp_path / "run.pt", task=make_task(create_model(initialize)))
+
+
+def test_unreadable_test_data_do_not_cost_the_model():
+    samples = [(x, 0) for x in X]
+    task = lu.Task(create_model(log), list(samples), samples, loss)
+    with pytest.warns(UserWarning, match="not checked"):
+        assert "IndexError" in train(task, samples=16, on_evaluation=lambda *_: samples.clear()).unscored
