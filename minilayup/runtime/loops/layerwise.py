@@ -448,6 +448,8 @@ class layerwise:
         grads = self._gradients.take(set(self._bindings.parameters if needs_all_grads else get_parameters(optimizer)))
         if not grads:
             return
+        if _has_grads(optimizer):
+            self._checks.on_frozen_grads()
 
         if optimizer in self._awaited:
             if needs_all_grads:

@@ -125,6 +125,14 @@ class LoopChecks:
             f"Pass micro_batches={self.micro_batches + 1}, so that the whole update waits for step().",
         )
 
+    def on_frozen_grads(self) -> None:
+        """Report assigned gradients of parameters that the context does not train."""
+        self._report(
+            "frozen",
+            "A frozen parameter has a .grad, which the context does not apply. To train that parameter, call "
+            "requires_grad_(True) on it before entering the context.",
+        )
+
     def can_clip(self, parameters: list[Tensor]) -> bool:
         """Return whether ``clip_grad_norm_`` works as usual, because it finds unscaled gradients and misses none."""
         has_grads = any(parameter.grad is not None for parameter in parameters)
