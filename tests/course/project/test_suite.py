@@ -86,7 +86,12 @@ MISTAKES = {
     "crossed exchanges swap": ("gossip", {"change.zero_()": "pass"}, "crossed", "swap the copies"),
     "crossed exchanges swap between servers": ("server_gossip", {"change.zero_()": "pass"}, "crossed", "swap the"),
     "update without the lock": ("gossip", {LOCK + UPDATE: NO_LOCK + UPDATE}, "is_lost", "Hold the same lock"),
-    "request without the lock": ("gossip", {LOCK + "change": NO_LOCK + "change"}, "is_lost", "a request changed it"),
+    "request without the lock": (
+        "gossip",
+        {LOCK + "midpoint": NO_LOCK + "midpoint"},
+        "is_lost",
+        "a request changed it",
+    ),
     "reply without the lock": (
         "gossip",
         {LOCK + APPLY_REPLY: f"{APPLY_REPLY}\n        {LOCK}"},
