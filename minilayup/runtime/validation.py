@@ -241,9 +241,13 @@ def dry_run(plan: Plan) -> Plan:
     traits = probe_model(plan)
     if not traits.collects_features:  # Otherwise the probe has checked the score, and left no features behind.
         size = eval_batch_size(plan.task, plan.batch_size // plan.micro_batches)
-        traits = replace(traits, eval_batch_size=enlarge_eval_batch(plan.task, plan.model, size))
-        if traits.eval_batch_size is None:  # Otherwise that trial has scored a batch.
+        if plan.task.test.loader_options.get("batch_size", size) < size:
             plan = replace(plan, task=_check_test_batches(plan.task, plan.model, size))
+        elif enlarged := enlarge_eval_batch(plan.task, plan.model, size):  # That trial has scored a batch.
+            traits = replace(traits, eval_batch_size=enlarged)
+            plan = replace(plan, task=_ignore_test_loader(plan.task))
+        else:
+            check_score(plan.task, plan.model, size)
 
     if traits.sparse and isinstance(method, (SyncSGD, BackupSGD)):
         raise ArgumentError(
@@ -260,13 +264,17 @@ def _check_test_batches(task: Task, model: nn.Module, size: int) -> Task:
     try:
         check_score(task, model, size)
     except Exception as error:
-        if task.test.loader_options.get("batch_size", size) >= size:
-            raise
-        task = copy.copy(task)
-        task.test = copy.copy(task.test)
-        task.test.loader_options = {}
+        task = _ignore_test_loader(task)
         check_score(task, model, size)
         warn(f"The test DataLoader's batch size raises {error!r}, so evaluation uses batches of about {size} samples.")
+    return task
+
+
+def _ignore_test_loader(task: Task) -> Task:
+    """Return a copy of a task whose test batches do not depend on a loader's options."""
+    task = copy.copy(task)
+    task.test = copy.copy(task.test)
+    task.test.loader_options = {}
     return task
 
 

@@ -66,3 +66,13 @@ def test_smaller_batches_follow_the_loaders_shuffle_and_drop_last(shuffle):
     task = lu.Task(nn.Linear(6, 3), X, loader, lambda model, batch: batch.max() - batch.min())
     spread = score(task.model(), task, 8)
     assert spread > 6 if shuffle else spread == 3
+
+
+@pytest.mark.parametrize(("loader_size", "scored"), [(3, 93), (4, 95)])
+def test_heavy_model_follows_only_a_loader_below_the_training_batch(loader_size, scored, monkeypatch):
+    monkeypatch.setattr(eval_batch, "MIN_WEIGHT_BYTES", 0)
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(6, 256), nn.Linear(256, 256), nn.Linear(256, 3))
+    loader = DataLoader(TensorDataset(X[:95], Y[:95]), loader_size, drop_last=True)
+    result = train(lu.Task(model, (X, Y), loader, MEAN), batch_size=4, samples=8)
+    assert result.score == pytest.approx(MEAN(result.model, (X[:scored], Y[:scored])).item(), rel=1e-5)
