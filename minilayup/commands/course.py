@@ -328,7 +328,7 @@ def grade(
         _echo_lines(describe_weekly_files(download, book))
         _echo_lines(describe_open_items(download, book, results))
         _echo_lines(describe_missing_modules(download, results))
-        _echo_lines(describe_wrong_maximum(download, results, class_list))
+        _echo_lines(describe_wrong_maximum(download, results, class_list, lessons))
         _echo_lines(describe_missing_options(download, settings))  # The first warning has scrolled away.
         if any(record.is_pending for record in records) or any(match.reason for _, match in download.matches):
             raise typer.Exit(1)

@@ -9,7 +9,7 @@ from .columns import find_maximum_grade
 from .download import Download
 from .gradebook import Gradebook
 from .labels import CANVAS
-from .records import count_max_points, split_assignment
+from .records import count_max_points, list_graded_exercises, split_assignment
 from .results import ClassResults
 from .roster import Roster
 from .runner import Settings
@@ -156,12 +156,19 @@ def describe_missing_modules(download: Download, results: ClassResults) -> Itera
     yield from _list("Warning: missing modules may have cost points", affected, fix)
 
 
-def describe_wrong_maximum(download: Download, results: ClassResults, roster: Roster | None) -> Iterator[str]:
-    """Yield a warning if the maximum grade in Moodle's worksheet differs from the points of the assignment."""
+def describe_wrong_maximum(
+    download: Download, results: ClassResults, roster: Roster | None, selected: Iterable[str]
+) -> Iterator[str]:
+    """Yield a warning if the maximum grade in Moodle's worksheet differs from the points of the assignment.
+
+    A ``selected`` lesson without any graded notebook counts with the points of its current edition.
+    """
     if roster is None or not download.is_worksheet_used:
         return
-    lessons = split_assignment(results.enrollment.assignment or "")
+    ungraded = set(selected) - set(results.editions)
+    lessons = sorted({*split_assignment(results.enrollment.assignment or ""), *ungraded})
     points = sum(count_max_points(results.editions, only=lesson) for lesson in lessons)
+    points += sum(len(list_graded_exercises(lesson)) for lesson in ungraded)
     maximum = find_maximum_grade([entry.row for entry in roster.entries if entry.participant])
     if points and maximum not in (None, points):
         yield (

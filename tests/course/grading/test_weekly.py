@@ -159,6 +159,15 @@ def test_wrong_maximum_of_a_moodle_assignment_is_named(course, header, cells, wr
     assert course.moodle() == {"71": "2"}
 
 
+@pytest.mark.parametrize("maximum", [2, 5])  # The first edition of lesson 04 has 2 points, and lesson 07 has 3.
+def test_maximum_includes_a_selected_lesson_that_nobody_has_submitted(course, maximum):
+    course.put("in/Anna Berg_71_assignsubmission_file/a.ipynb", 2)
+    roster = f"Identifier,Full name,Grade,Maximum Grade\nParticipant 71,Anna Berg,,{maximum}\n"
+    output = course.grade("in", "--lesson", "04", "--lesson", "07", roster=roster)
+    assert ("maximum grade is" in output) == ("lesson 04 plus 07 is worth 5 points" in output) == (maximum != 5)
+    assert course.moodle() == {"71": "2"}
+
+
 def test_advice_on_the_maximum_removes_a_notebook_of_another_week(course):
     course.put("in/Anna Berg_71_assignsubmission_file/a.ipynb", 2)
     course.put("in/Anna Berg_71_assignsubmission_file/b.ipynb", solve(2, "07"))
