@@ -16,10 +16,9 @@ SHORT_RUN = ["--gpu", "--epochs", "1", "--lr", "1e-4"]
 @pytest.mark.parametrize(("method", "replicas"), [("pd-asgd", 1), ("ddp", 2), ("layup", 2), ("layup-one-way", 2)])
 def test_resnet18_trains_in_wall_clock_time(method, replicas, tmp_path, monkeypatch):
     write_image_folders(tmp_path, count=2, size=4)
-    monkeypatch.setattr(cifar10, "BATCH_SIZE", 10)
     monkeypatch.setattr(lu, "gpus", lambda: TWO_GPUS)
 
-    result = cifar10.main([method, *SHORT_RUN, "--data", str(tmp_path), "--out", str(tmp_path)])
+    result = cifar10.main([method, *SHORT_RUN, "--batch-size", "10", "--data", str(tmp_path), "--out", str(tmp_path)])
     assert (result.unit, result.samples) == ("s", 20)
     assert result.settings["devices"] == TWO_GPUS[:replicas]
     assert sum(parameter.numel() for parameter in result.model.parameters()) == 11_173_962
@@ -29,10 +28,9 @@ def test_resnet18_trains_in_wall_clock_time(method, replicas, tmp_path, monkeypa
 @pytest.mark.parametrize("method", ["ddp", "layup"])
 def test_workers_share_one_gpu_in_threads(method, tmp_path, monkeypatch):
     write_image_folders(tmp_path, count=2, size=4)
-    monkeypatch.setattr(cifar10, "BATCH_SIZE", 5)
     monkeypatch.setattr(lu, "gpus", lambda: TWO_GPUS[:1])
 
-    words = [method, *SHORT_RUN, "--model", "resnet20", "--workers", "4"]
+    words = [method, *SHORT_RUN, "--model", "resnet20", "--workers", "4", "--batch-size", "5"]
     result = cifar10.main([*words, "--data", str(tmp_path), "--out", str(tmp_path)])
     assert (result.workers, result.samples) == (4, 20)
     assert result.settings["engine"].startswith("Threads")
