@@ -1,10 +1,11 @@
 """Measure the recipe of ``bench/cifar10.py`` with two to eight workers, into ``data/results/cifar10.json``.
 
-    python bench/cifar10_scaling.py FOLDER tuning        # DDP and LayUp with eight workers, on a validation split
-    python bench/cifar10_scaling.py FOLDER stability     # The warm-ups of short runs, with many seeds
-    python bench/cifar10_scaling.py FOLDER final         # Four long runs with eight workers, scored on the test set
-    python bench/cifar10_scaling.py FOLDER small_tuning  # Eight workers with batches of 48, on the validation split
-    python bench/cifar10_scaling.py FOLDER small_final   # A long run with each method's best setting at that size
+    python bench/cifar10_scaling.py FOLDER tuning         # DDP and LayUp with eight workers, on a validation split
+    python bench/cifar10_scaling.py FOLDER stability      # The warm-ups of short runs, with many seeds
+    python bench/cifar10_scaling.py FOLDER final          # Four long runs with eight workers, scored on the test set
+    python bench/cifar10_scaling.py FOLDER small_tuning   # Eight workers with batches of 48, on the validation split
+    python bench/cifar10_scaling.py FOLDER small_final    # A long run with each method's best setting at that size
+    python bench/cifar10_scaling.py FOLDER small_control  # A long run of DDP with the recipe's setting at that size
 
 Start a command once per core: the copies divide the runs among themselves. Repeat it to continue after an interruption.
 """
@@ -157,12 +158,21 @@ def run_small_final(train: cifar10.Images, test: cifar10.Images) -> None:
                 )
 
 
+def run_small_control(train: cifar10.Images, test: cifar10.Images) -> None:
+    """Train DDP with the setting that the recipe recommends, which is not the best of its short trials."""
+    task = cifar10.make_task(cifar10.resnet20, train, test)
+    with study.lock("small_control") as is_held:
+        if is_held:
+            measure_small_batch("small_control", "ddp", (1, True), task, cifar10.EPOCHS, seed=0)
+
+
 STAGES = {
     "tuning": run_tuning,
     "stability": run_stability,
     "final": run_final,
     "small_tuning": run_small_tuning,
     "small_final": run_small_final,
+    "small_control": run_small_control,
 }
 
 if __name__ == "__main__":

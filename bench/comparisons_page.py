@@ -32,11 +32,13 @@ RECIPES = {  # The titles of the recipes of bench/cifar10.py.
     "layup-one-way": "LayUp, one-way",
 }
 REPLICATED = ("ddp", "layup", "layup-one-way")
-CONTROLS = {  # The long run and the score of each row.
-    "No gossip: averaged model": ("layup without gossip", "accuracy"),
-    "No gossip: the same with new BatchNorm statistics": ("layup without gossip", "accuracy_with_new_statistics"),
-    "No gossip: worker 0 alone": ("layup without gossip", "accuracy_of_worker_0"),
-    "LayUp, two real processes": ("layup in two processes", "accuracy"),
+NO_GOSSIP = ("layup without gossip", "final")
+CONTROLS = {  # The long run's name and stage, and the score of each row.
+    "No gossip: averaged model": (*NO_GOSSIP, "accuracy"),
+    "No gossip: the same with new BatchNorm statistics": (*NO_GOSSIP, "accuracy_with_new_statistics"),
+    "No gossip: worker 0 alone": (*NO_GOSSIP, "accuracy_of_worker_0"),
+    "LayUp, two real processes": ("layup in two processes", "final", "accuracy"),
+    "DDP, eight workers with batches of 48 and the recipe's setting": ("ddp", "small_control", "accuracy"),
 }
 
 
@@ -69,7 +71,7 @@ def group_final_runs() -> dict[str, dict[str, dict[int, Any]]]:
         "Three workers": {name: get_final_runs(name) for name in REPLICATED},
         "Three, one 4× slower": {"ddp": {0: slow_ddp}, "layup": get_final_runs("layup with a straggler")},
         "Eight workers": {name: get_final_runs(name, "eight_final") for name in ("ddp", "layup")},
-        "Eight, batches of 48": {name: runs for name in REPLICATED if (runs := get_final_runs(name, "small_final"))},
+        "Eight, batches of 48": {name: get_final_runs(name, "small_final") for name in REPLICATED},
         "Shared weights": {name: get_final_runs(name) for name in ("sgd", "pd-asgd", "hogwild")},
     }
 
@@ -88,8 +90,8 @@ def render_cifar10() -> str:
         baseline, *others = group
         rows.append([f"**{title}**", RECIPES[baseline], *make_cells(group[baseline], {})])
         rows += [["", RECIPES[name], *make_cells(group[name], group[baseline])] for name in others]
-    for k, (title, (name, score)) in enumerate(CONTROLS.items()):
-        rows.append(["" if k else "**Controls**", title, *make_cells(get_final_runs(name), {}, score)])
+    for k, (title, (name, stage, score)) in enumerate(CONTROLS.items()):
+        rows.append(["" if k else "**Controls**", title, *make_cells(get_final_runs(name, stage), {}, score)])
     return render_markdown(["", "Method", "Final test accuracy", "Gap in points", "Virtual seconds"], rows)
 
 

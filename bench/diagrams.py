@@ -130,7 +130,7 @@ def draw_cifar10():
         for k, (name, runs) in enumerate(group.items()):
             accuracies = [round(100 * run["accuracy"], 2) for run in runs.values()]
             seconds = np.mean([run["seconds"] for run in runs.values()])
-            color = "#777777" if name in ("ddp", "sgd") else "#0072B2"
+            color = "#0072B2" if k else "#777777"  # The first row is the baseline.
             dots.plot(accuracies, [k] * len(runs), "o", color=color, markeredgecolor="white", markersize=7)
             bars.bar_label(bars.barh(k, seconds, 0.65, color=color), fmt="{:,.0f}", padding=3)
             lines.append(f"{title}: {RECIPES[name]} reaches {accuracies} percent in {seconds:.0f} virtual seconds.")

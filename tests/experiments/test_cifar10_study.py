@@ -42,19 +42,22 @@ def test_recipe_gives_the_settings_of_the_published_runs():
     for name in scaling.RIVALS:
         tried = [run for run in results["eight_tuning"].values() if run["name"] == name]
         published.append((max(tried, key=lambda run: run["accuracy"]), 8))
+    for name, stage in ("layup", "small_final"), ("layup-one-way", "small_final"), ("ddp", "small_control"):
+        published.append((comparisons_page.get_final_runs(name, stage)[0], 8))
 
     for run, workers in published:
         options = {key: run[key] for key in ("layers", "max_layer_grad_norm") if key in run}
-        assert cifar10.scale_recipe(cifar10.RECIPES[run["name"]], workers) == (pytest.approx(run["lr"]), options)
+        setting = cifar10.scale_recipe(cifar10.RECIPES[run["name"]], workers, run.get("batch_size"))
+        assert setting == (pytest.approx(run["lr"]), options)
 
 
-@pytest.mark.parametrize("name", scaling.READINGS)
-def test_recipe_gives_the_best_and_published_setting_of_layup_with_small_batches(name):
+@pytest.mark.parametrize("name", scaling.SMALL_METHODS)
+def test_long_run_with_small_batches_has_the_best_of_four_settings(name):
     tried = [run for run in study.read()["small_tuning"].values() if run["name"].partition(",")[0] == name]
     assert len(tried) == 4
-    for run in max(tried, key=lambda run: run["accuracy"]), comparisons_page.get_final_runs(name, "small_final")[0]:
-        options = {key: run[key] for key in ("layers", "max_layer_grad_norm")}
-        assert cifar10.scale_recipe(cifar10.RECIPES[name], 8, run["batch_size"]) == (pytest.approx(run["lr"]), options)
+    best, published = max(tried, key=lambda run: run["accuracy"]), comparisons_page.get_final_runs(name, "small_final")
+    for key in ("method", "lr", "momentum", "batch_size", "layers", "max_layer_grad_norm"):
+        assert published[0].get(key) == best.get(key)
 
 
 def test_only_the_control_explodes_in_the_stored_warm_ups():
@@ -119,9 +122,10 @@ def test_stages_store_each_run_once_and_only_the_final_one_reads_the_test_set(da
     monkeypatch.setattr(scaling, "SMALL_METHODS", ["layup"])
     scaling.run_small_tuning(train, None)
     scaling.run_small_final(train, test)
+    scaling.run_small_control(train, test)
     results = study.read()
     counts = {"tuning": 12, "controls": 9, "final": 9, "timing": 1, "eight_tuning": 6, "stability": 1, "eight_final": 2}
-    counts |= {"small_tuning": 4, "small_final": 1}
+    counts |= {"small_tuning": 4, "small_final": 1, "small_control": 1}
     assert {stage: len(runs) for stage, runs in results.items()} == counts
 
     monkeypatch.delattr(lu, "train")
