@@ -107,7 +107,7 @@ def test_validation_images_are_not_trained_on(data):
 
 
 @pytest.mark.slow
-def test_stages_store_each_run_once_and_only_the_final_one_reads_the_test_set(data, monkeypatch):
+def test_stages_store_each_run_once_and_only_the_long_runs_read_the_test_set(data, monkeypatch):
     train, test = data
     study.run_tuning(train, None)
     study.run_controls(train, None)
