@@ -101,7 +101,7 @@ def run_tuning(train: cifar10.Images, test: cifar10.Images) -> None:
     for factor, name in product(FACTORS, RIVALS):
         recipe = cifar10.RECIPES[name]
         _, options = cifar10.scale_recipe(recipe, WORKERS)
-        setting = study.Setting(factor * recipe.lr / (1 - recipe.momentum), recipe.momentum)
+        setting = study.Setting.from_lr(factor * recipe.lr, recipe.momentum)
         with study.lock(f"eight_tuning {name} {factor}") as is_held:
             if is_held:
                 study.measure("eight_tuning", name, task, recipe.method(WORKERS), setting, TUNING_EPOCHS, **options)
@@ -112,7 +112,7 @@ def run_final(train: cifar10.Images, test: cifar10.Images) -> None:
     for seed, name in product(study.SEEDS, RIVALS):
         recipe = cifar10.RECIPES[name]
         lr, options = cifar10.scale_recipe(recipe, WORKERS)
-        method, setting = recipe.method(WORKERS), study.Setting(lr / (1 - recipe.momentum), recipe.momentum)
+        method, setting = recipe.method(WORKERS), study.Setting.from_lr(lr, recipe.momentum)
         with study.lock(f"eight_final {name} {seed}") as is_held:
             if is_held:
                 study.measure("eight_final", name, task, method, setting, cifar10.EPOCHS, seed=seed, **options)
@@ -126,7 +126,7 @@ def measure_small_batch(
     lr, options = cifar10.scale_recipe(recipe, WORKERS, SMALL_BATCH)
     if not is_clipped:
         name, options = f"{name}, unclipped", {"layers": "block"}
-    method, setting = recipe.method(WORKERS), study.Setting(factor * lr / (1 - recipe.momentum), recipe.momentum)
+    method, setting = recipe.method(WORKERS), study.Setting.from_lr(factor * lr, recipe.momentum)
     return study.measure(stage, name, task, method, setting, epochs, batch_size=SMALL_BATCH, seed=seed, **options)
 
 

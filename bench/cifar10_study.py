@@ -64,6 +64,10 @@ class Setting(NamedTuple):
     rate: float
     momentum: float
 
+    @classmethod
+    def from_lr(cls, lr: float, momentum: float) -> Setting:
+        return cls(lr / (1 - momentum), momentum)
+
     @property
     def lr(self) -> float:
         return round(self.rate * (1 - self.momentum), 6)
