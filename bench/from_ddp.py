@@ -1,64 +1,84 @@
-"""Time the LayUp loop of ``docs/from-ddp.md`` against its DDP loop, with and without a straggler.
+"""Time the LayUp script of ``docs/from-ddp.md``, with each value of ``update``, against its DDP script.
 
-Loading a batch sleeps for 10 ms in place of a larger model's computation, and four times as long on the straggler.
+The scripts train the built-in CNN with batches of 128. They do not clip, because ``update="layer"`` cannot clip as the
+others do. For each batch, the straggler makes three more forward and backward passes on a spare model.
 """
 
 import os
 import re
 import sys
-import tempfile
 import time
+import warnings
 from importlib import import_module
 from pathlib import Path
 from statistics import median
+from tempfile import TemporaryDirectory
+from types import SimpleNamespace
 
-from torch.utils.data import Subset
+import torch.nn.functional as F
+from torch.utils.data import TensorDataset
 
 import minilayup as lu
+from minilayup.data import load_fashion_mnist
 
 GUIDE = Path(__file__).resolve().parents[1] / "docs" / "from-ddp.md"
+METHODS = ["DDP", "layer", "block", "step"]
 EPOCHS = 3
-REPEATS = 5
+ROUNDS = 12
 
 
-class SlowDataset(Subset):
-    """A dataset whose batches take ``seconds[rank]`` to load."""
+def compute_loss(model, batch):
+    return F.cross_entropy(model(batch[0]), batch[1])
 
-    seconds = (0.01, 0.01)
 
-    def __getitems__(self, indices):
-        time.sleep(self.seconds[int(os.environ["RANK"])])
-        return super().__getitems__(indices)
+def read_script(method):
+    """Return the source of the guide's script for DDP or for a value of ``update``."""
+    name = "ddp" if method == "DDP" else "layup"
+    [source] = re.findall(rf"```python\n(# with_{name}\.py\n.*?)```", GUIDE.read_text("utf-8"), flags=re.DOTALL)
+    source = re.sub(r".*(clip_grad_norm_|print\(|with torch.no_grad).*\n", "", source)
+    return source.replace("batch_size=32", "batch_size=128").replace('update="step"', f'update="{method}"')
 
 
 def measure(method, slowdown):
-    """Return the seconds and the test loss of one rank."""
-    script = import_module("script")
+    """Return the seconds that one rank takes, and the test loss of the final model."""
+    train_set, test_set = (TensorDataset(*tensors) for tensors in load_fashion_mnist())
+    spare = lu.models.cnn()
+    extra_passes = slowdown - 1 if os.environ["RANK"] == "1" else 0
+
+    def compute_slowly(model, batch):
+        for _ in range(extra_passes):
+            compute_loss(spare, batch).backward()
+        return compute_loss(model, batch)
+
+    sys.modules["script"] = SimpleNamespace(compute_loss=compute_slowly, make_model=lu.models.cnn, test_set=test_set)
+    warnings.simplefilter("error", UserWarning)  # A run that skips most of its sends would be faster for that reason.
     import_module("torch._dynamo")  # The first optimizer would import it on the clock.
-    train = import_module(f"with_{method.lower()}").train
-    dataset = SlowDataset(script.train_set, range(len(script.train_set)))
-    dataset.seconds = (0.01, 0.01 * slowdown)
-    sys.stdout = None
+    namespace = {}
+    exec(read_script(method), namespace)
     start = time.perf_counter()
-    model = train(dataset, EPOCHS)
-    return time.perf_counter() - start, script.compute_loss(model.eval(), script.test_set.tensors).item()
+    model = namespace["train"](train_set, EPOCHS)
+    return time.perf_counter() - start, compute_loss(model.eval(), test_set.tensors).item()
+
+
+def describe_ratio(rounds, method, baseline):
+    """Return the median and the range of a method's speedup over a baseline in the same round."""
+    ratios = [runs[baseline][0] / runs[method][0] for runs in rounds]
+    return f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
 
 
 def main():
-    with tempfile.TemporaryDirectory() as folder:
-        os.chdir(folder)
-        sys.path.insert(0, folder)
-        for code, name in re.findall(r"```python\n(# (\w+\.py)\n.*?)```", GUIDE.read_text("utf-8"), flags=re.DOTALL):
-            Path(name).write_text(code, encoding="utf-8")
-        for slowdown in (4, 1):
-            pairs = [[min(lu.launch(measure, 2, name, slowdown)) for name in ("DDP", "LayUp")] for _ in range(REPEATS)]
-            ratios = sorted(ddp[0] / layup[0] for ddp, layup in pairs)
-            ddp_loss, layup_loss = (median(loss for _, loss in runs) for runs in zip(*pairs))
-            print(
-                f"Slowdown {slowdown}: LayUp is {median(ratios):.2f} times as fast ({ratios[0]:.2f} to "
-                f"{ratios[-1]:.2f}), with a test loss of {layup_loss:.3f} against {ddp_loss:.3f}"
-            )
+    for slowdown in (1, 4):
+        rounds = []
+        for index in range(ROUNDS):
+            order = METHODS[index % len(METHODS) :] + METHODS[: index % len(METHODS)]
+            rounds.append({method: max(lu.launch(measure, 2, method, slowdown)) for method in order})
+        print(f"Slowdown {slowdown}: step against block {describe_ratio(rounds, 'step', 'block')}")
+        for method in METHODS:
+            loss = median(runs[method][1] for runs in rounds)
+            print(f"  {method:5}  speedup {describe_ratio(rounds, method, 'DDP')}, test loss {loss:.3f}", flush=True)
 
 
 if __name__ == "__main__":
-    main()
+    with TemporaryDirectory() as folder:
+        os.chdir(folder)  # The scripts save checkpoints.
+        main()

@@ -66,12 +66,14 @@ def check_formats(autocast: str | None, channels_last: bool) -> None:
     check_type("channels_last", channels_last, bool, "True or False")
 
 
-def check_model(model: nn.Module) -> None:
-    """Check that a model supports layer-wise updates."""
+def check_model(model: nn.Module, is_layerwise: bool = True) -> None:
+    """Check that a model can be trained and, unless ``is_layerwise`` is False, that it supports layer-wise updates."""
     if any(is_lazy(tensor) for tensor in (*model.parameters(), *model.buffers())):
         raise ArgumentError("The model has uninitialized lazy modules. Run one batch through it first.")
     if not any(parameter.requires_grad for parameter in model.parameters()):
         raise ArgumentError("The model has no trainable parameters. It needs at least one with requires_grad=True.")
+    if not is_layerwise:
+        return
 
     for name, module in model.named_modules():
         if any(type(hook).__name__ == "WeightNorm" for hook in module._forward_pre_hooks.values()):

@@ -11,6 +11,7 @@ from contextlib import ExitStack
 from functools import cache
 from types import TracebackType
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
@@ -51,8 +52,8 @@ class layerwise:
     layer's gradient exists at a time. On exit, hooks and gradients are removed.
 
     ``optimizer.step()`` is optional. It applies the gradients of a step that has fewer than ``micro_batches`` backward
-    passes, and those that the loop has assigned to ``.grad``. It also lets the context warn if the loop disagrees with
-    its options.
+    passes, and those that the loop has assigned to ``.grad``. It also lets the context warn about common
+    mistakes, but not about all. Compare a short run with one in plain PyTorch.
 
     When ``backward()`` returns, the gradients have been applied and freed. If your loop needs them between
     ``backward()`` and ``step()``, use these alternatives:
@@ -95,6 +96,8 @@ class layerwise:
         ArgumentError: If the model cannot be trained layer by layer or is already inside another context.
     """
 
+    _UPDATES: tuple[str, ...] = ("layer", "block")
+
     def __init__(
         self,
         model: nn.Module,
@@ -116,13 +119,14 @@ class layerwise:
         if schedule is not None and batch_size is None:
             raise ArgumentError("schedule= needs the number of samples per optimizer step. Pass batch_size= as well.")
         self.schedule = resolve_schedule(schedule)
-        check_model(model)
+        self._update = choose("update", update, self._UPDATES)
+        self._is_in_step_mode = update == "step"  # Only `minilayup.layup` has that mode.
+        check_model(model, is_layerwise=not self._is_in_step_mode)
 
         self._model = model
         self._layers = layers
         self._batch_size = positive_int("batch_size", 1 if batch_size is None else batch_size)
         self._micro_batches = positive_int("micro_batches", micro_batches)
-        self._update = choose("update", update, ("layer", "block"))
         self.rule = self._create_rule(rule, optimizer, scheduler, total_steps).for_sparse(_find_sparse(model))
         self._loss_scale = _adapt_scaler(scaler, model)
         _check_clipping(max_grad_norm, max_layer_grad_norm, update)
@@ -159,8 +163,8 @@ class layerwise:
                 total_steps=total_steps,
             )
 
-        optimizers = TorchOptimizers(self._model, optimizer, scheduler, total_steps)
-        if optimizers.has_step_hooks and self._update == "layer":
+        optimizers = TorchOptimizers(self._model, optimizer, scheduler, total_steps, is_split=not self._is_in_step_mode)
+        if self._update == "layer" and optimizers.has_step_hooks:
             warn("The optimizer's step hooks run once per layer. To run them once per step, pass update='block'.")
         return optimizers
 
@@ -172,42 +176,25 @@ class layerwise:
     def __enter__(self) -> layerwise:
         if self._was_entered:
             raise ArgumentError(f"This lu.{type(self).__name__} context has already been used. Create a new one.")
-        if any(map(_find_owner, self._model.parameters())):
+        parameters = set(self._model.parameters())
+        if not all(parameters.isdisjoint(context._bindings.parameters) for context in _OPEN_CONTEXTS):
             raise ArgumentError(
                 "The model is already being trained. Exit the other lu.layerwise or lu.layup context first."
             )
         self._was_entered = True
 
         self._attach()
-        if self._loss_scale is not None:
-            try:
-                self._loss_scale.open()
-            except ArgumentError:
-                self._remove_grad_hooks()
-                raise
-        self._gradients.clear()
-        self._prepare_micro_batch()
-        self._forward_hooks = ForwardHooks(
-            self._model,
-            before=self._on_forward_start,
-            after=self._on_forward_end,
-            on_recompute=self._on_backward_start,  # Reentrant checkpointing is about to nest another backward pass.
-        )
-        self._patches = ExitStack()
-        self._patches.enter_context(_GUARDS.install(self._checks))
-        if isinstance(self.rule, TorchOptimizers):
-            self.rule.replace_steps(self._on_optimizer_step, until=self._patches)
+        with ExitStack() as stack:
+            self._install_hooks(until=stack)
+            self._hooks = stack.pop_all()
+        _OPEN_CONTEXTS.add(self)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
     ) -> None:
-        self._patches.close()
-        if self._loss_scale is not None:
-            self._loss_scale.close()
-        self._forward_hooks.remove()
-        self._gradients.clear()
-        self._remove_grad_hooks()
+        _OPEN_CONTEXTS.remove(self)
+        self._hooks.close()
         if not isinstance(self._replica, InPlaceReplica):
             for parameter in self._bindings.parameters:
                 parameter.data = parameter.data.clone()  # Give each parameter its own memory again.
@@ -257,7 +244,7 @@ class layerwise:
     # Replica and hooks
 
     def _attach(self) -> None:
-        """Create a replica of the trainable parameters and its optimizer state, and register gradient hooks."""
+        """Create a replica of the trainable parameters and its optimizer state."""
         leaves = [parameters for _, _, parameters in trainable(self._model, self._layers)]
         parameters = [parameter for layer_parameters in leaves for parameter in layer_parameters]
         # Frozen weights are not copied, unless they would keep the storage of a previous replica alive.
@@ -271,10 +258,33 @@ class layerwise:
             layer.state = self.rule.begin(layer, self._rule_memory)
         self._bindings = ParameterBindings(self._model, leaves, self._replica)
 
+    def _install_hooks(self, until: ExitStack) -> None:
+        """Make the loop's backward passes update the model, until a stack is closed."""
+        if self._loss_scale is not None:
+            self._loss_scale.open()
+            until.callback(self._loss_scale.close)
+        self._add_grad_hooks()
+        until.callback(self._remove_grad_hooks)
+        self._gradients.clear()
+        until.callback(lambda: self._gradients.clear())  # `_rebuild` may replace the object.
+        self._prepare_micro_batch()
+        self._forward_hooks = ForwardHooks(
+            self._model,
+            before=self._on_forward_start,
+            after=self._on_forward_end,
+            on_recompute=self._on_backward_start,  # Reentrant checkpointing is about to nest another backward pass.
+        )
+        until.callback(self._forward_hooks.remove)
+        until.enter_context(_GUARDS.install(self._checks))
+        if isinstance(self.rule, TorchOptimizers):
+            self.rule.replace_steps(self._on_optimizer_step, until)
+
+    def _add_grad_hooks(self) -> None:
         # Hooks run in the order of registration, and `_on_grad` must run before the layer is updated.
+        parameters = self._bindings.parameters
         self._grad_handles = [parameter.register_post_accumulate_grad_hook(self._on_grad) for parameter in parameters]
         self._gradients = Gradients(
-            leaves,
+            [layer.parameters for layer in self._replica.layers],
             names=[layer.name for layer in self._replica.layers],
             computed=None,
             write=lambda index, grads: self._update_layers({index: grads}),
@@ -303,6 +313,7 @@ class layerwise:
         accumulating = self._gradients.accumulating
         self._remove_grad_hooks()
         self._attach()
+        self._add_grad_hooks()
         self._gradients.accumulating = accumulating
         self._forward_hooks.modules = set(self._model.modules())
 
@@ -530,4 +541,5 @@ def _find_owner(parameter: Tensor) -> layerwise | None:
     return None
 
 
+_OPEN_CONTEXTS: WeakSet[layerwise] = WeakSet()
 _GUARDS = Guards(lambda parameter: getattr(_find_owner(parameter), "_checks", None))

@@ -1,18 +1,21 @@
-"""LayUp for a custom training loop: ``loss.backward()`` updates each layer and sends it to a peer.
+"""LayUp for a custom training loop: each rank updates its layers and sends them to a peer.
 
 Each process gets its rank from torchrun or `minilayup.launch` and trains its own replica.
 """
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+from functools import cache
 from types import TracebackType
 from typing import Any
 
 import torch
 from torch import nn
 from torch.amp import GradScaler
+from torch.optim import Optimizer
 
-from ...errors import ArgumentError, number, positive_int
+from ...errors import ArgumentError, number, positive_int, warn
 from ...gossip import make_worker_rng
 from ...methods.layup import LayUp
 from ...optimizers.schedulers import Scheduled
@@ -22,10 +25,14 @@ from ..engines.reassignment import disable_flattening
 from ..gpu.streams import select_device, wait_for
 from ..hooks import Grads
 from ..memory import Memory
+from ..multinode.serialization import list_weights
 from ..replica import Replica
 from ..results.score import device_of
 from ..transport import warn_about_skipped_sends
+from .forward_hooks import ForwardHooks
 from .layerwise import layerwise
+from .loop_checks import get_parameters
+from .step_mode import reject_options, unwrap
 
 WRITERS = 2  # Threads that update the replica: the training loop, and the mesh thread that merges incoming layers.
 
@@ -35,14 +42,20 @@ class layup(layerwise):
 
     Example::
 
-        with lu.layup(model, optimizer) as context:
+        with lu.layup(model, optimizer, update="step", probability=1.0) as context:
             sampler = DistributedSampler(dataset, num_replicas=context.ranks, rank=context.rank)
             loader = DataLoader(dataset, batch_size=64, sampler=sampler)
-            for x, y in chain.from_iterable(repeat(loader)):  # A faster rank repeats its shard.
+            for x, y in chain.from_iterable(repeat(loader, context.ranks)):  # A faster rank repeats its shard.
+                optimizer.zero_grad()
                 F.cross_entropy(model(x), y).backward()
                 optimizer.step()
                 if context.global_steps >= context.ranks * len(loader):
                     break
+
+    With ``update="step"``, the context stays out of the backward pass, and sends an optimizer's layers after your call
+    of its ``step()``. The loop accumulates, clips, scales and schedules as in plain PyTorch, so the options for those
+    raise an error. With several optimizers, a new step begins when one is stepped for the second time. The other modes
+    update the layers inside ``backward()``, as the paper does, for which the loop may need the changes in `layerwise`.
 
     All ranks start from the same weights. No rank waits for another until the context exits, when every rank receives
     the averaged model. A loop that gives every rank the same number of batches therefore still waits for a straggler.
@@ -70,7 +83,8 @@ class layup(layerwise):
         optimizer: This rank's ``torch.optim`` optimizer, in any form that `layerwise` takes.
         scheduler: Function that creates a ``torch.optim`` scheduler, which follows this rank's steps.
         total_steps: The second argument of ``scheduler``, if it has one.
-        update: When to update and send the layers: "layer" during the backward pass, or "block" at its end.
+        update: When to update and send the layers: "layer" during the backward pass, "block" at its end, or "step" in
+            the loop's ``optimizer.step()``. "step" needs a ``torch.optim`` optimizer, which may be of any kind.
         max_grad_norm: Limit on the L2 norm of all of this rank's gradients. Requires ``update="block"``.
         max_layer_grad_norm: Limit on the L2 norm of each layer's gradients.
         scaler: This rank's ``GradScaler``. See `layerwise`.
@@ -84,6 +98,8 @@ class layup(layerwise):
             uses ``MASTER_PORT``.
         WorkerLost: If a rank fails to join, or this rank misses the heartbeat timeout.
     """
+
+    _UPDATES = ("layer", "block", "step")
 
     def __init__(
         self,
@@ -109,6 +125,17 @@ class layup(layerwise):
     ) -> None:
         from .peer_group import PeerGroup  # Deferred because it loads ZeroMQ.
 
+        if update == "step":
+            reject_options(
+                schedule=schedule,
+                batch_size=batch_size,
+                micro_batches=None if micro_batches == 1 else micro_batches,
+                scheduler=scheduler,
+                total_steps=total_steps,
+                max_grad_norm=max_grad_norm,
+                max_layer_grad_norm=max_layer_grad_norm,
+                scaler=scaler,
+            )
         super().__init__(
             model,
             rule,
@@ -124,6 +151,12 @@ class layup(layerwise):
             max_layer_grad_norm=max_layer_grad_norm,
             scaler=scaler,
         )
+        optimized = {parameter for item in self.optimizers for parameter in get_parameters(item)}
+        if self._is_in_step_mode and optimized.isdisjoint(model.parameters()):
+            raise ArgumentError(
+                "update='step' sends layers when your loop calls optimizer.step(), but the context has no torch.optim "
+                "optimizer with parameters of this model. Pass one, such as torch.optim.SGD(model.parameters())."
+            )
         reject_mps(device_of(model), "lu.layup, which merges layers in a second thread")
         self._group = PeerGroup()
         self.rank = self._group.rank
@@ -142,6 +175,10 @@ class layup(layerwise):
             "max_grad_norm=": max_grad_norm,
             "max_layer_grad_norm=": max_layer_grad_norm,
         }
+        self._checks.other_mode = "update='step', or "
+        self._warn_once = cache(warn)
+        self._running: set[Optimizer] = set()  # Optimizers whose step() has begun and not ended.
+        self._stepped = set(unwrap(self.optimizers))  # In the latest step. The first call of step() begins a new one.
 
     @property
     def global_steps(self) -> int:
@@ -173,9 +210,7 @@ class layup(layerwise):
             if error is None:
                 self._bindings.rebind()
                 self._group.transport.finish()
-                if self._average:
-                    self._group.average(self._replica)
-                self._bindings.update_converted()
+                self._write_final_weights()
             else:
                 self._group.mesh.close_with_error(error)
         finally:
@@ -185,6 +220,16 @@ class layup(layerwise):
         if error is None:
             transport = self._group.transport
             warn_about_skipped_sends(sum(transport.sent + transport.skipped), sum(transport.sent))
+
+    def _write_final_weights(self) -> None:
+        if not self._is_in_step_mode:
+            if self._average:
+                self._group.average(self._replica.layers, self._replica.buffers())
+            self._bindings.update_converted()
+        elif self._average:
+            self._group.average(self._replica.layers, [])
+            # Besides buffers, this finds the parameters that the optimizer has trained outside the layers.
+            self._group.average([], list_weights(self._model))
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`, and continue this rank's sequence of peers from that step."""
@@ -203,15 +248,27 @@ class layup(layerwise):
             memory=memory,
             constant=constant,
         )
-        self._group.attach(replica, self._method.exchange_rule(), WRITERS, memory)
+        self._group.attach(replica, self._method.exchange_rule(), WRITERS, memory, self._update)
         return replica
 
+    def _install_hooks(self, until: ExitStack) -> None:
+        if not self._is_in_step_mode:
+            return super()._install_hooks(until)
+        # A loop may assign ``.data`` after each step. Unless the forward pass binds it again, it receives no merge.
+        until.callback(ForwardHooks(self._model, before=self._on_forward_start).remove)
+        for optimizer in unwrap(self.optimizers):  # The loop may compile optimizer.step().
+            until.enter_context(optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)))
+            until.enter_context(optimizer.register_step_post_hook(torch.compiler.disable(self._after_step)))
+
     def _rebuild(self, mismatch: str) -> None:
-        raise ArgumentError(
-            f"{mismatch} Inside lu.layup, all ranks must keep the same layers. "
+        fix = (
             "Exit the context, change the model on every rank and enter a new context. A parameter that is trainable "
             "on entry can be frozen and unfrozen inside."
         )
+        if not self._is_in_step_mode:
+            raise ArgumentError(f"{mismatch} Inside lu.layup, all ranks must keep the same layers. {fix}")
+        if self.ranks > 1:
+            self._warn_once(f"{mismatch} It trains, but the ranks do not exchange it inside this context. {fix}")
 
     def _on_forward_start(self) -> None:
         super()._on_forward_start()
@@ -225,10 +282,37 @@ class layup(layerwise):
         if not self._has_seen_forward and self._lr is None:
             self._wait_for_sends()
         super()._update_layers(grads)
-        if self._peer is not None:
+        for index in grads:
+            self._send(self._peer, index)
+
+    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        self._running.add(optimizer)
+        self._wait_for_sends()
+
+    def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        """Send the layers of an optimizer that the loop has stepped, unless this step has already sent them."""
+        if optimizer not in self._running:  # PyTorch runs the hooks twice if step() calls super().step().
+            return
+        self._running.remove(optimizer)
+        self._bindings.rebind()
+
+        if optimizer in self._stepped:
+            self._stepped.clear()
+            self._unsent = list(self._replica.layers)
+            self._step_peer = self._peer
+            self._on_step_end()
+        self._stepped.add(optimizer)
+
+        parameters = set(get_parameters(optimizer))
+        for layer in list(self._unsent):
+            if not parameters.isdisjoint(layer.parameters):
+                self._unsent.remove(layer)
+                self._send(self._step_peer, layer.index)
+
+    def _send(self, peer: int | None, index: int) -> None:
+        if peer is not None:
             with torch.no_grad():
-                for index in grads:
-                    self._group.transport.send(self._peer, index, writer=0)
+                self._group.transport.send(peer, index, writer=0)
 
     def _on_step_end(self) -> None:
         super()._on_step_end()

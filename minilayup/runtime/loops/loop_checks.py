@@ -29,6 +29,7 @@ class LoopChecks:
         micro_batches: The context's option.
         max_grad_norm: The context's option.
         has_scaler: Whether the context has an enabled ``scaler=``.
+        other_mode: Text that precedes the advice to raise ``micro_batches``, if the context has a better way.
     """
 
     model: nn.Module
@@ -36,6 +37,7 @@ class LoopChecks:
     micro_batches: int
     max_grad_norm: float | None
     has_scaler: bool
+    other_mode: str = ""
     _passes: int = 0  # Backward passes since the loop last called step().
     _rates: list[float] | None = None  # Learning rates after the latest backward pass.
     _has_discarded: bool = False  # Whether zero_grad() has removed a micro-batch since the last step().
@@ -53,7 +55,7 @@ class LoopChecks:
             self._report(
                 "wrapper",
                 "The model is still wrapped in DistributedDataParallel. Every step waits for the slowest rank, and "
-                "the averaged gradients arrive after the update. Remove the wrapper, and use lu.layup.",
+                "updates inside backward() miss the averaged gradients. Remove the wrapper, and use lu.layup.",
             )
 
     def on_backward(self) -> None:
@@ -104,7 +106,8 @@ class LoopChecks:
             self._report(
                 "weights",
                 "The loop assigns weights between backward() and optimizer.step(), but backward() has already updated "
-                f"the previous ones. Pass micro_batches={self._passes + 1}, so that the update waits for step().",
+                f"the previous ones. Pass {self.other_mode}micro_batches={self._passes + 1}, so that the update waits "
+                "for step().",
             )
         self._passes = 0
         self._has_discarded = False
@@ -122,7 +125,7 @@ class LoopChecks:
         self._report(
             "assigned",
             f"The loop assigns .grad after backward() has applied its own gradients, and {problem}. "
-            f"Pass micro_batches={self.micro_batches + 1}, so that the whole update waits for step().",
+            f"Pass {self.other_mode}micro_batches={self.micro_batches + 1}, so that the whole update waits for step().",
         )
 
     def on_frozen_grads(self) -> None:

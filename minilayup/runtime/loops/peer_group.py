@@ -22,9 +22,10 @@ from ..multinode.serialization import find_differences, hash_tensors, list_weigh
 from ..multinode.sockets import Frame, FrameType
 from ..multinode.startup import synchronize_ranks
 from ..multinode.transport import MeshTransport
-from ..replica import Replica
+from ..replica import Layer, Replica
 from ..results.snapshot import Snapshot, mean_buffers, mean_layers
 from .liveness import Liveness
+from .step_transport import StepTransport
 
 START_TIMEOUT = default_pg_timeout.total_seconds()  # One rank may validate or save while the others wait.
 
@@ -81,12 +82,15 @@ class PeerGroup:
         descriptions = {name: repr(serialize(value)) for name, value in settings.items()}
         synchronize_ranks(self.mesh, descriptions, list_weights(model), START_TIMEOUT)
 
-    def attach(self, replica: Replica, exchange: Exchange, writers: int, memory: Memory) -> None:
+    def attach(self, replica: Replica, exchange: Exchange, writers: int, memory: Memory, update: str) -> None:
         """Create the gossip transport that sends the layers of ``replica`` and merges incoming layers into it."""
         exchange.begin(len(replica.layers), self.world_size, memory)
         exchange.join(replica, memory)
         streams = SideStreams(in_order=exchange.in_order)
-        self.transport = MeshTransport(self.mesh, RealClock(), streams, exchange, writers=writers, memory=memory)
+        cls = StepTransport if update == "step" and exchange.sends_steps else MeshTransport
+        self.transport = cls(self.mesh, RealClock(), streams, exchange, writers=writers, memory=memory)
+        if isinstance(self.transport, StepTransport):
+            self.transport.baselines = {layer: layer.flat.clone() for layer in replica.layers}
         self.transport.replica = replica
         synchronize(replica.devices)  # Merges do not wait for the stream that has created the replica.
         self.mesh.on_lost = lambda peer, reason: self.transport.drop_peer(peer)
@@ -95,17 +99,23 @@ class PeerGroup:
         """Block until every rank is ready to receive layers."""
         self.mesh.barrier(START_TIMEOUT)
 
-    def average(self, replica: Replica) -> None:
-        """Overwrite the replica with the weighted average over all live ranks that the exchange rule conserves."""
-        buffers = self._select_different(replica.buffers())
+    def average(self, layers: list[Layer], tensors: list[Tensor]) -> None:
+        """Overwrite layers and other tensors with their averages over all live ranks.
+
+        Args:
+            layers: Layers, which get the weighted average that the exchange rule conserves.
+            tensors: Tensors that gossip does not send, such as buffers, which get the plain average.
+        """
+        flats = [layer.flat for layer in layers]
+        buffers = self._select_different(tensors)
         local_snapshot = Snapshot(
             samples=0,
             updates=0,
             seconds=0.0,
             loss=0.0,
-            layers=[replica.flats],
+            layers=[flats],
             buffers=[buffers],
-            weights=[[self.transport.exchange.weight(layer.index, self.rank) for layer in replica.layers]],
+            weights=[[self.transport.exchange.weight(layer.index, self.rank) for layer in layers]],
         )
 
         def compute_average(reports: dict[int, Any]) -> list[Tensor]:
@@ -113,7 +123,7 @@ class PeerGroup:
             return [*mean_layers(snapshot), *mean_buffers(snapshot)]
 
         means = self.mesh.agree(vars(local_snapshot), compute_average)
-        for tensor, mean in zip([*replica.flats, *buffers], means, strict=True):
+        for tensor, mean in zip([*flats, *buffers], means, strict=True):
             tensor.data.copy_(mean)
 
     def _select_different(self, tensors: list[Tensor]) -> list[Tensor]:

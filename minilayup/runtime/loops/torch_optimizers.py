@@ -35,12 +35,15 @@ class TorchOptimizers(Rule):
         optimizer: Any form of ``optimizer=``.
         scheduler: Function that creates a scheduler for each optimizer, or None.
         total_steps: The second argument of that function, or None.
+        is_split: Whether the context steps the optimizers, for which they must allow being split by layer.
     """
 
-    def __init__(self, model: nn.Module, optimizer: Any, scheduler: Any, total_steps: int | None) -> None:
+    def __init__(
+        self, model: nn.Module, optimizer: Any, scheduler: Any, total_steps: int | None, is_split: bool = True
+    ) -> None:
         super().__init__(lr=1.0)
         self.optimizers = create_optimizers(optimizer, model)
-        self._validated = TorchRule.of(capture_optimizers(self.optimizers, model))
+        self._validated = TorchRule.of(capture_optimizers(self.optimizers, model) if is_split else [])
         self.schedulers = []
         if scheduler is not None:
             self.schedulers = [create_scheduler(scheduler, instance, total_steps) for instance in self.optimizers]

@@ -54,7 +54,7 @@ class Snapshot:
 
 def mean_layers(snapshot: Snapshot) -> list[Tensor]:
     """Average each layer over the replicas. This is the weighted mean that the exchange rule conserves."""
-    if len(snapshot.layers) == 1:
+    if len(snapshot.layers) == 1 or not snapshot.layers[0]:
         return snapshot.layers[0]
     means = [torch.empty_like(flat) for flat in snapshot.layers[0]]
     average_into(means, snapshot)
