@@ -19,18 +19,22 @@ import minilayup as lu
 from minilayup.errors import ArgumentError
 
 
-def train(steps, fault=None):
+def train(steps, fault=None, update="layer"):
     """Train rank r for ``(r + 1) * steps`` steps on its own data, and return its weights and accuracy.
 
     Rank 1 gets the ``fault`` at its step 20. The other ranks cannot finish first, because they wait for it on exit.
     """
     earlier_threads = threading.enumerate()  # A rank of `lu.launch` has one that watches its parent.
     model = nn.Sequential(nn.Linear(12, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Linear(16, 4))  # Deliberately unseeded.
-    with lu.layup(model, lu.rules.SGD(0.1, momentum=0.9)) as context:
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+    with lu.layup(model, optimizer if update == "step" else lu.rules.SGD(0.1, momentum=0.9), update=update) as context:
         generator = torch.Generator().manual_seed(context.rank)
         for step in range(steps * (1 + context.rank)):
             x = torch.randn(8, 12, generator=generator)
             F.cross_entropy(model(x), x[:, :4].argmax(1)).backward()
+            if update == "step":
+                optimizer.step()
+                optimizer.zero_grad()
             if context.rank == 1 and step == 20:
                 if fault == "kill":
                     signal.raise_signal(signal.SIGKILL)
@@ -109,7 +113,7 @@ def use_different_models():
         pass
 
 
-def main(fault):
+def main(fault, update):
     """Train with a fault on rank 1 and print a JSON report."""
-    report = train(100, fault)
+    report = train(100, fault, update)
     print(json.dumps({"head": report["weights"]["0.weight"].flatten().tolist(), "accuracy": report["accuracy"]}))

@@ -124,7 +124,9 @@ def train_with_weight_noise(model, optimizer, keep):
 @pytest.mark.parametrize("keep", [torch.clone, torch.detach])
 def test_swap_around_the_backward_pass_gets_advice_that_makes_it_exact(port, keep):
     model, reference = make_twins()
-    with pytest.warns(UserWarning, match="Pass micro_batches=2"), port(other := copy.deepcopy(model)) as context:
+    context = port(other := copy.deepcopy(model))
+    advice = "update='step', or micro_batches=2" if isinstance(context, lu.layup) else "micro_batches=2"
+    with pytest.warns(UserWarning, match=f"Pass {advice}"), context:
         train_with_weight_noise(other, *context.optimizers, keep)
     with port(model, micro_batches=2) as context:
         train_with_weight_noise(model, *context.optimizers, keep)

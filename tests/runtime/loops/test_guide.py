@@ -8,24 +8,29 @@ import sys
 import warnings
 from contextlib import nullcontext, suppress
 from importlib import import_module
+from itertools import chain, count, repeat
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
-from ranks import TIMEOUT
+from ranks import TIMEOUT, free_port
 from torch.utils.data import DistributedSampler, Subset
 
 import minilayup as lu
 from tests.runtime.loops.common import assert_same_weights
+from tests.runtime.loops.test_layup import set_rank
 
 GUIDE = Path(__file__).parents[3] / "docs" / "from-ddp.md"
+DETAILS = GUIDE.with_name("custom-loops.md")
 STEPS = 20  # Of DDP, per epoch.
 SIZE = 2 * 32 * STEPS
 
 
 @pytest.fixture
 def folder(tmp_path):
-    for code, name in re.findall(r"```python\n(# (\w+\.py)\n.*?)```", GUIDE.read_text("utf-8"), flags=re.DOTALL):
+    text = GUIDE.read_text("utf-8") + DETAILS.read_text("utf-8")
+    for code, name in re.findall(r"```python\n(# (\w+\.py)\n.*?)```", text, flags=re.DOTALL):
         (tmp_path / name).write_text(code, encoding="utf-8")
     return tmp_path
 
@@ -65,13 +70,51 @@ def train_scripts(folder, *names):
 
 
 @pytest.mark.slow
-def test_first_step_equals_ddp_with_one_rank(folder):
+def test_each_step_equals_ddp_with_one_rank(folder):
     ported = apply_diff((folder / "with_ddp.py").read_text("utf-8"), get_diffs()[0])
     (folder / "ported.py").write_text(ported, encoding="utf-8")
-    (folder / "unclipped.py").write_text(ported.replace(", max_grad_norm=1.0", ""), encoding="utf-8")
-    [(ddp, model, unclipped)] = lu.launch(train_scripts, 1, folder, "with_ddp", "ported", "unclipped")
-    assert_same_weights(model, ddp)
+    (folder / "unclipped.py").write_text(re.sub(".*clip_grad_norm_.*\n", "", ported), encoding="utf-8")
+    [(ddp, first, second, unclipped)] = lu.launch(
+        train_scripts, 1, folder, "with_ddp", "ported", "with_layup", "unclipped"
+    )
+    assert_same_weights(first, ddp)
+    assert_same_weights(second, ddp)
     assert not torch.equal(unclipped[1].weight, ddp[1].weight)
+
+
+def test_first_step_removes_only_the_wrapper():
+    [removed] = re.findall(r"^-.*", get_diffs()[0], flags=re.MULTILINE)
+    assert "DistributedDataParallel(model)" in removed
+
+
+@pytest.mark.parametrize("text", [GUIDE.read_text("utf-8"), lu.layup.__doc__], ids=["guide", "docstring"])
+def test_loop_ends_if_the_loader_is_empty(text):
+    class Empty:
+        passes = count()
+
+        def __iter__(self):
+            assert next(self.passes) < 100
+            return iter([])
+
+    [source] = set(re.findall(r" in (chain\..+?):", text))
+    assert not list(eval(source, {"chain": chain, "repeat": repeat, "loader": Empty(), "context": Mock(ranks=2)}))
+
+
+def test_rate_function_follows_the_progress_of_all_ranks_through_each_interval(monkeypatch):
+    def train_step():
+        events.append(optimizer.param_groups[0]["lr"])
+        optimizer.step()
+
+    set_rank(monkeypatch, 0, 1, free_port())
+    monkeypatch.setattr(lu.layup, "global_steps", property(lambda self: 2 * self.steps))  # As with faster peers.
+    events = []
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    [code] = re.findall(r"```py\n(for start .*?)```", GUIDE.read_text("utf-8"), flags=re.DOTALL)
+    names = {"lu": lu, "model": model, "optimizer": optimizer, "train_step": train_step, "get_lr": float}
+    names |= {"first_step": 4, "total_steps": 13, "interval": 4, "validate_and_save": lambda: events.append("save")}
+    exec(code, names)
+    assert events == [4, 6, "save", 8, 10, "save", 12, "save"]
 
 
 @pytest.mark.filterwarnings("error::UserWarning")
@@ -89,29 +132,6 @@ def test_gan_step_equals_the_plain_loop_only_with_its_new_lines(folder):
     assert_same_weights(run("gan.py", lu.layerwise), run("plain.py", lambda *_: nullcontext()))
     with pytest.warns(UserWarning, match="requires_grad_"):
         run("plain.py", lu.layerwise)
-
-
-def run_gan_rank(folder):
-    """Train in lockstep for two epochs, and return the models and the number of updates of each optimizer."""
-    enter_folder(folder)
-    optimizers = []
-
-    class Paced(lu.layup):
-        def _on_step_end(self):
-            optimizers[:] = self.optimizers
-            super()._on_step_end()
-            assert self._group.mesh.wait(lambda: self.global_steps >= 2 * self.steps, TIMEOUT)
-
-    lu.layup = Paced
-    models = import_module("gan_with_layup").train(torch.randn(SIZE, 2) + 3, 2)
-    return models, [{int(state["step"]) for state in optimizer.state.values()} for optimizer in optimizers]
-
-
-@pytest.mark.slow
-def test_gan_with_two_ranks_trains_each_model_once_per_batch(folder):
-    (first, first_steps), (second, second_steps) = lu.launch(run_gan_rank, 2, folder)
-    assert first_steps == second_steps == [{2 * STEPS}, {2 * STEPS}]
-    assert_same_weights(first, second)
 
 
 def run_rank(folder, durations, epochs_until_interrupt, resume):

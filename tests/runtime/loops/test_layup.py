@@ -159,8 +159,9 @@ def test_ranks_learn_and_end_with_the_averaged_model():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("fault", "exit_code"), [("kill", -9), ("exception", 1)])
-def test_other_ranks_continue_after_one_fails(fault, exit_code):
-    reports = outcome(3, fault, script="loops")
+@pytest.mark.parametrize("update", ["layer", "step"])
+def test_other_ranks_continue_after_one_fails(update, fault, exit_code):
+    reports = outcome(3, fault, update, script="loops")
     assert [report["code"] for report in reports] == [0, exit_code, 0], reports
     first, _, last = reports
     assert first["head"] == last["head"]

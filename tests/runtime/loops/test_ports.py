@@ -1,4 +1,4 @@
-"""Three styles of training script, ported as ``docs/from-ddp.md`` says, keep their weights and give no warning.
+"""Three styles of training script, ported as ``docs/custom-loops.md`` says, keep their weights and give no warning.
 
 Each script takes ``port``, which is `lu.layerwise` or a context that does nothing. Its ``with`` line is the whole port.
 """

@@ -1,0 +1,410 @@
+"""With ``update="step"``, a loop runs as in plain PyTorch, and its layers gossip as in the other modes."""
+
+import copy
+import warnings
+from contextlib import contextmanager, nullcontext
+from functools import partial
+
+import pytest
+import torch
+from ranks import TIMEOUT, free_port, map_in_threads
+from torch import nn, optim
+from torch.nn.utils import clip_grad, clip_grad_norm_, clip_grad_value_, parameters_to_vector
+from torch.optim.optimizer import _global_optimizer_pre_hooks
+
+import minilayup as lu
+from minilayup.gossip import EXCHANGES
+from minilayup.runtime.loops.step_mode import ALTERNATIVES
+from tests.runtime.loops.common import assert_same_weights, compute_loss, make_batches, make_mlp, make_twins, train
+from tests.runtime.loops.test_layup import make_contexts, set_rank
+
+pytestmark = pytest.mark.filterwarnings("error::UserWarning")
+
+MOMENTUM = partial(optim.SGD, lr=0.1, momentum=0.5)
+step_layup = partial(lu.layup, update="step")
+
+
+@pytest.fixture(autouse=True)
+def single_rank(monkeypatch):
+    set_rank(monkeypatch, 0, 1, free_port())
+
+
+class Loop:
+    """The bodies of ordinary loops. Each method from `plain` on makes one iteration."""
+
+    def __init__(self, model, optimizer):
+        self.model = model
+        self.optimizer = optimizer
+        self.scaler = torch.amp.GradScaler("cpu", init_scale=2.0**126, growth_interval=2)
+        self.step = 0
+
+    def run(self, body):
+        torch.manual_seed(1)
+        for self.step in range(8):
+            self.optimizer.zero_grad()
+            body(self)
+
+    def backward(self, transform=lambda loss: loss):
+        x = torch.randn(8, 12, dtype=self.model[0].weight.dtype)
+        loss = transform(compute_loss(self.model, x, x[:, :4].argmax(1)))
+        loss.backward()
+        return loss
+
+    def get_grads(self):
+        return [parameter.grad for parameter in self.model.parameters() if parameter.grad is not None]
+
+    def plain(self):
+        self.backward()
+        self.optimizer.step()
+
+    def divide(self):
+        self.backward(lambda loss: 8 * loss)
+        for grad in self.get_grads():
+            grad /= 8
+        self.optimizer.step()
+
+    def drop_head(self):
+        self.backward()
+        if self.step < 3:
+            self.model[-1].zero_grad()
+        self.optimizer.step()
+
+    def skip_nan(self):
+        self.backward(lambda loss: loss * (torch.nan if self.step == 5 else 1))
+        if all(grad.isfinite().all() for grad in self.get_grads()):
+            self.optimizer.step()
+
+    def clip_norm(self):
+        self.backward()
+        clip_grad_norm_(self.model.parameters(), 0.1)
+        self.optimizer.step()
+
+    def clip_value(self):
+        self.backward()
+        clip_grad_value_(self.model.parameters(), 0.01)
+        self.optimizer.step()
+
+    def accumulate(self):
+        for _ in range(1 + self.step % 3):
+            self.backward()
+        self.optimizer.step()
+
+    def set_rate_late(self):
+        self.backward()
+        self.optimizer.param_groups[0]["lr"] = 0.1 / (1 + self.step)
+        self.optimizer.step()
+
+    def discard(self):
+        self.backward()
+        self.optimizer.zero_grad()
+        self.plain()
+
+    def scale(self):
+        self.backward(lambda loss: self.scaler.scale(8 * loss))  # The first steps overflow.
+        self.scaler.unscale_(self.optimizer)
+        clip_grad_norm_(self.model.parameters(), 0.1)
+        self.scaler.step(self.optimizer)
+        self.scaler.update()
+
+    def minimize_sharpness(self):
+        self.backward()
+        clean = {parameter: parameter.data.clone() for parameter in self.model.parameters()}
+        for parameter in clean:
+            parameter.data.add_(parameter.grad, alpha=0.5)
+        self.optimizer.zero_grad()
+        self.backward()
+        for parameter, weights in clean.items():
+            parameter.data = weights
+        self.optimizer.step()
+
+    def use_closure(self):
+        self.optimizer.step(lambda: (self.optimizer.zero_grad(), self.backward())[1])
+
+    def clamp(self):
+        self.plain()
+        for parameter in self.model.parameters():
+            parameter.data = parameter.data.clamp(-0.2, 0.2)
+
+    def unfreeze(self):
+        self.model.requires_grad_(True)
+        self.plain()
+
+    def convert(self):
+        self.model.double()
+        self.plain()
+
+
+METHODS = [value for value in vars(Loop).values() if callable(value)]
+BODIES = METHODS[METHODS.index(Loop.plain) :]
+
+
+def run_loop(body, port, make_optimizer=MOMENTUM):
+    model, _ = make_twins()
+    model[0].requires_grad_(body is not Loop.unfreeze)
+    loop = Loop(model, make_optimizer(model.parameters()))
+    with port(model, loop.optimizer):
+        loop.run(body)
+    return model
+
+
+def do_nothing(*_):
+    return nullcontext()
+
+
+@pytest.mark.parametrize("body", BODIES, ids=lambda body: body.__name__)
+def test_unchanged_loop_equals_plain_pytorch(body):
+    model = run_loop(body, step_layup)
+    reference = run_loop(body, do_nothing)
+    assert_same_weights(model, reference)
+    torch.testing.assert_close(model[0].bias.grad, reference[0].bias.grad, rtol=0, atol=0, equal_nan=True)
+
+
+@pytest.mark.parametrize("body", [Loop.divide, Loop.drop_head, Loop.skip_nan], ids=lambda body: body.__name__)
+def test_same_loop_differs_if_backward_makes_the_update(body):
+    assert not torch.equal(run_loop(body, lu.layup)[-1].bias, run_loop(body, do_nothing)[-1].bias)
+
+
+class Subclass(optim.SGD):
+    def step(self):
+        optim.SGD([torch.zeros(1)])  # From its first instance on, the base class runs the hooks too.
+        super().step()
+
+
+class Wrapper(optim.Optimizer):
+    """An optimizer like Accelerate's, which calls no ``__init__`` and so has no hooks."""
+
+    def __init__(self, parameters):
+        self.inner = MOMENTUM(parameters)
+        self.param_groups = self.inner.param_groups
+        self.defaults = self.inner.defaults
+        self.zero_grad = self.inner.zero_grad
+
+    def step(self):
+        self.inner.step()
+
+
+@pytest.mark.parametrize(
+    ("make_optimizer", "body"),
+    [(partial(optim.LBFGS, lr=0.1, max_iter=3), Loop.use_closure), (Subclass, Loop.plain), (Wrapper, Loop.plain)],
+    ids=["LBFGS", "subclass", "wrapper"],
+)
+def test_optimizer_that_needs_the_whole_model_counts_each_step_once(make_optimizer, body):
+    @contextmanager
+    def port(model, optimizer):
+        with step_layup(model, optimizer) as context:
+            yield
+        assert context.steps == 8
+
+    assert_same_weights(run_loop(body, port, make_optimizer), run_loop(body, do_nothing, make_optimizer))
+
+
+def train_gan(port, critic_steps):
+    torch.manual_seed(0)
+    generator, critic = models = nn.ModuleList([nn.Linear(3, 12), make_mlp(1)])
+    optimizers = [optim.Adam(model.parameters(), 0.01) for model in models]
+    with port(models, optimizers) as context:
+        for index, (real, _) in enumerate(make_batches(6)):
+            fake = generator(torch.randn(8, 3))
+            optimizers[1].zero_grad()
+            (critic(fake.detach()) - critic(real)).mean().backward()
+            optimizers[1].step()
+            if index % critic_steps == 0:
+                optimizers[0].zero_grad()
+                (-critic(fake)).mean().backward()
+                optimizers[0].step()
+    return models, context
+
+
+@pytest.mark.parametrize("critic_steps", [1, 3])
+def test_gan_that_freezes_nothing_is_exact_and_counts_its_batches(critic_steps):
+    models, context = train_gan(step_layup, critic_steps)
+    assert_same_weights(models, train_gan(do_nothing, critic_steps)[0])
+    assert context.steps == 6
+
+
+def test_context_leaves_gradients_hooks_and_pytorch_alone():
+    def inspect():
+        grad_hooks = [bool(parameter._post_accumulate_grad_hooks) for parameter in model.parameters()]
+        patched = [clip_grad._clip_grads_with_norm_, vars(torch.amp.GradScaler)["scale"], optimizer.step]
+        return grad_hooks, patched, list(_global_optimizer_pre_hooks)
+
+    model = make_mlp()
+    optimizer = MOMENTUM(model.parameters())
+    calls = []
+    optimizer.register_step_post_hook(lambda *_: calls.append(None))
+    train(model, make_batches(1))
+    grad = model[0].weight.grad
+    before = inspect()
+    with step_layup(model, optimizer):
+        assert inspect() == before
+        assert model[0].weight.grad is grad
+        optimizer.step()
+    assert len(calls) == len(optimizer._optimizer_step_post_hooks) == 1
+    assert not optimizer._optimizer_step_pre_hooks
+    assert not torch.nn.modules.module._global_forward_pre_hooks
+
+
+def test_models_that_only_layerwise_updates_object_to_get_no_message():
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", FutureWarning)
+        model = nn.Sequential(nn.utils.weight_norm(nn.Linear(12, 4)), nn.Dropout()).eval()
+    scale = torch.ones((), requires_grad=True)
+    optimizer = MOMENTUM([*model.parameters(), scale])
+    with step_layup(model, optimizer):
+        train(model, make_batches(1), lambda *args: scale * compute_loss(*args), optimizer)
+    assert scale < 1
+
+
+@pytest.mark.slow
+def test_compiled_model_and_step_are_exact():
+    def run(port):
+        model, _ = make_twins()
+        optimizer = optim.Adam(model.parameters())
+        compiled = torch.compile(model, backend="eager", fullgraph=True)
+        step = torch.compile(optimizer.step, backend="eager")
+        with port(compiled, optimizer) as context:
+            for batch in make_batches(3):
+                compute_loss(compiled, *batch).backward()
+                step()
+        return model, context
+
+    model, context = run(step_layup)
+    assert_same_weights(model, run(do_nothing)[0])
+    assert context.steps == 3
+
+
+@pytest.mark.parametrize("name", ALTERNATIVES)
+def test_option_of_the_other_modes_says_what_the_loop_does_instead(name):
+    with pytest.raises(lu.ArgumentError, match=f"{name}= has no effect with update='step'.* as in plain PyTorch"):
+        step_layup(make_mlp(), optim.SGD, **{name: 2})
+
+
+@pytest.mark.parametrize(
+    "optimizer", [None, lu.rules.SGD(), optim.SGD([torch.zeros(1)])], ids=["none", "rule", "other"]
+)
+def test_context_without_an_optimizer_of_the_model_is_rejected(optimizer):
+    with pytest.raises(lu.ArgumentError, match=r"no torch\.optim optimizer with parameters of this model"):
+        step_layup(make_mlp(), optimizer)
+
+
+def test_model_cannot_enter_a_second_context():
+    model = make_mlp()
+    with step_layup(model, optim.SGD), pytest.raises(lu.ArgumentError, match="already being"), lu.layerwise(model):
+        pass
+
+
+@pytest.mark.parametrize("is_unwrapped", [False, True])
+def test_leftover_ddp_wrapper_is_reported(is_unwrapped):
+    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    try:
+        wrapper = nn.parallel.DistributedDataParallel(make_mlp())
+        with step_layup(wrapper.module if is_unwrapped else wrapper, optim.SGD):
+            with pytest.warns(UserWarning, match="DistributedDataParallel"):
+                compute_loss(wrapper, *make_batches(1)[0])
+    finally:
+        torch.distributed.destroy_process_group()
+
+
+# Several ranks
+
+
+@contextmanager
+def enter_ranks(monkeypatch, models, **options):
+    """Yield one open context per model, for ranks that all live in this process."""
+    options = {"optimizer": MOMENTUM, "update": "step", "probability": 1.0} | options
+    contexts = make_contexts(monkeypatch, models, lambda rank: options)
+    map_in_threads(lambda context: context.__enter__(), contexts)
+    try:
+        yield contexts
+    finally:
+        map_in_threads(lambda context: context.__exit__(None, None, None), contexts)
+
+
+def take_step(model, context, batch):
+    """Step each of a rank's optimizers, and wait until its layers have been merged."""
+    model.zero_grad()
+    compute_loss(model, *batch).backward()
+    for optimizer in context.optimizers:
+        optimizer.step()
+    context._group.transport.flush()
+
+
+def train_in_turns(monkeypatch, resume_at=None, **options):
+    """Train three ranks with BatchNorm, of which the last is a straggler."""
+    initial, _ = make_twins(lambda: nn.Sequential(nn.BatchNorm1d(12), make_mlp()))
+    models = [copy.deepcopy(initial) for _ in range(3)]
+    with enter_ranks(monkeypatch, models, **{"probability": 0.7} | options) as contexts:
+        for index, (rank, batch) in enumerate(zip([0, 1, 0, 1, 2] * 3, make_batches(15))):
+            take_step(models[rank], contexts[rank], batch)
+            if index == resume_at:
+                state = contexts[rank].state_dict()
+                contexts[rank].steps = 0
+                contexts[rank].optimizers[0].state.clear()
+                contexts[rank].load_state_dict(state)
+        assert contexts[2]._group.mesh.wait(lambda: contexts[2].global_steps == 15, TIMEOUT)
+    assert_same_weights(models[0], models[2])
+    return models[0]
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("exchange", EXCHANGES)
+def test_ranks_in_turns_match_updates_after_the_backward_pass(exchange, monkeypatch):
+    model = train_in_turns(monkeypatch, exchange=exchange, resume_at=6)
+    reference = train_in_turns(monkeypatch, exchange=exchange, update="block")
+    assert_same_weights(model, reference, atol=1e-5 if EXCHANGES[exchange].sends_steps else 0)
+    assert not torch.allclose(model[0].weight, train_in_turns(monkeypatch, probability=0.0)[0].weight, atol=1e-4)
+
+
+@pytest.mark.parametrize("exchange", ["increment", "cumulative"])
+def test_merge_that_arrives_during_a_step_is_not_sent_back(exchange, monkeypatch):
+    models = make_twins()
+    reference = copy.deepcopy(models[0])
+    first, second = make_batches(2)
+    with enter_ranks(monkeypatch, models, exchange=exchange, average=False) as contexts:
+        train(models[0], [first])
+        contexts[0].optimizers[0].step(lambda: take_step(models[1], contexts[1], second))
+    train(reference, [first, second], optimizer=MOMENTUM(reference.parameters()), micro_batches=2)
+    for model in models:
+        assert_same_weights(model, reference, atol=1e-6)
+
+
+def test_each_optimizer_sends_its_layers_and_a_shared_layer_is_sent_once(monkeypatch):
+    def make_optimizers(model):
+        *first, last_weight, last_bias = model.parameters()
+        return [MOMENTUM([last_weight]), MOMENTUM([*first, last_bias])]
+
+    models = make_twins()
+    with enter_ranks(monkeypatch, models, optimizer=make_optimizers) as (context, _):
+        transport = context._group.transport
+        sent = []
+        for optimizer in 2 * context.optimizers:
+            optimizer.step()
+            transport.flush()
+            sent.append(sum(transport.sent))
+    assert (sent, context.steps) == ([1, 3, 4, 6], 2)
+
+
+def test_weights_that_the_loop_assigns_after_each_step_still_receive_merges(monkeypatch):
+    models = make_twins()
+    first, second = make_batches(2)
+    with enter_ranks(monkeypatch, models) as contexts:
+        for parameter in models[0].parameters():
+            parameter.data = parameter.data.clamp(-9, 9)
+        train(models[0], [first])
+        take_step(models[1], contexts[1], second)
+        assert_same_weights(*models, atol=1e-6)
+
+
+def test_parameter_that_one_rank_unfreezes_is_averaged_on_exit_with_a_warning(monkeypatch):
+    models = make_twins()
+    for model in models:
+        model[0].requires_grad_(False)
+    initial = parameters_to_vector(models[0][0].parameters())
+    with enter_ranks(monkeypatch, models, optimizer=lambda model: MOMENTUM(model.parameters())) as contexts:
+        models[0].requires_grad_(True)
+        with pytest.warns(UserWarning, match="'0.weight' was added or unfrozen. It trains"):
+            take_step(models[0], contexts[0], *make_batches(1))
+        trained = parameters_to_vector(models[0][0].parameters())
+    assert not torch.equal(trained, initial)
+    for model in models:
+        assert torch.equal(parameters_to_vector(model[0].parameters()), (initial + trained) / 2)
