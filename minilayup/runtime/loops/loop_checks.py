@@ -55,7 +55,7 @@ class LoopChecks:
             self._report(
                 "wrapper",
                 "The model is still wrapped in DistributedDataParallel. Every step waits for the slowest rank, and "
-                "updates inside backward() miss the averaged gradients. Remove the wrapper, and use lu.layup.",
+                "any update inside backward() misses the averaged gradients. Remove the wrapper, and use lu.layup.",
             )
 
     def on_backward(self) -> None:

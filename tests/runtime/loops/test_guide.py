@@ -96,7 +96,7 @@ def test_loop_ends_if_the_loader_is_empty(text):
             assert next(self.passes) < 100
             return iter([])
 
-    [source] = set(re.findall(r" in (chain\..+?):", text))
+    [source] = set(re.findall(r" in (chain\.\S+repeat.+?):", text))
     assert not list(eval(source, {"chain": chain, "repeat": repeat, "loader": Empty(), "context": Mock(ranks=2)}))
 
 

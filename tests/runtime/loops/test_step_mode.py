@@ -395,6 +395,15 @@ def test_weights_that_the_loop_assigns_after_each_step_still_receive_merges(monk
         assert_same_weights(*models, atol=1e-6)
 
 
+def test_weights_that_the_loop_assigns_before_a_step_are_sent(monkeypatch):
+    sender, receiver = models = make_twins()
+    initial = receiver[0].weight.clone()
+    with enter_ranks(monkeypatch, models, average=False) as (context, _):
+        sender[0].weight.data = torch.zeros_like(initial)
+        context.optimizers[0].step()
+    assert torch.equal(receiver[0].weight, initial / 2)
+
+
 def test_parameter_that_one_rank_unfreezes_is_averaged_on_exit_with_a_warning(monkeypatch):
     models = make_twins()
     for model in models:
