@@ -11,7 +11,6 @@ from contextlib import ExitStack
 from functools import cache
 from types import TracebackType
 from typing import Any
-from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
@@ -52,8 +51,8 @@ class layerwise:
     layer's gradient exists at a time. On exit, hooks and gradients are removed.
 
     ``optimizer.step()`` is optional. It applies the gradients of a step that has fewer than ``micro_batches`` backward
-    passes, and those that the loop has assigned to ``.grad``. It also lets the context warn about common
-    mistakes, but not about all. Compare a short run with one in plain PyTorch.
+    passes, and those that the loop has assigned to ``.grad``. It also lets the context warn about some common
+    mistakes. Compare a short run with one in plain PyTorch.
 
     When ``backward()`` returns, the gradients have been applied and freed. If your loop needs them between
     ``backward()`` and ``step()``, use these alternatives:
@@ -186,14 +185,14 @@ class layerwise:
         self._attach()
         with ExitStack() as stack:
             self._install_hooks(until=stack)
+            _OPEN_CONTEXTS.append(self)
+            stack.callback(_OPEN_CONTEXTS.remove, self)
             self._hooks = stack.pop_all()
-        _OPEN_CONTEXTS.add(self)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
     ) -> None:
-        _OPEN_CONTEXTS.remove(self)
         self._hooks.close()
         if not isinstance(self._replica, InPlaceReplica):
             for parameter in self._bindings.parameters:
@@ -541,5 +540,5 @@ def _find_owner(parameter: Tensor) -> layerwise | None:
     return None
 
 
-_OPEN_CONTEXTS: WeakSet[layerwise] = WeakSet()
+_OPEN_CONTEXTS: list[layerwise] = []  # Other threads may change it during an iteration, which a set forbids.
 _GUARDS = Guards(lambda parameter: getattr(_find_owner(parameter), "_checks", None))
