@@ -123,9 +123,10 @@ def test_gan_step_equals_the_plain_loop_only_with_its_new_lines(folder):
         gan = runpy.run_path(folder / name)
         torch.manual_seed(0)
         models, optimizers = gan["make_gan"]()
-        with port(models, optimizers):
+        with port(models, optimizers) as context:
             for real in (torch.randn(320, 2) + 3).split(32):
                 gan["train_step"](models, optimizers, real)
+        assert context is None or context.steps == 2 * 10  # Each model's update counts.
         return models
 
     (folder / "plain.py").write_text(re.sub(r".*# New.*\n", "", (folder / "gan.py").read_text("utf-8")), "utf-8")

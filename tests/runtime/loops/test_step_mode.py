@@ -256,7 +256,7 @@ def test_models_that_only_layerwise_updates_object_to_get_no_message():
 
 
 @pytest.mark.slow
-def test_compiled_model_and_step_are_exact():
+def test_compiled_model_and_step_are_exact_and_sends_are_not_compiled(monkeypatch):
     def run(port):
         model, _ = make_twins()
         optimizer = optim.Adam(model.parameters())
@@ -268,8 +268,11 @@ def test_compiled_model_and_step_are_exact():
                 step()
         return model, context
 
+    is_compiling = []
+    monkeypatch.setattr(lu.layup, "_send", lambda *_: is_compiling.append(torch.compiler.is_compiling()))
     model, context = run(step_layup)
     assert_same_weights(model, run(do_nothing)[0])
+    assert set(is_compiling) == {False}
     assert context.steps == 3
 
 
