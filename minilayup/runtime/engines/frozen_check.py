@@ -49,7 +49,7 @@ def _find_used(plan: Plan, names: list[str]) -> list[str]:
         for name in names:
             flow.add_sources(model.get_parameter(name), {name})
         for compute in prepare_trial_passes(plan):
-            with torch.compiler.set_stance("force_eager"), flow, _DirectReads(flow):
+            with flow, _DirectReads(flow):
                 compute(model)
     except Exception:  # Some operators cannot be traced, and then any of the parameters may be used.
         return names

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import copy
 import math
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -144,7 +146,7 @@ def check_data(task: Task, model: nn.Module, batch_size: int) -> None:
         indices = is_nonfinite.to(torch.uint8).argsort(descending=True, stable=True)[:batch_size]
         batch = to_device(samples.batch(indices), device)
 
-        with _trial_call(f"the loss of {split} samples with NaN or infinite values", batch, device):
+        with force_eager(), _trial_call(f"the loss of {split} samples with NaN or infinite values", batch, device):
             loss = float(call_metric(task.loss, copy_model(model, lazy_clone), batch))
         if not math.isfinite(loss):
             raise ArgumentError(
@@ -160,6 +162,12 @@ def load_trial_batch(plan: Plan, device: torch.device, start: int = 0) -> Any:
     return plan.task.batch(indices % len(plan.task.train), device, plan.seed, 0)
 
 
+def force_eager() -> AbstractContextManager[Any]:
+    """Return a context in which compiled code runs without compilation, because a trial would need its own graphs."""
+    is_compiler_loaded = "torch._dynamo" in sys.modules  # Loading it takes seconds and needs a writable cache folder.
+    return torch.compiler.set_stance("force_eager") if is_compiler_loaded else nullcontext()
+
+
 def prepare_trial_passes(plan: Plan) -> list[Callable[[nn.Module], float]]:
     """Return two functions of a model: its score on a fixed test batch, and its loss on a fixed training batch."""
     task = plan.task
@@ -167,17 +175,19 @@ def prepare_trial_passes(plan: Plan) -> list[Callable[[nn.Module], float]]:
     with preserve_global_state(plan.devices):
         test_batch = to_device(task.test.batch(split_test_set(task, plan.batch_size // plan.micro_batches)[0]), device)
         train_batch = load_trial_batch(plan, device)
-    loss = apply_formats(task.loss, device, plan.autocast, plan.channels_last)
+    # The loss is last, so that it consumes any features that hooks collect.
+    return [partial(_compute_trial_score, plan, test_batch), partial(_compute_trial_loss, plan, train_batch)]
 
-    def compute_score(model: nn.Module) -> float:
-        with preserve_global_state(plan.devices), eval_mode(model):
-            return score_batch(task, model, copy.deepcopy(test_batch))
 
-    def compute_loss(model: nn.Module) -> float:
-        with preserve_global_state(plan.devices):
-            return loss(model, copy.deepcopy(train_batch)).item()
+def _compute_trial_score(plan: Plan, batch: Any, model: nn.Module) -> float:
+    with force_eager(), preserve_global_state(plan.devices), eval_mode(model):
+        return score_batch(plan.task, model, copy.deepcopy(batch))
 
-    return [compute_score, compute_loss]  # The loss is last, so that it consumes any features that hooks collect.
+
+def _compute_trial_loss(plan: Plan, batch: Any, model: nn.Module) -> float:
+    loss = apply_formats(plan.task.loss, plan.devices[0], plan.autocast, plan.channels_last)
+    with force_eager(), preserve_global_state(plan.devices):
+        return loss(model, copy.deepcopy(batch)).item()
 
 
 def try_loss(loss_function: Loss, model: nn.Module, data: Any, stashed: bool = False) -> tuple[nn.Module, Tensor]:

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
@@ -23,7 +23,7 @@ from ..plan import Plan
 from ..traits import Traits
 from .custom_state import walk
 from .divergence import get_magnitude
-from .preflight import check_score, find_unused, leaves, load_trial_batch, try_loss
+from .preflight import check_score, find_unused, force_eager, leaves, load_trial_batch, try_loss
 from .process_state import preserve_global_state
 from .reassignment import disable_flattening, has_moved
 
@@ -78,8 +78,7 @@ def probe_model(plan: Plan) -> Traits:
             return loss_function(module, load_trial_batch(plan, device, index))
 
         suspects = _find_side_channels(plan)
-        # Compiled code would not notice the hooks that the trial adds.
-        with torch.compiler.set_stance("force_eager") if has_compiled_blocks else nullcontext():
+        with force_eager():  # Compiled code would not notice the hooks that the trial adds.
             is_shared = has_threads and suspects and _do_passes_interfere(plan, compute_loss, list(suspects))
             collects_features = bool(suspects and task.accuracy) and _does_scoring_change_the_loss(plan, compute_loss)
     return Traits(

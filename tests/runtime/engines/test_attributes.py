@@ -1,15 +1,22 @@
 """A plain attribute that the forward pass changes gets a warning if, and only if, the output depends on it."""
 
+import copy
+import threading
+from collections import Counter, OrderedDict, defaultdict, deque
 from types import SimpleNamespace
+from unittest.mock import patch
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
 from common import slow_case
 from recipes import X, assert_same, loss, make_task, train, train_plain
 from torch import nn
+from torch._dynamo.testing import CompileCounter
 
 import minilayup as lu
+from minilayup.runtime.engines import attributes
 
 
 class Stateful(nn.Linear):
@@ -19,7 +26,9 @@ class Stateful(nn.Linear):
         self.is_ready = False
         self.steps = 0
         self.mean = torch.zeros(6)
-        self.helpers = [SimpleNamespace(history=[])]
+        self.helper = SimpleNamespace(history=[], calls=0)
+        self.hidden = torch.zeros(6), torch.zeros(6)
+        self.length = 0
         self.written = self.read = {}
         self.table = None
         self.identity = nn.Identity()
@@ -53,12 +62,18 @@ def center_in_evaluation(self, y):
 
 
 def log(self, y):
-    self.helpers[0].history.append(y.detach().float().numpy().std())
+    self.helper.history.append(y.detach().float().numpy().std())
     return y
 
 
-def scale_by_history(self, y):
-    return log(self, y) / sum(self.helpers[0].history)
+def count_in_helper(self, y):
+    self.helper.calls += 1
+    return y * min(1, self.helper.calls / 20)
+
+
+def keep_hidden_state(self, y):
+    self.hidden = tuple(0.9 * state + y.detach().mean(0) for state in self.hidden)
+    return y + self.hidden[0]
 
 
 def cache(self, y):
@@ -110,7 +125,8 @@ def warns_about(name):
         (fade_in, "steps"),
         (switch_late, "steps"),
         (center_in_evaluation, "mean"),
-        (scale_by_history, "helpers.0.history"),
+        (count_in_helper, "helper.calls"),
+        (keep_hidden_state, "hidden"),
         (create_helper, "table"),
     ],
 )
@@ -124,6 +140,106 @@ def test_only_the_attribute_that_matters_is_named(function, name):
 def test_logs_caches_and_stored_activations_get_no_warning(function, autocast, recwarn):
     run(function, autocast=autocast)
     assert not recwarn
+
+
+READS = Counter()
+
+
+class Item:
+    """An item of a log or a table, which records when it is inspected, serialized or copied."""
+
+    def __getattribute__(self, name):
+        READS[name] += 1
+        return super().__getattribute__(name)
+
+
+@pytest.mark.parametrize(
+    "create",
+    [
+        lambda items: items,
+        lambda items: dict(enumerate(items)),
+        lambda items: OrderedDict(enumerate(items)),
+        lambda items: defaultdict(list, loss=items),
+        lambda items: SimpleNamespace(history=items),
+        lambda items: (items, items),
+        lambda items: (*[0.5] * 9, *items),
+        deque,
+        set,
+    ],
+    ids=[
+        "list",
+        "dict",
+        "OrderedDict",
+        "dict of lists",
+        "list in an object",
+        "two lists",
+        "long tuple",
+        "deque",
+        "set",
+    ],
+)
+@pytest.mark.parametrize("initial", ["missing", "empty", "full"])
+def test_items_of_containers_are_not_read(create, initial):
+    before, after = nn.Identity(), nn.Identity()
+    if initial != "missing":
+        before.log = create([Item()] if initial == "full" else [])
+    after.log = create([Item(), Item()])
+    READS.clear()
+    changes = attributes.find_changed_attributes(before, [after])
+    assert not READS
+    assert changes == ({"log": None} if initial == "missing" else {})
+
+
+@pytest.mark.parametrize("engine", ["virtual", "processes"])
+def test_log_is_neither_sent_nor_copied(engine):
+    def log_lock(self, y):
+        self.helper.history.append(threading.Lock())  # Copying or pickling it would fail.
+        return fade_in(self, y)
+
+    with warns_about("steps"):
+        run(log_lock, engine=engine)
+
+
+@pytest.mark.parametrize("table", [torch.ones(3), np.ones(3)], ids=["tensor", "array"])
+def test_unchanged_table_is_not_serialized(table):
+    before = nn.Identity()
+    before.table = table
+    after = copy.deepcopy(before)
+    with patch.object(attributes, "_serialize") as serialize:
+        assert not attributes.find_changed_attributes(before, [after])
+        serialize.assert_not_called()
+        after.table[0] = 2
+        assert list(attributes.find_changed_attributes(before, [after])) == ["table"]
+
+
+def test_table_in_a_dict_covers_the_trial_batches():
+    """On a GPU, an index beyond the table would be a device-side assertion, and make the trained model unusable."""
+    is_in_range = []
+
+    def grow_table(self, y):
+        length = 9 if not self.training or self.steps > 5 else 3
+        if length > self.length:
+            self.length, self.written["table"] = length, torch.ones(length)
+        is_in_range.append(self.training or length <= len(self.written["table"]))
+        return y
+
+    run(grow_table)
+    assert all(is_in_range)
+
+
+def test_trial_passes_compile_nothing(tmp_path):
+    def count_graphs(function):
+        torch.compiler.reset()
+        counter = CompileCounter()
+        model = nn.Sequential(nn.Sequential(nn.Linear(6, 6), nn.ReLU()), function, nn.Linear(6, 3))
+        model[0].compile(backend=counter)
+        task = make_task(model, accuracy=lu.tasks.classification_accuracy)
+        result = train(task, samples=16, autocast="bfloat16")
+        after_training = counter.frame_count
+        lu.resume(result.save(tmp_path / "run.pt"), task=task)
+        return after_training, counter.frame_count
+
+    assert count_graphs(Stateful(log)) == count_graphs(nn.Linear(6, 6))
 
 
 def test_loss_with_its_own_generator_gets_no_warning(recwarn):
