@@ -239,8 +239,8 @@ def dry_run(plan: Plan) -> Plan:
 
     check_data(plan.task, plan.model, plan.batch_size)
     traits = probe_model(plan)
+    size = eval_batch_size(plan.task, plan.batch_size // plan.micro_batches)
     if not traits.collects_features:  # Otherwise the probe has checked the score, and left no features behind.
-        size = eval_batch_size(plan.task, plan.batch_size // plan.micro_batches)
         if plan.task.test.loader_options.get("batch_size", size) < size:
             plan = replace(plan, task=_check_test_batches(plan.task, plan.model, size))
         elif enlarged := enlarge_eval_batch(plan.task, plan.model, size):  # That trial has scored a batch.
@@ -248,6 +248,12 @@ def dry_run(plan: Plan) -> Plan:
             plan = replace(plan, task=_ignore_test_loader(plan.task))
         else:
             check_score(plan.task, plan.model, size)
+    if plan.task.test.loader_options.get("batch_size") == 1 < size:
+        warn(
+            "The test DataLoader has PyTorch's default batch size of 1. Evaluating single samples is slow, and changes "
+            "metrics that depend on the batch, such as a masked or contrastive loss. Unless your samples must be "
+            "evaluated one by one, pass that DataLoader the batch_size= that you train with."
+        )
 
     if traits.sparse and isinstance(method, (SyncSGD, BackupSGD)):
         raise ArgumentError(

@@ -1,5 +1,7 @@
 """Evaluation uses a test loader's smaller batches, and larger ones only where they leave the score unchanged."""
 
+import warnings
+
 import pytest
 import torch
 from recipes import X, Y, loss, train
@@ -40,6 +42,7 @@ def test_batch_grows_only_if_safe(width, last, metric, is_enlarged, monkeypatch)
 
 
 @pytest.mark.parametrize("size", [1, 2, 3])
+@pytest.mark.filterwarnings("ignore:.*batch size of 1")
 def test_smaller_batches_of_a_test_loader_may_differ_in_shape(size):
     def mean_square(model, batch):
         return model(batch).square().mean()
@@ -48,6 +51,37 @@ def test_smaller_batches_of_a_test_loader_may_differ_in_shape(size):
     result = train(lu.Task(nn.Linear(6, 3), X, loader, mean_square), samples=8)
     expected = sum(len(batch) * mean_square(result.model, batch).item() for batch in loader) / 7
     assert result.score == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("entry", ["train", "checkpoints", "processes", "collecting hook", "compare"])
+def test_loader_with_the_default_batch_size_gets_one_warning(entry, tmp_path, recwarn):
+    features = []
+
+    def loss_with_features(model, batch):
+        total = loss(model, batch) + sum(feature.mean() for feature in features)
+        features.clear()
+        return total
+
+    model = nn.Linear(6, 3)
+    metrics = [loss]
+    if entry == "collecting hook":
+        model.register_forward_hook(lambda module, inputs, output: features.append(output))
+        metrics = [loss_with_features, lu.tasks.classification_accuracy]
+    task = lu.Task(model, (X, Y), DataLoader(TensorDataset(X[:8], Y[:8])), *metrics)
+
+    warnings.simplefilter("always")
+    if entry == "compare":
+        lu.compare(task, [lu.SGD(), lu.Hogwild(2)], samples=32, batch_size=8, seeds=2, progress=False, cache=tmp_path)
+    else:
+        options = {"checkpoints": {"save": tmp_path / "run.pt", "save_every": 8}, "processes": {"engine": "processes"}}
+        train(task, samples=32, **options.get(entry, {}))
+    (message,) = [str(warning.message) for warning in recwarn if "batch size of 1" in str(warning.message)]
+    assert all(word in message for word in ("slow", "metrics", "batch_size="))
+
+
+def test_loader_of_single_samples_gets_no_warning_if_training_has_those_too(recwarn):
+    train(lu.Task(nn.Linear(6, 3), (X, Y), DataLoader(TensorDataset(X, Y)), loss), batch_size=1, samples=8)
+    assert not recwarn
 
 
 def test_loader_whose_batch_size_fails_is_scored_as_before_with_a_warning():
