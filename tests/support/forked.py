@@ -13,7 +13,7 @@ from unittest import mock
 
 import torch
 
-from minilayup.runtime.engines.spawning import get_context
+from minilayup.runtime.engines.spawning import PRELOAD, get_context
 
 NOTEBOOK_MODULES = ["ipykernel.kernelapp", "ipywidgets", "matplotlib.backends.backend_svg", "scipy.stats"]
 
@@ -25,6 +25,7 @@ def start_forkserver(modules=()):
     path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parent)]))
     with mock.patch.dict(os.environ, PYTHONPATH=path, MPLBACKEND="agg"):
         multiprocessing.forkserver.ensure_running()
+    multiprocessing.forkserver.set_forkserver_preload(PRELOAD)  # The library would not trust another server.
 
 
 class Forked:

@@ -51,7 +51,8 @@ class Processes:
     Args:
         start: The multiprocessing start method. "forkserver" forks workers almost instantly from a server that has
             imported PyTorch and stays alive until Python exits. "spawn" starts a new interpreter per worker, which
-            takes seconds. Default: "forkserver".
+            takes seconds. It is also used if other code, such as a ``DataLoader``, has started the fork server.
+            Default: "forkserver".
         patience: Seconds without a heartbeat after which a worker is considered hung.
     """
 

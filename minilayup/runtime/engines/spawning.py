@@ -12,7 +12,7 @@ import types
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
-from multiprocessing import spawn
+from multiprocessing import forkserver, spawn
 from multiprocessing.reduction import ForkingPickler
 from typing import Any, NamedTuple
 
@@ -28,6 +28,7 @@ from .shared_payload import PayloadPickler
 
 SHARED_MEMORY = "/dev/shm"
 MIN_FREE_DISK_BYTES = 2**24
+PRELOAD = ["minilayup.runtime.engines.preload"]
 
 IMPORT_HINT = "Move it to a separate file and import it from there (in a notebook, use %%writefile my_task.py)."
 UNPICKLABLE_HINT = (
@@ -55,11 +56,26 @@ def check_system(instead: str) -> None:
 
 
 def get_context(start: str) -> Any:
-    """Return the multiprocessing context for a start method. A forkserver preloads PyTorch for all its children."""
-    context = mp.get_context(start)
+    """Return the multiprocessing context for a start method, or for "spawn" if the fork server is unsafe to use."""
     if start == "forkserver":
-        context.set_forkserver_preload(["minilayup.runtime.engines.preload"])
-    return context
+        if _can_use_fork_server():
+            forkserver.set_forkserver_preload(PRELOAD)
+        else:
+            start = "spawn"
+    return mp.get_context(start)
+
+
+def _can_use_fork_server() -> bool:
+    """Return whether Python's only fork server has yet to start, or has imported nothing but `PRELOAD`.
+
+    One that a ``DataLoader`` has started imports the script. If that calls ``torch.cuda.is_available()``, none of the
+    server's children can use a GPU.
+    """
+    try:
+        server: Any = forkserver._forkserver
+        return server._forkserver_pid is None or server._preload_modules == PRELOAD
+    except AttributeError:  # These attributes are private, so another version of Python may lack them.
+        return False
 
 
 def make_coordination_folder() -> tempfile.TemporaryDirectory[str]:

@@ -45,9 +45,9 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
 
     Inside the function, `minilayup.layup` and ``torch.distributed.init_process_group`` find the other ranks. Each
     process uses one intra-op thread and starts its subprocesses, such as ``DataLoader`` workers, with the platform's
-    default method. NumPy and ``random`` are seeded differently on each rank. PyTorch's RNG state is the same on all
-    ranks until you seed it. The ranks inherit PyTorch's precision, cuDNN and determinism settings. They listen
-    only on loopback, whatever ``GLOO_SOCKET_IFNAME`` and ``NCCL_SOCKET_IFNAME`` say.
+    default method. NumPy and ``random`` are seeded differently on each rank. Seed PyTorch's RNG yourself, because its
+    state may be the same on all ranks. The ranks inherit PyTorch's precision, cuDNN and determinism settings. They
+    listen only on loopback, whatever ``GLOO_SOCKET_IFNAME`` and ``NCCL_SOCKET_IFNAME`` say.
 
     Ctrl-C and SIGTERM are passed on to the ranks, which then have 30 seconds to save a checkpoint and exit. A second
     Ctrl-C kills them at once. If the calling process is killed, the ranks receive SIGTERM.
@@ -57,7 +57,7 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
         ranks: Number of processes.
         *arguments: Positional arguments for the function.
         start: The start method: "forkserver" is fast, and "spawn" takes seconds to start a new interpreter. CUDA works
-            with both.
+            with both. If other code, such as a ``DataLoader``, has started the fork server, "spawn" is used instead.
 
     Returns:
         The return value of each rank. Tensors are returned on the CPU. The value must be picklable and fit into the
@@ -74,7 +74,7 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
     check_system("use lu.layerwise, which trains in this process")
     positive_int("ranks", ranks)
     needs_main = check_importable("the function", function)
-    get_context(start)  # Configures the process-wide forkserver, which `start_processes` looks up by name.
+    start = get_context(start).get_start_method()  # `start_processes` takes a name instead of a context.
     server = socket.create_server((LOOPBACK, 0))  # TCPStore itself would listen on all addresses.
     _, port = server.getsockname()
     store = TCPStore(LOOPBACK, port, is_master=True, wait_for_workers=False, master_listen_fd=server.detach())

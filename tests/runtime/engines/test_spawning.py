@@ -4,7 +4,8 @@ import runpy
 import subprocess
 import sys
 import threading
-from types import ModuleType
+from multiprocessing import forkserver
+from types import ModuleType, SimpleNamespace
 
 import fault_task
 import pytest
@@ -14,7 +15,7 @@ from common import slow_case
 import minilayup as lu
 from minilayup.errors import ArgumentError
 from minilayup.runtime.engines import process_state
-from minilayup.runtime.engines.spawning import suggest_startup_fixes
+from minilayup.runtime.engines.spawning import PRELOAD, get_context, suggest_startup_fixes
 
 LIBRARY_MODEL_SCRIPT = """
 import minilayup as lu
@@ -130,6 +131,44 @@ if __name__ == "__main__":
         print(int(result.model.visible), *lu.launch(get_visible, 1))
 """
 
+CHANGED_VARIABLE_SCRIPT = """
+import os
+import minilayup as lu
+
+os.environ["STAGE"] = "imported"
+
+def get_stage():
+    return os.environ["STAGE"]
+
+if __name__ == "__main__":
+    os.environ["STAGE"] = "changed"
+    print(*lu.launch(get_stage, 1))
+"""
+
+LOADER_SCRIPT = """
+import multiprocessing, os
+import torch
+import minilayup as lu
+
+IMPORTED_BY = os.getpid()  # A process that has inherited the import would also inherit an initialized CUDA driver.
+
+def is_fresh():
+    return IMPORTED_BY == os.getpid()
+
+def loss(model, batch):
+    model.is_fresh.fill_(is_fresh())
+    return model(batch).mean()
+
+if __name__ == "__main__":
+    multiprocessing.set_forkserver_preload(["script"])  # What Python 3.14 does by default.
+    list(torch.utils.data.DataLoader([0], num_workers=1, multiprocessing_context="forkserver"))
+    model = torch.nn.Linear(4, 1)
+    model.register_buffer("is_fresh", torch.tensor(False))
+    task = lu.Task(model, torch.ones(8, 4), torch.ones(8, 4), loss)
+    result = lu.train(task, lu.SGD(), samples=8, batch_size=8, engine="processes", progress=False)
+    print(bool(result.model.is_fresh), *lu.launch(is_fresh, 1))
+"""
+
 
 def train_in_processes(task):
     return lu.train(task, lu.LayUp(2), samples=80, batch_size=8, engine="processes", progress=False)
@@ -169,6 +208,11 @@ def test_lambda_and_top_level_function_share_the_globals_of_a_script(tmp_path):
 @pytest.mark.slow
 def test_workers_import_few_modules_with_any_optimizer(tmp_path):
     assert float(run_script(WORKER_IMPORTS_SCRIPT, tmp_path)) < 50  # torch._dynamo imports about 800.
+
+
+@pytest.mark.slow
+def test_workers_and_ranks_avoid_the_fork_server_of_a_data_loader(tmp_path):
+    assert run_script(LOADER_SCRIPT, tmp_path) == "True True"
 
 
 @pytest.mark.slow
@@ -255,3 +299,30 @@ def test_workers_import_the_script_with_the_current_visible_devices(tmp_path, mo
     monkeypatch.setattr(process_state, "_AT_CUDA_INIT", {})  # An earlier test may have used a GPU.
     run_as_main(VISIBLE_DEVICES_SCRIPT, tmp_path)
     assert capsys.readouterr().out == "5 5\n7 7\n"
+
+
+def test_workers_see_a_variable_that_the_parent_has_changed_since_the_import(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("STAGE", "initial")
+    run_as_main(CHANGED_VARIABLE_SCRIPT, tmp_path)
+    assert capsys.readouterr().out == "changed\n"
+
+
+@pytest.mark.parametrize(
+    ("server", "expected"),
+    [
+        (SimpleNamespace(_forkserver_pid=None, _preload_modules=["__main__"]), "forkserver"),
+        (SimpleNamespace(_forkserver_pid=7, _preload_modules=PRELOAD), "forkserver"),
+        (SimpleNamespace(_forkserver_pid=7, _preload_modules=["__main__"]), "spawn"),
+        (SimpleNamespace(_forkserver_pid=7, _preload_modules=["__main__", *PRELOAD]), "spawn"),
+        (SimpleNamespace(_forkserver_pid=7), "spawn"),
+        (SimpleNamespace(_preload_modules=PRELOAD), "spawn"),
+        (None, "spawn"),
+    ],
+    ids=["not started", "ours", "another", "more imports", "no preload list", "no pid", "no server"],
+)
+def test_fork_server_is_used_only_if_its_imports_are_known(server, expected, monkeypatch):
+    if server is None:
+        monkeypatch.delattr(forkserver, "_forkserver")
+    else:
+        monkeypatch.setattr(forkserver, "_forkserver", server)
+    assert [get_context("forkserver").get_start_method() for _ in range(2)] == [expected] * 2
