@@ -11,6 +11,7 @@ import os
 import pickle
 import shutil
 import signal
+import threading
 import traceback
 import warnings
 from dataclasses import dataclass
@@ -35,6 +36,7 @@ from ..run import Diverged
 from ..threads import ProgramError, Stop
 from .assembly import Assembly
 from .attributes import Attributes, find_changed_attributes
+from .children import wait_for_parent_exit
 from .process_state import get_library_rng_states, reset_start_method, seeded, set_library_rng_states
 from .shared_payload import SharedPayload, verify_blocks
 from .signals import handle_in_this_process
@@ -134,6 +136,7 @@ class Failed:
 
 def main(config: WorkerConfig, pipe: Connection) -> None:
     """Run a worker process and report its outcome to the parent through ``pipe``."""
+    threading.Thread(target=_exit_with_parent, args=[config.folder], daemon=True).start()
     reset_start_method()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C and stops the workers
     if config.is_saved:
@@ -143,7 +146,7 @@ def main(config: WorkerConfig, pipe: Connection) -> None:
     try:
         _train_and_report(config, pipe)
     except OSError:  # the pipe to the parent is broken
-        _exit_as_orphan(config.folder)
+        _exit_with_parent(config.folder)
     finally:
         pipe.close()
         # CUDA IPC memory that a worker does not release stays allocated until the parent exits.
@@ -194,14 +197,11 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection) -> Finished:
     run.random(rank).setstate(config.peer_rng_state)
 
     def on_tick() -> None:
-        try:
-            if pipe.poll():
-                pipe.recv()
-                clock.stop()
-            elif config.is_watched and not clock.is_paused:
-                pipe.send(Progress({program.index: run.trace.export_counts(program.index) for program in programs}))
-        except (EOFError, OSError):
-            _exit_as_orphan(config.folder)
+        if pipe.poll():
+            pipe.recv()
+            clock.stop()
+        elif config.is_watched and not clock.is_paused:
+            pipe.send(Progress({program.index: run.trace.export_counts(program.index) for program in programs}))
 
     announced = None
 
@@ -238,8 +238,9 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection) -> Finished:
     )
 
 
-def _exit_as_orphan(folder: Path) -> NoReturn:
-    """Delete the run's temporary directory and exit, after the parent process has died."""
+def _exit_with_parent(folder: Path) -> NoReturn:
+    """Wait until the parent has died or closed this process, then delete the run's temporary directory and exit."""
+    wait_for_parent_exit()
     shutil.rmtree(folder, ignore_errors=True)
     os._exit(1)
 

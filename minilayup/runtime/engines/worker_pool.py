@@ -153,6 +153,8 @@ class WorkerPool:
             if process.exitcode is None:
                 process.kill()
                 process.join()
+            # If the fork server has died, a running worker has an exit code too. It exits when it is closed.
+            process.close()
         for pipe in self._pipes.values():
             pipe.close()
 
