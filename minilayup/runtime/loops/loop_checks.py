@@ -138,7 +138,7 @@ class LoopChecks:
 
     def can_clip(self, parameters: list[Tensor]) -> bool:
         """Return whether ``clip_grad_norm_`` works as usual, because it finds unscaled gradients and misses none."""
-        has_grads = any(parameter.grad is not None for parameter in parameters)
+        has_grads = any(parameter.requires_grad and parameter.grad is not None for parameter in parameters)
         return has_grads and self._unstepped.isdisjoint(parameters) and not self.has_scaler
 
     def on_step_end(self, optimizer: Optimizer) -> None:

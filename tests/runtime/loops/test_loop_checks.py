@@ -136,6 +136,16 @@ def test_gradients_that_remain_on_exit_are_reported_unless_the_loop_has_failed()
         raise KeyError
 
 
+def test_leftover_gradient_of_a_frozen_layer_does_not_hide_useless_clipping():
+    model = make_mlp()
+    train(model, make_batches(1))
+    model[0].requires_grad_(False)
+    with pytest.warns(UserWarning, match="clip_grad_norm_ has no effect"), lu.layerwise(model):
+        train(model, make_batches(1))
+        assert model[0].weight.grad is not None
+        clip_grad_norm_(model.parameters(), 0.01)
+
+
 def test_other_models_and_later_code_use_plain_torch():
     model, other = make_twins()
     optimizer = optim.Adam(model.parameters())
