@@ -34,7 +34,7 @@ jobs:
       fail-fast: false
       matrix:
         target: [test-slow, test-gpu, test-browser, test-grading, test-hosts, test-minimum, soak]
-    runs-on: ubuntu-latest # It has g++, Node.js, Chrome, iproute2 and Miniconda.
+    runs-on: ubuntu-24.04 # It has g++, Node.js, Chrome, iproute2 and Miniconda, which 26.04 lacks.
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v6

@@ -31,6 +31,7 @@ def test_weekly_workflow_runs_every_suite_in_full():
     job = yaml.safe_load((ROOT / ".github/workflows/checks.yml").read_text("utf-8"))["jobs"]["all"]
     assert job["strategy"]["matrix"]["target"] == SUITES
     assert "SUBSET" not in str(job)
+    assert job["runs-on"] == "ubuntu-24.04"  # Newer images lack the conda that test-minimum needs.
 
 
 @pytest.mark.skipif(os.name != "posix", reason="Needs bash.")
