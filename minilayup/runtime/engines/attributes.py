@@ -88,9 +88,8 @@ def warn_about_lost_attributes(plan: Plan, model: nn.Module, changes: Attributes
     The loss may contain a collective, so all ranks of ``group`` call this together, and make the same passes.
     """
     names_by_rank = group.all_gather(list(changes))
-    by_key: dict[str, str] = {}  # Many layers may have the same attribute. They are tried together, and one is named.
-    for name in sorted(set().union(*names_by_rank)):
-        by_key.setdefault(name.split(".")[-1], name)
+    # Many layers may have the same attribute. They are tried together, and the warning names the first.
+    by_key = {name.split(".")[-1]: name for name in sorted(set().union(*names_by_rank), reverse=True)}
     if not by_key:
         return
     try:

@@ -9,8 +9,9 @@ from __future__ import annotations
 import copy
 import math
 import sys
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -146,7 +147,7 @@ def check_data(task: Task, model: nn.Module, batch_size: int) -> None:
         indices = is_nonfinite.to(torch.uint8).argsort(descending=True, stable=True)[:batch_size]
         batch = to_device(samples.batch(indices), device)
 
-        with force_eager(), _trial_call(f"the loss of {split} samples with NaN or infinite values", batch, device):
+        with _trial_call(f"the loss of {split} samples with NaN or infinite values", batch, device):
             loss = float(call_metric(task.loss, copy_model(model, lazy_clone), batch))
         if not math.isfinite(loss):
             raise ArgumentError(
@@ -162,10 +163,14 @@ def load_trial_batch(plan: Plan, device: torch.device, start: int = 0) -> Any:
     return plan.task.batch(indices % len(plan.task.train), device, plan.seed, 0)
 
 
-def force_eager() -> AbstractContextManager[Any]:
-    """Return a context in which compiled code runs without compilation, because a trial would need its own graphs."""
-    is_compiler_loaded = "torch._dynamo" in sys.modules  # Loading it takes seconds and needs a writable cache folder.
-    return torch.compiler.set_stance("force_eager") if is_compiler_loaded else nullcontext()
+@contextmanager
+def isolate_trial(plan: Plan) -> Iterator[None]:
+    """Keep a trial pass from compiling graphs of its own, from changing the RNG state and from issuing warnings."""
+    # Importing the compiler would take seconds, and needs a writable cache folder.
+    stance = torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
+    with stance, preserve_global_state(plan.devices), warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # For example, flex_attention warns that it is not compiled.
+        yield
 
 
 def prepare_trial_passes(plan: Plan) -> list[Callable[[nn.Module], float]]:
@@ -180,13 +185,13 @@ def prepare_trial_passes(plan: Plan) -> list[Callable[[nn.Module], float]]:
 
 
 def _compute_trial_score(plan: Plan, batch: Any, model: nn.Module) -> float:
-    with force_eager(), preserve_global_state(plan.devices), eval_mode(model):
+    with isolate_trial(plan), eval_mode(model):
         return score_batch(plan.task, model, copy.deepcopy(batch))
 
 
 def _compute_trial_loss(plan: Plan, batch: Any, model: nn.Module) -> float:
     loss = apply_formats(plan.task.loss, plan.devices[0], plan.autocast, plan.channels_last)
-    with force_eager(), preserve_global_state(plan.devices):
+    with isolate_trial(plan):
         return loss(model, copy.deepcopy(batch)).item()
 
 

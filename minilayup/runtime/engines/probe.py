@@ -23,7 +23,7 @@ from ..plan import Plan
 from ..traits import Traits
 from .custom_state import walk
 from .divergence import get_magnitude
-from .preflight import check_score, find_unused, force_eager, leaves, load_trial_batch, try_loss
+from .preflight import check_score, find_unused, isolate_trial, leaves, load_trial_batch, try_loss
 from .process_state import preserve_global_state
 from .reassignment import disable_flattening, has_moved
 
@@ -78,9 +78,8 @@ def probe_model(plan: Plan) -> Traits:
             return loss_function(module, load_trial_batch(plan, device, index))
 
         suspects = _find_side_channels(plan)
-        with force_eager():  # Compiled code would not notice the hooks that the trial adds.
-            is_shared = has_threads and suspects and _do_passes_interfere(plan, compute_loss, list(suspects))
-            collects_features = bool(suspects and task.accuracy) and _does_scoring_change_the_loss(plan, compute_loss)
+        is_shared = has_threads and suspects and _do_passes_interfere(plan, compute_loss, list(suspects))
+        collects_features = bool(suspects and task.accuracy) and _does_scoring_change_the_loss(plan, compute_loss)
     return Traits(
         unused=tuple(unused),
         sparse=tuple(sparse),
@@ -193,7 +192,7 @@ def _do_passes_interfere(plan: Plan, compute_loss: ComputeLoss, modules: list[nn
                             raise TimeoutError
 
         pool = ThreadPoolExecutor(1, initializer=partial(select_device, plan.devices[0]))
-        with preserve_global_state(plan.devices), pool, ExitStack() as hooks:
+        with isolate_trial(plan), pool, ExitStack() as hooks:  # Compiled code would not notice these hooks.
             for module in modules:
                 hooks.enter_context(copies.get(module, module).register_forward_hook(interrupt))
             return compute_loss(model, 0)
@@ -215,9 +214,10 @@ def _does_scoring_change_the_loss(plan: Plan, compute_loss: ComputeLoss) -> bool
     """Return whether the first loss after an evaluation differs, as when a hook fills a list that the loss empties."""
 
     def run_pass() -> Tensor:
-        with preserve_global_state(plan.devices):
+        with isolate_trial(plan):
             return compute_loss(copy_model(plan.model, lazy_clone), 0).detach()
 
     expected = run_pass()
-    check_score(plan.task, plan.model, plan.batch_size // plan.micro_batches)
+    with isolate_trial(plan):
+        check_score(plan.task, plan.model, plan.batch_size // plan.micro_batches)
     return not torch.equal(run_pass(), expected) and torch.equal(run_pass(), expected)

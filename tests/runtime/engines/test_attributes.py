@@ -2,6 +2,7 @@
 
 import copy
 import threading
+import warnings
 from collections import Counter, OrderedDict, defaultdict, deque
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -13,7 +14,6 @@ import torch.distributed as dist
 from common import slow_case
 from recipes import X, assert_same, loss, make_task, train, train_plain
 from torch import nn
-from torch._dynamo.testing import CompileCounter
 
 import minilayup as lu
 from minilayup.runtime.engines import attributes
@@ -230,16 +230,27 @@ def test_table_in_a_dict_covers_the_trial_batches():
 def test_trial_passes_compile_nothing(tmp_path):
     def count_graphs(function):
         torch.compiler.reset()
-        counter = CompileCounter()
+        graphs = []
         model = nn.Sequential(nn.Sequential(nn.Linear(6, 6), nn.ReLU()), function, nn.Linear(6, 3))
-        model[0].compile(backend=counter)
+        model[0].compile(backend=lambda graph, inputs: graphs.append(graph) or graph.forward)
         task = make_task(model, accuracy=lu.tasks.classification_accuracy)
         result = train(task, samples=16, autocast="bfloat16")
-        after_training = counter.frame_count
+        after_training = len(graphs)
         lu.resume(result.save(tmp_path / "run.pt"), task=task)
-        return after_training, counter.frame_count
+        return after_training, len(graphs)
 
-    assert count_graphs(Stateful(log)) == count_graphs(nn.Linear(6, 6))
+    assert count_graphs(Stateful(log)) == count_graphs(nn.Linear(6, 6)) != (0, 0)
+
+
+def test_code_that_expects_compilation_does_not_warn_in_trial_passes(recwarn):
+    @torch.compile(backend="eager")
+    def attend(y):  # Like flex_attention.
+        if not torch.compiler.is_compiling():
+            warnings.warn("Not compiled.", stacklevel=1)
+        return y.tanh()
+
+    run(lambda self, y: attend(y))
+    assert not [warning for warning in recwarn if warning.category is UserWarning]
 
 
 def test_loss_with_its_own_generator_gets_no_warning(recwarn):

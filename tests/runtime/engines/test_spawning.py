@@ -150,10 +150,10 @@ import multiprocessing, os
 import torch
 import minilayup as lu
 
-IMPORTED_BY = os.getpid()  # A process that has inherited the import would also inherit an initialized CUDA driver.
+vars(torch).setdefault("initialized_by", os.getpid())  # Like the CUDA driver, which a forked child cannot use.
 
 def is_fresh():
-    return IMPORTED_BY == os.getpid()
+    return torch.initialized_by == os.getpid()
 
 def loss(model, batch):
     model.is_fresh.fill_(is_fresh())
