@@ -219,10 +219,12 @@ class StartArgument:
         del self._preparation["name"]
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _load_argument, (bytes(ForkingPickler.dumps(self._value)), self._environment, self._preparation)
+        pickled = bytes(ForkingPickler.dumps(self._value))
+        return _load_argument, (pickled, self._environment, self._preparation, torch.initial_seed())
 
 
-def _load_argument(pickled: bytes, environment: dict[str, str], preparation: dict[str, Any]) -> Any:
+def _load_argument(pickled: bytes, environment: dict[str, str], preparation: dict[str, Any], seed: int) -> Any:
+    torch.default_generator.manual_seed(seed)  # With any start method, all processes begin with the same RNG state.
     inherit_environment(environment)
     spawn.prepare(preparation)
     inherit_environment(environment)  # The script may have set variables that the parent has changed since.

@@ -45,9 +45,9 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
 
     Inside the function, `minilayup.layup` and ``torch.distributed.init_process_group`` find the other ranks. Each
     process uses one intra-op thread and starts its subprocesses, such as ``DataLoader`` workers, with the platform's
-    default method. NumPy and ``random`` are seeded differently on each rank. Seed PyTorch's RNG yourself, because its
-    state may be the same on all ranks. The ranks inherit PyTorch's precision, cuDNN and determinism settings. They
-    listen only on loopback, whatever ``GLOO_SOCKET_IFNAME`` and ``NCCL_SOCKET_IFNAME`` say.
+    default method. NumPy and ``random`` are seeded differently on each rank. PyTorch's RNG state is the same on all
+    ranks until you seed it. The ranks inherit PyTorch's precision, cuDNN and determinism settings. They listen
+    only on loopback, whatever ``GLOO_SOCKET_IFNAME`` and ``NCCL_SOCKET_IFNAME`` say.
 
     Ctrl-C and SIGTERM are passed on to the ranks, which then have 30 seconds to save a checkpoint and exit. A second
     Ctrl-C kills them at once. If the calling process is killed, the ranks receive SIGTERM.

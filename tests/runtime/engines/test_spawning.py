@@ -166,7 +166,7 @@ if __name__ == "__main__":
     model.register_buffer("is_fresh", torch.tensor(False))
     task = lu.Task(model, torch.ones(8, 4), torch.ones(8, 4), loss)
     result = lu.train(task, lu.SGD(), samples=8, batch_size=8, engine="processes", progress=False)
-    print(bool(result.model.is_fresh), *lu.launch(is_fresh, 1))
+    print(bool(result.model.is_fresh), *lu.launch(is_fresh, 1), torch.equal(*lu.launch(torch.rand, 2, 4)))
 """
 
 
@@ -212,7 +212,7 @@ def test_workers_import_few_modules_with_any_optimizer(tmp_path):
 
 @pytest.mark.slow
 def test_workers_and_ranks_avoid_the_fork_server_of_a_data_loader(tmp_path):
-    assert run_script(LOADER_SCRIPT, tmp_path) == "True True"
+    assert run_script(LOADER_SCRIPT, tmp_path) == "True True True"
 
 
 @pytest.mark.slow
