@@ -187,8 +187,11 @@ def _load_result(plan: Plan, state: dict[str, Any], settings: dict[str, Any]) ->
     result = assembly.evaluator.result(plan.method, settings)
 
     trial = copy_model(plan.model, lazy_clone)  # One training pass shows which attributes the run has changed.
-    _, compute_loss = prepare_trial_passes(plan)
-    compute_loss(trial)
+    try:
+        _, compute_loss = prepare_trial_passes(plan)
+        compute_loss(trial)
+    except Exception as error:  # Without compilation, the pass may need too much memory.
+        warn(f"The model's plain attributes were not fully checked, because a trial pass raised {error!r}.")
     warn_about_lost_attributes(plan, result.model, find_changed_attributes(plan.model, [trial]))
     return replace(result, waiting=[], state=state.copy)
 

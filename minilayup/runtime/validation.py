@@ -250,9 +250,9 @@ def dry_run(plan: Plan) -> Plan:
             check_score(plan.task, plan.model, size)
     if plan.task.test.loader_options.get("batch_size") == 1 < size:
         warn(
-            "The test DataLoader has PyTorch's default batch size of 1. Evaluating single samples is slow, and changes "
-            "metrics that depend on the batch, such as a masked or contrastive loss. Unless your samples must be "
-            "evaluated one by one, pass that DataLoader the batch_size= that you train with."
+            "The test DataLoader has a batch size of 1, which is PyTorch's default. Evaluating single samples is slow, "
+            "and changes metrics that depend on the batch, such as a masked or contrastive loss. Unless your samples "
+            "must be evaluated one by one, pass that DataLoader the batch_size= that you train with."
         )
 
     if traits.sparse and isinstance(method, (SyncSGD, BackupSGD)):

@@ -49,12 +49,12 @@ def _compare(before: Any, after: Any, prefix: str, seen: set[int]) -> Iterator[t
     if id(after) in seen or type(before) is not type(after):
         return
     seen.add(id(after))
-    members = getattr(after, "__dict__", {})
-    for key, value in {**members, **members.get("_modules", {})}.items():
+    originals = _get_members(before)
+    for key, value in _get_members(after).items():
+        original = originals.get(key, getattr(type(before), key, None))  # getattr(before) would run a cached property.
+        if value is original or key == "training":
+            continue
         with suppress(Exception):  # Not every value can be read, such as a tensor that was stored inside vmap.
-            original = getattr(before, key, None)
-            if value is original or key == "training":
-                continue
             if _is_data(value):
                 if not _is_equal(value, original):
                     yield prefix + key, _serialize(value)
@@ -64,10 +64,17 @@ def _compare(before: Any, after: Any, prefix: str, seen: set[int]) -> Iterator[t
                 yield from _compare(original, value, f"{prefix}{key}.", seen)
 
 
+def _get_members(owner: Any) -> dict[str, Any]:
+    members = getattr(owner, "__dict__", {})
+    return {**members, **members.get("_modules", {})}
+
+
 def _is_data(value: Any) -> bool:
     if isinstance(value, tuple):
         return len(value) <= MAX_TUPLE_LENGTH and all(map(_is_data, value))
-    return type(value) is Tensor or isinstance(value, (Number, str, NoneType, np.ndarray, np.generic))
+    return type(value) is Tensor or isinstance(
+        value, (Number, str, NoneType, np.ndarray, np.generic, torch.dtype, torch.device)
+    )
 
 
 def _is_equal(value: Any, original: Any) -> bool:

@@ -1,9 +1,11 @@
 """A plain attribute that the forward pass changes gets a warning if, and only if, the output depends on it."""
 
 import copy
+import io
 import threading
 import warnings
 from collections import Counter, OrderedDict, defaultdict, deque
+from functools import cached_property
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -212,6 +214,25 @@ def test_unchanged_table_is_not_serialized(table):
         assert list(attributes.find_changed_attributes(before, [after])) == ["table"]
 
 
+def test_cached_property_of_the_initial_model_is_not_computed():
+    class Normalized(nn.Linear):
+        @cached_property
+        def direction(self):
+            return self.weight / self.weight.norm()
+
+    before, after = Normalized(2, 2), Normalized(2, 2)
+    assert after.direction.requires_grad
+    assert list(attributes.find_changed_attributes(before, [after])) == ["direction"]
+    assert "direction" not in vars(before)
+
+
+def test_key_of_a_cache_is_kept_with_its_device_and_dtype():
+    after = nn.Identity()
+    after.key = (3, torch.device("cpu"), torch.float32)
+    changes = attributes.find_changed_attributes(nn.Identity(), [after])
+    assert torch.load(io.BytesIO(changes["key"]), weights_only=False) == after.key
+
+
 def test_table_in_a_dict_covers_the_trial_batches():
     """On a GPU, an index beyond the table would be a device-side assertion, and make the trained model unusable."""
     is_in_range = []
@@ -295,6 +316,19 @@ def test_reading_a_checkpoint_warns_too(tmp_path):
         run(initialize, save=tmp_path / "run.pt")
     with warns_about("is_ready"):
         lu.resume(tmp_path / "run.pt", task=make_task(create_model(initialize)))
+
+
+def test_failed_trial_pass_does_not_prevent_reading_a_checkpoint(tmp_path):
+    @torch.compile(backend="eager")
+    def attend(y):
+        if not torch.compiler.is_compiling():
+            raise MemoryError
+        return y.tanh()
+
+    task = make_task(lambda: create_model(lambda self, y: attend(y)))
+    result = train(task, samples=16)
+    with pytest.warns(UserWarning, match="not fully checked.*MemoryError"):
+        assert_same(lu.resume(result.save(tmp_path / "run.pt"), task=task).model, result.model)
 
 
 def test_unreadable_test_data_do_not_cost_the_model():
