@@ -33,6 +33,7 @@ from ..plan import Plan
 from .group import ALONE, Group
 from .preflight import prepare_trial_passes
 
+DATA_TYPES = (Number, str, NoneType, np.ndarray, np.generic, torch.dtype, torch.device)
 MAX_TUPLE_LENGTH = 8  # A short tuple is one value, such as the state of an LSTM. A longer one may be a log.
 
 # Serialized values by dotted name. None stands for a container or another object that the forward pass has created.
@@ -72,9 +73,7 @@ def _get_members(owner: Any) -> dict[str, Any]:
 def _is_data(value: Any) -> bool:
     if isinstance(value, tuple):
         return len(value) <= MAX_TUPLE_LENGTH and all(map(_is_data, value))
-    return type(value) is Tensor or isinstance(
-        value, (Number, str, NoneType, np.ndarray, np.generic, torch.dtype, torch.device)
-    )
+    return type(value) is Tensor or isinstance(value, DATA_TYPES)
 
 
 def _is_equal(value: Any, original: Any) -> bool:
