@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import os
 import pickle
+import secrets
 import shutil
 import sys
 import tempfile
@@ -29,6 +30,9 @@ from .shared_payload import PayloadPickler
 SHARED_MEMORY = "/dev/shm"
 MIN_FREE_DISK_BYTES = 2**24
 PRELOAD = ["minilayup.runtime.engines.preload"]
+# PyTorch's initial seed in all child processes, as if they had one fork server. This process's own seed would make
+# them repeat the numbers that it has drawn.
+CHILD_SEED = secrets.randbits(63)
 
 IMPORT_HINT = "Move it to a separate file and import it from there (in a notebook, use %%writefile my_task.py)."
 UNPICKLABLE_HINT = (
@@ -220,11 +224,11 @@ class StartArgument:
 
     def __reduce__(self) -> tuple[Any, ...]:
         pickled = bytes(ForkingPickler.dumps(self._value))
-        return _load_argument, (pickled, self._environment, self._preparation, torch.initial_seed())
+        return _load_argument, (pickled, self._environment, self._preparation, CHILD_SEED)
 
 
 def _load_argument(pickled: bytes, environment: dict[str, str], preparation: dict[str, Any], seed: int) -> Any:
-    torch.default_generator.manual_seed(seed)  # With any start method, all processes begin with the same RNG state.
+    torch.default_generator.manual_seed(seed)
     inherit_environment(environment)
     spawn.prepare(preparation)
     inherit_environment(environment)  # The script may have set variables that the parent has changed since.

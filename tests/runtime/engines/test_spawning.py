@@ -326,3 +326,10 @@ def test_fork_server_is_used_only_if_its_imports_are_known(server, expected, mon
     else:
         monkeypatch.setattr(forkserver, "_forkserver", server)
     assert [get_context("forkserver").get_start_method() for _ in range(2)] == [expected] * 2
+
+
+def test_ranks_do_not_repeat_the_random_numbers_of_their_parent():
+    torch.manual_seed(0)
+    first, second = lu.launch(torch.rand, 2, 4)
+    assert torch.equal(first, second)
+    assert not torch.equal(first, torch.rand(4))
