@@ -79,6 +79,8 @@ def _is_data(value: Any) -> bool:
 def _is_equal(value: Any, original: Any) -> bool:
     if type(value) is type(original) is Tensor:
         return has_same_values(value, original)
+    if isinstance(value, tuple) and isinstance(original, tuple):
+        return len(value) == len(original) and all(map(_is_equal, value, original))
     return np.array_equal(value, original)
 
 

@@ -2,7 +2,6 @@
 
 import copy
 import io
-import threading
 import warnings
 from collections import Counter, OrderedDict, defaultdict, deque
 from functools import cached_property
@@ -193,16 +192,24 @@ def test_items_of_containers_are_not_read(create, initial):
 
 
 @pytest.mark.parametrize("engine", ["virtual", "processes"])
-def test_log_is_neither_sent_nor_copied(engine):
-    def log_lock(self, y):
-        self.helper.history.append(threading.Lock())  # Copying or pickling it would fail.
+def test_log_is_neither_sent_nor_copied(engine, tmp_path):
+    class Entry:
+        def __getattribute__(self, name):
+            (tmp_path / name).touch()  # Unlike a counter, a file also shows what a worker process has read.
+            return super().__getattribute__(name)
+
+    def log_entry(self, y):
+        self.helper.history.append(Entry())
         return fade_in(self, y)
 
     with warns_about("steps"):
-        run(log_lock, engine=engine)
+        run(log_entry, engine=engine)
+    assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("table", [torch.ones(3), np.ones(3)], ids=["tensor", "array"])
+@pytest.mark.parametrize(
+    "table", [torch.ones(3), np.ones(3), (torch.ones(3), torch.ones(2))], ids=["tensor", "array", "tuple"]
+)
 def test_unchanged_table_is_not_serialized(table):
     before = nn.Identity()
     before.table = table
@@ -210,7 +217,7 @@ def test_unchanged_table_is_not_serialized(table):
     with patch.object(attributes, "_serialize") as serialize:
         assert not attributes.find_changed_attributes(before, [after])
         serialize.assert_not_called()
-        after.table[0] = 2
+        (after.table[0] if isinstance(table, tuple) else after.table)[0] = 2
         assert list(attributes.find_changed_attributes(before, [after])) == ["table"]
 
 
