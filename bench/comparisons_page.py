@@ -38,7 +38,7 @@ CONTROLS = {  # The long run's name and stage, and the score of each row.
     "No gossip: the same with new BatchNorm statistics": (*NO_GOSSIP, "accuracy_with_new_statistics"),
     "No gossip: worker 0 alone": (*NO_GOSSIP, "accuracy_of_worker_0"),
     "LayUp, two real processes": ("layup in two processes", "final", "accuracy"),
-    "DDP, eight workers with batches of 48 and the recipe's setting": ("ddp", "small_control", "accuracy"),
+    "Eight, batches of 48: DDP at half the rate, unclipped": ("ddp", "small_final", "accuracy"),
 }
 
 
@@ -60,18 +60,20 @@ def get_final_runs(name: str, stage: str = "final") -> dict[int, Any]:
             # The virtual clock charges the same time for a batch of any size. Charge the same per sample instead.
             scale = run.get("batch_size", cifar10.BATCH_SIZE) / cifar10.BATCH_SIZE
             times = [scale * seconds for seconds in run["curve"]["seconds"]]
-            runs[run["seed"]] = run | {"times": times, "seconds": times[-1]}
+            runs[run["seed"]] = run | {"times": times, "seconds": times[-1], "is_scaled": scale != 1}
     return runs
 
 
 def group_final_runs() -> dict[str, dict[str, dict[int, Any]]]:
     """Return the long runs on CIFAR-10 by group, recipe and seed. The first recipe of a group is its baseline."""
     slow_ddp = get_final_runs("ddp")[0] | load("cifar10")["timing"]["ddp with a straggler"]
+    # DDP has two long runs with small batches. The better one has the recipe's setting, like LayUp's runs.
+    small_stages = {"ddp": "small_control", "layup": "small_final", "layup-one-way": "small_final"}
     return {
         "Three workers": {name: get_final_runs(name) for name in REPLICATED},
         "Three, one 4× slower": {"ddp": {0: slow_ddp}, "layup": get_final_runs("layup with a straggler")},
         "Eight workers": {name: get_final_runs(name, "eight_final") for name in ("ddp", "layup")},
-        "Eight, batches of 48": {name: get_final_runs(name, "small_final") for name in REPLICATED},
+        "Eight, batches of 48": {name: get_final_runs(name, stage) for name, stage in small_stages.items()},
         "Shared weights": {name: get_final_runs(name) for name in ("sgd", "pd-asgd", "hogwild")},
     }
 
@@ -81,7 +83,8 @@ def render_cifar10() -> str:
 
     def make_cells(runs: dict[int, Any], rivals: dict[int, Any], score: str = "accuracy") -> list[str]:
         gaps = [format_gap(runs[seed]["accuracy"] - rivals[seed]["accuracy"], 2) for seed in runs if seed in rivals]
-        times = [f"{run['seconds']:,.0f}" for run in runs.values() if run["engine"] == "virtual"]
+        simulated = [run for run in runs.values() if run["engine"] == "virtual"]
+        times = [f"{run['seconds']:,.0f}" + " (scaled)" * run["is_scaled"] for run in simulated]
         cells = ", ".join(f"{run[score]:.2%}" for run in runs.values()), ", ".join(gaps), " and ".join(times)
         return [cell or "–" for cell in cells]
 

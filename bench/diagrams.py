@@ -19,6 +19,7 @@ from minilayup.runtime.results.plotting import draw_curve
 FOLDER = Path(__file__).parents[1] / "notebooks" / "figures"
 CURVES = Path(__file__).parents[1] / "data" / "results" / "cifar10_curves.svg"
 GRAY, BLUE, GREEN, PINK = "#E4E4E4", "#BBDBEE", "#B5E3D6", "#EED0E0"
+SCALED = "scaled by 48/128"  # Marks the times that the virtual clock did not report itself.
 
 
 def create_axes(width, height):
@@ -132,8 +133,11 @@ def draw_cifar10():
             seconds = np.mean([run["seconds"] for run in runs.values()])
             color = "#0072B2" if k else "#777777"  # The first row is the baseline.
             dots.plot(accuracies, [k] * len(runs), "o", color=color, markeredgecolor="white", markersize=7)
-            bars.bar_label(bars.barh(k, seconds, 0.65, color=color), fmt="{:,.0f}", padding=3)
-            lines.append(f"{title}: {RECIPES[name]} reaches {accuracies} percent in {seconds:.0f} virtual seconds.")
+            note, hatch = (f" ({SCALED})", "////") if runs[0]["is_scaled"] else ("", None)
+            bar = bars.barh(k, seconds, 0.65, color=color, hatch=hatch, edgecolor="white", linewidth=0)
+            bars.bar_label(bar, [f"{seconds:,.0f}{note}"], padding=3)
+            time = f"{seconds:.0f} virtual seconds{note}"
+            lines.append(f"{title}: {RECIPES[name]} reaches {accuracies} percent in {time}.")
         dots.set_title(title, loc="left", weight="bold", size="medium")
         dots.set(yticks=range(len(group)), yticklabels=[RECIPES[name] for name in group], ylim=(len(group) - 0.5, -0.5))
         dots.grid(color=GRAY)
@@ -143,7 +147,7 @@ def draw_cifar10():
             axes.margins(x=0.2)
     dots.locator_params("x", integer=True)
     dots.set(xlabel="Final test accuracy (%), one dot per seed")
-    bars.set(xlabel="Simulated time (virtual seconds)", xticks=[])
+    bars.set(xlabel="Simulated time (virtual s), free network", xticks=[])
     figure.set_label(" ".join(lines))  # The SVG stores it, so that a test can compare the values with the results.
     return figure
 
@@ -164,6 +168,9 @@ def draw_cifar10_curves() -> Figure:
                 draw_curve(by_time, k, run["times"], accuracy, **style)
                 lines.append(f"{title}: {RECIPES[name]} rises from {accuracy[0]:.2f} to {accuracy[-1]:.2f} percent.")
         by_epoch.set_title(title, loc="left", weight="bold", size="medium")
+        if group[name][0]["is_scaled"]:
+            by_time.set_title(f"Times {SCALED}", loc="left", size="medium")
+            lines.append(f"{title}: The times are {SCALED}.")
         by_epoch.set(ylabel="Test accuracy (%)", ylim=(10, 95), xlim=(0, 21), xticks=range(0, 21, 5))
         by_time.set_xlim(left=0)
         by_time.legend(loc="lower right", frameon=False)
@@ -171,7 +178,7 @@ def draw_cifar10_curves() -> Figure:
             axes.spines[["top", "right"]].set_visible(False)
             axes.grid(axis="y", color=GRAY)
     by_epoch.set(xlabel="Epochs")
-    by_time.set(xlabel="Simulated time (virtual seconds)")
+    by_time.set(xlabel="Simulated time (virtual s), free network")
     figure.set_label(" ".join(lines))
     return figure
 
