@@ -46,7 +46,7 @@ class Recipe(NamedTuple):
     gpu_engine: str = "threads"
 
 
-# These are the best settings of bench/cifar10_study.py. docs/recipes.md explains how they differ.
+# These are the best settings of bench/cifar10_study.py. docs/recipes.md explains why they differ.
 RECIPES = {
     "sgd": Recipe(lambda workers: lu.SGD(), lr=0.8, momentum=0.6),
     "ddp": Recipe(lu.DDP, lr=1.2, momentum=0.6, gpu_engine="processes"),

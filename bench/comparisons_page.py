@@ -109,19 +109,6 @@ def render_cifar10_rule() -> str:
     return render_markdown(["Workers", "Batch per worker", "Global batch", *titles, "`max_layer_grad_norm`"], rows)
 
 
-def render_cifar10_trials(stage: str) -> str:
-    """Tabulate the validation accuracies of eight workers, by the multiple of the best rate of three."""
-    best = get_best_settings()
-    scores = {}
-    for run in load("cifar10")[stage].values():
-        name = run["name"].removesuffix(", unclipped")
-        clipping = "clipped" if "max_layer_grad_norm" in run else "unclipped"
-        scores[name, f"{run['lr'] / best[name]['lr']:g}×, {clipping}"] = run["accuracy"]
-    names, trials = (sorted(set(values)) for values in zip(*scores))
-    rows = [[RECIPES[name], *(f"{scores[name, trial]:.1%}" for trial in trials)] for name in names]
-    return render_markdown(["Multiple of the three-worker rate", *trials], rows)
-
-
 def render_cifar10_settings() -> str:
     """Tabulate each method's best setting on CIFAR-10."""
     trials = Counter(run["name"] for run in load("cifar10")["tuning"].values())
@@ -253,6 +240,21 @@ def render_iid_control() -> str:
     return render_markdown(["", *rules.values()], rows)
 
 
+def render_layer_wise() -> str:
+    """Tabulate what layer-wise updates gain over whole-model updates in two-way LayUp."""
+    results = load("lesson09")["changed"]["when"]
+    rows = []
+    for title, result in {
+        "Non-IID, equal workers": results["skewed"]["x1"],
+        "Non-IID, one 10× slower": results["skewed"]["x10"],
+        "IID, equal workers": results["alike"]["x1"],
+    }.items():
+        gain, margin = result["gain"]
+        speedup = "{:.2f} ({:.2f}–{:.2f})".format(*result["ratio"])
+        rows.append([title, speedup, f"{format_gap(gain)} ± {100 * margin:.1f}"])
+    return render_markdown(["", "Speedup to the target", "Gain in final accuracy, in points"], rows)
+
+
 def render_clusters() -> str:
     """Tabulate the errors of the predicted step times of GPU clusters."""
     rows = []
@@ -270,9 +272,8 @@ def fill(page: str) -> str:
         "claims": f"{render_claims(load('claims'))}\n\n{LEGEND}",
         "cifar10_settings": render_cifar10_settings(),
         "cifar10_rule": render_cifar10_rule(),
-        "cifar10_rates": render_cifar10_trials("eight_tuning"),
-        "cifar10_small_batches": render_cifar10_trials("small_tuning"),
         "cifar10_controls": render_cifar10_controls(),
+        "layer_wise": render_layer_wise(),
         "wall_clock": render_wall_clock(),
         "link_equal_time": render_link_runs(link["equal_time"]["methods"], "Local SGD"),
         "link_equal_samples": render_link_runs(link["methods"], "DDP"),
