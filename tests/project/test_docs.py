@@ -12,13 +12,14 @@ from typer.testing import CliRunner
 
 import minilayup as lu
 from minilayup.cli import app
+from minilayup.gossip import EXCHANGES
 from tests.compat.api_snapshot import SNAPSHOTS, commands
 
 ROOT = Path(__file__).parents[2]
 MANUAL = [f"docs/{path.name}" for path in sorted(ROOT.glob("docs/*.md"))]
 PAGES = ["README.md", "CONTRIBUTING.md", "data/README.md", *MANUAL]
 EXPECTED_OUTPUT = {
-    "README.md": "LayUp(probability=1.0) on Fashion-MNIST subset, cnn: test accuracy",
+    "README.md": "Accuracy: ",
     "docs/training.md": "Hogwild() on my task: test accuracy",
     "docs/from-ddp.md": "DDP() is the baseline",
     "docs/experiments.md": "SyncSGD()",
@@ -84,6 +85,24 @@ def test_commands_flags_and_make_targets_exist(page):
         assert f"\n{target}:" in read("Makefile")
 
 
+@pytest.mark.parametrize("page", PAGES)
+def test_examples_gossip_in_every_step(page):
+    lines = "".join(re.findall(r"```\w+\n(.*?)```", read(page), flags=re.DOTALL)).splitlines()
+    calls = [line for line in lines if re.search(r"lu\.(LayUp|layup)\(|minilayup (train|compare) .*\blayup\b", line)]
+    assert [line for line in calls if not re.search(r"probability[= ]1\.0", line)] == []
+
+
+def test_every_exchange_rule_is_defined():
+    assert re.findall(r'^\| `"([\w-]+)"`', read("docs/methods.md"), flags=re.MULTILINE) == list(EXCHANGES)
+
+
+def test_readme_ports_a_loop_as_the_guide_does():
+    (diff,) = code_blocks("README.md", "diff")
+    guide = code_blocks("docs/from-ddp.md", "diff")[0].replace(" as context", "")
+    changes = [re.findall(r"^([+-]) *(\w.*)", each, flags=re.MULTILINE) for each in (diff, guide)]
+    assert changes[0] == changes[1][1:]  # The README omits the import.
+
+
 def test_cli_page_lists_every_command():
     listed = set(re.findall(r"^\| `(minilayup [a-z ]+)`", read("docs/cli.md"), flags=re.MULTILINE))
     assert listed == set(commands()) - {"minilayup", "minilayup course"}
@@ -130,7 +149,7 @@ def test_readme_quotes_layup_and_lists_the_files_of_the_core():
 def test_readme_and_manual_show_the_stored_results():
     pages = [path.read_text(encoding="utf-8") for path in comparisons_page.PAGES]
     assert list(map(comparisons_page.fill, pages)) == pages
-    assert "".join(pages).count("<!-- end -->") == 16
+    assert "".join(pages).count("<!-- end -->") == 15
 
 
 def test_control_of_the_slow_link_loses_with_every_seed():

@@ -1,0 +1,130 @@
+"""The results in the README's prose, and those of the manual that no table shows, follow from the stored data."""
+
+import re
+from statistics import fmean
+
+import cifar10
+import cifar10_study as study
+import pytest
+from comparisons_page import ROOT, get_final_runs, group_final_runs, load
+
+from minilayup.experiments.paper.ratios import Ratio, Sample
+
+WORDS = ["none", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten"]
+FRACTIONS = {2: "half", 3: "a third", 4: "a quarter"}
+NUMBER = re.compile(rf"\d|\b({'|'.join(WORDS)}|half|third|quarter|twice)\b", re.IGNORECASE)
+NAMES = re.compile(r"ResNet-20|CIFAR-10|(one|two)-way", re.IGNORECASE)
+TRAINING_IMAGES = 50_000
+
+
+def read_prose(page):
+    """Return a page in one line, without emphasis and the targets of links."""
+    text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", (ROOT / page).read_text("utf-8"))
+    return " ".join(text.replace("**", "").split())
+
+
+def get_mean(runs, key="accuracy"):
+    return fmean(run[key] for run in runs.values())
+
+
+def count_workers(runs):
+    return int(re.search(r"workers=(\d+)", runs[0]["method"])[1])
+
+
+def count_warm_up_steps(epochs, images, workers):
+    return round(cifar10.WARM_UP * epochs * images / (workers * cifar10.BATCH_SIZE))
+
+
+def get_controls(name):
+    """Return the warm-ups without the recipe's rule, and how many of them exploded."""
+    runs = [run for run in load("cifar10")["stability"].values() if (run["rule"], run["name"]) == ("linear", name)]
+    return runs, sum("diverged" in run or run["largest_weight"] > 10 for run in runs)
+
+
+def make_readme_phrases():
+    three, slow, eight, small, shared = group_final_runs().values()
+    alone = get_final_runs("layup without gossip")[0]
+    (two_way, exploded), (one_way, exploded_one_way) = get_controls("layup"), get_controls("layup-one-way")
+    control, long_run = two_way[0], three["layup"][0]
+
+    losses = [round(100 * (get_mean(three[name]) - get_mean(eight[name]))) for name in eight]
+    largest_small_loss = max(100 * (get_mean(three[name]) - get_mean(small[name])) for name in small)
+    lead = round(100 * (get_mean(three["layup"]) - alone["accuracy_of_worker_0"]))
+    speedup = round(get_mean(slow["ddp"], "seconds") / get_mean(slow["layup"], "seconds"))
+    (slowdown,) = slow["layup"][0]["slow"].values()
+    rates = [runs[0]["lr"] / (1 - runs[0]["momentum"]) for runs in (two_way, one_way)]
+    forward, backward = map(int, re.search(r"forward=(\d), backward=(\d)", shared["pd-asgd"][0]["method"]).groups())
+    short_steps = count_warm_up_steps(control["epochs"], TRAINING_IMAGES - study.VALIDATION_IMAGES, control["workers"])
+    long_steps = count_warm_up_steps(long_run["epochs"], TRAINING_IMAGES, count_workers(eight["layup"]))
+    probability = re.search(r"probability=[\d.]+", long_run["method"])[0]
+
+    return [
+        f"for {long_run['epochs']} epochs",
+        f"`{probability}`",
+        f"{WORDS[forward]} forward and {WORDS[backward]} backward threads ({forward}F:{backward}B)",
+        f"With {WORDS[count_workers(three['layup'])]} workers, LayUp matches",
+        f"takes {FRACTIONS[speedup]} of its time if one worker is {WORDS[int(slowdown)]} times slower",
+        f"one replica alone scores {alone['accuracy_of_worker_0']:.1%}, which is {WORDS[lead]} points less",
+        f"scores {alone['accuracy']:.0%}, or {alone['accuracy_with_new_statistics']:.0%} once",
+        f"{WORDS[count_workers(eight['layup'])].title()} workers lose {WORDS[min(losses)]} to {WORDS[max(losses)]}",
+        f"the same batches of {cifar10.BATCH_SIZE}",
+        f"Batches of {small['layup'][0]['batch_size']} restore",
+        f"within {WORDS[int(largest_small_loss) + 1]} point of {WORDS[count_workers(three['ddp'])]} workers",
+        f"({WORDS[len(small['ddp'])]} seed)",
+        f"{WORDS[control['workers']]} two-way workers exploded with {WORDS[exploded]} of {WORDS[len(two_way)]} seeds",
+        f"half-size images and a warm-up of only {short_steps} steps, against at least {long_steps} above",
+        f"at {FRACTIONS[round(rates[0] / rates[1])]} the effective rate, exploded with {WORDS[exploded_one_way]}",
+    ]
+
+
+def test_every_number_among_the_results_of_the_readme_comes_from_the_data():
+    text = re.search(r"## Results (.*?) ## ", read_prose("README.md"))[1]
+    for phrase in make_readme_phrases():
+        assert phrase in text
+        text = text.replace(phrase, "")
+    assert not NUMBER.search(NAMES.sub("", text)), "Add the new number to make_readme_phrases."
+
+
+def test_data_support_the_verdicts_of_the_readme_on_cifar10():
+    three, slow, _, small, shared = group_final_runs().values()
+    noise = abs(shared["sgd"][0]["accuracy"] - shared["sgd"][1]["accuracy"])
+    for group in three, slow:  # "LayUp matches DDP's accuracy"
+        assert all(abs(get_mean(runs) - get_mean(group["ddp"])) < noise for runs in group.values())
+    for name in "layup", "layup-one-way":
+        assert 0 < get_mean(small["ddp"]) - get_mean(small[name]) < noise  # "DDP is slightly ahead"
+        assert get_mean(three[name], "seconds") > 0.9 * get_mean(three["ddp"], "seconds")  # "gains little"
+    assert get_mean(small["ddp"]) > get_mean(get_final_runs("ddp", "small_final"))  # The figures show its better run.
+
+
+@pytest.mark.parametrize(
+    ("statement", "keys", "verdict"),
+    [
+        ("LayUp gains little or nothing from not waiting", ["ddp_free"], "no clear difference"),
+        ("on non-IID data it can lose to DDP", ["ddp_one_way", "ddp_default"], "slower"),
+        (
+            "no clear lead over other methods that avoid waiting",
+            ["efficient_free", "efficient_slow_link", "straggler_tolerant"],
+            "no clear difference",
+        ),
+        ("no general gain in final accuracy", ["accuracy_layup"], "within one point of DDP"),
+    ],
+)
+def test_claims_table_supports_the_verdicts_of_the_readme(statement, keys, verdict):
+    assert statement in read_prose("README.md")
+    verdicts = {row["key"]: row["verdict"] for row in load("claims")["simulated"]["rows"]}
+    assert {verdicts[key] for key in keys} == {verdict}
+
+
+def test_comparisons_quote_the_results_that_have_no_table():
+    runs, exploded = get_controls("layup")
+    measured = {(each["condition"], each["method"]): each for each in load("claims")["simulated"]["measurements"]}
+    sgd, pd_asgd = measured["IID", "SGD"], measured["IID", "PD-ASGD 2F:4B"]
+    ratio = Ratio.of(Sample(tuple(sgd["seconds"])), Sample(tuple(pd_asgd["seconds"])))
+    conditions = load("exchanges")["rules"]["increment, p 1"].values()
+    times = [seconds for condition in conditions for seconds in condition["seconds_to_target"]]
+
+    text = read_prose("docs/comparisons.md")
+    assert f"exploded with {WORDS[exploded]} of {WORDS[len(runs)]} seeds" in text
+    assert f"{ratio.value:.1f} times as fast as one SGD thread ({ratio.low:.1f}–{ratio.high:.1f})" in text
+    assert f"in {pd_asgd['mean']:.0f} against {sgd['mean']:.0f} virtual seconds" in text
+    assert f"missed the target in {times.count(None)} of {len(times)} runs" in text
