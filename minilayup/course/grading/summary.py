@@ -148,7 +148,7 @@ def describe_missing_modules(download: Download, results: ClassResults) -> Itera
             modules = sorted(set(re.findall(r"No module named '([\w.]+)'", errors)))
             is_current = (record.identity, lesson) in submitted
             if modules and is_current and notebook.points < count_max_points(results.editions, only=lesson):
-                affected.append(f"{record.name} needs {', '.join(modules)} in lesson {lesson}")
+                affected.append(f"{record.name} imports {', '.join(modules)} in lesson {lesson}")
     fix = (
         "Install the packages that you know and allow in the grader's environment, and rerun the command with --again. "
         "A name can also be a typo or the student's own file, and 'google' usually means code that runs only on Colab."

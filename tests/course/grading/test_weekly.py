@@ -185,7 +185,7 @@ def test_missing_module_is_named_only_with_its_download_and_a_lost_point(course,
     with monkeypatch.context() as patch:
         patch.setattr("minilayup.course.grading.runner.judge", lambda *arguments, **options: judgment)
         for _ in range(2):  # The second run grades nothing, but repeats the advice.
-            assert ("Anna Berg needs pandas" in course.grade("week1")) != has_passed
+            assert ("Anna Berg imports pandas" in course.grade("week1")) != has_passed
     course.put("week2/Anna Berg/a.ipynb", solve(0, "07"))
     assert "missing modules" not in course.grade("week2")
 
@@ -202,7 +202,7 @@ def test_installing_the_named_modules_and_grading_again_restores_the_points(cour
         "def answer_11_2(*arguments):\n    import in_answer\n    return second(*arguments)",
     ]
     course.put("in/Anna Berg/a.ipynb", make_notebook(*cells))
-    assert "--again" in course.grade("in").partition("Anna Berg needs in_answer, in_cell in lesson 11")[2]
+    assert "--again" in course.grade("in").partition("Anna Berg imports in_answer, in_cell in lesson 11")[2]
     assert course.points() == [("Anna Berg", "0")]
 
     for module in ("in_cell", "in_answer"):
