@@ -21,8 +21,8 @@ from functools import partial
 
 
 def connect(site):
-    ready = site.clock.queue(producers=site.forward)
-    homes = [site.clock.queue() for _ in range(site.forward)]
+    ready = site.queue(producers=site.forward)
+    homes = [site.queue() for _ in range(site.forward)]
     for home in homes:
         for _ in range(site.each):
             home.put(site.view())

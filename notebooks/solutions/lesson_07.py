@@ -46,9 +46,9 @@ answer_07_3 = (lu.Hogwild(6, update="layer"), 0.05)
 
 
 def two_queues(run):
-    weights, free, ready = run.replica(), run.clock.queue(), run.clock.queue()
+    replica, free, ready = run.replica(), run.queue(), run.queue()
     for _ in range(4):
-        free.put(run.view(weights, run.write))
+        free.put(run.view(replica, run.write))
 
     def forward():
         for batch in run.batches(0):

@@ -203,6 +203,7 @@ class Site:
 
     def __init__(self) -> None:
         self.clock = VirtualClock()
+        self.queue = self.clock.queue  # As in the core's `Run`. Earlier handouts call ``clock.queue``.
         self.done: list[int] = []
         self.flying = 0  # Number of batches in flight.
         self.peak = 0
@@ -225,7 +226,7 @@ class Site:
                 raise TimeoutError("the threads did not finish within 4 s, so one of them may loop forever")
 
         kinds = ["forward"] * self.forward + ["backward"] * self.backward
-        programs = [Program(k, body, kind, k) for k, (body, kind) in enumerate(zip(bodies, kinds))]
+        programs = [Program(k, body, kinds[k], k) for k, body in enumerate(bodies)]
         self.clock.run(programs, tick)
 
 
