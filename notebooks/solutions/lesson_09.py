@@ -36,9 +36,8 @@ answer_09_3 = Masses
 
 # %% 09.4
 # Draw one peer per batch. Update each layer first, so that the message includes the update, and send it immediately,
-# during the backward pass. `run.random(i)` is worker i's random number generator, which makes the run reproducible.
+# during the backward pass. With a probability of 1, `run.draw_peer` always returns one of the other workers.
 def my_layup(run, i, replicas):
-    others = [j for j in range(len(replicas)) if j != i]
     peer = None
 
     def on_layer(view, layer, grads):
@@ -47,7 +46,7 @@ def my_layup(run, i, replicas):
 
     view = run.view(replicas[i], on_layer)
     for batch in run.batches(i):
-        peer = run.random(i).choice(others)
+        peer = run.draw_peer(i, probability=1.0)
         loss = view.forward(batch)
         view.backward(loss)
 

@@ -66,15 +66,7 @@ class RecordingRun:
         if not isinstance(layer, Layer):
             raise InvalidCall(f"{layer!r} is not a layer", "Pass the layer object that on_layer receives.")
         program = self._run.clock.program
-        call = LayerCall(
-            program=program.index,
-            batch=program.step,
-            seconds=self._run.clock.now(),
-            layer=layer.index,
-            worker=worker,
-            peer=peer,
-        )
-        self._calls.append(call)
+        self._calls.append(LayerCall(program.index, program.step, self._run.clock.now(), layer.index, worker, peer))
 
     def write(self, view: Any, layer: Layer, grads: Any, *args: Any, **kwargs: Any) -> None:
         self._record(layer, view.replica.worker)
@@ -122,7 +114,7 @@ def diagnose_calls(calls: Sequence[LayerCall], layers: int = 3) -> tuple[str, st
     if any(call.worker != call.program for call in sends):
         return "a worker sends another worker's layer", "The first argument of run.put is the sender's index."
     if self_sends := sum(call.peer == call.worker for call in sends):
-        hint = "Draw the peer from a list of the other workers."
+        hint = "Draw the peer from the other workers, as run.draw_peer does."
         return f"{self_sends / len(sends):.0%} of the messages go from a worker to itself", hint
 
     sent = {call.layer for call in sends}

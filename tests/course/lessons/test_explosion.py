@@ -26,8 +26,9 @@ def test_layup_explodes_only_with_gossip_live_weights_and_no_clipping():
         "one-way": lu.LayUp(8, probability=1.0, exchange="push-sum"),
     }.items():
         largest[label] = max(names["track_largest_weight"](method)[1])
+    largest["autocast"] = max(names["track_largest_weight"](names["eight"], autocast="bfloat16")[1])
 
     assert min(largest["LayUp"], largest["live"]) > 1e3
     assert largest["one-way"] > 100
-    for label in ("LayUp without gossip", "LayUp with clipping", "DDP", "stashed"):
+    for label in ("LayUp without gossip", "LayUp with clipping", "DDP", "stashed", "autocast"):
         assert 1 < largest[label] < 10
