@@ -72,7 +72,7 @@ def group_final_runs() -> dict[str, dict[str, dict[int, Any]]]:
     return {
         "Three workers": {name: get_final_runs(name) for name in REPLICATED},
         "Three, one 4× slower": {"ddp": {0: slow_ddp}, "layup": get_final_runs("layup with a straggler")},
-        "Eight workers": {name: get_final_runs(name, "eight_final") for name in ("ddp", "layup")},
+        "Eight, batches of 128": {name: get_final_runs(name, "eight_final") for name in ("ddp", "layup")},
         "Eight, batches of 48": {name: get_final_runs(name, stage) for name, stage in small_stages.items()},
         "Shared weights": {name: get_final_runs(name) for name in ("sgd", "pd-asgd", "hogwild")},
     }

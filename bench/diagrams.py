@@ -132,7 +132,8 @@ def draw_cifar10():
             accuracies = [round(100 * run["accuracy"], 2) for run in runs.values()]
             seconds = np.mean([run["seconds"] for run in runs.values()])
             color = "#0072B2" if k else "#777777"  # The first row is the baseline.
-            dots.plot(accuracies, [k] * len(runs), "o", color=color, markeredgecolor="white", markersize=7)
+            heights = [k + 0.3 * (seed - (len(runs) - 1) / 2) for seed in runs]  # Equal scores must not hide a seed.
+            dots.plot(accuracies, heights, "o", color=color, markeredgecolor="white", markersize=7)
             note, hatch = (f" ({SCALED})", "////") if runs[0]["is_scaled"] else ("", None)
             bar = bars.barh(k, seconds, 0.65, color=color, hatch=hatch, edgecolor="white", linewidth=0)
             bars.bar_label(bar, [f"{seconds:,.0f}{note}"], padding=3)

@@ -100,7 +100,7 @@ def test_readme_ports_a_loop_as_the_guide_does():
     (diff,) = code_blocks("README.md", "diff")
     guide = code_blocks("docs/from-ddp.md", "diff")[0].replace(" as context", "")
     changes = [re.findall(r"^([+-]) *(\w.*)", each, flags=re.MULTILINE) for each in (diff, guide)]
-    assert changes[0] == changes[1][1:]  # The README omits the import.
+    assert changes[0] == changes[1]
 
 
 def test_cli_page_lists_every_command():

@@ -49,7 +49,6 @@ def make_readme_phrases():
 
     losses = [round(100 * (get_mean(three[name]) - get_mean(eight[name]))) for name in eight]
     largest_small_loss = max(100 * (get_mean(three[name]) - get_mean(small[name])) for name in small)
-    lead = round(100 * (get_mean(three["layup"]) - alone["accuracy_of_worker_0"]))
     speedup = round(get_mean(slow["ddp"], "seconds") / get_mean(slow["layup"], "seconds"))
     (slowdown,) = slow["layup"][0]["slow"].values()
     rates = [runs[0]["lr"] / (1 - runs[0]["momentum"]) for runs in (two_way, one_way)]
@@ -64,13 +63,13 @@ def make_readme_phrases():
         f"{WORDS[forward]} forward and {WORDS[backward]} backward threads ({forward}F:{backward}B)",
         f"With {WORDS[count_workers(three['layup'])]} workers, LayUp matches",
         f"takes {FRACTIONS[speedup]} of its time if one worker is {WORDS[int(slowdown)]} times slower",
-        f"one replica alone scores {alone['accuracy_of_worker_0']:.1%}, which is {WORDS[lead]} points less",
+        f"one replica alone scores {alone['accuracy_of_worker_0']:.1%} at the same rate, against {long_run['accuracy']:.1%}",
         f"scores {alone['accuracy']:.0%}, or {alone['accuracy_with_new_statistics']:.0%} once",
         f"{WORDS[count_workers(eight['layup'])].title()} workers lose {WORDS[min(losses)]} to {WORDS[max(losses)]}",
         f"the same batches of {cifar10.BATCH_SIZE}",
         f"Batches of {small['layup'][0]['batch_size']} restore",
         f"within {WORDS[int(largest_small_loss) + 1]} point of {WORDS[count_workers(three['ddp'])]} workers",
-        f"({WORDS[len(small['ddp'])]} seed)",
+        f"({WORDS[len(small['ddp'])]} seed,",
         f"{WORDS[control['workers']]} two-way workers exploded with {WORDS[exploded]} of {WORDS[len(two_way)]} seeds",
         f"half-size images and a warm-up of only {short_steps} steps, against at least {long_steps} above",
         f"at {FRACTIONS[round(rates[0] / rates[1])]} the effective rate, exploded with {WORDS[exploded_one_way]}",
@@ -91,7 +90,7 @@ def test_data_support_the_verdicts_of_the_readme_on_cifar10():
     for group in three, slow:  # "LayUp matches DDP's accuracy"
         assert all(abs(get_mean(runs) - get_mean(group["ddp"])) < noise for runs in group.values())
     for name in "layup", "layup-one-way":
-        assert 0 < get_mean(small["ddp"]) - get_mean(small[name]) < noise  # "DDP is slightly ahead"
+        assert abs(get_mean(small["ddp"]) - get_mean(small[name])) < noise  # "too close to rank"
         assert get_mean(three[name], "seconds") > 0.9 * get_mean(three["ddp"], "seconds")  # "gains little"
     assert get_mean(small["ddp"]) > get_mean(get_final_runs("ddp", "small_final"))  # The figures show its better run.
 
