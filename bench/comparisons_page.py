@@ -20,7 +20,7 @@ from minilayup.experiments.paper.report import LEGEND, render_claims, render_mar
 from minilayup.experiments.significance import estimate_mean
 
 ROOT = Path(__file__).parents[1]
-PAGES = [ROOT / "docs" / f"{name}.md" for name in ("comparisons", "recipes", "simulator")]
+PAGES = [ROOT / "docs" / f"{name}.md" for name in ("comparisons", "recipes", "benchmarks")]
 DEFAULT_RULE = "average, p 0.5"
 TOLERANCE = 0.15
 RECIPES = {  # The titles of the recipes of bench/cifar10.py.

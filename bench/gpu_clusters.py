@@ -2,7 +2,7 @@
 
     python bench/gpu_clusters.py FOLDER [--out data/results]
 
-FOLDER has the measurements, whose sources docs/simulator.md lists:
+FOLDER has the measurements, whose sources docs/benchmarks.md lists:
 
 * l40s_step_times.csv: method, local_steps, mbit_per_s, step_ms, compute_ms
 * transformer_step_times.csv: gpu, gpus, gpus_per_node, node_gbit_per_s, all_reduce_ms, sgp_ms and other times in *_ms

@@ -93,7 +93,7 @@ def simulate(
     """Predict each method's best-case step time, waiting and exchanges on a cluster, without training the model.
 
     The methods train a small stand-in with the model's layer sizes on the virtual clock. It does not learn, so the
-    result says nothing about the time to an accuracy. ``docs/simulator.md`` compares predictions with physical GPUs.
+    result says nothing about the time to an accuracy. ``docs/benchmarks.md`` compares predictions with physical GPUs.
 
     Args:
         model: A module, which may be on the meta device, and whose layers are assumed to take equal time. Or a `Task`,
