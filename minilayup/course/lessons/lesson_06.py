@@ -226,7 +226,7 @@ class Site:
                 raise TimeoutError("the threads did not finish within 4 s, so one of them may loop forever")
 
         kinds = ["forward"] * self.forward + ["backward"] * self.backward
-        programs = [Program(k, body, kinds[k], k) for k, body in enumerate(bodies)]
+        programs = [Program(k, body, kind, k) for k, (body, kind) in enumerate(zip(bodies, kinds))]
         self.clock.run(programs, tick)
 
 

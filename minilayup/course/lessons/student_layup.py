@@ -66,7 +66,15 @@ class RecordingRun:
         if not isinstance(layer, Layer):
             raise InvalidCall(f"{layer!r} is not a layer", "Pass the layer object that on_layer receives.")
         program = self._run.clock.program
-        self._calls.append(LayerCall(program.index, program.step, self._run.clock.now(), layer.index, worker, peer))
+        call = LayerCall(
+            program=program.index,
+            batch=program.step,
+            seconds=self._run.clock.now(),
+            layer=layer.index,
+            worker=worker,
+            peer=peer,
+        )
+        self._calls.append(call)
 
     def write(self, view: Any, layer: Layer, grads: Any, *args: Any, **kwargs: Any) -> None:
         self._record(layer, view.replica.worker)
