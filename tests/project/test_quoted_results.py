@@ -55,6 +55,7 @@ def make_readme_phrases():
     forward, backward = map(int, re.search(r"forward=(\d), backward=(\d)", shared["pd-asgd"][0]["method"]).groups())
     short_steps = count_warm_up_steps(control["epochs"], TRAINING_IMAGES - study.VALIDATION_IMAGES, control["workers"])
     long_steps = count_warm_up_steps(long_run["epochs"], TRAINING_IMAGES, count_workers(eight["layup"]))
+    ddp_settings = {get_final_runs("ddp", stage)[0]["lr"] for stage in ("small_final", "small_control")}
     probability = re.search(r"probability=[\d.]+", long_run["method"])[0]
 
     return [
@@ -71,6 +72,7 @@ def make_readme_phrases():
         f"Batches of {small['layup'][0]['batch_size']} restore",
         f"within {WORDS[int(largest_small_loss) + 1]} point of {WORDS[count_workers(three['ddp'])]} workers",
         f"({WORDS[len(small['ddp'])]} seed,",
+        f"the better of DDP's {WORDS[len(ddp_settings)]} settings",
         f"{WORDS[control['workers']]} two-way workers exploded with {WORDS[exploded]} of {WORDS[len(two_way)]} seeds",
         f"half-size images and a warm-up of only {short_steps} steps, against at least {long_steps} above",
         f"at {FRACTIONS[round(rates[0] / rates[1])]} the effective rate, exploded with {WORDS[exploded_one_way]}",
@@ -102,7 +104,7 @@ def test_data_support_the_verdicts_of_the_readme_on_cifar10():
         ("LayUp gains little or nothing from not waiting", ["ddp_free"], "no clear difference"),
         ("on non-IID data it can lose to DDP", ["ddp_one_way", "ddp_default"], "slower"),
         (
-            "no clear lead over other methods that avoid waiting",
+            "no clear lead over the best other methods that avoid waiting",
             ["efficient_free", "efficient_slow_link", "straggler_tolerant"],
             "no clear difference",
         ),
