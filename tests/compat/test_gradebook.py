@@ -40,6 +40,7 @@ def test_grade_book_of_format_2_keeps_its_points_without_a_kernel(release, lesso
         ("7840a4a", "04", ["2", "3", "3", "2", "0"]),
         ("638ff2d", "09", ["3", "1", "0"]),
         ("fce3862", "07", ["3", "1", "0"]),
+        ("7263785", "06", ["2", "1", "0"]),
     ],
 )
 def test_grade_book_of_a_zip_file_without_a_key_keeps_its_points(release, lesson, totals, tmp_path, monkeypatch):

@@ -326,14 +326,14 @@ def test_export_rejects_inconsistent_roster_options(tmp_path, monkeypatch):
         assert not (tmp_path / "out").exists()
 
 
-@pytest.mark.parametrize("installed", ["0.1.0", "0.5.1", __version__, "0.10.0", "1.0.0.dev1"])
+@pytest.mark.parametrize("installed", ["0.1.0", "0.9.2", __version__, "0.100.0", "1.0.0.dev1"])
 def test_setup_cell_tells_an_older_installation_how_to_upgrade(installed, tmp_path, monkeypatch, capsys):
     export(tmp_path, ["04"], home=HOME)
     monkeypatch.setattr("minilayup.__version__", installed)
     namespace = {}
     exec(source(read_cells(tmp_path)["setup"]), namespace)
     command = f'%pip install --upgrade "minilayup[notebook] @ {HOME}/archive/HEAD.zip"'
-    assert (command in capsys.readouterr().out.splitlines()) == (installed in ("0.1.0", "0.5.1"))
+    assert (command in capsys.readouterr().out.splitlines()) == (installed in ("0.1.0", "0.9.2"))  # As numbers.
     assert namespace["lesson"].number == "04"  # The exercises can still be checked.
 
 
