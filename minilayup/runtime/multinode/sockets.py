@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import zmq
 
-MAX_FRAME_BYTES = 1 << 22  # Limit on the payload of a frame on the wire.
+MAX_FRAME_BYTES = 1 << 24  # Limit on the payload of a frame on the wire. A larger one costs a copy to join.
 MIN_WINDOW_BYTES = 1 << 15  # Bulk data that may be in transit to a peer whatever the speed of the link.
 RECEIPT_BYTES = MIN_WINDOW_BYTES // 4  # Bulk data after which the receiver sends a RECEIPT.
 SEND_BUFFER_BYTES = 1 << 19  # Limits the kernel's backlog, which delays priority frames on a slow network.
@@ -99,9 +99,11 @@ class Listener:
 
         endpoint = f"tcp://[{host}]:*" if ":" in host else f"tcp://{host}:*"
         self.addresses: list[str] = []
+        self._poller = zmq.Poller()
         for socket in (self.priority, self.bulk):
             socket.maxmsgsize = MAX_FRAME_BYTES  # ZeroMQ drops the connection as soon as it reads a larger length.
             socket.bind(endpoint)
+            self._poller.register(socket, zmq.POLLIN)
             self.addresses.append(socket.getsockopt_string(zmq.LAST_ENDPOINT))
 
     def socket(self, kind: int) -> zmq.Socket[bytes]:
@@ -119,21 +121,17 @@ class Listener:
 
         Messages that are malformed or lack the run's ``token`` are discarded.
         """
-        while True:
-            try:
-                parts = self.priority.recv_multipart(zmq.NOBLOCK, copy=False)
-            except zmq.Again:
-                try:
-                    parts = self.bulk.recv_multipart(zmq.NOBLOCK, copy=False)
-                except zmq.Again:
-                    return None
-
+        # Polling is faster than catching zmq.Again. It lists the sockets in the order of their registration.
+        while readable := self._poller.poll(0):
+            socket, _ = readable[0]
+            parts = socket.recv_multipart(zmq.NOBLOCK, copy=False)
             if len(parts) != 2 or len(parts[0]) != HEADER.size:
                 continue
             header, payload = parts
             received_token, sender, frame_type, number, mass = HEADER.unpack(header.buffer)
             if received_token == token:
                 return sender, Frame(frame_type, number, mass, payload.buffer)
+        return None
 
     def close(self) -> None:
         """Close all of this rank's sockets, including those of every `PeerConnection`."""
