@@ -13,6 +13,11 @@ from ..copying import with_own_storage
 from ..memory import is_compatible
 from ..replica import Layer, Replica
 
+HOW_TO_CHANGE = (  # The advice of `minilayup.layup` for a mismatch.
+    "Exit the context, change the model on every rank and enter a new context. A parameter that is trainable on entry "
+    "can be frozen and unfrozen inside."
+)
+
 
 class InPlaceLayer(Layer):
     """A layer that updates its parameters where they are. Its ``flat`` only has a size, a dtype and a device."""
@@ -75,27 +80,13 @@ class ParameterBindings:
                 self._bindings[id(parameter)] = Binding(name, parameter, slot)
                 self._bind(parameter, slot)
 
-    @property
-    def parameters(self) -> list[nn.Parameter]:
-        """The parameters that are stored in the replica."""
-        return [binding.parameter for binding in self._bindings.values()]
-
     def has_assignments(self) -> bool:
         """Return whether a trainable parameter has received another tensor since it was last bound to its slot."""
         return any(key.requires_grad and key.untyped_storage() is not bound() for key, bound in self._storages.items())
 
     def find_mismatch(self) -> str | None:
         """Describe the first trainable parameter that no longer matches the replica, or return None."""
-        for name, parameter in self._model.named_parameters():
-            # torch.func.functional_call substitutes plain tensors for the duration of one call.
-            if not parameter.requires_grad or not isinstance(parameter, nn.Parameter):
-                continue
-            binding = self._bindings.get(id(parameter))
-            if binding is None:
-                return f"Parameter '{name}' was added or unfrozen."
-            if not binding.is_compatible:
-                return f"Parameter '{name}' changed from {_describe(binding.slot)} to {_describe(parameter)}."
-        return None
+        return find_mismatch(self._model, self._bindings)
 
     def rebind(self, parameters: Iterable[Tensor] | None = None, is_lasting: bool = True) -> None:
         """Make reassigned parameters share the memory of their slots again.
@@ -156,6 +147,20 @@ class ParameterBindings:
             if parameter.data_ptr() != slot.data_ptr() or parameter.stride() != slot.stride():
                 moved.append(binding)
         return moved
+
+
+def find_mismatch(model: nn.Module, bindings: dict[int, Binding]) -> str | None:
+    """Describe the first trainable parameter that has no slot or no longer fits it, given the bindings by ``id``."""
+    for name, parameter in model.named_parameters():
+        # torch.func.functional_call substitutes plain tensors for the duration of one call.
+        if not parameter.requires_grad or not isinstance(parameter, nn.Parameter):
+            continue
+        binding = bindings.get(id(parameter))
+        if binding is None:
+            return f"Parameter '{name}' was added or unfrozen."
+        if not binding.is_compatible:
+            return f"Parameter '{name}' changed from {_describe(binding.slot)} to {_describe(parameter)}."
+    return None
 
 
 def _describe(tensor: Tensor) -> str:

@@ -119,8 +119,6 @@ class layerwise:
             raise ArgumentError("schedule= needs the number of samples per optimizer step. Pass batch_size= as well.")
         self.schedule = resolve_schedule(schedule)
         self._update = choose("update", update, self._UPDATES)
-        self._is_in_step_mode = update == "step"  # Only `minilayup.layup` has that mode.
-        check_model(model, is_layerwise=not self._is_in_step_mode)
 
         self._model = model
         self._layers = layers
@@ -133,6 +131,7 @@ class layerwise:
         self._checks = LoopChecks(model, self.optimizers, micro_batches, max_grad_norm, self._loss_scale is not None)
 
         self.steps = 0
+        self._rule_memory = Memory()
         self._lr: float | None = None  # The current step's learning rate, or None before that step's first update.
         self._previous_lr: float | None = None
         self._awaited: set[Optimizer] = set()  # Their next step() belongs to the step that was counted last.
@@ -142,10 +141,12 @@ class layerwise:
         self._is_in_backward = False
         self._has_seen_forward = False  # Since the last backward pass. A compiled function hides the forward pass.
         self._has_parameter_grads = False  # Whether the current backward pass has reached a parameter.
-        self._pass_through = PassThroughGuard(_find_owner, self._on_pass_through)
+        self._pass_through = PassThroughGuard(_find_owner)
         self._previous_states: dict[str, ParameterState] = {}  # Optimizer state from before `_rebuild`, by name.
 
     def _create_rule(self, rule: Any, optimizer: Any, scheduler: Any, total_steps: int | None) -> Rule:
+        """Check that the model and the optimizer can be updated layer by layer, and return the optimizer."""
+        check_model(self._model)
         if total_steps is not None:
             positive_int("total_steps", total_steps)
             if scheduler is None:
@@ -162,7 +163,7 @@ class layerwise:
                 total_steps=total_steps,
             )
 
-        optimizers = TorchOptimizers(self._model, optimizer, scheduler, total_steps, is_split=not self._is_in_step_mode)
+        optimizers = TorchOptimizers(self._model, optimizer, scheduler, total_steps)
         if self._update == "layer" and optimizers.has_step_hooks:
             warn("The optimizer's step hooks run once per layer. To run them once per step, pass update='block'.")
         return optimizers
@@ -176,15 +177,14 @@ class layerwise:
         if self._was_entered:
             raise ArgumentError(f"This lu.{type(self).__name__} context has already been used. Create a new one.")
         parameters = set(self._model.parameters())
-        if not all(parameters.isdisjoint(context._bindings.parameters) for context in _OPEN_CONTEXTS):
+        if not all(parameters.isdisjoint(context._parameters) for context in _OPEN_CONTEXTS):
             raise ArgumentError(
                 "The model is already being trained. Exit the other lu.layerwise or lu.layup context first."
             )
         self._was_entered = True
 
-        self._attach()
         with ExitStack() as stack:
-            self._install_hooks(until=stack)
+            self._start(until=stack)
             _OPEN_CONTEXTS.append(self)
             stack.callback(_OPEN_CONTEXTS.remove, self)
             self._hooks = stack.pop_all()
@@ -194,9 +194,6 @@ class layerwise:
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
     ) -> None:
         self._hooks.close()
-        if not isinstance(self._replica, InPlaceReplica):
-            for parameter in self._bindings.parameters:
-                parameter.data = parameter.data.clone()  # Give each parameter its own memory again.
         if error is None:
             self._checks.check_skipped_steps()
             if self._micro_batch:
@@ -245,10 +242,10 @@ class layerwise:
     def _attach(self) -> None:
         """Create a replica of the trainable parameters and its optimizer state."""
         leaves = [parameters for _, _, parameters in trainable(self._model, self._layers)]
-        parameters = [parameter for layer_parameters in leaves for parameter in layer_parameters]
+        self._parameters = [parameter for layer_parameters in leaves for parameter in layer_parameters]
         # Frozen weights are not copied, unless they would keep the storage of a previous replica alive.
         frozen = {name for name, parameter in self._model.named_parameters() if not parameter.requires_grad}
-        self._replica = self._create_replica(parameters[0].device, Memory(), frozen - self._previous_states.keys())
+        self._replica = self._create_replica(self._parameters[0].device, frozen - self._previous_states.keys())
         if isinstance(self.rule, TorchOptimizers):
             self.rule.add_new_parameters()
 
@@ -257,8 +254,19 @@ class layerwise:
             layer.state = self.rule.begin(layer, self._rule_memory)
         self._bindings = ParameterBindings(self._model, leaves, self._replica)
 
-    def _install_hooks(self, until: ExitStack) -> None:
+    def _detach(self) -> None:
+        """Free the replica. The loop may keep the context, for its step count or its `state_dict`."""
+        if not isinstance(self._replica, InPlaceReplica):
+            for parameter in self._parameters:
+                parameter.data = parameter.data.clone()  # Give each parameter its own memory again.
+        for name in ("_replica", "_bindings", "_gradients", "_forward_hooks"):  # The last two refer to the context.
+            vars(self).pop(name, None)
+        self._previous_states.clear()
+
+    def _start(self, until: ExitStack) -> None:
         """Make the loop's backward passes update the model, until a stack is closed."""
+        self._attach()
+        until.callback(self._detach)
         if self._loss_scale is not None:
             self._loss_scale.open()
             until.callback(self._loss_scale.close)
@@ -280,8 +288,7 @@ class layerwise:
 
     def _add_grad_hooks(self) -> None:
         # Hooks run in the order of registration, and `_on_grad` must run before the layer is updated.
-        parameters = self._bindings.parameters
-        self._grad_handles = [parameter.register_post_accumulate_grad_hook(self._on_grad) for parameter in parameters]
+        self._grad_handles = [leaf.register_post_accumulate_grad_hook(self._on_grad) for leaf in self._parameters]
         self._gradients = Gradients(
             [layer.parameters for layer in self._replica.layers],
             names=[layer.name for layer in self._replica.layers],
@@ -291,7 +298,7 @@ class layerwise:
             write_all=self._update_layers,
         )
 
-    def _create_replica(self, device: torch.device, memory: Memory, constant: set[str]) -> Replica:
+    def _create_replica(self, device: torch.device, constant: set[str]) -> Replica:
         if self.rule.at(0)._can_join_layers():  # Only a user's subclass of `Rule` may need ``layer.flat``.
             everything = {None, *dict(self._model.named_parameters())}
             return InPlaceReplica(self._model, layers=self._layers, device=device, constant=everything)
@@ -300,7 +307,7 @@ class layerwise:
                 "With a custom Rule, the context moves the weights out of shared memory, so other processes do not see "
                 "the training. To keep them shared, use a torch.optim optimizer."
             )
-        return Replica(self._model, layers=self._layers, device=device, memory=memory, constant=constant)
+        return Replica(self._model, layers=self._layers, device=device, constant=constant)
 
     def _rebuild(self, mismatch: str) -> None:
         """Replace the replica after the model has changed, keeping the optimizer state where names and shapes match.
@@ -362,8 +369,8 @@ class layerwise:
                 output.register_hook(lambda grad: self._on_backward_start())
 
         inputs_require_grad = any(tensor.requires_grad for tensor in inputs)
-        if inputs_require_grad and any(parameter.requires_grad for parameter in self._bindings.parameters):
-            self._pass_through.inspect_forward(self, self.steps, inputs, outputs)
+        if inputs_require_grad and any(parameter.requires_grad for parameter in self._parameters):
+            self._pass_through.inspect_forward(self, self.steps, inputs, outputs, self._on_pass_through)
 
     def _on_backward_start(self) -> None:
         if self._is_in_backward:
@@ -378,9 +385,9 @@ class layerwise:
 
     def _on_pass_through(self) -> None:
         """Suspend updates while a backward pass for another `layerwise` context runs through this model."""
-        if not self._pass_through.is_active:
+        if self in _OPEN_CONTEXTS and not self._pass_through.is_active:  # A graph may outlive the context.
             self._on_backward_start()
-            self._pass_through.stash_grads(self._bindings.parameters)
+            self._pass_through.stash_grads(self._parameters)
             self._gradients.accumulating = True
 
     def _on_grad(self, parameter: Tensor) -> None:
@@ -455,7 +462,7 @@ class layerwise:
         self._checks.check_assigned_grads()
         needs_all_grads = self._transform.max_norm is not None or self._loss_scale is not None
         assigned = {parameter: parameter.grad for parameter in get_parameters(optimizer)}
-        grads = self._gradients.take(set(self._bindings.parameters if needs_all_grads else get_parameters(optimizer)))
+        grads = self._gradients.take(set(self._parameters if needs_all_grads else get_parameters(optimizer)))
         if not grads:
             return
         if _has_grads(optimizer):

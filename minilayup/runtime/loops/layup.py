@@ -6,35 +6,28 @@ Each process gets its rank from torchrun or `minilayup.launch` and trains its ow
 from __future__ import annotations
 
 from contextlib import ExitStack
-from functools import cache
 from types import TracebackType
 from typing import Any
 
 import torch
 from torch import nn
 from torch.amp import GradScaler
-from torch.optim import Optimizer
 
-from ...errors import ArgumentError, number, positive_int, warn
+from ...errors import ArgumentError, number, positive_int
 from ...gossip import make_worker_rng
 from ...methods.layup import LayUp
 from ...optimizers.schedulers import Scheduled
-from ...rules import Schedule
+from ...rules import Rule, Schedule
 from ..engines.devices import reject_mps
 from ..engines.reassignment import disable_flattening
 from ..gpu.streams import select_device, wait_for
 from ..hooks import Grads
-from ..memory import Memory
-from ..multinode.serialization import list_weights
 from ..replica import Replica
 from ..results.score import device_of
 from ..transport import warn_about_skipped_sends
-from .forward_hooks import ForwardHooks
+from .bindings import HOW_TO_CHANGE
 from .layerwise import layerwise
-from .loop_checks import get_parameters
-from .step_mode import reject_options, unwrap
-
-WRITERS = 2  # Threads that update the replica: the training loop, and the mesh thread that merges incoming layers.
+from .step_mode import StepMode, reject_options, wrap_optimizers
 
 
 class layup(layerwise):
@@ -151,12 +144,6 @@ class layup(layerwise):
             max_layer_grad_norm=max_layer_grad_norm,
             scaler=scaler,
         )
-        optimized = {parameter for item in self.optimizers for parameter in get_parameters(item)}
-        if self._is_in_step_mode and optimized.isdisjoint(model.parameters()):
-            raise ArgumentError(
-                "update='step' sends layers when your loop calls optimizer.step(), but the context has no torch.optim "
-                "optimizer with parameters of this model. Pass one, such as torch.optim.SGD(model.parameters())."
-            )
         reject_mps(device_of(model), "lu.layup, which merges layers in a second thread")
         self._group = PeerGroup()
         self.rank = self._group.rank
@@ -176,9 +163,6 @@ class layup(layerwise):
             "max_layer_grad_norm=": max_layer_grad_norm,
         }
         self._checks.other_mode = "update='step', or "
-        self._warn_once = cache(warn)
-        self._running: set[Optimizer] = set()  # Optimizers whose step() has begun and not ended.
-        self._stepped = set(unwrap(self.optimizers))  # In the latest step. The first call of step() begins a new one.
 
     @property
     def global_steps(self) -> int:
@@ -191,16 +175,15 @@ class layup(layerwise):
         try:
             self._group.synchronize(self._model, self._shared_settings)
             super().__enter__()
-            try:
-                self._group.wait_until_ready()
-            except BaseException as error:
-                super().__exit__(type(error), error, None)
-                raise
         except BaseException as error:
             self._group.mesh.close_with_error(error)
             raise
+        try:
+            self._group.wait_until_ready()
+        except BaseException as error:
+            layup.__exit__(self, type(error), error, None)
+            raise
         self._peer = self._choose_peer()
-        self._enable_flattening = disable_flattening(self._model)
         return self
 
     def __exit__(
@@ -208,28 +191,25 @@ class layup(layerwise):
     ) -> None:
         try:
             if error is None:
-                self._bindings.rebind()
-                self._group.transport.finish()
-                self._write_final_weights()
+                self._finish()
             else:
                 self._group.mesh.close_with_error(error)
         finally:
-            self._enable_flattening()
             self._group.mesh.close()
             super().__exit__(kind, error, where)
         if error is None:
             transport = self._group.transport
             warn_about_skipped_sends(sum(transport.sent + transport.skipped), sum(transport.sent))
 
-    def _write_final_weights(self) -> None:
-        if not self._is_in_step_mode:
-            if self._average:
-                self._group.average(self._replica.layers, self._replica.buffers())
-            self._bindings.update_converted()
-        elif self._average:
-            self._group.average(self._replica.layers, [])
-            # Besides buffers, this finds the parameters that the optimizer has trained outside the layers.
-            self._group.average([], list_weights(self._model))
+    def _finish(self) -> None:
+        """Wait for the last merges, and write the final weights into the model."""
+        if self._update == "step":
+            return self._step_mode.finish(self._average)
+        self._bindings.rebind()
+        self._group.transport.finish()
+        if self._average:
+            self._group.average(self._replica.layers, self._replica.buffers())
+        self._bindings.update_converted()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`, and continue this rank's sequence of peers from that step."""
@@ -238,37 +218,29 @@ class layup(layerwise):
         for _ in range(self.steps + 1):
             self._peer = self._choose_peer()
 
-    def _create_replica(self, device: torch.device, memory: Memory, constant: set[str]) -> Replica:
-        replica = Replica(
-            self._model,
-            self.rank,
-            writers=WRITERS,
-            layers=self._layers,
-            device=device,
-            memory=memory,
-            constant=constant,
-        )
-        self._group.attach(replica, self._method.exchange_rule(), WRITERS, memory, self._update)
-        return replica
+    def _create_rule(self, rule: Any, optimizer: Any, scheduler: Any, total_steps: int | None) -> Rule:
+        if self._update != "step":
+            return super()._create_rule(rule, optimizer, scheduler, total_steps)
+        return wrap_optimizers(self._model, rule, optimizer)
 
-    def _install_hooks(self, until: ExitStack) -> None:
-        if not self._is_in_step_mode:
-            return super()._install_hooks(until)
-        # A loop may assign ``.data`` after each step. Unless the forward pass binds it again, it receives no merge.
-        until.callback(ForwardHooks(self._model, before=self._on_forward_start).remove)
-        for optimizer in unwrap(self.optimizers):  # The loop may compile optimizer.step().
-            until.enter_context(optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)))
-            until.enter_context(optimizer.register_step_post_hook(torch.compiler.disable(self._after_step)))
+    def _start(self, until: ExitStack) -> None:
+        exchange = self._method.exchange_rule()
+        if self._update == "step":
+            self._parameters = [parameter for parameter in self._model.parameters() if parameter.requires_grad]
+            self._step_mode = StepMode(self._model, self.optimizers, self._group, self._count_step)
+            until.callback(delattr, self, "_step_mode")
+            self._step_mode.start(exchange, self._layers, until)
+        else:
+            super()._start(until)
+            self._group.attach(self._replica, exchange, until)
+            until.callback(disable_flattening(self._model))
+
+    def _create_replica(self, device: torch.device, constant: set[str]) -> Replica:
+        writers = self._group.WRITERS
+        return Replica(self._model, self.rank, writers, layers=self._layers, device=device, constant=constant)
 
     def _rebuild(self, mismatch: str) -> None:
-        fix = (
-            "Exit the context, change the model on every rank and enter a new context. A parameter that is trainable "
-            "on entry can be frozen and unfrozen inside."
-        )
-        if not self._is_in_step_mode:
-            raise ArgumentError(f"{mismatch} Inside lu.layup, all ranks must keep the same layers. {fix}")
-        if self.ranks > 1:
-            self._warn_once(f"{mismatch} It trains, but the ranks do not exchange it inside this context. {fix}")
+        raise ArgumentError(f"{mismatch} Inside lu.layup, all ranks must keep the same layers. {HOW_TO_CHANGE}")
 
     def _on_forward_start(self) -> None:
         super()._on_forward_start()
@@ -282,37 +254,16 @@ class layup(layerwise):
         if not self._has_seen_forward and self._lr is None:
             self._wait_for_sends()
         super()._update_layers(grads)
-        for index in grads:
-            self._send(self._peer, index)
-
-    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        self._running.add(optimizer)
-        self._wait_for_sends()
-
-    def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        """Send the layers of an optimizer that the loop has stepped, unless this step has already sent them."""
-        if optimizer not in self._running:  # PyTorch runs the hooks twice if step() calls super().step().
-            return
-        self._running.remove(optimizer)
-        self._bindings.rebind()
-
-        if optimizer in self._stepped:
-            self._stepped.clear()
-            self._unsent = list(self._replica.layers)
-            self._step_peer = self._peer
-            self._on_step_end()
-        self._stepped.add(optimizer)
-
-        parameters = set(get_parameters(optimizer))
-        for layer in list(self._unsent):
-            if not parameters.isdisjoint(layer.parameters):
-                self._unsent.remove(layer)
-                self._send(self._step_peer, layer.index)
-
-    def _send(self, peer: int | None, index: int) -> None:
-        if peer is not None:
+        if self._peer is not None:
             with torch.no_grad():
-                self._group.transport.send(peer, index, writer=0)
+                for index in grads:
+                    self._group.transport.send(self._peer, index, writer=0)
+
+    def _count_step(self) -> int | None:
+        """Count a step that the loop has made itself, and return its peer."""
+        peer = self._peer
+        self._on_step_end()
+        return peer
 
     def _on_step_end(self) -> None:
         super()._on_step_end()

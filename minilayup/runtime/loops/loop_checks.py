@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -16,6 +17,10 @@ from ..engines.preflight import warn_about_evaluation_mode
 SKIPPED_STEP = (
     "A backward pass has trained parameters whose optimizer the loop did not step, as a generator's loss does to a "
     "critic. If that loss should not train them, call requires_grad_(False) on them while you compute it."
+)
+DDP_WRAPPER = (
+    "The model is still wrapped in DistributedDataParallel. Every step waits for the slowest rank, and any update "
+    "inside backward() misses the averaged gradients. Remove the wrapper, and use lu.layup."
 )
 
 
@@ -52,11 +57,7 @@ class LoopChecks:
         """Report a DistributedDataParallel wrapper around the model, or at first also within it."""
         is_within = self._rates is None and any(isinstance(m, DistributedDataParallel) for m in self.model.modules())
         if is_within or DistributedDataParallel._active_ddp_module:
-            self._report(
-                "wrapper",
-                "The model is still wrapped in DistributedDataParallel. Every step waits for the slowest rank, and "
-                "any update inside backward() misses the averaged gradients. Remove the wrapper, and use lu.layup.",
-            )
+            self._report("wrapper", DDP_WRAPPER)
 
     def on_backward(self) -> None:
         """Count a backward pass that has trained the model, after any update that it has made."""
@@ -194,6 +195,17 @@ class LoopChecks:
             self._reported.add(kind)
             # Advice to accumulate or apply the gradients of a pass for another model would train this one on them.
             warn(SKIPPED_STEP if kind == "steps" and self._was_skipped else message)
+
+
+def has_run_in_ddp(model: nn.Module) -> bool:
+    """Return whether a DistributedDataParallel wrapper around or within a model has made a forward pass."""
+    # A model does not know its wrapper, but every instance refers to its class.
+    candidates = (*model.modules(), *gc.get_referrers(DistributedDataParallel))
+    wrappers = [item for item in candidates if isinstance(item, DistributedDataParallel)]
+    return any(
+        getattr(wrapper, "_lazy_init_ran", False) and set(wrapper.parameters()) & set(model.parameters())
+        for wrapper in wrappers
+    )
 
 
 def get_parameters(optimizer: Optimizer) -> Iterator[Tensor]:

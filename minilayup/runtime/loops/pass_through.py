@@ -25,12 +25,10 @@ class PassThroughGuard:
 
     Args:
         find_owner: Returns the `layerwise` context that trains a parameter, or None.
-        on_pass_through: Called when such a backward pass reaches the model's output.
     """
 
-    def __init__(self, find_owner: Callable[[Tensor], object], on_pass_through: Callable[[], None]) -> None:
+    def __init__(self, find_owner: Callable[[Tensor], object]) -> None:
         self._find_owner = find_owner
-        self._on_pass_through = on_pass_through
         self._stashed_grads: list[tuple[nn.Parameter, Tensor | None]] | None = None
         self._has_warned = False
 
@@ -39,7 +37,9 @@ class PassThroughGuard:
         """Whether the current backward pass belongs to another `layerwise` context."""
         return self._stashed_grads is not None
 
-    def inspect_forward(self, owner: object, steps: int, inputs: list[Tensor], outputs: list[Tensor]) -> None:
+    def inspect_forward(
+        self, owner: object, steps: int, inputs: list[Tensor], outputs: list[Tensor], on_reached: Callable[[], None]
+    ) -> None:
         """Hook the outputs of a forward pass if its inputs come from a model in another `layerwise` context.
 
         Args:
@@ -47,6 +47,7 @@ class PassThroughGuard:
             steps: Number of optimizer steps that ``owner`` has completed.
             inputs: Input tensors of the forward pass.
             outputs: Output tensors of the forward pass.
+            on_reached: Called when a backward pass for the other context reaches the outputs.
 
         Raises:
             ArgumentError: If this model has never taken a step, so the user may intend to train both models.
@@ -69,7 +70,7 @@ class PassThroughGuard:
                 stacklevel=7,  # Skips this package and PyTorch, up to the line that calls the model.
             )
         for tensor in outputs:
-            tensor.register_hook(lambda grad: self._on_pass_through())
+            tensor.register_hook(lambda grad: on_reached())
 
     def stash_grads(self, parameters: Iterable[nn.Parameter]) -> None:
         """Save and clear the gradients that earlier micro-batches have accumulated."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import ExitStack
 from typing import Any
 
 from torch import Tensor, nn
@@ -25,9 +26,9 @@ from ..multinode.transport import MeshTransport
 from ..replica import Layer, Replica
 from ..results.snapshot import Snapshot, mean_buffers, mean_layers
 from .liveness import Liveness
-from .step_transport import StepTransport
 
 START_TIMEOUT = default_pg_timeout.total_seconds()  # One rank may validate or save while the others wait.
+
 
 _LIVENESS: dict[Ranks, Liveness] = {}  # From the latest context.
 
@@ -45,6 +46,8 @@ class PeerGroup:
     Raises:
         ArgumentError: If neither torchrun nor `minilayup.launch` started this process.
     """
+
+    WRITERS = 2  # Threads that update a replica: the training loop, and the mesh thread that merges incoming layers.
 
     mesh: Mesh
     transport: MeshTransport
@@ -82,16 +85,15 @@ class PeerGroup:
         descriptions = {name: repr(serialize(value)) for name, value in settings.items()}
         synchronize_ranks(self.mesh, descriptions, list_weights(model), START_TIMEOUT)
 
-    def attach(self, replica: Replica, exchange: Exchange, writers: int, memory: Memory, update: str) -> None:
-        """Create the gossip transport that sends the layers of ``replica`` and merges incoming layers into it."""
+    def attach(self, replica: Replica, exchange: Exchange, until: ExitStack, cls: Any = MeshTransport) -> None:
+        """Create the transport that sends the layers of ``replica`` and merges into them, until a stack is closed."""
+        memory = Memory()
         exchange.begin(len(replica.layers), self.world_size, memory)
         exchange.join(replica, memory)
         streams = SideStreams(in_order=exchange.in_order)
-        cls = StepTransport if update == "step" and exchange.sends_steps else MeshTransport
-        self.transport = cls(self.mesh, RealClock(), streams, exchange, writers=writers, memory=memory)
-        if isinstance(self.transport, StepTransport):
-            self.transport.baselines = {layer: layer.flat.clone() for layer in replica.layers}
+        self.transport = cls(self.mesh, RealClock(), streams, exchange, writers=self.WRITERS, memory=memory)
         self.transport.replica = replica
+        until.callback(self.transport.release)
         synchronize(replica.devices)  # Merges do not wait for the stream that has created the replica.
         self.mesh.on_lost = lambda peer, reason: self.transport.drop_peer(peer)
 

@@ -1,12 +1,264 @@
-"""The options and optimizers of `minilayup.layup` with ``update="step"``, where the loop makes the updates."""
+"""`minilayup.layup` with ``update="step"``, where the loop makes the updates and gossip works on a copy of the weights.
+
+In `minilayup.core`, a merge changes the model as soon as it arrives. An ordinary loop does not expect that: it may
+recompute activations, prune weights or swap in others for a validation. So here the peers merge with a copy, and a
+parameter changes only in its own optimizer's ``step()``, and on entry and exit. At the end of ``step()``, a rank
+
+1. *publishes* its weights: the copy becomes the parameters plus the merges that have arrived since the previous step,
+2. sends the copy to a peer, and waits briefly for the reply,
+3. *adopts* the copy: the parameters get its values.
+
+A second copy, the *baseline*, has the weights from before those merges. The loop's changes are the parameters minus the
+baseline, and the merges are the copy minus the baseline, so neither overwrites the other.
+
+The copy is divided into *buckets* of several layers, each of which is one `Layer` of a `Replica`, and one message.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from functools import cache
+from typing import TYPE_CHECKING, Any, cast
 
+import torch
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ...errors import ArgumentError
+from ...errors import ArgumentError, warn
+from ...gossip import EXCHANGES, Exchange
+from ...rules import Rule
+from ..engines.preflight import check_model
+from ..gpu.streams import record_completion
+from ..memory import count_bytes
+from ..multinode.serialization import list_weights
+from ..replica import Layer, Replica, trainable
+from .bindings import HOW_TO_CHANGE, Binding, find_mismatch
+from .loop_checks import DDP_WRAPPER, get_parameters, has_run_in_ddp
+from .torch_optimizers import TorchOptimizers
+
+if TYPE_CHECKING:
+    from .peer_group import PeerGroup
+
+BUCKET_BYTES = 1 << 22
+# The largest share of its time that a rank waits for replies. Without them, it would compute the next gradient before
+# its own step has been averaged, which costs accuracy at high learning rates.
+WAIT_FRACTION = 0.05
+
+
+class StepMode:
+    """The hooks that exchange an optimizer's parameters at the end of its ``step()``.
+
+    Args:
+        model: The model, which the loop trains itself.
+        optimizers: The optimizers that the loop steps.
+        group: The connections to the other ranks.
+        count_step: Function that counts a step, and returns the peer for it, or None to send nothing.
+    """
+
+    def __init__(
+        self, model: nn.Module, optimizers: list[Optimizer], group: PeerGroup, count_step: Callable[[], int | None]
+    ) -> None:
+        self._model = model
+        self._optimizers = list(unwrap(optimizers))
+        self._group = group
+        self._count_step = count_step
+        self._warn_once = cache(warn)
+        self._running: set[Optimizer] = set()  # Optimizers whose step() has begun and not ended.
+        self._stepped = set(self._optimizers)  # In the latest step. The first call of step() begins a new one.
+        self._is_first_step = True
+        self._previous_step = time.perf_counter()
+
+    def start(self, exchange: Exchange, layers: str | list[str], until: ExitStack) -> None:
+        """Copy the weights and hook the optimizers, until a stack is closed. This is a collective."""
+        from .step_transport import StepTransport  # Deferred because it loads ZeroMQ.
+
+        # A user's exchange rule may treat each layer differently.
+        size = BUCKET_BYTES if type(exchange) in EXCHANGES.values() else 0
+        buckets = self._divide_parameters(layers, size)
+        # The replica moves these aliases into its own memory. The model's parameters stay where they are.
+        aliases = nn.ModuleList(nn.ParameterList(p.detach() for p in parameters) for _, parameters in buckets)
+        self._replica = Replica(aliases, self._group.rank, self._group.WRITERS, is_placed=True)
+        self._group.attach(self._replica, exchange, until, StepTransport)
+        self._transport = cast(StepTransport, self._group.transport)
+
+        names = {parameter: name for name, parameter in self._model.named_parameters()}
+        self._buckets: dict[Layer, list[Binding]] = {}
+        for bucket, (name, parameters) in zip(self._replica.layers, buckets):
+            bucket.name = name
+            bucket.names = [names[parameter] for parameter in parameters]
+            self._buckets[bucket] = list(map(Binding, bucket.names, parameters, bucket.tensors))
+            with self._transport.lock(bucket):
+                self._transport.set_baseline(bucket)
+
+        for optimizer in self._optimizers:  # The loop may compile optimizer.step().
+            until.enter_context(optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)))
+            until.enter_context(optimizer.register_step_post_hook(torch.compiler.disable(self._after_step)))
+
+    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        self._running.add(optimizer)
+
+    def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        if optimizer not in self._running:  # PyTorch runs the hooks twice if step() calls super().step().
+            return
+        self._running.remove(optimizer)
+        # Merges share a stream with this hook's work. They would otherwise queue behind the backward pass.
+        for device in self._replica.devices:
+            record_completion(device)()
+        if optimizer in self._stepped:
+            self._begin_step()
+        self._stepped.add(optimizer)
+
+        parameters = set(get_parameters(optimizer))
+        due = [bucket for bucket, items in self._buckets.items() if any(i.parameter in parameters for i in items)]
+        published = []
+        try:
+            for bucket in due:
+                # On a slow link, most steps have nothing to take and cannot send, so they need not copy anything.
+                if self._transport.has_changed(bucket) or not self._transport.is_busy(self._peer, bucket):
+                    self._publish(bucket)
+                    published.append(bucket)
+                if self._peer is not None and bucket not in self._sent:
+                    self._sent.add(bucket)
+                    self._transport.send(self._peer, bucket.index, writer=0)
+            if self._peer is not None:
+                start = time.perf_counter()
+                self._transport.wait_for_replies(self._peer, published, self._timeout)
+                self._timeout -= time.perf_counter() - start
+        finally:
+            for bucket in published:
+                self._adopt(bucket)
+
+    def _begin_step(self) -> None:
+        """Begin a step, in which each optimizer is stepped at most once and each bucket is sent at most once."""
+        if self._is_first_step and has_run_in_ddp(self._model):
+            warn(DDP_WRAPPER)
+        self._is_first_step = False
+        self._stepped.clear()
+        self._sent: set[Layer] = set()
+        self._peer = self._count_step()
+        now = time.perf_counter()
+        self._timeout = WAIT_FRACTION * (now - self._previous_step)
+        self._previous_step = now
+
+        bindings = {id(item.parameter): item for items in self._buckets.values() for item in items}
+        if bindings and (mismatch := find_mismatch(self._model, bindings)):
+            self._warn_once(
+                f"{mismatch} It trains, but the ranks do not exchange it inside this context. {HOW_TO_CHANGE}"
+            )
+
+    def _publish(self, bucket: Layer) -> None:
+        """Add everything that the loop has changed since the bucket was last adopted."""
+        with self._transport.lock(bucket):
+            baseline = self._transport.baselines[bucket]
+            if bucket.steps is not None:  # The exchange rule sends these changes instead of the weights.
+                bucket.steps += self._flatten_weights(bucket) - baseline
+            if self._transport.has_changed(bucket):
+                bucket.flat -= baseline  # Only the merges remain.
+                torch._foreach_add_(bucket.tensors, self._get_weights(bucket))
+            else:
+                torch._foreach_copy_(bucket.tensors, self._get_weights(bucket))
+            self._transport.set_baseline(bucket)
+
+    def _adopt(self, bucket: Layer) -> None:
+        """Give the parameters the weights of a bucket that has just been published, with any merges since."""
+        with self._transport.lock(bucket):
+            torch._foreach_copy_(self._get_weights(bucket), bucket.tensors)
+            if self._transport.has_changed(bucket):
+                self._transport.set_baseline(bucket)
+
+    def finish(self, average: bool) -> None:
+        """Apply the remaining merges, and average the ranks' models if requested. This is a collective."""
+        self._transport.finish()
+        edits = {}
+        for bucket in self._buckets:
+            weights = self._flatten_weights(bucket)
+            if not torch.equal(weights, self._transport.baselines[bucket]):
+                edits[bucket.index] = weights.cpu()
+        common_edits = self._group.mesh.agree(edits, _find_common_values)
+
+        for bucket in self._buckets:
+            self._publish(bucket)
+        if average:
+            self._group.average(self._replica.layers, [])
+        for bucket in self._buckets:
+            if bucket.index in common_edits:  # Late merges must not undo a mask that all ranks have applied.
+                values = common_edits[bucket.index].to(bucket.flat.device)
+                bucket.flat.copy_(torch.where(values.isnan(), bucket.flat, values))
+            self._adopt(bucket)
+        if average:  # Besides buffers, this finds the parameters that the loop has trained outside the buckets.
+            self._group.average([], list_weights(self._model))
+
+    def _get_weights(self, bucket: Layer) -> list[Tensor]:
+        """Return the data of a bucket's parameters. One that the loop has resized or converted counts as unchanged."""
+        baseline = self._transport.baselines[bucket]
+        return [
+            item.parameter.data if item.is_compatible else bucket.unflatten(baseline)[index].clone()
+            for index, item in enumerate(self._buckets[bucket])
+        ]
+
+    def _flatten_weights(self, bucket: Layer) -> Tensor:
+        flat = torch.zeros_like(bucket.flat)
+        torch._foreach_copy_(bucket.unflatten(flat), self._get_weights(bucket))
+        return flat
+
+    def _divide_parameters(self, layers: str | list[str], size: int) -> list[tuple[str, list[nn.Parameter]]]:
+        """Join layers into buckets of up to ``size`` bytes, and return each one's first layer name and parameters.
+
+        A layer is split only if its parameters differ in their optimizers, dtype or device.
+        """
+        members = [set(get_parameters(optimizer)) for optimizer in self._optimizers]
+        owners = [tuple(parameter in member for member in members) for parameter in self._model.parameters()]
+        # All ranks need the same buckets, even if their optimizers have different parameters.
+        all_owners = dict(zip(self._model.parameters(), zip(*self._group.mesh.all_gather(owners).values())))
+
+        buckets = []
+        latest: dict[object, list[nn.Parameter]] = {}
+        for name, _, parameters in trainable(self._model, layers):
+            parts = defaultdict(list)
+            for parameter in parameters:
+                parts[all_owners[parameter], parameter.dtype, parameter.device].append(parameter)
+            for kind, part in parts.items():
+                if kind in latest and count_bytes(latest[kind] + part) <= size:
+                    latest[kind] += part
+                else:
+                    latest[kind] = part
+                    buckets.append((name, part))
+        return buckets if self._group.world_size > 1 else []
+
+
+def _find_common_values(reports: dict[int, dict[int, Tensor]]) -> dict[int, Tensor]:
+    """Return the tensors that all ranks have reported, with NaN wherever their values differ."""
+    common, *others = reports.values()
+    for other in others:
+        common = {key: flat.where(flat == other[key], torch.nan) for key, flat in common.items() if key in other}
+    return common
+
+
+def unwrap(optimizers: list[Optimizer]) -> Iterator[Optimizer]:
+    """Yield the innermost optimizers. A wrapper, such as Accelerate's, Lookahead or SAM, may run no step hooks."""
+    for optimizer in optimizers:
+        inner = [value for value in vars(optimizer).values() if isinstance(value, Optimizer)]
+        yield from unwrap(inner) if inner else [optimizer]
+
+
+def wrap_optimizers(model: nn.Module, rule: Any, optimizer: Any) -> TorchOptimizers:
+    """Check the model, and return the optimizers that the loop steps, which may be of any kind."""
+    check_model(model, is_layerwise=False)
+    if rule is not None and optimizer is not None:
+        raise ArgumentError("rule= and optimizer= both set the optimizer. Pass only one.")
+    given = rule if optimizer is None else optimizer
+    if given is not None and not isinstance(given, Rule):
+        wrapped = TorchOptimizers(model, given, scheduler=None, total_steps=None, is_split=False)
+        if any(set(get_parameters(item)) & set(model.parameters()) for item in wrapped.optimizers):
+            return wrapped
+    raise ArgumentError(
+        "update='step' sends layers when your loop calls optimizer.step(), but the context has no torch.optim "
+        "optimizer with parameters of this model. Pass one, such as torch.optim.SGD(model.parameters())."
+    )
+
 
 # For each option of the other modes, what the loop does instead.
 ALTERNATIVES = {
@@ -29,10 +281,3 @@ def reject_options(**options: object) -> None:
                 f"{name}= has no effect with update='step', which leaves the update to your loop. "
                 f"Remove it, and {ALTERNATIVES[name]} as in plain PyTorch."
             )
-
-
-def unwrap(optimizers: list[Optimizer]) -> Iterator[Optimizer]:
-    """Yield the innermost optimizers. A wrapper, such as Accelerate's, Lookahead or SAM, may run no step hooks."""
-    for optimizer in optimizers:
-        inner = [value for value in vars(optimizer).values() if isinstance(value, Optimizer)]
-        yield from unwrap(inner) if inner else [optimizer]

@@ -1,44 +1,94 @@
-"""Gossip of optimizer steps that the context does not make itself, for ``update="step"``."""
+"""The transport of ``update="step"``, whose layers both the mesh thread and the training thread write under a lock."""
 
 from __future__ import annotations
 
-import copy
+import math
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
 
+import torch
 from torch import Tensor
 
-from ..multinode.sockets import Frame
+from ...gossip import Average
+from ..gpu.streams import SideStreams, Streams, wait_for
+from ..multinode.sockets import Frame, FrameType
 from ..multinode.transport import MeshTransport
 from ..replica import Layer
 
 
-class StepTransport(MeshTransport):
-    """A transport for exchange rules that send steps. A step is any change of the weights that no merge has made.
+class ExclusiveStreams(SideStreams):
+    """`SideStreams` that admit one thread at a time on the CPU too. On a GPU, all threads share one stream."""
 
-    Comparing the weights before and after ``optimizer.step()`` would not do. It takes so long that merges arrive
-    in between, and those would be sent back as if they were this rank's steps.
+    def __call__(self, worker: int, *devices: torch.device) -> AbstractContextManager[object]:
+        return self._use_exclusively(*devices)
+
+
+class StepTransport(MeshTransport):
+    """A `MeshTransport` that records what gossip has changed, and how long replies take.
 
     Attributes:
-        baselines: What each layer's weights would be without this rank's steps since the layer's last send.
+        baselines: The weights of each layer at its latest `set_baseline`. Do not modify them: they may be in flight.
     """
 
-    baselines: dict[Layer, Tensor]
-
-    def _enqueue_layer(self, peer: int, layer: Layer, writer: int) -> None:
-        assert layer.steps is not None
-        step = layer.flat - self.baselines[layer]
-        layer.steps += step
-        self.baselines[layer].add_(step)
-        super()._enqueue_layer(peer, layer, writer)
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.side_streams = ExclusiveStreams(Streams(), in_order=True)
+        self.baselines: dict[Layer, Tensor] = {}
+        self._versions: dict[Layer, tuple[int, int]] = {}  # Of the baselines.
+        self._sent_at: dict[tuple[int, int], float] = {}  # Keyed by (peer, layer).
+        self._reply_seconds: dict[tuple[int, int], float] = {}  # Of the latest reply, with the same keys.
 
     @contextmanager
-    def _merging(self, frame: Frame) -> Iterator[tuple[Layer, Tensor]]:
-        with super()._merging(frame) as (layer, incoming):
-            before = layer.flat.clone()
-            private = copy.copy(layer)  # The optimizer may be updating the layer itself.
-            private.flat = before.clone()
-            yield private, incoming
-            change = private.flat - before
-            layer.flat += change
-            self.baselines[layer].add_(change)
+    def lock(self, layer: Layer) -> Iterator[None]:
+        """Keep merges out of a layer. On a GPU, the caller's later work runs after the enclosed work."""
+        device = layer.flat.device
+        with self.side_streams(self._mesh.rank, device):
+            yield
+        if stream := self.side_streams.get(self._mesh.rank).get(device):
+            wait_for([stream], device)
+
+    def set_baseline(self, layer: Layer) -> None:
+        """Make a layer's current weights its baseline. Call this under the `lock`."""
+        self.baselines[layer] = layer.flat.clone()
+        self._versions[layer] = _get_version(layer)
+
+    def has_changed(self, layer: Layer) -> bool:
+        """Return whether the exchange rule has changed a layer since its latest `set_baseline`."""
+        return self._versions[layer] != _get_version(layer)
+
+    def is_busy(self, peer: int | None, layer: Layer) -> bool:
+        """Return whether a message in flight prevents sending a layer to a peer."""
+        peers = self._mesh.live_peers if isinstance(self.exchange, Average) else [peer]
+        return any((other, layer.index) in self._unacknowledged for other in peers)
+
+    def wait_for_replies(self, peer: int, layers: list[Layer], timeout: float) -> None:
+        """Wait up to ``timeout`` seconds for a peer's replies, unless these or the previous ones have taken longer."""
+        keys = [key for layer in layers if (key := (peer, layer.index)) in self._unacknowledged]
+        now = time.perf_counter()
+        if all(max(now - self._sent_at[key], self._reply_seconds.get(key, 0.0)) < timeout for key in keys):
+            self._mesh.wait(lambda: not any(key in self._unacknowledged for key in keys), timeout)
+
+    def release(self) -> None:
+        super().release()
+        self.baselines.clear()
+        self._versions.clear()
+
+    def _copy_to_host(self, peer: int, layer: Layer, flat: Tensor) -> Tensor:
+        self._sent_at[peer, layer.index] = time.perf_counter()
+        if flat is layer.flat and flat.is_cpu and not self.has_changed(layer):
+            return self.baselines[layer]
+        # A buffer for reuse would be one more copy of the model per peer.
+        return self._allocate_on_host(flat, (FrameType.LAYER, layer.index)).copy_(flat, non_blocking=True)
+
+    def _on_reply(self, peer: int, frame: Frame) -> None:
+        key = (peer, frame.number)
+        # A mere acknowledgment, as in push-sum, is never worth a wait.
+        self._reply_seconds[key] = time.perf_counter() - self._sent_at[key] if len(frame.data) else math.inf
+        super()._on_reply(peer, frame)
+
+
+def _get_version(layer: Layer) -> tuple[int, int]:
+    """Return the counts of merges and of in-place operations. A user's rule may also change the layer that it sends."""
+    return layer.version, layer.flat._version

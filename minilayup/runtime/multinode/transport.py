@@ -84,11 +84,12 @@ class MeshTransport(GPUTransport):
             writer: Index of the calling thread's counters.
         """
         assert self.replica is not None
+        device = self.replica.layers[layer].flat.device
         if (self._launched.get(layer), layer) in self._unacknowledged:
             # The thread may be a whole step ahead of its GPU. It would then skip sends that the link has time for.
-            record_completion(self.replica.device)()
+            record_completion(device)()
             self._launched.clear()
-        with self.side_streams(self.replica.worker, self.replica.device):
+        with self.side_streams(self.replica.worker, device):
             self._enqueue_layer(j, self.replica.layers[layer], writer)
 
     def flush(self) -> None:
@@ -102,7 +103,16 @@ class MeshTransport(GPUTransport):
         mesh.send_all(Frame(FrameType.FINISHED))
         mesh.wait(lambda: self._finished_peers.issuperset(mesh.live_peers))
         assert self.replica is not None
-        synchronize([self.replica.device])
+        synchronize(self.replica.devices)
+
+    def release(self) -> None:
+        """Drop everything that is as large as the model, and keep the counters. Close the mesh first."""
+        assert self.replica is not None
+        synchronize(self.replica.devices)  # After an error, merges may still be queued.
+        self.replica = None
+        self._send_buffers.clear()
+        self._unacknowledged.clear()
+        del self.exchange
 
     def drop_peer(self, peer: int) -> None:
         """Count every message in flight to a failed peer rank as dropped."""
@@ -123,13 +133,7 @@ class MeshTransport(GPUTransport):
             return
 
         device = layer.flat.device
-        buffer = self._send_buffers.get(key)
-        if buffer is None:
-            buffer = self._allocate_on_host(message.flat, (FrameType.LAYER, layer.index))
-            if not is_gpu(device):
-                self._send_buffers[key] = buffer
-        buffer.copy_(message.flat, non_blocking=True)  # The worker keeps updating the layer itself.
-
+        buffer = self._copy_to_host(peer, layer, message.flat)
         self._unacknowledged[key] = message._replace(flat=buffer)
         self.bytes[writer] += buffer.nbytes
         self.sent[writer] += 1
@@ -143,6 +147,15 @@ class MeshTransport(GPUTransport):
             self.drop_peer(peer)
             with self._mesh.changed:  # `flush` may be waiting, and without live peers no frame would wake it.
                 self._mesh.changed.notify_all()
+
+    def _copy_to_host(self, peer: int, layer: Layer, flat: Tensor) -> Tensor:
+        """Return a message's payload in CPU memory that stays unchanged while the worker keeps updating the layer."""
+        buffer = self._send_buffers.get((peer, layer.index))
+        if buffer is None:
+            buffer = self._allocate_on_host(flat, (FrameType.LAYER, layer.index))
+            if not is_gpu(flat.device):
+                self._send_buffers[peer, layer.index] = buffer
+        return buffer.copy_(flat, non_blocking=True)
 
     def _allocate_on_host(self, flat: Tensor, key: tuple[FrameType, int]) -> Tensor:
         """Allocate CPU memory for a message. On a GPU, it is pinned unless another message with this key still is.

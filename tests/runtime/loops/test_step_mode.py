@@ -1,22 +1,22 @@
-"""With ``update="step"``, a loop runs as in plain PyTorch, and its layers gossip as in the other modes."""
+"""With ``update="step"``, a loop runs as in plain PyTorch. ``test_step_gossip.py`` has several ranks."""
 
-import copy
 import warnings
 from contextlib import contextmanager, nullcontext
 from functools import partial
 
 import pytest
 import torch
-from ranks import TIMEOUT, free_port, map_in_threads
+from ranks import free_port
 from torch import nn, optim
-from torch.nn.utils import clip_grad, clip_grad_norm_, clip_grad_value_, parameters_to_vector
+from torch.nn.modules.module import _global_forward_pre_hooks
+from torch.nn.utils import clip_grad, clip_grad_norm_, clip_grad_value_
 from torch.optim.optimizer import _global_optimizer_pre_hooks
 
 import minilayup as lu
-from minilayup.gossip import EXCHANGES
+from minilayup.runtime.loops.peer_group import PeerGroup
 from minilayup.runtime.loops.step_mode import ALTERNATIVES
 from tests.runtime.loops.common import assert_same_weights, compute_loss, make_batches, make_mlp, make_twins, train
-from tests.runtime.loops.test_layup import make_contexts, set_rank
+from tests.runtime.loops.test_layup import set_rank
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 
@@ -226,7 +226,7 @@ def test_context_leaves_gradients_hooks_and_pytorch_alone():
     def inspect():
         grad_hooks = [bool(parameter._post_accumulate_grad_hooks) for parameter in model.parameters()]
         patched = [clip_grad._clip_grads_with_norm_, vars(torch.amp.GradScaler)["scale"], optimizer.step]
-        return grad_hooks, patched, list(_global_optimizer_pre_hooks)
+        return grad_hooks, patched, list(_global_optimizer_pre_hooks), list(_global_forward_pre_hooks)
 
     model = make_mlp()
     optimizer = MOMENTUM(model.parameters())
@@ -241,7 +241,6 @@ def test_context_leaves_gradients_hooks_and_pytorch_alone():
         optimizer.step()
     assert len(calls) == len(optimizer._optimizer_step_post_hooks) == 1
     assert not optimizer._optimizer_step_pre_hooks
-    assert not torch.nn.modules.module._global_forward_pre_hooks
 
 
 def test_models_that_only_layerwise_updates_object_to_get_no_message():
@@ -269,7 +268,7 @@ def test_compiled_model_and_step_are_exact_and_sends_are_not_compiled(monkeypatc
         return model, context
 
     is_compiling = []
-    monkeypatch.setattr(lu.layup, "_send", lambda *_: is_compiling.append(torch.compiler.is_compiling()))
+    monkeypatch.setattr(PeerGroup, "announce_steps", lambda *_: is_compiling.append(torch.compiler.is_compiling()))
     model, context = run(step_layup)
     assert_same_weights(model, run(do_nothing)[0])
     assert set(is_compiling) == {False}
@@ -290,6 +289,11 @@ def test_context_without_an_optimizer_of_the_model_is_rejected(optimizer):
         step_layup(make_mlp(), optimizer)
 
 
+def test_two_arguments_for_the_optimizer_are_rejected():
+    with pytest.raises(lu.ArgumentError, match="Pass only one"):
+        step_layup(make_mlp(), optim.SGD, optimizer=optim.Adam)
+
+
 def test_model_cannot_enter_a_second_context():
     model = make_mlp()
     with step_layup(model, optim.SGD), pytest.raises(lu.ArgumentError, match="already being"), lu.layerwise(model):
@@ -301,122 +305,10 @@ def test_leftover_ddp_wrapper_is_reported(is_unwrapped):
     torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
     try:
         wrapper = nn.parallel.DistributedDataParallel(make_mlp())
-        with step_layup(wrapper.module if is_unwrapped else wrapper, optim.SGD):
+        with step_layup(wrapper.module, optim.SGD) as context:  # An unused wrapper, such as Accelerate's, is harmless.
+            train(wrapper.module, make_batches(1), optimizer=context.optimizers[0])
+        with step_layup(wrapper.module if is_unwrapped else wrapper, optim.SGD) as context:
             with pytest.warns(UserWarning, match="DistributedDataParallel"):
-                compute_loss(wrapper, *make_batches(1)[0])
+                train(wrapper, make_batches(1), optimizer=context.optimizers[0])
     finally:
         torch.distributed.destroy_process_group()
-
-
-# Several ranks
-
-
-@contextmanager
-def enter_ranks(monkeypatch, models, **options):
-    """Yield one open context per model, for ranks that all live in this process."""
-    options = {"optimizer": MOMENTUM, "update": "step", "probability": 1.0} | options
-    contexts = make_contexts(monkeypatch, models, lambda rank: options)
-    map_in_threads(lambda context: context.__enter__(), contexts)
-    try:
-        yield contexts
-    finally:
-        map_in_threads(lambda context: context.__exit__(None, None, None), contexts)
-
-
-def take_step(model, context, batch):
-    """Step each of a rank's optimizers, and wait until its layers have been merged."""
-    model.zero_grad()
-    compute_loss(model, *batch).backward()
-    for optimizer in context.optimizers:
-        optimizer.step()
-    context._group.transport.flush()
-
-
-def train_in_turns(monkeypatch, resume_at=None, **options):
-    """Train three ranks with BatchNorm, of which the last is a straggler."""
-    initial, _ = make_twins(lambda: nn.Sequential(nn.BatchNorm1d(12), make_mlp()))
-    models = [copy.deepcopy(initial) for _ in range(3)]
-    with enter_ranks(monkeypatch, models, **{"probability": 0.7} | options) as contexts:
-        for index, (rank, batch) in enumerate(zip([0, 1, 0, 1, 2] * 3, make_batches(15))):
-            take_step(models[rank], contexts[rank], batch)
-            if index == resume_at:
-                state = contexts[rank].state_dict()
-                contexts[rank].steps = 0
-                contexts[rank].optimizers[0].state.clear()
-                contexts[rank].load_state_dict(state)
-        assert contexts[2]._group.mesh.wait(lambda: contexts[2].global_steps == 15, TIMEOUT)
-    assert_same_weights(models[0], models[2])
-    return models[0]
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize("exchange", EXCHANGES)
-def test_ranks_in_turns_match_updates_after_the_backward_pass(exchange, monkeypatch):
-    model = train_in_turns(monkeypatch, exchange=exchange, resume_at=6)
-    reference = train_in_turns(monkeypatch, exchange=exchange, update="block")
-    assert_same_weights(model, reference, atol=1e-5 if EXCHANGES[exchange].sends_steps else 0)
-    assert not torch.allclose(model[0].weight, train_in_turns(monkeypatch, probability=0.0)[0].weight, atol=1e-4)
-
-
-@pytest.mark.parametrize("exchange", ["increment", "cumulative"])
-def test_merge_that_arrives_during_a_step_is_not_sent_back(exchange, monkeypatch):
-    models = make_twins()
-    reference = copy.deepcopy(models[0])
-    first, second = make_batches(2)
-    with enter_ranks(monkeypatch, models, exchange=exchange, average=False) as contexts:
-        train(models[0], [first])
-        contexts[0].optimizers[0].step(lambda: take_step(models[1], contexts[1], second))
-    train(reference, [first, second], optimizer=MOMENTUM(reference.parameters()), micro_batches=2)
-    for model in models:
-        assert_same_weights(model, reference, atol=1e-6)
-
-
-def test_each_optimizer_sends_its_layers_and_a_shared_layer_is_sent_once(monkeypatch):
-    def make_optimizers(model):
-        *first, last_weight, last_bias = model.parameters()
-        return [MOMENTUM([last_weight]), MOMENTUM([*first, last_bias])]
-
-    models = make_twins()
-    with enter_ranks(monkeypatch, models, optimizer=make_optimizers) as (context, _):
-        transport = context._group.transport
-        sent = []
-        for optimizer in 2 * context.optimizers:
-            optimizer.step()
-            transport.flush()
-            sent.append(sum(transport.sent))
-    assert (sent, context.steps) == ([1, 3, 4, 6], 2)
-
-
-def test_weights_that_the_loop_assigns_after_each_step_still_receive_merges(monkeypatch):
-    models = make_twins()
-    first, second = make_batches(2)
-    with enter_ranks(monkeypatch, models) as contexts:
-        for parameter in models[0].parameters():
-            parameter.data = parameter.data.clamp(-9, 9)
-        train(models[0], [first])
-        take_step(models[1], contexts[1], second)
-        assert_same_weights(*models, atol=1e-6)
-
-
-def test_weights_that_the_loop_assigns_before_a_step_are_sent(monkeypatch):
-    sender, receiver = models = make_twins()
-    initial = receiver[0].weight.clone()
-    with enter_ranks(monkeypatch, models, average=False) as (context, _):
-        sender[0].weight.data = torch.zeros_like(initial)
-        context.optimizers[0].step()
-    assert torch.equal(receiver[0].weight, initial / 2)
-
-
-def test_parameter_that_one_rank_unfreezes_is_averaged_on_exit_with_a_warning(monkeypatch):
-    models = make_twins()
-    for model in models:
-        model[0].requires_grad_(False)
-    initial = parameters_to_vector(models[0][0].parameters())
-    with enter_ranks(monkeypatch, models, optimizer=lambda model: MOMENTUM(model.parameters())) as contexts:
-        models[0].requires_grad_(True)
-        with pytest.warns(UserWarning, match="'0.weight' was added or unfrozen. It trains"):
-            take_step(models[0], contexts[0], *make_batches(1))
-        trained = parameters_to_vector(models[0][0].parameters())
-    assert not torch.equal(trained, initial)
-    for model in models:
-        assert torch.equal(parameters_to_vector(model[0].parameters()), (initial + trained) / 2)
