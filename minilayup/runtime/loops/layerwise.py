@@ -68,8 +68,7 @@ class layerwise:
     ``lu.layerwise(nn.ModuleList([first, second]))``.
 
     Args:
-        model: The model to train in place. A custom `Rule` moves its weights into flat storage, as `minilayup.layup`
-            does.
+        model: The model to train in place. A custom `Rule` moves its weights into flat storage.
         rule: The optimizer, from `minilayup.rules` or in any form that ``optimizer`` takes. Default: ``rules.SGD()``.
         schedule: Function from the number of samples seen to a learning rate multiplier. Requires ``batch_size``.
         batch_size: Samples per optimizer step. Only the schedule uses it.

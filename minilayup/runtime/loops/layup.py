@@ -45,13 +45,18 @@ class layup(layerwise):
                 if context.global_steps >= context.ranks * len(loader):
                     break
 
-    With ``update="step"``, the context stays out of the backward pass, and sends an optimizer's layers after your call
-    of its ``step()``. The loop accumulates, clips, scales and schedules as in plain PyTorch, so the options for those
-    raise an error. With several optimizers, a new step begins when one is stepped for the second time. The other modes
-    update the layers inside ``backward()``, as the paper does, for which the loop may need the changes in `layerwise`.
+    With ``update="step"``, the context stays out of the backward pass. A parameter keeps its memory, and changes only
+    in its own optimizer's ``step()``, and on entry and exit, because gossip works on two copies of the weights. The
+    loop accumulates, clips, scales and schedules as in plain PyTorch, so the options for those raise an error. With
+    several optimizers, a new step begins when one is stepped for the second time.
 
-    All ranks start from the same weights. No rank waits for another until the context exits, when every rank receives
-    the averaged model. A loop that gives every rank the same number of batches therefore still waits for a straggler.
+    The other modes update the layers inside ``backward()`` and merge on arrival, as the paper does. The loop may then
+    need the changes in `layerwise`, and a merge can break a mixture of experts with activation checkpointing.
+
+    All ranks start from the same weights. No rank waits for another's training until the context exits, when every
+    rank receives the averaged model. A loop that gives every rank the same number of batches therefore still waits for
+    a straggler. With ``update="step"``, a rank also waits briefly for the reply of its peer's network thread.
+
     To validate or save the averaged model during training, use one context per epoch. Ranks wait 30 minutes for each
     other to enter it. Use no collective inside the context, because the ranks make different numbers of steps.
 
@@ -59,8 +64,8 @@ class layup(layerwise):
     processes when one fails.
 
     Args:
-        model: The model to train in place. Its weights move into this rank's private flat storage, so other processes
-            and earlier aliases no longer share them.
+        model: The model to train in place. Unless ``update`` is "step", its weights move into this rank's private flat
+            storage, so other processes and earlier aliases no longer share them.
         rule: The optimizer, from `minilayup.rules` or in any form that ``optimizer`` takes. Default: ``rules.SGD()``.
         exchange: Name of the exchange rule that merges replicas. See `minilayup.methods.LayUp`.
         probability: Probability that a step sends its layers to a peer.
@@ -72,7 +77,8 @@ class layup(layerwise):
         schedule: Function from the number of samples seen by this rank to a learning rate multiplier.
         batch_size: Samples per optimizer step on this rank. Required with ``schedule``.
         micro_batches: Calls of ``backward()`` per optimizer step. Gradients are summed.
-        layers: How parameters are grouped into layers. See `minilayup.runtime.replica.trainable`.
+        layers: How parameters are grouped into layers. See `minilayup.runtime.replica.trainable`. With
+            ``update="step"``, the built-in exchange rules send whole layers together, in buckets of about 4 MiB.
         optimizer: This rank's ``torch.optim`` optimizer, in any form that `layerwise` takes.
         scheduler: Function that creates a ``torch.optim`` scheduler, which follows this rank's steps.
         total_steps: The second argument of ``scheduler``, if it has one.
@@ -153,6 +159,7 @@ class layup(layerwise):
         self._seed = positive_int("seed", seed, at_least=0)
         self._rng = make_worker_rng(self.rank, self._seed)
         self._average = average
+        self._has_resumed = False
         self._shared_settings = {
             "method": self._method,
             # Ranks may train for different numbers of steps, so their schedulers may differ.
@@ -214,6 +221,7 @@ class layup(layerwise):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`, and continue this rank's sequence of peers from that step."""
         super().load_state_dict(state)
+        self._has_resumed = True
         self._rng = make_worker_rng(self.rank, self._seed)
         for _ in range(self.steps + 1):
             self._peer = self._choose_peer()
@@ -263,6 +271,9 @@ class layup(layerwise):
         """Count a step that the loop has made itself, and return its peer."""
         peer = self._peer
         self._on_step_end()
+        # If the ranks load their weights inside the context, a peer's copy lacks them until its first step.
+        if self._has_resumed and peer is not None and not self._group.peer_steps[peer]:
+            return None
         return peer
 
     def _on_step_end(self) -> None:

@@ -46,6 +46,7 @@ BUCKET_BYTES = 1 << 22
 # The largest share of its time that a rank waits for replies. Without them, it would compute the next gradient before
 # its own step has been averaged, which costs accuracy at high learning rates.
 WAIT_FRACTION = 0.05
+SAVED_ALLOWANCES = 4  # Reply times vary, so one step may use the share of this many steps if the others have not.
 
 
 class StepMode:
@@ -68,8 +69,10 @@ class StepMode:
         self._warn_once = cache(warn)
         self._running: set[Optimizer] = set()  # Optimizers whose step() has begun and not ended.
         self._stepped = set(self._optimizers)  # In the latest step. The first call of step() begins a new one.
+        self._published: dict[Layer, bool] = {}  # Buckets to adopt, and whether they had merges when published.
         self._is_first_step = True
         self._previous_step = time.perf_counter()
+        self._timeout = 0.0  # Seconds that this step may still wait for replies.
 
     def start(self, exchange: Exchange, layers: str | list[str], until: ExitStack) -> None:
         """Copy the weights and hook the optimizers, until a stack is closed. This is a collective."""
@@ -81,15 +84,17 @@ class StepMode:
         # The replica moves these aliases into its own memory. The model's parameters stay where they are.
         aliases = nn.ModuleList(nn.ParameterList(p.detach() for p in parameters) for _, parameters in buckets)
         self._replica = Replica(aliases, self._group.rank, self._group.WRITERS, is_placed=True)
-        self._group.attach(self._replica, exchange, until, StepTransport)
-        self._transport = cast(StepTransport, self._group.transport)
-
         names = {parameter: name for name, parameter in self._model.named_parameters()}
         self._buckets: dict[Layer, list[Binding]] = {}
         for bucket, (name, parameters) in zip(self._replica.layers, buckets):
             bucket.name = name
             bucket.names = [names[parameter] for parameter in parameters]
+            bucket.parameters = parameters
             self._buckets[bucket] = list(map(Binding, bucket.names, parameters, bucket.tensors))
+
+        self._group.attach(self._replica, exchange, until, StepTransport)
+        self._transport = cast(StepTransport, self._group.transport)
+        for bucket in self._buckets:
             with self._transport.lock(bucket):
                 self._transport.set_baseline(bucket)
 
@@ -112,24 +117,19 @@ class StepMode:
         self._stepped.add(optimizer)
 
         parameters = set(get_parameters(optimizer))
-        due = [bucket for bucket, items in self._buckets.items() if any(i.parameter in parameters for i in items)]
-        published = []
+        due = [bucket for bucket in self._buckets if not parameters.isdisjoint(bucket.parameters)]
         try:
             for bucket in due:
-                # On a slow link, most steps have nothing to take and cannot send, so they need not copy anything.
-                if self._transport.has_changed(bucket) or not self._transport.is_busy(self._peer, bucket):
-                    self._publish(bucket)
-                    published.append(bucket)
+                self._publish(bucket)
                 if self._peer is not None and bucket not in self._sent:
                     self._sent.add(bucket)
                     self._transport.send(self._peer, bucket.index, writer=0)
             if self._peer is not None:
                 start = time.perf_counter()
-                self._transport.wait_for_replies(self._peer, published, self._timeout)
+                self._transport.wait_for_replies(self._peer, due, self._timeout)
                 self._timeout -= time.perf_counter() - start
         finally:
-            for bucket in published:
-                self._adopt(bucket)
+            self._adopt()
 
     def _begin_step(self) -> None:
         """Begin a step, in which each optimizer is stepped at most once and each bucket is sent at most once."""
@@ -140,7 +140,8 @@ class StepMode:
         self._sent: set[Layer] = set()
         self._peer = self._count_step()
         now = time.perf_counter()
-        self._timeout = WAIT_FRACTION * (now - self._previous_step)
+        allowance = WAIT_FRACTION * (now - self._previous_step)
+        self._timeout = min(self._timeout + allowance, SAVED_ALLOWANCES * allowance)
         self._previous_step = now
 
         bindings = {id(item.parameter): item for items in self._buckets.values() for item in items}
@@ -153,41 +154,42 @@ class StepMode:
         """Add everything that the loop has changed since the bucket was last adopted."""
         with self._transport.lock(bucket):
             baseline = self._transport.baselines[bucket]
+            has_merges = self._transport.has_changed(bucket)
             if bucket.steps is not None:  # The exchange rule sends these changes instead of the weights.
                 bucket.steps += self._flatten_weights(bucket) - baseline
-            if self._transport.has_changed(bucket):
+            if has_merges:
                 bucket.flat -= baseline  # Only the merges remain.
                 torch._foreach_add_(bucket.tensors, self._get_weights(bucket))
             else:
                 torch._foreach_copy_(bucket.tensors, self._get_weights(bucket))
             self._transport.set_baseline(bucket)
+            self._published[bucket] = has_merges
 
-    def _adopt(self, bucket: Layer) -> None:
-        """Give the parameters the weights of a bucket that has just been published, with any merges since."""
-        with self._transport.lock(bucket):
-            torch._foreach_copy_(self._get_weights(bucket), bucket.tensors)
-            if self._transport.has_changed(bucket):
-                self._transport.set_baseline(bucket)
+    def _adopt(self) -> None:
+        """Give the parameters the weights of the buckets that have just been published, with any merges since."""
+        while self._published:
+            bucket, had_merges = self._published.popitem()
+            with self._transport.lock(bucket):
+                if has_new_merges := self._transport.has_changed(bucket):
+                    self._transport.set_baseline(bucket)
+                if had_merges or has_new_merges:
+                    torch._foreach_copy_(self._get_weights(bucket), bucket.tensors)
 
     def finish(self, average: bool) -> None:
         """Apply the remaining merges, and average the ranks' models if requested. This is a collective."""
         self._transport.finish()
-        edits = {}
-        for bucket in self._buckets:
-            weights = self._flatten_weights(bucket)
-            if not torch.equal(weights, self._transport.baselines[bucket]):
-                edits[bucket.index] = weights.cpu()
-        common_edits = self._group.mesh.agree(edits, _find_common_values)
-
-        for bucket in self._buckets:
+        mesh = self._group.mesh
+        is_edited = [not self._flatten_weights(b).equal(self._transport.baselines[b]) for b in self._buckets]
+        for bucket, edits in zip(self._buckets, zip(*mesh.all_gather(is_edited).values())):
             self._publish(bucket)
+            if any(edits):  # If all ranks have set a weight to the same value, such as 0, merges must not move it.
+                weights = self._flatten_weights(bucket)
+                is_common = mesh.agree(weights.cpu(), _compare_weights).to(weights.device)
+                bucket.flat.copy_(weights.where(is_common, bucket.flat))
         if average:
             self._group.average(self._replica.layers, [])
-        for bucket in self._buckets:
-            if bucket.index in common_edits:  # Late merges must not undo a mask that all ranks have applied.
-                values = common_edits[bucket.index].to(bucket.flat.device)
-                bucket.flat.copy_(torch.where(values.isnan(), bucket.flat, values))
-            self._adopt(bucket)
+        self._published = dict.fromkeys(self._buckets, True)
+        self._adopt()
         if average:  # Besides buffers, this finds the parameters that the loop has trained outside the buckets.
             self._group.average([], list_weights(self._model))
 
@@ -229,12 +231,10 @@ class StepMode:
         return buckets if self._group.world_size > 1 else []
 
 
-def _find_common_values(reports: dict[int, dict[int, Tensor]]) -> dict[int, Tensor]:
-    """Return the tensors that all ranks have reported, with NaN wherever their values differ."""
-    common, *others = reports.values()
-    for other in others:
-        common = {key: flat.where(flat == other[key], torch.nan) for key, flat in common.items() if key in other}
-    return common
+def _compare_weights(weights: dict[int, Tensor]) -> Tensor:
+    """Return a mask of the elements that are equal in the weights of all ranks."""
+    first = next(iter(weights.values()))
+    return torch.stack([other == first for other in weights.values()]).all(dim=0)
 
 
 def unwrap(optimizers: list[Optimizer]) -> Iterator[Optimizer]:

@@ -11,7 +11,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ...gossip import Average
 from ..gpu.streams import SideStreams, Streams, wait_for
 from ..multinode.sockets import Frame, FrameType
 from ..multinode.transport import MeshTransport
@@ -57,11 +56,6 @@ class StepTransport(MeshTransport):
     def has_changed(self, layer: Layer) -> bool:
         """Return whether the exchange rule has changed a layer since its latest `set_baseline`."""
         return self._versions[layer] != _get_version(layer)
-
-    def is_busy(self, peer: int | None, layer: Layer) -> bool:
-        """Return whether a message in flight prevents sending a layer to a peer."""
-        peers = self._mesh.live_peers if isinstance(self.exchange, Average) else [peer]
-        return any((other, layer.index) in self._unacknowledged for other in peers)
 
     def wait_for_replies(self, peer: int, layers: list[Layer], timeout: float) -> None:
         """Wait up to ``timeout`` seconds for a peer's replies, unless these or the previous ones have taken longer."""

@@ -169,6 +169,29 @@ def test_mask_that_all_ranks_apply_after_the_last_step_is_exact(exchange, monkey
     assert torch.equal(masked[8:], unmasked[8:])
 
 
+def test_weights_that_all_ranks_load_before_exit_are_kept_even_if_one_rank_had_them(monkeypatch):
+    models = make_zeros()
+    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE) as contexts:
+        raise_weights(models[0], contexts[0], 4)
+        models[1].load_state_dict(models[0].state_dict())  # The merge that it has yet to adopt must not count too.
+    assert get_values(models) == [2, 2]
+
+
+@pytest.mark.parametrize("exchange", ["average", "push-sum", "relaxed"])
+def test_ranks_that_resume_inside_the_context_do_not_merge_with_the_initial_weights(exchange, monkeypatch):
+    models = make_zeros()
+    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE, exchange=exchange) as contexts:
+        for model, context in zip(models, contexts):
+            context.load_state_dict(context.state_dict())
+            vector_to_parameters(torch.full((10,), 8.0), model.parameters())
+        for model, context in zip(models, contexts):
+            raise_weights(model, context, 0)
+            assert contexts[1]._group.mesh.wait(lambda: contexts[1].global_steps > 0, TIMEOUT)
+            assert get_values(models) == [8, 8]
+        assert [sum(context._group.transport.sent) for context in contexts] == [0, 1]
+    assert get_values(models) == [8, 8]
+
+
 def test_step_changes_and_publishes_only_its_own_parameters(monkeypatch):
     def make_optimizers(model):
         return [UNIT_RATE([model.weight]), UNIT_RATE([model.bias])]
@@ -219,6 +242,8 @@ def train_in_turns(monkeypatch, resume_at=None, **options):
         for index, (rank, batch) in enumerate(zip([0, 1, 0, 1, 2] * 3, make_batches(15))):
             take_step(models[rank], contexts[rank], batch, loss)
             if index == resume_at:
+                for context in contexts:  # A resumed rank sends only to peers whose steps it knows of.
+                    assert context._group.mesh.wait(lambda context=context: context.global_steps == 7, TIMEOUT)
                 state = contexts[rank].state_dict()
                 contexts[rank].steps = 0
                 contexts[rank].optimizers[0].state.clear()
@@ -344,6 +369,25 @@ def test_ranks_whose_optimizers_have_different_parameters_agree_on_the_buckets(m
     assert get_values(models[0]) == get_values(models[1]) == [2, 4, 0]
 
 
+def train_sharded():
+    """Return the weights of a `ZeroRedundancyOptimizer` after its last step and after the exit."""
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    torch.distributed.init_process_group("gloo")
+    model = make_mlp()
+    optimizer = ZeroRedundancyOptimizer(model.parameters(), optim.SGD, lr=0.1)
+    with lu.layup(model, optimizer, update="step", probability=1.0):
+        train(model, make_batches(), optimizer=optimizer)
+        last = flatten(model)
+    return last, flatten(model)
+
+
+@pytest.mark.slow
+def test_exit_keeps_the_weights_that_a_sharded_optimizer_has_broadcast():
+    for last, final in lu.launch(train_sharded, 2):
+        assert torch.equal(last, final)
+
+
 def test_parameter_that_joins_an_optimizer_later_is_exchanged(monkeypatch):
     models = make_zeros()
     with enter_ranks(monkeypatch, models, optimizer=lambda model: UNIT_RATE([model.weight]), average=False) as contexts:
@@ -353,8 +397,11 @@ def test_parameter_that_joins_an_optimizer_later_is_exchanged(monkeypatch):
 
 
 class LocalHead(Average):
+    def join(self, replica, memory):
+        self.heads = [layer for layer in replica.layers if layer.names == ["1.weight", "1.bias"]]
+
     def send(self, i, j, mine):
-        return None if mine.name == "1" else super().send(i, j, mine)
+        return None if mine in self.heads and mine.name == "1" else super().send(i, j, mine)
 
 
 class HalvingSender(PushSum):
@@ -445,7 +492,7 @@ class Link:
 
 
 def get_waits(monkeypatch, latencies, **options):
-    """Return how long each step of rank 0 waits, as a multiple of the bound. Rank 1 never takes a step."""
+    """Return how long each step of rank 0 waits, in units of its allowance. Rank 1 never takes a step."""
     with enter_ranks(monkeypatch, make_zeros(), **options) as contexts:
         link = Link(monkeypatch, contexts)
         try:
@@ -458,7 +505,16 @@ def get_waits(monkeypatch, latencies, **options):
 
 def test_wait_is_bounded_and_stops_while_replies_take_too_long(monkeypatch):
     assert WAIT_FRACTION <= 0.05
-    assert get_waits(monkeypatch, [0.5, 0.5, 3, 3, 3, 0.5, 0.5]) == [0.5, 0.5, 1, 0, 0, 0, 0.5]
+    # The third step has saved the rest of two allowances. The first quick reply after that ends the pause.
+    assert get_waits(monkeypatch, [0.5, 0.5, 5, 5, 5, 5, 5, 5, 0.5, 0.5]) == [0.5, 0.5, 2, 0, 0, 0, 0, 0, 0, 0.5]
+
+
+def test_one_wait_takes_at_most_four_allowances(monkeypatch):
+    assert get_waits(monkeypatch, [0] * 9 + [1000]) == [0] * 9 + [4]
+
+
+def test_waits_take_at_most_their_share_of_the_time_if_replies_are_fairly_quick(monkeypatch):
+    assert get_waits(monkeypatch, [2.5] * 10) == [1, 0, 0, 2.5, 0, 0, 2.5, 0, 2.5, 0]
 
 
 def test_rank_waits_only_once_for_a_reply_that_does_not_come(monkeypatch):
@@ -469,7 +525,7 @@ def test_optimizers_share_the_bound(monkeypatch):
     def make_optimizers(model):
         return [UNIT_RATE([model.weight]), UNIT_RATE([model.bias])]
 
-    assert get_waits(monkeypatch, [0.3, 0.8], optimizer=make_optimizers) == [0.6, 0.8]
+    assert get_waits(monkeypatch, [0.3, 0.8], optimizer=make_optimizers) == [0.6, 1.4]
 
 
 def test_rank_stops_waiting_for_replies_that_carry_no_weights(monkeypatch):
