@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import cache
 from typing import TYPE_CHECKING, Any, cast
+from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
@@ -48,6 +49,8 @@ BUCKET_BYTES = 1 << 22
 WAIT_FRACTION = 0.05
 SAVED_ALLOWANCES = 4  # Reply times vary, so one step may use the share of this many steps if the others have not.
 
+_CHECKED_FOR_DDP: WeakSet[Optimizer] = WeakSet()  # The check searches all objects, so later contexts omit it.
+
 
 class StepMode:
     """The hooks that exchange an optimizer's parameters at the end of its ``step()``.
@@ -70,7 +73,6 @@ class StepMode:
         self._running: set[Optimizer] = set()  # Optimizers whose step() has begun and not ended.
         self._stepped = set(self._optimizers)  # In the latest step. The first call of step() begins a new one.
         self._published: dict[Layer, bool] = {}  # Buckets to adopt, and whether they had merges when published.
-        self._is_first_step = True
         self._previous_step = time.perf_counter()
         self._timeout = 0.0  # Seconds that this step may still wait for replies.
 
@@ -109,6 +111,10 @@ class StepMode:
         if optimizer not in self._running:  # PyTorch runs the hooks twice if step() calls super().step().
             return
         self._running.remove(optimizer)
+        if optimizer not in _CHECKED_FOR_DDP:
+            _CHECKED_FOR_DDP.add(optimizer)
+            if has_run_in_ddp(self._model):
+                self._warn_once(DDP_WRAPPER)
         # Merges share a stream with this hook's work. They would otherwise queue behind the backward pass.
         for device in self._replica.devices:
             record_completion(device)()
@@ -133,9 +139,6 @@ class StepMode:
 
     def _begin_step(self) -> None:
         """Begin a step, in which each optimizer is stepped at most once and each bucket is sent at most once."""
-        if self._is_first_step and has_run_in_ddp(self._model):
-            warn(DDP_WRAPPER)
-        self._is_first_step = False
         self._stepped.clear()
         self._sent: set[Layer] = set()
         self._peer = self._count_step()
