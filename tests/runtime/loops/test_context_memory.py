@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 import torch
+import zmq
 from ranks import map_in_threads
 from torch import nn
 
@@ -20,7 +21,7 @@ MODEL_BYTES = 3 * 4 * WIDTH * (WIDTH + 1)
 
 
 @pytest.fixture(autouse=True)
-def count_copies():
+def count_copies(monkeypatch):
     """Disable the cycle collector, and return a function that counts new tensors and payloads in model sizes."""
 
     def count():
@@ -28,6 +29,8 @@ def count_copies():
         storages = [item.untyped_storage() for item in objects if type(item) in (torch.Tensor, nn.Parameter)]
         return round(sum({storage.data_ptr(): storage.nbytes() for storage in storages}.values()) / MODEL_BYTES, 1)
 
+    # ZeroMQ would otherwise hold each sent payload until a thread of its own releases it.
+    monkeypatch.setattr(zmq, "COPY_THRESHOLD", 2 * MODEL_BYTES)
     torch.optim.SGD([torch.zeros(1)])  # The first optimizer imports modules, whose frames would keep our objects.
     gc.disable()
     gc.freeze()  # This hides the existing objects.
