@@ -29,7 +29,6 @@ from .liveness import Liveness
 
 START_TIMEOUT = default_pg_timeout.total_seconds()  # One rank may validate or save while the others wait.
 
-
 _LIVENESS: dict[Ranks, Liveness] = {}  # From the latest context.
 
 

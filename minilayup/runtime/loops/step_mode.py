@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 BUCKET_BYTES = 1 << 22
 # The largest share of its time that a rank waits for replies. Without them, it would compute the next gradient before
-# its own step has been averaged, which costs accuracy at high learning rates.
+# its own step has been averaged, which costs accuracy.
 WAIT_FRACTION = 0.05
 SAVED_ALLOWANCES = 4  # Reply times vary, so one step may use the share of this many steps if the others have not.
 
