@@ -312,3 +312,14 @@ def test_leftover_ddp_wrapper_is_reported(is_unwrapped):
                 train(wrapper, make_batches(1), optimizer=context.optimizers[0])
     finally:
         torch.distributed.destroy_process_group()
+
+
+def test_one_context_per_epoch_searches_for_a_ddp_wrapper_once(monkeypatch):
+    searched = []
+    monkeypatch.setattr("minilayup.runtime.loops.step_mode.has_run_in_ddp", searched.append)
+    model = make_mlp()
+    optimizer = MOMENTUM(model.parameters())
+    for _ in range(3):
+        with step_layup(model, optimizer):
+            train(model, make_batches(2), optimizer=optimizer)
+    assert searched == [model]
