@@ -5,8 +5,11 @@ from __future__ import annotations
 import difflib
 import inspect
 import math
+import re
+import threading
 import warnings
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import wraps
 from typing import Any, ParamSpec, TypeVar
 
@@ -62,6 +65,29 @@ def warn(message: str, category: type[Warning] = UserWarning) -> None:
         frame = frame.f_back
         level += 1
     warnings.warn(message, category, stacklevel=level)
+
+
+@contextmanager
+def ignore_warnings(message: str = "") -> Iterator[None]:
+    """Ignore the calling thread's warnings that start with ``message``.
+
+    ``warnings.catch_warnings`` would hide those of other threads too, and restore their temporary filters on exit.
+    """
+    threads = {threading.get_ident()}
+
+    class Category(type):
+        def __subclasscheck__(cls, subclass: type) -> bool:
+            return threading.get_ident() in threads
+
+    entry = ("ignore", re.compile(message), Category("ThreadWarning", (Warning,), {}), None, 0)
+    filters: Any = warnings.filters
+    filters.insert(0, entry)
+    try:
+        yield
+    finally:
+        threads.clear()  # Another thread's catch_warnings may have copied the list.
+        if entry in filters:
+            filters.remove(entry)
 
 
 def choose(what: str, given: object, allowed: Iterable[str], other: str = "") -> str:

@@ -8,7 +8,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from ..errors import ArgumentError, UnknownArgument, choose, warn
+from ..errors import ArgumentError, UnknownArgument, choose, ignore_warnings, warn
+from ..runtime.engines.process_state import share_between_threads
 from ..runtime.multinode.engine import Torchrun
 from ..runtime.validation import KEYWORD_HINTS, check_callback
 from ..train import train
@@ -114,6 +115,7 @@ def keep_finished_runs(result: Any, comparisons: Collection[Comparison], is_stor
         warn(result.notes[-1])
 
 
+@share_between_threads
 @contextmanager
 def show_warnings_once() -> Iterator[None]:
     """Show each distinct warning once, however many runs issue it."""
@@ -135,6 +137,5 @@ def show_warnings_once() -> Iterator[None]:
 @contextmanager
 def expect_skipped_sends() -> Iterator[None]:
     """Hide the warning about skipped gossip in an experiment whose subject is a slow link. It is also a decorator."""
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "Gossip skipped")
+    with ignore_warnings("Gossip skipped"):
         yield

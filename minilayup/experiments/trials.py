@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 
 import torch
 
-from ..errors import DataError, choose, warn
+from ..errors import DataError, choose, ignore_warnings, warn
 from ..methods.base import Method
 from ..resume import parse_engine
 from ..runtime.checkpoint.config import deserialize, make_task, serialize
@@ -175,8 +175,7 @@ def load_task(recipe: str) -> Task:
 @contextmanager
 def expect_divergence() -> Iterator[None]:
     """Hide the warning about divergence where unstable learning rates are tried on purpose. It is also a decorator."""
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "Training may have diverged")
+    with ignore_warnings("Training may have diverged"):
         yield
 
 

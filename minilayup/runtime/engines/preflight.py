@@ -9,7 +9,6 @@ from __future__ import annotations
 import copy
 import math
 import sys
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -20,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from ...data.batches import describe_batch, tensors, to_device
-from ...errors import ArgumentError, check_type, choose, number, positive_int, warn
+from ...errors import ArgumentError, check_type, choose, ignore_warnings, number, positive_int, warn
 from ...task import Task
 from ..copying import copy_model, is_compiled, lazy_clone
 from ..gpu.formats import AUTOCAST_DTYPES, Loss, apply_formats
@@ -28,7 +27,9 @@ from ..hooks import graph_nodes
 from ..modes import call_train, get_modes
 from ..plan import Plan
 from ..results.score import call_metric, device_of, eval_mode, score_batch, split_test_set
-from .process_state import preserve_global_state
+from .process_state import preserve_global_state, share_between_threads
+
+_force_eager = share_between_threads(lambda: torch.compiler.set_stance("force_eager"))
 
 
 def check_schedule(schedule: Any) -> None:
@@ -167,9 +168,8 @@ def load_trial_batch(plan: Plan, device: torch.device, start: int = 0) -> Any:
 def isolate_trial(plan: Plan) -> Iterator[None]:
     """Keep a trial pass from compiling graphs of its own, from changing the RNG state and from issuing warnings."""
     # Importing the compiler would take seconds, and needs a writable cache folder.
-    stance = torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
-    with stance, preserve_global_state(plan.devices), warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # For example, flex_attention warns that it is not compiled.
+    stance = _force_eager() if "torch._dynamo" in sys.modules else nullcontext()
+    with stance, preserve_global_state(plan.devices), ignore_warnings():  # flex_attention warns if it is not compiled.
         yield
 
 

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from ...errors import ignore_warnings
 from ..checkpoint.device_rng import get_device_rng_states
 from ..copying import address, copy_model, is_compiled, lazy_clone
 from ..gpu.formats import apply_formats
@@ -188,7 +189,7 @@ def _do_passes_interfere(plan: Plan, compute_loss: ComputeLoss, modules: list[nn
                 if calls in interrupt_at:
                     with preserve_global_state(plan.devices):
                         # If the loss holds a lock, the other pass can only run after this one.
-                        if wait([pool.submit(compute_loss, other, 1)], timeout).not_done:
+                        if wait([pool.submit(ignore_warnings()(compute_loss), other, 1)], timeout).not_done:
                             raise TimeoutError
 
         pool = ThreadPoolExecutor(1, initializer=partial(select_device, plan.devices[0]))

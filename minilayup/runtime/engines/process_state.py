@@ -6,8 +6,9 @@ import multiprocessing
 import os
 import random
 import sys
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
 import numpy as np
@@ -31,6 +32,35 @@ def is_in_kernel() -> bool:
     """Return whether this process is a Jupyter kernel."""
     ipython = sys.modules.get("IPython")  # A kernel has imported it, and other programs need not have it installed.
     return ipython is not None and hasattr(ipython.get_ipython(), "kernel")
+
+
+def share_between_threads(
+    change: Callable[[], AbstractContextManager[Any]],
+) -> Callable[[], AbstractContextManager[None]]:
+    """Wrap a context manager that changes the whole process, so that the first user enters it and the last exits it.
+
+    If two threads entered it separately, the second would save the temporary state, and might restore it last.
+    """
+    lock = threading.Lock()
+    stack = ExitStack()
+    users = 0
+
+    @contextmanager
+    def use() -> Iterator[None]:
+        nonlocal users
+        with lock:
+            if not users:
+                stack.enter_context(change())
+            users += 1
+        try:
+            yield
+        finally:
+            with lock:
+                users -= 1
+                if not users:
+                    stack.close()
+
+    return use
 
 
 @contextmanager

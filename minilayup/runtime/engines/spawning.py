@@ -9,6 +9,7 @@ import secrets
 import shutil
 import sys
 import tempfile
+import threading
 import types
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -30,9 +31,10 @@ from .shared_payload import PayloadPickler
 SHARED_MEMORY = "/dev/shm"
 MIN_FREE_DISK_BYTES = 2**24
 PRELOAD = ["minilayup.runtime.engines.preload"]
-# PyTorch's initial seed in all child processes, as if they had one fork server. This process's own seed would make
-# them repeat the numbers that it has drawn.
+# PyTorch's initial seed in the process engine's workers, which import the script again after each checkpoint. This
+# process's own seed would make them repeat the numbers that it has drawn.
 CHILD_SEED = secrets.randbits(63)
+_MAIN_LOCK = threading.RLock()  # While one thread hides the script, no other may pickle code or start a process.
 
 IMPORT_HINT = "Move it to a separate file and import it from there (in a notebook, use %%writefile my_task.py)."
 UNPICKLABLE_HINT = (
@@ -116,9 +118,10 @@ def check_sendable(plan: Plan) -> bool:
     if plan.task.train.is_dataset:
         parts["the dataset"] = plan.task.train
 
-    pickles = [_try_pickling(name, part) for name, part in parts.items()]
-    if not any("__main__" in pickled.copied_from for pickled in pickles) and is_script_importable():
-        return any(pickled.uses_main for pickled in pickles)
+    with _MAIN_LOCK:
+        pickles = [_try_pickling(name, part) for name, part in parts.items()]
+        if not any("__main__" in pickled.copied_from for pickled in pickles) and is_script_importable():
+            return any(pickled.uses_main for pickled in pickles)
 
     with hide_main_module(True):
         for (name, part), pickled in zip(parts.items(), pickles):
@@ -141,8 +144,10 @@ def check_importable(name: str, part: Any) -> bool:
         ArgumentError: If the object cannot be pickled, or is defined in a notebook or inside a function.
     """
     subject = name.capitalize()
-    pickled = _try_pickling(name, part)
-    if pickled.uses_main and not is_script_importable():
+    with _MAIN_LOCK:
+        pickled = _try_pickling(name, part)
+        is_importable = is_script_importable()
+    if pickled.uses_main and not is_importable:
         raise ArgumentError(
             f"{subject} is defined in the notebook, so worker processes cannot import it. {IMPORT_HINT}"
         )
@@ -195,13 +200,14 @@ def explain_shared_memory_errors(instead: str) -> Iterator[None]:
 @contextmanager
 def hide_main_module(hidden: bool) -> Iterator[None]:
     """Keep new processes from importing the running script if ``hidden``, so that it needs no ``__main__`` guard."""
-    main = sys.modules["__main__"]
-    try:
-        if hidden:
-            sys.modules["__main__"] = types.ModuleType("__main__")
-        yield
-    finally:
-        sys.modules["__main__"] = main
+    with _MAIN_LOCK:
+        main = sys.modules["__main__"]
+        try:
+            if hidden:
+                sys.modules["__main__"] = types.ModuleType("__main__")
+            yield
+        finally:
+            sys.modules["__main__"] = main
 
 
 class StartArgument:
@@ -214,9 +220,11 @@ class StartArgument:
     Args:
         value: The argument. The script is imported unless it is hidden when this object is created.
         environment: The environment variables for the process.
+        seed: PyTorch's seed until the script or the argument sets another.
     """
 
-    def __init__(self, value: Any, environment: dict[str, str]) -> None:
+    def __init__(self, value: Any, environment: dict[str, str], seed: int = CHILD_SEED) -> None:
+        self._seed = seed
         self._value = value
         self._environment = environment
         self._preparation = spawn.get_preparation_data("")
@@ -224,7 +232,7 @@ class StartArgument:
 
     def __reduce__(self) -> tuple[Any, ...]:
         pickled = bytes(ForkingPickler.dumps(self._value))
-        return _load_argument, (pickled, self._environment, self._preparation, CHILD_SEED)
+        return _load_argument, (pickled, self._environment, self._preparation, self._seed)
 
 
 def _load_argument(pickled: bytes, environment: dict[str, str], preparation: dict[str, Any], seed: int) -> Any:

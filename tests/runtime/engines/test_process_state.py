@@ -1,0 +1,110 @@
+"""Runs in several threads leave the state of the process as they found it."""
+
+import subprocess
+import sys
+import threading
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+import torch
+from ranks import TIMEOUT
+from recipes import make_task, mlp, train
+from torch._dynamo import eval_frame
+
+import minilayup as lu
+from minilayup.experiments.options import expect_skipped_sends, show_warnings_once
+from minilayup.experiments.trials import expect_divergence
+from minilayup.runtime.engines.preflight import isolate_trial
+
+TRIAL = partial(isolate_trial, SimpleNamespace(devices=[torch.device("cpu")]))
+
+
+def get_state():
+    return list(warnings.filters), warnings.showwarning, eval_frame._stance
+
+
+@pytest.mark.parametrize("make_context", [TRIAL, expect_divergence, expect_skipped_sends, show_warnings_once])
+def test_change_lasts_until_the_last_thread_exits(make_context):
+    before = get_state()
+    first, second = make_context(), make_context()
+    with ThreadPoolExecutor(1) as other:
+        first.__enter__()
+        other.submit(second.__enter__).result()
+        first.__exit__(None, None, None)
+        between = get_state()
+        other.submit(second.__exit__, None, None, None).result()
+    assert between != before
+    assert get_state() == before
+
+
+def test_trial_hides_only_the_warnings_of_its_thread():
+    with warnings.catch_warnings(record=True) as caught, ThreadPoolExecutor(1) as other:
+        warnings.simplefilter("always")
+        with TRIAL():
+            warnings.warn("In the trial", stacklevel=1)
+            other.submit(warnings.warn, "In another run").result()
+        warnings.warn("After the trial", stacklevel=1)
+    assert [str(item.message) for item in caught] == ["In another run", "After the trial"]
+
+
+def test_runs_with_overlapping_trials_restore_the_warning_filters_and_the_compiler(monkeypatch):
+    has_entered = [threading.Event(), threading.Event()]
+    has_first_ended = threading.Event()
+
+    @contextmanager
+    def overlap(plan):
+        """Make the first trial of run 1 begin during that of run 0, and end after it."""
+        with isolate_trial(plan):
+            has_entered[plan.seed].set()
+            assert (has_first_ended if plan.seed else has_entered[1]).wait(TIMEOUT)
+            yield
+
+    def make_model():
+        model = mlp()
+        model.register_forward_hook(lambda module, inputs, output: None)  # A hook makes the run try several passes.
+        return model
+
+    def run(index):
+        assert index == 0 or has_entered[0].wait(TIMEOUT)
+        train(make_task(make_model), lu.LayUp(2), seed=index)
+        has_first_ended.set()
+
+    monkeypatch.setattr("minilayup.runtime.engines.probe.isolate_trial", overlap)
+    before = get_state()
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(run, range(2)))
+    assert has_entered[1].is_set()
+    assert get_state() == before
+
+
+SEARCH = """
+import sys
+from concurrent.futures import ThreadPoolExecutor
+import torch
+import minilayup as lu
+
+def compute_loss(model, batch):
+    return model(batch[0]).square().mean()
+
+def run(seed):
+    data = (torch.ones(8, 2), torch.ones(8))
+    task = lu.Task(torch.nn.Linear(2, 1), data, data, compute_loss)
+    lu.train(task, lu.LayUp(2), samples=8, batch_size=2, engine="processes", seed=seed, progress=False)
+
+if __name__ == "__main__":
+    main = sys.modules["__main__"]
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(run, range(6)))
+    assert sys.modules["__main__"] is main
+"""
+
+
+@pytest.mark.slow
+def test_concurrent_runs_in_processes_find_the_script_and_restore_its_module(tmp_path):
+    (tmp_path / "search.py").write_text(SEARCH, encoding="utf-8")
+    done = subprocess.run([sys.executable, "search.py"], cwd=tmp_path, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stderr
