@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 import signal
 import socket
 import sys
@@ -45,8 +46,8 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
 
     Inside the function, `minilayup.layup` and ``torch.distributed.init_process_group`` find the other ranks. Each
     process uses one intra-op thread and starts its subprocesses, such as ``DataLoader`` workers, with the platform's
-    default method. NumPy and ``random`` are seeded differently on each rank. PyTorch's RNG state is the same on all
-    ranks until you seed it. The ranks inherit PyTorch's precision, cuDNN and determinism settings. They listen
+    default method. NumPy and ``random`` are seeded differently on each rank. The ranks share one PyTorch seed,
+    which is new for each call. They inherit PyTorch's precision, cuDNN and determinism settings. They listen
     only on loopback, whatever ``GLOO_SOCKET_IFNAME`` and ``NCCL_SOCKET_IFNAME`` say.
 
     Ctrl-C and SIGTERM are passed on to the ranks, which then have 30 seconds to save a checkpoint and exit. A second
@@ -96,10 +97,12 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
                     has_own_session=signals.is_active,
                 )
                 is_pickled = start != "fork"
-                target = StartArgument(run_rank, dict(os.environ)) if is_pickled else run_rank
+                target = StartArgument(run_rank, dict(os.environ), secrets.randbits(63)) if is_pickled else run_rank
                 with hide_main_module(is_pickled):
                     context = start_processes(target, nprocs=ranks, join=False, start_method=start)
             processes = context.processes
+            if not is_pickled:  # Forked ranks continue this RNG stream, which the next call must not repeat.
+                torch.default_generator.manual_seed(int(torch.randint(2**62, (), device="cpu")))
             while not signals.received and not context.join(POLL_SECONDS):
                 pass
         except ProcessExitedException as error:

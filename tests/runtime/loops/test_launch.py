@@ -7,6 +7,7 @@ from contextlib import contextmanager
 import launch_job
 import loops
 import pytest
+import torch
 from forked import Forked
 from ranks import TIMEOUT
 
@@ -27,6 +28,14 @@ def test_ranks_have_independent_rngs_and_can_start_data_loader_workers():
     # The first method is the platform's default. On Linux before Python 3.14, it is fork, which needs no pickling.
     assert first["start_method"] == multiprocessing.get_all_start_methods()[0]
     assert set(first["draws"]).isdisjoint(second["draws"])
+
+
+@pytest.mark.parametrize("start", ["forkserver", pytest.param("spawn", marks=slow), pytest.param("fork", marks=slow)])
+def test_ranks_share_a_seed_but_calls_do_not(start):
+    first, second = (lu.launch(torch.rand, 2, 8, start=start) for _ in range(2))
+    assert torch.equal(*first)
+    assert torch.equal(*second)
+    assert set(first[0].tolist()).isdisjoint(second[0].tolist())
 
 
 def test_invalid_arguments_are_rejected():
