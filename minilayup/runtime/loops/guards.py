@@ -70,11 +70,11 @@ class Guards:
 
     def _clip(self, original: Callable[..., None], parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> None:
         parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-        if checks := self._find_any(parameters):
-            owners = {self._find_checks(parameter) for parameter in parameters if parameter.requires_grad}
-            if max_norm == checks.max_grad_norm and owners <= {checks}:
+        owners = {parameter: self._find_checks(parameter) for parameter in parameters if parameter.requires_grad}
+        for checks in filter(None, dict.fromkeys(owners.values())):
+            if max_norm == checks.max_grad_norm and set(owners.values()) == {checks}:
                 return checks.on_clipping(parameters)  # Clipping twice would round differently.
-            if not checks.can_clip(parameters):
+            if not checks.can_clip([parameter for parameter, owner in owners.items() if owner is checks]):
                 checks.on_other_clipping(max_norm)
         original(parameters, max_norm, *args, **kwargs)
 

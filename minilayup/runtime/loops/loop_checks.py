@@ -22,6 +22,11 @@ DDP_WRAPPER = (
     "The model is still wrapped in DistributedDataParallel. Every step waits for the slowest rank, and any update "
     "inside backward() misses the averaged gradients. Remove the wrapper, and use lu.layup."
 )
+SHARDED_OPTIMIZER = (
+    "ZeroRedundancyOptimizer updates each parameter on one rank, and relies on DDP to average the gradients. Here each "
+    "parameter learns from one rank's data only, and the job hangs if the ranks make different numbers of steps. "
+    "Use the unsharded optimizer instead: {name}(model.parameters(), ...)."
+)
 
 
 @dataclass(eq=False)
@@ -138,8 +143,8 @@ class LoopChecks:
         )
 
     def can_clip(self, parameters: list[Tensor]) -> bool:
-        """Return whether ``clip_grad_norm_`` works as usual, because it finds unscaled gradients and misses none."""
-        has_grads = any(parameter.requires_grad and parameter.grad is not None for parameter in parameters)
+        """Return whether ``clip_grad_norm_`` finds the unscaled gradients of these parameters of the context."""
+        has_grads = any(parameter.grad is not None for parameter in parameters)
         return has_grads and self._unstepped.isdisjoint(parameters) and not self.has_scaler
 
     def on_step_end(self, optimizer: Optimizer) -> None:

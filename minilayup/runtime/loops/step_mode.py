@@ -16,6 +16,7 @@ The copy is divided into *buckets* of several layers, each of which is one `Laye
 
 from __future__ import annotations
 
+import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -37,7 +38,7 @@ from ..memory import count_bytes
 from ..multinode.serialization import list_weights
 from ..replica import Layer, Replica, trainable
 from .bindings import HOW_TO_CHANGE, Binding, find_mismatch
-from .loop_checks import DDP_WRAPPER, get_parameters, has_run_in_ddp
+from .loop_checks import DDP_WRAPPER, SHARDED_OPTIMIZER, get_parameters, has_run_in_ddp
 from .torch_optimizers import TorchOptimizers
 
 if TYPE_CHECKING:
@@ -241,8 +242,14 @@ def _compare_weights(weights: dict[int, Tensor]) -> Tensor:
 
 
 def unwrap(optimizers: list[Optimizer]) -> Iterator[Optimizer]:
-    """Yield the innermost optimizers. A wrapper, such as Accelerate's, Lookahead or SAM, may run no step hooks."""
+    """Yield the innermost optimizers, and warn about a wrapper that shards them.
+
+    A wrapper, such as Accelerate's, Lookahead or SAM, may run no step hooks.
+    """
     for optimizer in optimizers:
+        zero = sys.modules.get("torch.distributed.optim")  # Importing it is slow, and issues warnings.
+        if zero and isinstance(optimizer, zero.ZeroRedundancyOptimizer) and optimizer.world_size > 1:
+            warn(SHARDED_OPTIMIZER.format(name=type(optimizer.optim).__name__))
         inner = [value for value in vars(optimizer).values() if isinstance(value, Optimizer)]
         yield from unwrap(inner) if inner else [optimizer]
 

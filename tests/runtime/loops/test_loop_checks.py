@@ -136,6 +136,20 @@ def test_gradients_that_remain_on_exit_are_reported_unless_the_loop_has_failed()
         raise KeyError
 
 
+@pytest.mark.parametrize("is_first", [False, True])
+@pytest.mark.parametrize("has_own_context", [False, True])
+def test_gradient_outside_the_model_does_not_hide_useless_clipping(is_first, has_own_context):
+    model, other = nn.Linear(2, 2), nn.Linear(2, 1)
+    parameters = list(nn.ModuleList([other, model] if is_first else [model, other]).parameters())
+    outer = lu.layerwise(other, optim.SGD(other.parameters()), micro_batches=2) if has_own_context else nullcontext()
+    with outer, lu.layerwise(model):
+        (model(torch.ones(2)).sum() + other(torch.ones(2)).sum()).backward()
+        clip_grad_norm_(other.parameters(), 0.1)  # This one works, and gets no warning.
+        with pytest.warns(UserWarning, match="clip_grad_norm_ has no effect"):
+            clip_grad_norm_(parameters, 0.01)
+        other(torch.ones(2)).sum().backward()
+
+
 def test_leftover_gradient_of_a_frozen_layer_does_not_hide_useless_clipping():
     model = make_mlp()
     train(model, make_batches(1))

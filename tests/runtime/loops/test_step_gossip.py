@@ -1,6 +1,7 @@
 """With ``update="step"`` and several ranks, parameters change only in their ``step()``, and no merge is lost."""
 
 import copy
+import warnings
 from contextlib import contextmanager
 from functools import partial
 from types import SimpleNamespace
@@ -369,23 +370,63 @@ def test_ranks_whose_optimizers_have_different_parameters_agree_on_the_buckets(m
     assert get_values(models[0]) == get_values(models[1]) == [2, 4, 0]
 
 
-def train_sharded():
-    """Return the weights of a `ZeroRedundancyOptimizer` after its last step and after the exit."""
+def train_sharded(is_wrapped):
+    """Return the weights of a `ZeroRedundancyOptimizer` after its last step and after the exit, and its warnings."""
     from torch.distributed.optim import ZeroRedundancyOptimizer
 
     torch.distributed.init_process_group("gloo")
     model = make_mlp()
     optimizer = ZeroRedundancyOptimizer(model.parameters(), optim.SGD, lr=0.1)
-    with lu.layup(model, optimizer, update="step", probability=1.0):
-        train(model, make_batches(), optimizer=optimizer)
-        last = flatten(model)
-    return last, flatten(model)
+    wrapper = optim.Optimizer(optimizer.param_groups, {})  # As Accelerate wraps it.
+    wrapper.optimizer = optimizer
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        with lu.layup(model, wrapper if is_wrapped else optimizer, update="step", probability=1.0):
+            train(model, make_batches(), optimizer=optimizer)
+            last = flatten(model)
+    return last, flatten(model), [str(item.message) for item in caught if "ZeroRedundancy" in str(item.message)]
 
 
 @pytest.mark.slow
-def test_exit_keeps_the_weights_that_a_sharded_optimizer_has_broadcast():
-    for last, final in lu.launch(train_sharded, 2):
+@pytest.mark.parametrize(("ranks", "is_wrapped"), [(2, False), (2, True), (1, False)])
+def test_sharded_optimizer_gets_a_warning_with_several_ranks_and_keeps_its_weights_on_exit(ranks, is_wrapped):
+    for last, final, messages in lu.launch(train_sharded, ranks, is_wrapped):
         assert torch.equal(last, final)
+        assert len(messages) == (ranks > 1)
+        assert all("unsharded optimizer instead: SGD(" in message for message in messages)
+
+
+class ScheduleFree(optim.Optimizer):
+    """An optimizer that trains halfway between z, which follows SGD, and x, which is the mean of z."""
+
+    @torch.no_grad()
+    def step(self):
+        for weight in self.param_groups[0]["params"]:
+            state = self.state[weight]
+            z = state.setdefault("z", weight.clone())
+            x = 2 * weight - z
+            z -= weight.grad
+            state["count"] = state.get("count", 0) + 1
+            weight.copy_((x.lerp(z, 1 / state["count"]) + z) / 2)
+
+    @torch.no_grad()
+    def eval(self):
+        for weight, state in self.state.items():
+            weight.copy_(2 * weight - state["z"])
+
+
+@pytest.mark.parametrize("is_inside", [True, False])
+def test_schedule_free_ranks_evaluate_the_same_model_only_after_eval_inside_the_context(monkeypatch, is_inside):
+    models = make_zeros()
+    with enter_ranks(monkeypatch, models, optimizer=lambda model: ScheduleFree(model.parameters(), {})) as contexts:
+        optimizers = [context.optimizers[0] for context in contexts]
+        for model, context, amount in zip(models, contexts, (2, 6)):
+            raise_weights(model, context, amount)
+        for optimizer in optimizers if is_inside else []:
+            optimizer.eval()
+    for optimizer in [] if is_inside else optimizers:
+        optimizer.eval()
+    assert len(set(get_values(models))) == (1 if is_inside else 2)
 
 
 def test_parameter_that_joins_an_optimizer_later_is_exchanged(monkeypatch):
