@@ -251,8 +251,11 @@ def _check_view_pool(answer: Any) -> str:
             raise Problem(str(error.__cause__), "Return a view to its pool only after its backward pass.") from None
         if isinstance(error.__cause__, Deadlock):
             raise Problem(
-                f"Deadlock after {len(site.done)} of 60 batches: {error.__cause__}",
-                "Check the number of producers. A loop over a queue ends once that many threads have closed it.",
+                f"deadlock after {len(site.done)} of 60 batches: every remaining thread waits on a queue",
+                "A forward thread waits while its pool is empty. Fill each pool before the threads start, and return "
+                "each view to the pool that it came from."
+                if len(site.done) < site.count
+                else "Check the number of producers. A loop over a queue ends once that many threads have closed it.",
             ) from None
         raise
 

@@ -113,13 +113,13 @@ FINDINGS = [
 ]
 
 
-def buggy_threads(producers=2, pooled=True, release_early=False, serial=False):
+def buggy_threads(producers=2, pooled=True, release_early=False, serial=False, is_filled=True, is_returned=True):
     """Return an answer to exercise 06.3 with the selected bugs."""
 
     def connect(site):
         ready = site.clock.queue(producers)
         pools = [site.clock.queue() for _ in range(site.forward)]
-        for pool in pools * site.each:
+        for pool in pools * site.each * is_filled:
             pool.put(site.view())
 
         def forward(pool):
@@ -138,7 +138,7 @@ def buggy_threads(producers=2, pooled=True, release_early=False, serial=False):
                 if release_early:
                     pool.put(view)
                 view.backward(loss)
-                if not release_early:
+                if not release_early and is_returned:
                     pool.put(view)
 
         return [*(partial(forward, pool) for pool in pools), *[backward] * site.backward]
@@ -171,6 +171,9 @@ MUTANTS = {
     "06.3": {
         "unrepaired": (buggy_threads(producers=1, pooled=False, release_early=True), "deadlock"),
         "never closed": (buggy_threads(producers=1), "deadlock"),
+        "too many producers": (buggy_threads(producers=3), "number of producers"),
+        "pools never filled": (buggy_threads(is_filled=False), "fill each pool"),
+        "views never returned": (buggy_threads(is_returned=False), "return each view"),
         "a pool without bounds": (buggy_threads(pooled=False), "in flight at once"),
         "view released before its backward pass": (buggy_threads(release_early=True), "still held"),
         "forward and backward in one thread": (buggy_threads(serial=True), "batches per virtual second"),
