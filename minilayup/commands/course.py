@@ -270,8 +270,8 @@ def grade(
     from ..course.grading.roster import load_roster
     from ..course.grading.runner import Settings, grade_download
     from ..course.grading.summary import (
+        describe_environment,
         describe_matches,
-        describe_missing_modules,
         describe_missing_options,
         describe_open_items,
         describe_weekly_files,
@@ -327,7 +327,7 @@ def grade(
         )
         _echo_lines(describe_weekly_files(download, book))
         _echo_lines(describe_open_items(download, book, results))
-        _echo_lines(describe_missing_modules(download, results))
+        _echo_lines(describe_environment(download, results))
         _echo_lines(describe_wrong_maximum(download, results, class_list, lessons))
         _echo_lines(describe_missing_options(download, settings))  # The first warning has scrolled away.
         if any(record.is_pending for record in records) or any(match.reason for _, match in download.matches):

@@ -36,6 +36,7 @@ MAX_DESCRIPTION_LENGTH = 400  # Characters. The repr of a model can fill a page.
 KINDS = ("predict", "repair", "design", "interpret", "write")
 
 # The grader recognizes by these hints that a verdict may be the machine's fault instead of the answer's.
+EXPECTED_NO_ERROR = "an answer that runs without an error"
 TIMEOUT_HINT = "If the machine is overloaded, run the check again."
 CHECK_FAILED_HINT = "The check itself failed on this machine, which says nothing about your answer."
 # Other errors inside a check, such as a TypeError, come from the value of the answer.
@@ -190,7 +191,7 @@ def explain_error(error: BaseException) -> Verdict:
         hint = f"It was raised in {_describe_line(frame)}"
     elif isinstance(error, MACHINE_ERRORS) or any(message in description for message in MACHINE_MESSAGES):
         hint = CHECK_FAILED_HINT
-    return Verdict(False, "an answer that runs without an error", description, hint)
+    return Verdict(False, EXPECTED_NO_ERROR, description, hint)
 
 
 def locate_error(error: BaseException) -> tuple[str, traceback.FrameSummary]:

@@ -41,6 +41,7 @@ class Notebook:
         parameters: The exercise parameters that its setup cell states, or None if it has no setup cell.
         seed_version: 2 if its handout was exported with `Entry.seed`, and 1 if it may use an earlier release's seed.
         origin: The name of the submitted file that it is or was unpacked from.
+        python_version: The major and minor version of the Python that ran it, or () if it records none.
     """
 
     file: Path
@@ -50,6 +51,7 @@ class Notebook:
     parameters: Numbers | None = None
     seed_version: int = 1
     origin: str = ""
+    python_version: tuple[int, ...] = ()
 
 
 def read_notebook(file: Path) -> Notebook:
@@ -93,7 +95,15 @@ def read_notebook(file: Path) -> Notebook:
         if cell_type != "code":
             for name in ANSWER_ASSIGNMENT.findall(source):
                 notes.append(f"{name} is in a text cell, which does not run. Change it to a code cell")
-    return Notebook(file, lesson, code, notes, _find_parameters(code), SEED_VERSION if is_current_seed else 1)
+    seed_version = SEED_VERSION if is_current_seed else 1
+    python_version = _find_python_version(document.get("metadata", {}).get("language_info"))
+    return Notebook(file, lesson, code, notes, _find_parameters(code), seed_version, python_version=python_version)
+
+
+def _find_python_version(language_info: object) -> tuple[int, ...]:
+    version = language_info.get("version") if isinstance(language_info, dict) else None
+    match = re.match(r"(\d)\.(\d\d?)", str(version))
+    return tuple(map(int, match.groups())) if match else ()
 
 
 def _find_parameters(cells: Iterable[str]) -> Numbers | None:

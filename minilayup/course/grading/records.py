@@ -13,6 +13,7 @@ from ..lesson import Lesson
 Status = Literal["graded", "failed", "unmatched", "ignored"]
 
 NO_SUBMISSION_NOTE = "nothing was handed in"
+NEWER_PYTHON_NOTE = "the notebook comes from a newer Python than the grader's, which may have caused an error: "
 
 # The grade book records a parameter mismatch only as a note, so the wording of older releases must stay recognized.
 MISMATCH_NOTE = "the notebook for lesson {lesson} does not use the exercise parameters assigned to this student"

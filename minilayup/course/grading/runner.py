@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hmac
 import os
+import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +17,7 @@ from threading import Event, Lock, Semaphore
 from ...errors import ArgumentError, number, positive_int
 from ...experiments.parallel import iter_completed
 from ...runtime.limits import count_usable_cores, read_available_memory
+from ..exercise import EXPECTED_NO_ERROR
 from ..lesson import LESSONS, Numbers
 from .contents import open_submission, open_working_folder
 from .download import Download, match_download
@@ -24,7 +26,7 @@ from .judge import CELL_TIMEOUT, EnvironmentFailed, Judgment, SetupFailed, Stopp
 from .migration import iter_legacy_digests
 from .notebook import SEED_VERSION, Notebook
 from .parameters import derive_parameters
-from .records import GradedNotebook, StudentRecord, list_graded_exercises
+from .records import NEWER_PYTHON_NOTE, GradedNotebook, StudentRecord, list_graded_exercises
 from .sandbox import get_tag_prefix, kill_processes
 from .submissions import Submission
 from .text import to_printable
@@ -125,6 +127,17 @@ def grade_download(download: Download, book: Gradebook, settings: Settings, on_g
             kill_processes(get_tag_prefix())
             raise
     return records
+
+
+def _note_newer_python(notebook: Notebook, judgment: Judgment) -> list[str]:
+    """Return a note if a notebook of a newer Python lacks a point, and one of its cells or answers has failed."""
+    graded = list_graded_exercises(notebook.lesson)
+    failed = [verdict for id, verdict in judgment.verdicts.items() if id in graded and not verdict.passed]
+    has_error = judgment.notes or any(verdict.expected == EXPECTED_NO_ERROR for verdict in failed)
+    if failed and has_error and notebook.python_version > sys.version_info[:2]:
+        versions = (*notebook.python_version, *sys.version_info[:2])
+        return [NEWER_PYTHON_NOTE + "Python {}.{}, graded with {}.{}".format(*versions)]
+    return []
 
 
 def _count_default_jobs() -> int:
@@ -291,7 +304,7 @@ class _Grader:
                     self.setup_failures[notebook.lesson].append(str(error))
                     raise
                 file, origin = to_printable(notebook.file.name), to_printable(notebook.origin)
-                notes = notebook.notes + judgment.notes
+                notes = notebook.notes + judgment.notes + _note_newer_python(notebook, judgment)
                 results.append(GradedNotebook(notebook.lesson, file, judgment.verdicts, notes, origin=origin))
         self.setup_failures[notebook.lesson] = []  # Other threads may still be reading the old list.
         return max(results, key=lambda result: result.points)

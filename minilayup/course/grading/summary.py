@@ -9,7 +9,7 @@ from .columns import find_maximum_grade
 from .download import Download
 from .gradebook import Gradebook
 from .labels import CANVAS
-from .records import count_max_points, list_graded_exercises, split_assignment
+from .records import NEWER_PYTHON_NOTE, count_max_points, list_graded_exercises, split_assignment
 from .results import ClassResults
 from .roster import Roster
 from .runner import Settings
@@ -132,28 +132,35 @@ def describe_open_items(download: Download, book: Gradebook, results: ClassResul
     yield from _list("Not graded because the author is ambiguous or unknown", unmatched, fix)
 
 
-def describe_missing_modules(download: Download, results: ClassResults) -> Iterator[str]:
-    """Yield lines on the students of the download who lack a point, and whose notebook could not import a module."""
+def describe_environment(download: Download, results: ClassResults) -> Iterator[str]:
+    """Yield lines on the students of the download whom a missing module or an older Python may have cost a point."""
     submitted = {
         (match.student.id, lesson)
         for _, match in download.matches
         if match.student is not None
         for lesson in split_assignment(match.record.assignment)
     }
-    affected = []
+    imports = []
+    versions = []
     for record in results.students:
         for lesson, notebook in record.best.items():
+            is_current = (record.identity, lesson) in submitted
+            if not is_current or notebook.points >= count_max_points(results.editions, only=lesson):
+                continue
             # A cell's error is in the notes, and that of an answer's function in its verdict. Both are stored as text.
             errors = " ".join([*notebook.notes, *(verdict.yours for verdict in notebook.verdicts.values())])
-            modules = sorted(set(re.findall(r"No module named '([\w.]+)'", errors)))
-            is_current = (record.identity, lesson) in submitted
-            if modules and is_current and notebook.points < count_max_points(results.editions, only=lesson):
-                affected.append(f"{record.name} imports {', '.join(modules)} in lesson {lesson}")
+            if modules := sorted(set(re.findall(r"No module named '([\w.]+)'", errors))):
+                imports.append(f"{record.name} imports {', '.join(modules)} in lesson {lesson}")
+            for note in notebook.notes:
+                if note.startswith(NEWER_PYTHON_NOTE):
+                    versions.append(f"{record.name} in lesson {lesson} ({note.removeprefix(NEWER_PYTHON_NOTE)})")
     fix = (
         "Install the packages that you know and allow in the grader's environment, and rerun the command with --again. "
         "A name can also be a typo or the student's own file, and 'google' usually means code that runs only on Colab."
     )
-    yield from _list("Warning: missing modules may have cost points", affected, fix)
+    yield from _list("Warning: missing modules may have cost points", imports, fix)
+    fix = "Install minilayup with a Python that is at least as new, and rerun the command there with --again."
+    yield from _list("Warning: code from a newer Python has failed, which may have cost points", versions, fix)
 
 
 def describe_wrong_maximum(

@@ -1,13 +1,14 @@
 """Tests for the files and warnings of one week in a grade book that covers the term."""
 
 import string
+import sys
 import zipfile
 from pathlib import Path
 
 import nbformat
 import pytest
 
-from minilayup.course.exercise import Verdict
+from minilayup.course.exercise import EXPECTED_NO_ERROR, Verdict
 from minilayup.course.grading.gradebook import Gradebook
 from minilayup.course.grading.judge import Judgment, judge
 from minilayup.course.grading.report import write_tables
@@ -188,6 +189,35 @@ def test_missing_module_is_named_only_with_its_download_and_a_lost_point(course,
             assert ("Anna Berg imports pandas" in course.grade("week1")) != has_passed
     course.put("week2/Anna Berg/a.ipynb", solve(0, "07"))
     assert "missing modules" not in course.grade("week2")
+
+
+NEWER = f"3.{sys.version_info.minor + 1}"
+CELL_ERROR = ["a cell failed: SyntaxError: f-string: unmatched '['"]
+WRONG = Verdict(False, "right", "wrong")
+
+
+@pytest.mark.parametrize(
+    ("language_info", "notes", "verdict", "is_named"),
+    [
+        ({"version": f"{NEWER}.0rc1"}, CELL_ERROR, WRONG, True),
+        ({"version": NEWER}, [], Verdict(False, EXPECTED_NO_ERROR, "AttributeError: batched"), True),
+        ({"version": NEWER}, [], WRONG, False),
+        ({"version": NEWER}, CELL_ERROR, Verdict(True, "right", "right"), False),
+        ({"version": f"3.{sys.version_info.minor}.99"}, CELL_ERROR, WRONG, False),
+        ({"version": "3.9.1"}, CELL_ERROR, WRONG, False),
+        ({"name": "python"}, CELL_ERROR, WRONG, False),
+        ("python", CELL_ERROR, WRONG, False),
+    ],
+)
+def test_newer_python_is_named_after_an_error_and_a_lost_point(
+    course, monkeypatch, language_info, notes, verdict, is_named
+):
+    judgment = Judgment(dict.fromkeys(["04.1", "04.2"], verdict), notes)
+    monkeypatch.setattr("minilayup.course.grading.runner.judge", lambda *arguments, **options: judgment)
+    course.put("in/Anna Berg/a.ipynb", make_notebook("answer_04_1 = 1", metadata={"language_info": language_info}))
+    for _ in range(2):  # The second run grades nothing, but repeats the advice.
+        output = course.grade("in")
+        assert ("newer Python" in output) == (f"Anna Berg in lesson 04 (Python {NEWER}," in output) == is_named
 
 
 @pytest.mark.grading
