@@ -33,8 +33,9 @@ def compute_loss(model, batch):
 
 def read_script(method):
     """Return the source of the guide's script for DDP or for a value of ``update``."""
-    name = "ddp" if method == "DDP" else "layup"
-    [source] = re.findall(rf"```python\n(# with_{name}\.py\n.*?)```", GUIDE.read_text("utf-8"), flags=re.DOTALL)
+    files = dict(re.findall(r"```python\n# (\w+)\.py\n(.*?)```", GUIDE.read_text("utf-8"), flags=re.DOTALL))
+    source = files["with_ddp" if method == "DDP" else "with_layup"]
+    source = source.replace("from shared_epoch import enumerate_epoch\n", files["shared_epoch"])
     source = re.sub(r".*(clip_grad_norm_|print\(|with torch.no_grad).*\n", "", source)
     return source.replace("batch_size=32", "batch_size=128").replace('update="step"', f'update="{method}"')
 

@@ -2,6 +2,7 @@
 
 import math
 import os
+import random
 import re
 import runpy
 import sys
@@ -10,6 +11,7 @@ from contextlib import nullcontext, suppress
 from importlib import import_module
 from itertools import chain, count, repeat
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -87,8 +89,7 @@ def test_first_step_removes_only_the_wrapper():
     assert "DistributedDataParallel(model)" in removed
 
 
-@pytest.mark.parametrize("text", [GUIDE.read_text("utf-8"), lu.layup.__doc__], ids=["guide", "docstring"])
-def test_loop_ends_if_the_loader_is_empty(text):
+def test_loop_of_the_docstring_ends_if_the_loader_is_empty():
     class Empty:
         passes = count()
 
@@ -96,8 +97,49 @@ def test_loop_ends_if_the_loader_is_empty(text):
             assert next(self.passes) < 100
             return iter([])
 
-    [source] = set(re.findall(r" in (chain\.\S+repeat.+?):", text))
+    [source] = set(re.findall(r" in (chain\.\S+repeat.+?):", lu.layup.__doc__))
     assert not list(eval(source, {"chain": chain, "repeat": repeat, "loader": Empty(), "context": Mock(ranks=2)}))
+
+
+@pytest.fixture
+def enumerate_epoch(folder):
+    return runpy.run_path(folder / "shared_epoch.py")["enumerate_epoch"]
+
+
+@pytest.mark.parametrize("has_partial_step", [False, True])
+@pytest.mark.parametrize("accumulation", [1, 4])
+@pytest.mark.parametrize("peer_speed", [0, 0.5, 1, 5])
+def test_index_and_schedule_end_with_the_epoch_at_any_speed(
+    enumerate_epoch, peer_speed, accumulation, has_partial_step
+):
+    [formula] = re.findall(r"`(epoch \* steps .+?)`", GUIDE.read_text("utf-8"))
+    loader = range(42)
+    steps = (math.ceil if has_partial_step else math.floor)(len(loader) / accumulation)
+    for seed in range(20):
+        rng = random.Random(seed)
+        context = SimpleNamespace(ranks=3, steps=0, global_steps=rng.choice([0, 7]))  # The peers may start earlier.
+        scheduler = Mock()
+        pending = []
+        for index, _ in enumerate_epoch(loader, context, steps, scheduler, accumulation):
+            context.global_steps += round(rng.uniform(0, 4 * peer_speed / accumulation))  # While the batch is loaded.
+            assert steps <= eval(formula, {"epoch": 1, "steps": steps, "context": context}) < 2 * steps
+            assert scheduler.step.call_count == index // accumulation < steps
+            pending.append(index)
+            if (index + 1) % accumulation == 0 or (has_partial_step and index == len(loader) - 1):
+                assert pending == list(range(index - index % accumulation, index + 1))
+                pending.clear()
+                context.steps += 1
+                context.global_steps += 1
+        assert not pending
+        assert context.steps >= 1
+        assert context.global_steps >= 3 * steps
+        assert scheduler.step.call_count == steps
+
+
+@pytest.mark.parametrize("loader", [[], range(5)])
+def test_one_rank_enumerates_the_loader_even_if_every_step_is_skipped(enumerate_epoch, loader):
+    context = SimpleNamespace(ranks=1, steps=0, global_steps=0)
+    assert list(enumerate_epoch(loader, context, len(loader))) == list(enumerate(loader))
 
 
 def test_rate_function_follows_the_progress_of_all_ranks_through_each_interval(monkeypatch):
