@@ -44,17 +44,14 @@ def get_controls(name):
 def make_readme_phrases():
     three, slow, eight, small, shared = group_final_runs().values()
     alone = get_final_runs("layup without gossip")[0]
-    (two_way, exploded), (one_way, exploded_one_way) = get_controls("layup"), get_controls("layup-one-way")
+    two_way, exploded = get_controls("layup")
     control, long_run = two_way[0], three["layup"][0]
 
     losses = [round(100 * (get_mean(three[name]) - get_mean(eight[name]))) for name in eight]
     largest_small_loss = max(100 * (get_mean(three[name]) - get_mean(small[name])) for name in small)
     speedup = round(get_mean(slow["ddp"], "seconds") / get_mean(slow["layup"], "seconds"))
     (slowdown,) = slow["layup"][0]["slow"].values()
-    rates = [runs[0]["lr"] / (1 - runs[0]["momentum"]) for runs in (two_way, one_way)]
     forward, backward = map(int, re.search(r"forward=(\d), backward=(\d)", shared["pd-asgd"][0]["method"]).groups())
-    short_steps = count_warm_up_steps(control["epochs"], TRAINING_IMAGES - study.VALIDATION_IMAGES, control["workers"])
-    long_steps = count_warm_up_steps(long_run["epochs"], TRAINING_IMAGES, count_workers(eight["layup"]))
     ddp_settings = {get_final_runs("ddp", stage)[0]["lr"] for stage in ("small_final", "small_control")}
     probability = re.search(r"probability=[\d.]+", long_run["method"])[0]
 
@@ -66,7 +63,6 @@ def make_readme_phrases():
         f"takes {FRACTIONS[speedup]} of its time if one worker is {WORDS[int(slowdown)]} times slower",
         f"one replica alone scores {alone['accuracy_of_worker_0']:.1%}",
         f"at the same rate, against {long_run['accuracy']:.1%}",
-        f"scores {alone['accuracy']:.0%}, or {alone['accuracy_with_new_statistics']:.0%} once",
         f"{WORDS[count_workers(eight['layup'])].title()} workers lose {WORDS[min(losses)]} to {WORDS[max(losses)]}",
         f"the same batches of {cifar10.BATCH_SIZE}",
         f"Batches of {small['layup'][0]['batch_size']} restore",
@@ -74,8 +70,6 @@ def make_readme_phrases():
         f"({WORDS[len(small['ddp'])]} seed,",
         f"the better of DDP's {WORDS[len(ddp_settings)]} settings",
         f"{WORDS[control['workers']]} two-way workers exploded with {WORDS[exploded]} of {WORDS[len(two_way)]} seeds",
-        f"half-size images and a warm-up of only {short_steps} steps, against at least {long_steps} above",
-        f"at {FRACTIONS[round(rates[0] / rates[1])]} the effective rate, exploded with {WORDS[exploded_one_way]}",
     ]
 
 
@@ -85,6 +79,29 @@ def test_every_number_among_the_results_of_the_readme_comes_from_the_data():
         assert phrase in text
         text = text.replace(phrase, "")
     assert not NUMBER.search(NAMES.sub("", text)), "Add the new number to make_readme_phrases."
+
+
+def test_readme_repeats_the_speed_of_the_ported_loop():
+    [row] = re.findall(r'`update="step"` \| ([\d.]+) \([^|]+\| [\d.]+ \| ([\d.]+) ', read_prose("docs/benchmarks.md"))
+    equal, straggler = map(float, row)
+    text = read_prose("README.md")
+    assert f"{straggler:.1f} times as fast as with DDP" in text
+    assert f"{straggler:.1f} times DDP's speed with the straggler and {equal:.1f} times without" in text
+    assert equal < 1  # "With equal ranks, DDP was faster."
+
+
+def test_comparisons_state_the_conditions_of_the_explosions():
+    three, _, eight, _, _ = group_final_runs().values()
+    (two_way, _), (one_way, exploded) = get_controls("layup"), get_controls("layup-one-way")
+    control = two_way[0]
+    rates = [runs[0]["lr"] / (1 - runs[0]["momentum"]) for runs in (two_way, one_way)]
+    short_steps = count_warm_up_steps(control["epochs"], TRAINING_IMAGES - study.VALIDATION_IMAGES, control["workers"])
+    long_steps = count_warm_up_steps(three["layup"][0]["epochs"], TRAINING_IMAGES, count_workers(eight["layup"]))
+
+    text = read_prose("docs/comparisons.md")
+    assert f"only {short_steps} steps, against {long_steps} in a long run" in text
+    assert f"One-way LayUp exploded with {WORDS[exploded]} of" in text
+    assert f"effective rate is {FRACTIONS[round(rates[0] / rates[1])]} as large" in text
 
 
 def test_data_support_the_verdicts_of_the_readme_on_cifar10():
