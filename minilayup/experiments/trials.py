@@ -11,6 +11,7 @@ import hashlib
 import json
 import os
 import tempfile
+import threading
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -318,9 +319,12 @@ def _load_trials(path: Path) -> tuple[dict[int, Trial], TrialHasher]:
     return load_in_pool(path), TrialHasher()
 
 
+_RECORDING_LOCK = threading.RLock()  # Recording replaces state of the whole process, so threads must take turns.
+
+
 def compute_entry(trial: Trial) -> dict[str, Any]:
     """Run a `Trial` and return its cache entry: its description, its warnings, and its result or divergence message."""
-    with warnings.catch_warnings(record=True) as caught:
+    with _RECORDING_LOCK, warnings.catch_warnings(record=True) as caught:
         for category in (UserWarning, RuntimeWarning):  # The user's filters apply when the entry is read.
             warnings.simplefilter("default", category)
         outcome = trial.run()

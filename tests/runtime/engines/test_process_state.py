@@ -17,7 +17,7 @@ from torch._dynamo import eval_frame
 
 import minilayup as lu
 from minilayup.experiments.options import expect_skipped_sends, show_warnings_once
-from minilayup.experiments.trials import expect_divergence
+from minilayup.experiments.trials import compute_entry, expect_divergence
 from minilayup.runtime.engines.preflight import isolate_trial
 
 TRIAL = partial(isolate_trial, SimpleNamespace(devices=[torch.device("cpu")]))
@@ -78,6 +78,21 @@ def test_runs_with_overlapping_trials_restore_the_warning_filters_and_the_compil
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(run, range(2)))
     assert has_entered[1].is_set()
+    assert get_state() == before
+
+
+def test_concurrent_cached_trials_record_only_their_own_warnings():
+    def run(name):
+        for _ in range(200):
+            warnings.warn(name, stacklevel=1)
+            torch.ones(1000).sum()  # Releases the GIL.
+        return lu.Diverged(name)
+
+    names = list("abcdefgh")
+    before = get_state()
+    with ThreadPoolExecutor(4) as pool:
+        entries = pool.map(compute_entry, [SimpleNamespace(run=partial(run, name), describe=dict) for name in names])
+    assert [list(entry["warnings"]) for entry in entries] == [[name] for name in names]
     assert get_state() == before
 
 
