@@ -119,12 +119,13 @@ def test_index_and_schedule_end_with_the_epoch_at_any_speed(
         rng = random.Random(seed)
         context = SimpleNamespace(ranks=3, steps=0, global_steps=rng.choice([0, 7]))  # The peers may start earlier.
         scheduler = Mock()
-        pending = []
+        pending, seen = [], []
         for index, _ in enumerate_epoch(loader, context, steps, scheduler, accumulation):
             context.global_steps += round(rng.uniform(0, 4 * peer_speed / accumulation))  # While the batch is loaded.
             assert steps <= eval(formula, {"epoch": 1, "steps": steps, "context": context}) < 2 * steps
             assert scheduler.step.call_count == index // accumulation < steps
             pending.append(index)
+            seen.append(index)
             if (index + 1) % accumulation == 0 or (has_partial_step and index == len(loader) - 1):
                 assert pending == list(range(index - index % accumulation, index + 1))
                 pending.clear()
@@ -132,7 +133,8 @@ def test_index_and_schedule_end_with_the_epoch_at_any_speed(
                 context.global_steps += 1
         assert not pending
         assert context.steps >= 1
-        assert context.global_steps >= 3 * steps
+        assert context.global_steps > 3 * (steps - 1)  # The peers may still be making the last step.
+        assert seen.count((steps - 1) * accumulation) <= 1  # timm shortens every step after an incomplete one.
         assert scheduler.step.call_count == steps
 
 
