@@ -85,8 +85,8 @@ def test_readme_repeats_the_speed_of_the_ported_loop():
     [row] = re.findall(r'`update="step"` \| ([\d.]+) \([^|]+\| [\d.]+ \| ([\d.]+) ', read_prose("docs/benchmarks.md"))
     equal, straggler = map(float, row)
     text = read_prose("README.md")
-    assert f"{straggler:.1f} times as fast as with DDP" in text
-    assert f"{straggler:.1f} times DDP's speed with the straggler and {equal:.1f} times without" in text
+    assert f"{straggler:.2f} times as fast as with DDP" in text
+    assert f"{straggler:.2f} times DDP's speed with the straggler and {equal:.2f} times without" in text
     assert equal < 1  # "With equal ranks, DDP was faster."
 
 
