@@ -150,6 +150,7 @@ MOVED_NAMES = {
         "opened": "course.grading.contents:open_submission",
         "students": "find_submissions",
     },
+    "course.grading.summary": {"describe_missing_modules": "describe_environment"},
     "course.grading.tables": {
         "canvas": "tabulate_canvas",
         "details": "tabulate_exercises",

@@ -1,4 +1,4 @@
-"""Names and arguments outside the API index that releases 0.5 and 0.6 had, and that the package itself does not use."""
+"""Names and arguments outside the API index that releases since 0.5 had, and that the package itself does not use."""
 
 import socket
 from importlib import import_module
@@ -11,7 +11,7 @@ from recipes import make_task
 import minilayup as lu
 from minilayup.commands import race
 from minilayup.commands.gpu_doctor import isolation
-from minilayup.course.grading import report
+from minilayup.course.grading import report, summary
 from minilayup.course.grading.sandbox import create_sandbox
 from minilayup.course.lessons import lesson_11
 from minilayup.runtime.engines.devices import check_devices
@@ -36,6 +36,10 @@ def test_guards_are_a_context_manager():
         optimizer.step()
     optimizer.step()
     checks.on_any_step.assert_called_once_with(optimizer, is_for_model=True)
+
+
+def test_summary_of_missing_modules_keeps_its_name():
+    assert summary.describe_missing_modules is summary.describe_environment
 
 
 def test_check_devices_takes_workers_and_replicas():
