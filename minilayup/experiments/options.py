@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from ..errors import ArgumentError, UnknownArgument, choose, ignore_warnings, warn
-from ..runtime.engines.process_state import share_between_threads
+from ..runtime.engines.process_state import SharedContext
 from ..runtime.multinode.engine import Torchrun
 from ..runtime.validation import KEYWORD_HINTS, check_callback
 from ..train import train
@@ -115,10 +115,8 @@ def keep_finished_runs(result: Any, comparisons: Collection[Comparison], is_stor
         warn(result.notes[-1])
 
 
-@share_between_threads
 @contextmanager
-def show_warnings_once() -> Iterator[None]:
-    """Show each distinct warning once, however many runs issue it."""
+def _hide_repeated_warnings() -> Iterator[None]:
     show = warnings.showwarning
     seen = set()
 
@@ -132,6 +130,16 @@ def show_warnings_once() -> Iterator[None]:
         yield
     finally:
         warnings.showwarning = show
+
+
+_HIDE_REPEATED_WARNINGS = SharedContext(_hide_repeated_warnings)
+
+
+@contextmanager
+def show_warnings_once() -> Iterator[None]:
+    """Show each distinct warning once, however many runs issue it."""
+    with _HIDE_REPEATED_WARNINGS:
+        yield
 
 
 @contextmanager

@@ -27,9 +27,9 @@ from ..hooks import graph_nodes
 from ..modes import call_train, get_modes
 from ..plan import Plan
 from ..results.score import call_metric, device_of, eval_mode, score_batch, split_test_set
-from .process_state import preserve_global_state, share_between_threads
+from .process_state import SharedContext, preserve_global_state
 
-_force_eager = share_between_threads(lambda: torch.compiler.set_stance("force_eager"))
+_FORCE_EAGER = SharedContext(lambda: torch.compiler.set_stance("force_eager"))
 
 
 def check_schedule(schedule: Any) -> None:
@@ -168,7 +168,7 @@ def load_trial_batch(plan: Plan, device: torch.device, start: int = 0) -> Any:
 def isolate_trial(plan: Plan) -> Iterator[None]:
     """Keep a trial pass from compiling graphs of its own, from changing the RNG state and from issuing warnings."""
     # Importing the compiler would take seconds, and needs a writable cache folder.
-    stance = _force_eager() if "torch._dynamo" in sys.modules else nullcontext()
+    stance = _FORCE_EAGER if "torch._dynamo" in sys.modules else nullcontext()
     with stance, preserve_global_state(plan.devices), ignore_warnings():  # flex_attention warns if it is not compiled.
         yield
 

@@ -34,33 +34,32 @@ def is_in_kernel() -> bool:
     return ipython is not None and hasattr(ipython.get_ipython(), "kernel")
 
 
-def share_between_threads(
-    change: Callable[[], AbstractContextManager[Any]],
-) -> Callable[[], AbstractContextManager[None]]:
-    """Wrap a context manager that changes the whole process, so that the first user enters it and the last exits it.
+class SharedContext:
+    """A change to the whole process, which lasts from the first entry until the last exit in any thread.
 
-    If two threads entered it separately, the second would save the temporary state, and might restore it last.
+    If two threads made the change separately, the second would save the temporary state, and might restore it last.
+
+    Args:
+        change: Returns a context manager that makes the change and undoes it.
     """
-    lock = threading.Lock()
-    stack = ExitStack()
-    users = 0
 
-    @contextmanager
-    def use() -> Iterator[None]:
-        nonlocal users
-        with lock:
-            if not users:
-                stack.enter_context(change())
-            users += 1
-        try:
-            yield
-        finally:
-            with lock:
-                users -= 1
-                if not users:
-                    stack.close()
+    def __init__(self, change: Callable[[], AbstractContextManager[Any]]) -> None:
+        self._change = change
+        self._lock = threading.Lock()
+        self._users = 0
+        self._stack = ExitStack()
 
-    return use
+    def __enter__(self) -> None:
+        with self._lock:
+            if not self._users:
+                self._stack.enter_context(self._change())
+            self._users += 1
+
+    def __exit__(self, *exception: object) -> None:
+        with self._lock:
+            self._users -= 1
+            if not self._users:
+                self._stack.close()
 
 
 @contextmanager

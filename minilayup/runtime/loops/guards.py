@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 from unittest.mock import patch
@@ -15,11 +14,12 @@ from torch.nn import utils
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from ..engines.process_state import SharedContext
 from .grad_scaler import GradScalerGuard
 from .loop_checks import LoopChecks, get_parameters
 
 
-class Guards:
+class Guards(SharedContext):
     """An observer of loss scaling, clipping and optimizer steps, which all `layerwise` contexts share.
 
     A loop may make these calls deep inside a framework, so they are observed in the whole process. Calls for other
@@ -30,11 +30,9 @@ class Guards:
     """
 
     def __init__(self, find_checks: Callable[[Tensor], LoopChecks | None]) -> None:
+        super().__init__(self._observe)
         self._find_checks = find_checks
-        self._lock = threading.Lock()
-        self._users = 0
         self._contexts: list[LoopChecks] = []
-        self._installed = ExitStack()
 
     @contextmanager
     def install(self, checks: LoopChecks) -> Iterator[None]:
@@ -44,22 +42,17 @@ class Guards:
             yield
             self._contexts.remove(checks)
 
-    def __enter__(self) -> None:
-        with self._lock:
-            if not self._users:
-                # clip_grad_norm_ looks this function up on each call, however the loop has imported it.
-                clip = partial(self._clip, utils.clip_grads_with_norm_)
-                self._installed.enter_context(patch.object(utils.clip_grad, "_clip_grads_with_norm_", clip))
-                self._installed.enter_context(patch.object(utils, "clip_grads_with_norm_", clip))
-                self._installed.enter_context(patch.object(GradScaler, "scale", GradScalerGuard(self._lacks_scaler)))
-                self._installed.enter_context(register_optimizer_step_pre_hook(self._on_step))
-            self._users += 1
-
-    def __exit__(self, *exception: object) -> None:
-        with self._lock:
-            self._users -= 1
-            if not self._users:
-                self._installed.close()
+    @contextmanager
+    def _observe(self) -> Iterator[None]:
+        # clip_grad_norm_ looks this function up on each call, however the loop has imported it.
+        clip = partial(self._clip, utils.clip_grads_with_norm_)
+        with (
+            patch.object(utils.clip_grad, "_clip_grads_with_norm_", clip),
+            patch.object(utils, "clip_grads_with_norm_", clip),
+            patch.object(GradScaler, "scale", GradScalerGuard(self._lacks_scaler)),
+            register_optimizer_step_pre_hook(self._on_step),
+        ):
+            yield
 
     def _find_any(self, parameters: Iterable[Tensor]) -> LoopChecks | None:
         return next(filter(None, map(self._find_checks, parameters)), None)
