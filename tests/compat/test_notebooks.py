@@ -1,6 +1,7 @@
 """The notebooks of each release run on the current library.
 
-notebooks/COMMIT.json holds their code cells. ``python tests/compat/test_notebooks.py COMMIT`` writes it.
+notebooks/COMMIT.json holds their code cells. ``python tests/compat/test_notebooks.py COMMIT`` writes it, and also
+minilayup/_compat/handout_cells_COMMIT.json, by which the grader recognizes that release's handouts.
 """
 
 import json
@@ -64,7 +65,15 @@ def test_released_notebook_runs(name, tmp_path):
 if __name__ == "__main__":
     commit = sys.argv[1]
     notebooks = {}
+    handouts = {}
     for file in subprocess.check_output(["git", "ls-tree", "--name-only", commit, "notebooks/"], text=True).split():
         if file.endswith(".ipynb"):
-            notebooks[Path(file).stem] = read_code_cells(subprocess.check_output(["git", "show", f"{commit}:{file}"]))
+            name = Path(file).stem
+            text = subprocess.check_output(["git", "show", f"{commit}:{file}"])
+            notebooks[name] = read_code_cells(text)
+            if name[:2].isdigit():
+                ids = [cell["id"] for cell in json.loads(text)["cells"] if cell["cell_type"] == "code"]
+                handouts[name[:2]] = dict(zip(ids, notebooks[name]))
     (FOLDER / f"{commit}.json").write_text(json.dumps(notebooks, indent=1) + "\n", encoding="utf-8")
+    handout_file = FOLDER.parents[2] / "minilayup" / "_compat" / f"handout_cells_{commit}.json"
+    handout_file.write_text(json.dumps(handouts, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
