@@ -14,10 +14,12 @@ import mixing
 from ranks import TIMEOUT, map_in_threads
 from torch_pretend import timing
 
+import minilayup as lu
 from minilayup.gossip import EXCHANGES
 from minilayup.runtime.gpu.streams import SideStreams, _get_cached_stream
 from minilayup.runtime.loops import step_mode, step_transport
 from tests.runtime.loops.common import assert_same_weights, make_batches, make_twins, train
+from tests.runtime.loops.test_step_gossip import make_counter, raise_own_weights
 
 pytestmark = pytest.mark.filterwarnings("ignore:Gossip skipped")
 
@@ -91,6 +93,20 @@ def test_nothing_races_among_concurrent_ranks(exchange, wait_fraction, races, mo
         map_in_threads(run, range(2))
     assert races() == {}
     assert not any(model[0].weight.cpu()[0].any() for model in models)
+
+
+def test_model_that_the_ranks_open_through_ipc_becomes_private():
+    model = make_counter(2).to(TWO_GPUS[0])
+    for values in lu.launch(raise_own_weights, 2, model):
+        assert values == pytest.approx([1] * 21, abs=1e-5)
+    assert not any(tensor.cpu().any() for tensor in model.state_dict().values())
+
+
+def test_other_parameters_keep_their_memory():
+    models = [model.to(device) for model, device in zip(make_twins(), TWO_GPUS)]
+    kept = models[0].state_dict()
+    with enter_ranks(TWO_GPUS, models):
+        assert [t.data_ptr() for t in kept.values()] == [t.data_ptr() for t in models[0].parameters()]
 
 
 def test_model_may_span_devices():

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from functools import cache
 from multiprocessing.reduction import ForkingPickler
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
@@ -29,6 +30,17 @@ from .torch_settings import get_torch_settings, set_torch_settings
 
 MAX_SEPARATE_STORAGES = 100  # these are shared individually, without a copy into the packed buffer
 MARKER = list(range(1, ALIGNMENT + 1))  # known bytes at the end of each block of a run's memory
+
+_PACKED: WeakSet[UntypedStorage] = WeakSet()  # parts of a packed buffer, which PyTorch does not know to be shared
+
+
+def is_in_shared_memory(tensor: Tensor) -> bool:
+    """Return whether a tensor is in the CPU's shared memory, or in GPU memory that another process may own."""
+    if tensor.layout != torch.strided:
+        return False
+    storage = tensor.untyped_storage()
+    # PyTorch calls every CUDA storage shared. One that it has opened through CUDA IPC cannot be resized.
+    return storage in _PACKED or (tensor.is_shared() if tensor.is_cpu else not storage.resizable())
 
 
 def allocate_blocks(sizes: dict[str, int]) -> dict[str, Tensor]:
@@ -101,7 +113,9 @@ class SharedPayload:
         buffer = self._packed.numpy()[self._spans[key]]
         if buffer.size == 0:
             return UntypedStorage(0)
-        return torch.frombuffer(buffer, dtype=torch.uint8).untyped_storage()
+        storage = torch.frombuffer(buffer, dtype=torch.uint8).untyped_storage()
+        _PACKED.add(storage)
+        return storage
 
 
 def _as_bytes(storage: UntypedStorage) -> Tensor:

@@ -33,6 +33,7 @@ from ...errors import ArgumentError, warn
 from ...gossip import EXCHANGES, Exchange
 from ...rules import Rule
 from ..engines.preflight import check_model
+from ..engines.shared_payload import is_in_shared_memory
 from ..gpu.streams import record_completion
 from ..memory import count_bytes
 from ..multinode.serialization import list_weights
@@ -80,6 +81,11 @@ class StepMode:
     def start(self, exchange: Exchange, layers: str | list[str], until: ExitStack) -> None:
         """Copy the weights and hook the optimizers, until a stack is closed. This is a collective."""
         from .step_transport import StepTransport  # Deferred because it loads ZeroMQ.
+
+        # A model that was an argument of the launcher is one set of tensors for all ranks and the caller.
+        for tensor in (*self._model.parameters(), *self._model.buffers()):
+            if self._group.world_size > 1 and is_in_shared_memory(tensor):
+                tensor.data = tensor.data.clone()
 
         # A user's exchange rule may treat each layer differently.
         size = BUCKET_BYTES if type(exchange) in EXCHANGES.values() else 0

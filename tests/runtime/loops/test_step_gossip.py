@@ -16,6 +16,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import minilayup as lu
 from minilayup.gossip import EXCHANGES, Average, PushSum
+from minilayup.runtime.engines.shared_payload import MAX_SEPARATE_STORAGES
 from minilayup.runtime.loops import step_mode, step_transport
 from minilayup.runtime.multinode.sockets import FrameType
 from tests.runtime.loops.common import assert_same_weights, compute_loss, make_batches, make_mlp, make_twins, train
@@ -110,6 +111,55 @@ def test_parameters_and_buffers_keep_their_memory(monkeypatch):
     for model, state in zip(models, kept):
         assert [t.data_ptr() for t in state.values()] == [t.data_ptr() for t in model.state_dict().values()]
     torch.testing.assert_close(*kept, rtol=0, atol=0)
+
+
+def test_only_tensors_in_shared_memory_become_private(monkeypatch):
+    def make_model():
+        model = nn.Sequential(nn.BatchNorm1d(12), make_mlp())
+        model[1][0].requires_grad_(False)
+        model[1][4].bias.data = torch.from_numpy(model[1][4].bias.detach().numpy().copy())
+        model[:1].share_memory()
+        model[1][0].share_memory()
+        return model
+
+    models = [make_model() for _ in range(2)]
+    kept = models[0].state_dict()
+    initial = copy.deepcopy(kept)
+    shared = {name for name, tensor in kept.items() if tensor.is_shared()}
+    with enter_ranks(monkeypatch, models, optimizer=lambda model: MOMENTUM(model.parameters())) as contexts:
+        take_step(models[0], contexts[0], *make_batches(1))
+    assert len(shared) == 7
+    for name, tensor in models[0].state_dict().items():
+        assert not tensor.is_shared()
+        assert (tensor.data_ptr() == kept[name].data_ptr()) == (name not in shared)
+        assert name not in shared or torch.equal(kept[name], initial[name])
+
+
+def raise_own_weights(model):
+    """Add 1 to each parameter and buffer in four steps, and return the values that they end with."""
+    optimizer = optim.SGD(model.parameters(), lr=0.25)
+    with lu.layup(model, optimizer, update="step", probability=1.0):
+        for _ in range(4):
+            optimizer.zero_grad()
+            (-sum(parameter.sum() for parameter in model.parameters())).backward()
+            optimizer.step()
+            model.count += 0.25
+    return torch.cat([flatten(model).cpu(), model.count.cpu()]).tolist()
+
+
+def make_counter(layers):
+    model = nn.Sequential(*make_zeros(layers))
+    model.register_buffer("count", torch.zeros(1))
+    return model
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layers", [1, MAX_SEPARATE_STORAGES], ids=["few tensors", "packed tensors"])
+def test_model_that_is_an_argument_of_the_launcher_gives_each_rank_a_replica(layers):
+    model = make_counter(layers)
+    for values in lu.launch(raise_own_weights, 3, model):
+        assert values == pytest.approx([1] * (10 * layers + 1), abs=1e-5)
+    assert not any(tensor.any() for tensor in model.state_dict().values())
 
 
 @pytest.mark.parametrize("exchange", EXCHANGES)

@@ -164,6 +164,17 @@ def test_same_loop_differs_if_backward_makes_the_update(body):
     assert not torch.equal(run_loop(body, lu.layup)[-1].bias, run_loop(body, do_nothing)[-1].bias)
 
 
+def test_one_rank_trains_a_model_in_its_shared_memory():
+    @contextmanager
+    def port(model, optimizer):
+        kept = model.share_memory().state_dict()
+        with step_layup(model, optimizer):
+            yield
+        torch.testing.assert_close(kept, model.state_dict(), rtol=0, atol=0)
+
+    assert_same_weights(run_loop(Loop.plain, port), run_loop(Loop.plain, do_nothing))
+
+
 class Subclass(optim.SGD):
     def step(self):
         optim.SGD([torch.zeros(1)])  # From its first instance on, the base class runs the hooks too.
