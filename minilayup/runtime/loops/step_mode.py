@@ -11,6 +11,10 @@ parameter changes only in its own optimizer's ``step()``, and on entry and exit.
 A second copy, the *baseline*, has the weights from before those merges. The loop's changes are the parameters minus the
 baseline, and the merges are the copy minus the baseline, so neither overwrites the other.
 
+A rank drops merges with weights that have *exploded*: they are not finite, or are vastly larger than its own. A copy
+learns of a reloaded checkpoint only in the next ``step()``, so the ranks would otherwise keep passing such weights back
+to each other. The rank that has made them keeps them, until it reloads or the ranks average on exit.
+
 The copy is divided into *buckets* of several layers, each of which is one `Layer` of a `Replica`, and one message.
 """
 
@@ -27,6 +31,7 @@ from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
+from torch.nn.utils import get_total_norm
 from torch.optim import Optimizer
 
 from ...errors import ArgumentError, warn
@@ -47,9 +52,10 @@ if TYPE_CHECKING:
 
 BUCKET_BYTES = 1 << 22
 # The largest share of its time that a rank waits for replies. Without them, it would compute the next gradient before
-# its own step has been averaged, which costs accuracy.
+# its own step has been averaged.
 WAIT_FRACTION = 0.05
 SAVED_ALLOWANCES = 4  # Reply times vary, so one step may use the share of this many steps if the others have not.
+EXPLOSION_RATIO = 1000  # Between the norms of a bucket's merges and weights. Ranks that train together stay far below.
 
 _CHECKED_FOR_DDP: WeakSet[Optimizer] = WeakSet()  # The check searches all objects, so later contexts omit it.
 
@@ -166,12 +172,14 @@ class StepMode:
             baseline = self._transport.baselines[bucket]
             has_merges = self._transport.has_changed(bucket)
             if bucket.steps is not None:  # The exchange rule sends these changes instead of the weights.
-                bucket.steps += self._flatten_weights(bucket) - baseline
+                bucket.steps += (self._flatten_weights(bucket) - baseline).nan_to_num_(0, 0, 0)
             if has_merges:
                 bucket.flat -= baseline  # Only the merges remain.
-                torch._foreach_add_(bucket.tensors, self._get_weights(bucket))
+            weights = self._get_weights(bucket)
+            if has_merges and not _has_exploded(bucket.flat, weights):
+                torch._foreach_add_(bucket.tensors, weights)
             else:
-                torch._foreach_copy_(bucket.tensors, self._get_weights(bucket))
+                torch._foreach_copy_(bucket.tensors, weights)
             self._transport.set_baseline(bucket)
             self._published[bucket] = has_merges
 
@@ -181,6 +189,9 @@ class StepMode:
             bucket, had_merges = self._published.popitem()
             with self._transport.lock(bucket):
                 if has_new_merges := self._transport.has_changed(bucket):
+                    baseline = self._transport.baselines[bucket]
+                    if _has_exploded(bucket.flat, baseline):
+                        bucket.flat.copy_(baseline)
                     self._transport.set_baseline(bucket)
                 if had_merges or has_new_merges:
                     torch._foreach_copy_(self._get_weights(bucket), bucket.tensors)
@@ -198,8 +209,8 @@ class StepMode:
                 bucket.flat.copy_(weights.where(is_common, bucket.flat))
         if average:
             self._group.average(self._replica.layers, [])
-        self._published = dict.fromkeys(self._buckets, True)
-        self._adopt()
+        for bucket in self._buckets:
+            torch._foreach_copy_(self._get_weights(bucket), bucket.tensors)
         if average:  # Besides buffers, this finds the parameters that the loop has trained outside the buckets.
             self._group.average([], list_weights(self._model))
 
@@ -239,6 +250,12 @@ class StepMode:
                     latest[kind] = part
                     buckets.append((name, part))
         return buckets if self._group.world_size > 1 else []
+
+
+def _has_exploded(merged: Tensor, own: Tensor | list[Tensor]) -> bool:
+    """Return whether values from gossip are not finite, or vastly larger than both 1 and a rank's own weights."""
+    ratio = merged.norm().item() / EXPLOSION_RATIO
+    return not (ratio < 1 or ratio < get_total_norm(own).item())
 
 
 def _compare_weights(weights: dict[int, Tensor]) -> Tensor:

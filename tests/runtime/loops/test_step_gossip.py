@@ -1,6 +1,7 @@
 """With ``update="step"`` and several ranks, parameters change only in their ``step()``, and no merge is lost."""
 
 import copy
+import math
 import warnings
 from contextlib import contextmanager
 from functools import partial
@@ -256,6 +257,114 @@ def test_step_changes_and_publishes_only_its_own_parameters(monkeypatch):
         model.bias.data -= 100
         context.optimizers[1].step()
         assert get_values(models) == [2, 2]
+
+
+# Exploded weights
+
+EXPLODED = pytest.mark.parametrize("value", [math.nan, math.inf, 1e30, 1e6])
+
+
+def load_value(model, value):
+    model.load_state_dict({name: torch.full_like(tensor, value) for name, tensor in model.state_dict().items()})
+
+
+@pytest.mark.sampled
+@EXPLODED
+@pytest.mark.parametrize("exploding", [1, 2], ids=["one explodes", "two explode"])
+@pytest.mark.parametrize("exchange", ["average", "push-sum"])
+@pytest.mark.parametrize("ranks", [2, 3])
+def test_ranks_that_reload_after_an_explosion_get_nothing_of_it_back(ranks, exchange, exploding, value, monkeypatch):
+    models = make_zeros(ranks)
+    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE, exchange=exchange) as contexts:
+        for rank in range(exploding):
+            raise_weights(models[rank], contexts[rank], (1 + rank) * value)
+            assert not flatten(models[rank]).abs().max() < 1e5
+        for model in models:
+            load_value(model, 8)
+        for model, context in 2 * list(zip(models, contexts)):
+            raise_weights(model, context, 0)
+            assert get_values(models) == [8] * ranks
+        raise_weights(models[0], contexts[0], 6)  # Gossip works again.
+    assert 8 < get_values(models)[-1] < 14
+
+
+@EXPLODED
+def test_reload_after_the_last_step_removes_the_explosion(value, monkeypatch):
+    models = make_zeros(3)
+    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE) as contexts:
+        raise_weights(models[0], contexts[0], value)
+        load_value(models[0], 6)
+    assert get_values(models) == [2] * 3
+
+
+@pytest.mark.parametrize("value", [math.nan, math.inf])
+@pytest.mark.parametrize("exchange", EXCHANGES)
+def test_rank_that_does_not_reload_keeps_its_nan_and_all_ranks_get_it_on_exit(exchange, value, monkeypatch):
+    models = make_zeros()
+    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE, exchange=exchange) as contexts:
+        raise_weights(models[0], contexts[0], value)
+        for rank in (1, 0, 1, 0):
+            raise_weights(models[rank], contexts[rank], 1)
+            assert not flatten(models[0]).isfinite().any()
+    assert not flatten(nn.ModuleList(models)).isfinite().any()
+
+
+@pytest.mark.parametrize("exchange", ["increment", "cumulative"])
+def test_steps_after_a_nan_and_a_reload_reach_the_peer(exchange, monkeypatch):
+    models = make_zeros()
+    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE, exchange=exchange, average=False) as (context, _):
+        raise_weights(models[0], context, math.nan)
+        load_value(models[0], 0)
+        for amount in (0, 4):
+            raise_weights(models[0], context, amount)
+    assert get_values(models) == [4, 4]
+
+
+def test_large_weights_are_merged_if_both_ranks_have_them(monkeypatch):
+    models = make_zeros()
+    for model in models:
+        load_value(model, 2**20)
+    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE, average=False) as contexts:
+        raise_weights(models[0], contexts[0], 2**21)
+    assert get_values(models) == [2**21] * 2
+
+
+def fit_with_reloads(exchange, cause):
+    """Fit a sum, and reload the initial weights whenever the loss is not finite. Return the error and the reloads."""
+    model = make_zeros(1)[0]
+    optimizer = optim.SGD(model.parameters(), lr=0.2)
+    reloads = 0
+    with lu.layup(model, optimizer, update="step", probability=1.0, exchange=exchange) as context:
+        torch.manual_seed(context.rank)
+        for index, x in enumerate(torch.randn(100, 32, 4)):
+            torch.distributed.barrier()  # Otherwise one rank might finish before another has exploded.
+            loss = (model(x) - x.sum(1, keepdim=True)).square().mean()
+            if not loss.isfinite():
+                load_value(model, 0)
+                optimizer.param_groups[0]["lr"] = 0.2
+                reloads += 1
+                continue
+            optimizer.zero_grad()
+            loss.backward()
+            if index == 10 and cause == "rate":
+                optimizer.param_groups[0]["lr"] = 100.0
+            elif index == 10 and context.rank == 0:
+                model.weight.grad.fill_(float(cause))
+            optimizer.step()
+    return (model.weight - 1).abs().max().item(), reloads
+
+
+def fit_after_each_cause(exchange):
+    torch.distributed.init_process_group("gloo")
+    return [fit_with_reloads(exchange, cause) for cause in ("nan", "inf", "rate")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("ranks", "exchange"), [(2, "average"), (3, "average"), (3, "push-sum")])
+def test_real_ranks_recover_by_reloading(ranks, exchange):
+    reports = lu.launch(fit_after_each_cause, ranks, exchange)
+    assert all(error < 0.1 for report in reports for error, _ in report)
+    assert all(reloads > 0 for _, reloads in reports[0])
 
 
 # Gossip
