@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-import gc
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, field
+from typing import Any
+from unittest.mock import patch
 
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
@@ -13,6 +15,7 @@ from torch.optim import Optimizer
 
 from ...errors import warn
 from ..engines.preflight import warn_about_evaluation_mode
+from ..engines.process_state import SharedContext
 
 SKIPPED_STEP = (
     "A backward pass has trained parameters whose optimizer the loop did not step, as a generator's loss does to a "
@@ -202,15 +205,27 @@ class LoopChecks:
             warn(SKIPPED_STEP if kind == "steps" and self._was_skipped else message)
 
 
-def has_run_in_ddp(model: nn.Module) -> bool:
-    """Return whether a DistributedDataParallel wrapper around or within a model has made a forward pass."""
-    # A model does not know its wrapper, but every instance refers to its class.
-    candidates = (*model.modules(), *gc.get_referrers(DistributedDataParallel))
-    wrappers = [item for item in candidates if isinstance(item, DistributedDataParallel)]
-    return any(
-        getattr(wrapper, "_lazy_init_ran", False) and set(wrapper.parameters()) & set(model.parameters())
-        for wrapper in wrappers
-    )
+def observe_ddp(on_forward: Callable[[nn.Module], None], until: ExitStack) -> None:
+    """Call a function with each DistributedDataParallel wrapper that begins a forward pass, until a stack is closed."""
+    until.enter_context(_DDP_PATCH)
+    _DDP_OBSERVERS.append(on_forward)
+    until.callback(_DDP_OBSERVERS.remove, on_forward)
+
+
+def _patch_ddp() -> AbstractContextManager[Any]:
+    # A model does not know its wrapper. A global forward hook would see it, but makes torch.compile compile again.
+    original = DistributedDataParallel._pre_forward
+
+    def pre_forward(wrapper: DistributedDataParallel, /, *args: Any, **kwargs: Any) -> Any:
+        for on_forward in _DDP_OBSERVERS.copy():
+            on_forward(wrapper)
+        return original(wrapper, *args, **kwargs)
+
+    return patch.object(DistributedDataParallel, "_pre_forward", pre_forward)
+
+
+_DDP_OBSERVERS: list[Callable[[nn.Module], None]] = []
+_DDP_PATCH = SharedContext(_patch_ddp)
 
 
 def get_parameters(optimizer: Optimizer) -> Iterator[Tensor]:

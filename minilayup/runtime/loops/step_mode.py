@@ -27,7 +27,6 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import cache
 from typing import TYPE_CHECKING, Any, cast
-from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
@@ -44,7 +43,7 @@ from ..memory import count_bytes
 from ..multinode.serialization import list_weights
 from ..replica import Layer, Replica, trainable
 from .bindings import HOW_TO_CHANGE, Binding, find_mismatch
-from .loop_checks import DDP_WRAPPER, SHARDED_OPTIMIZER, get_parameters, has_run_in_ddp
+from .loop_checks import DDP_WRAPPER, SHARDED_OPTIMIZER, get_parameters, observe_ddp
 from .torch_optimizers import TorchOptimizers
 
 if TYPE_CHECKING:
@@ -56,8 +55,6 @@ BUCKET_BYTES = 1 << 22
 WAIT_FRACTION = 0.05
 SAVED_ALLOWANCES = 4  # Reply times vary, so one step may use the share of this many steps if the others have not.
 EXPLOSION_RATIO = 1000  # Between the norms of a bucket's merges and weights. Ranks that train together stay far below.
-
-_CHECKED_FOR_DDP: WeakSet[Optimizer] = WeakSet()  # The check searches all objects, so later contexts omit it.
 
 
 class StepMode:
@@ -116,6 +113,11 @@ class StepMode:
         for optimizer in self._optimizers:  # The loop may compile optimizer.step().
             until.enter_context(optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)))
             until.enter_context(optimizer.register_step_post_hook(torch.compiler.disable(self._after_step)))
+        observe_ddp(torch.compiler.disable(self._check_wrapper), until)
+
+    def _check_wrapper(self, wrapper: nn.Module) -> None:
+        if not set(wrapper.parameters()).isdisjoint(self._model.parameters()):
+            self._warn_once(DDP_WRAPPER)
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         self._running.add(optimizer)
@@ -124,10 +126,6 @@ class StepMode:
         if optimizer not in self._running:  # PyTorch runs the hooks twice if step() calls super().step().
             return
         self._running.remove(optimizer)
-        if optimizer not in _CHECKED_FOR_DDP:
-            _CHECKED_FOR_DDP.add(optimizer)
-            if has_run_in_ddp(self._model):
-                self._warn_once(DDP_WRAPPER)
         # Merges share a stream with this hook's work. They would otherwise queue behind the backward pass.
         for device in self._replica.devices:
             record_completion(device)()

@@ -9,6 +9,7 @@ import torch
 from ranks import free_port
 from torch import nn, optim
 from torch.nn.modules.module import _global_forward_pre_hooks
+from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad, clip_grad_norm_, clip_grad_value_
 from torch.optim.optimizer import _global_optimizer_pre_hooks
 
@@ -311,26 +312,70 @@ def test_model_cannot_enter_a_second_context():
         pass
 
 
-@pytest.mark.parametrize("is_unwrapped", [False, True])
-def test_leftover_ddp_wrapper_is_reported(is_unwrapped):
+class Forwarding(DistributedDataParallel):
+    def forward(self, x):
+        return super().forward(x)
+
+
+def compile_eagerly(module):
+    return torch.compile(module, backend="eager")
+
+
+# For a model, each gives the context's model, the callables of successive steps, and the number of warnings.
+DDP_CASES = {
+    "around": lambda model: (model, [DistributedDataParallel(model)], 1),
+    "as the model": lambda model: (wrapper := DistributedDataParallel(model), [wrapper], 1),
+    "subclass": lambda model: (model, [Forwarding(model)], 1),
+    "forward method": lambda model: (model, [DistributedDataParallel(model).forward], 1),
+    "within": lambda model: (outer := nn.Sequential(Forwarding(model), nn.Linear(4, 4)), [outer], 1),
+    "around a parent": lambda model: (model[0], [DistributedDataParallel(model)], 1),
+    "in a later step": lambda model: (model, [model, model, DistributedDataParallel(model)], 1),
+    "unused": lambda model: (nn.ModuleList([DistributedDataParallel(model)]), [model], 0),
+    "other model": lambda model: (model, [DistributedDataParallel(make_mlp()), model], 0),
+    "compiled inside": lambda model: (model, [DistributedDataParallel(compile_eagerly(model))], 1),
+    "compiled outside": lambda model: (model, [compile_eagerly(DistributedDataParallel(model))], 1),
+}
+
+
+def count_ddp_warnings(model, optimizer, calls):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        with step_layup(model, optimizer):
+            for call in 2 * calls:
+                train(call, make_batches(1), optimizer=optimizer)
+    return sum("still wrapped in DistributedDataParallel" in str(item.message) for item in caught)
+
+
+def check_ddp_warning(case):
+    """Check the warning in the first context, in one without the wrapper, and in one with it again."""
+    bare = make_mlp()
+    model, calls, expected = DDP_CASES[case](bare)
+    optimizer = MOMENTUM(model.parameters())
+    for call in calls:  # A warm-up, which also compiles the wrapper before any context exists.
+        train(call, make_batches(1), optimizer=optimizer)
+    counts = [count_ddp_warnings(model, optimizer, each) for each in (calls, [bare], calls)]
+    assert counts == [expected, 0, expected], case
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("case", [pytest.param(c, marks=[pytest.mark.slow] * ("compiled" in c)) for c in DDP_CASES])
+def test_ddp_warning_appears_exactly_if_the_loop_runs_through_a_wrapper(case):
+    before = dict(vars(DistributedDataParallel))
     torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
     try:
-        wrapper = nn.parallel.DistributedDataParallel(make_mlp())
-        with step_layup(wrapper.module, optim.SGD) as context:  # An unused wrapper, such as Accelerate's, is harmless.
-            train(wrapper.module, make_batches(1), optimizer=context.optimizers[0])
-        with step_layup(wrapper.module if is_unwrapped else wrapper, optim.SGD) as context:
-            with pytest.warns(UserWarning, match="DistributedDataParallel"):
-                train(wrapper, make_batches(1), optimizer=context.optimizers[0])
+        check_ddp_warning(case)
     finally:
         torch.distributed.destroy_process_group()
+    assert vars(DistributedDataParallel)["_pre_forward"] is before["_pre_forward"]
 
 
-def test_one_context_per_epoch_searches_for_a_ddp_wrapper_once(monkeypatch):
-    searched = []
-    monkeypatch.setattr("minilayup.runtime.loops.step_mode.has_run_in_ddp", searched.append)
-    model = make_mlp()
-    optimizer = MOMENTUM(model.parameters())
-    for _ in range(3):
-        with step_layup(model, optimizer):
-            train(model, make_batches(2), optimizer=optimizer)
-    assert searched == [model]
+def check_ddp_warnings(*cases):
+    torch.distributed.init_process_group("gloo")
+    for case in cases:
+        check_ddp_warning(case)
+    return len(cases)
+
+
+@pytest.mark.slow
+def test_ddp_warning_is_the_same_with_real_ranks():
+    assert lu.launch(check_ddp_warnings, 2, "subclass", "unused", "other model") == [3, 3]
