@@ -25,6 +25,11 @@ DDP_WRAPPER = (
     "The model is still wrapped in DistributedDataParallel. Every step waits for the slowest rank, and any update "
     "inside backward() misses the averaged gradients. Remove the wrapper, and use lu.layup."
 )
+OUTSIDE_MODEL = (
+    "An optimizer has a trainable parameter of shape {shape} that is not in the context's model, so each rank trains "
+    "its own copy, which is never averaged. Pass every trained module to the context, as in "
+    "lu.layup(nn.ModuleList([model, head]), ...), and make a separate tensor an nn.Parameter of one of them."
+)
 SHARDED_OPTIMIZER = (
     "ZeroRedundancyOptimizer updates each parameter on one rank, and relies on DDP to average the gradients. Here each "
     "parameter learns from one rank's data only, and the job hangs if the ranks make different numbers of steps. "

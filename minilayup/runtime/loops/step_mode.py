@@ -43,7 +43,7 @@ from ..memory import count_bytes
 from ..multinode.serialization import list_weights
 from ..replica import Layer, Replica, trainable
 from .bindings import HOW_TO_CHANGE, Binding, find_mismatch
-from .loop_checks import DDP_WRAPPER, SHARDED_OPTIMIZER, get_parameters, observe_ddp
+from .loop_checks import DDP_WRAPPER, OUTSIDE_MODEL, SHARDED_OPTIMIZER, get_parameters, observe_ddp
 from .torch_optimizers import TorchOptimizers
 
 if TYPE_CHECKING:
@@ -71,6 +71,7 @@ class StepMode:
         self, model: nn.Module, optimizers: list[Optimizer], group: PeerGroup, count_step: Callable[[], int | None]
     ) -> None:
         self._model = model
+        self._given = optimizers
         self._optimizers = list(unwrap(optimizers))
         self._group = group
         self._count_step = count_step
@@ -114,6 +115,7 @@ class StepMode:
             until.enter_context(optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)))
             until.enter_context(optimizer.register_step_post_hook(torch.compiler.disable(self._after_step)))
         observe_ddp(torch.compiler.disable(self._check_wrapper), until)
+        self._check_parameters()
 
     def _check_wrapper(self, wrapper: nn.Module) -> None:
         if not set(wrapper.parameters()).isdisjoint(self._model.parameters()):
@@ -157,12 +159,21 @@ class StepMode:
         allowance = WAIT_FRACTION * (now - self._previous_step)
         self._timeout = min(self._timeout + allowance, SAVED_ALLOWANCES * allowance)
         self._previous_step = now
+        self._check_parameters()
 
+    def _check_parameters(self) -> None:
+        """Warn about a trainable parameter of the model or an optimizer that no bucket exchanges."""
         bindings = {id(item.parameter): item for items in self._buckets.values() for item in items}
-        if bindings and (mismatch := find_mismatch(self._model, bindings)):
-            self._warn_once(
+        if not bindings:  # There is only one rank.
+            return
+        if mismatch := find_mismatch(self._model, bindings):
+            return self._warn_once(
                 f"{mismatch} It trains, but the ranks do not exchange it inside this context. {HOW_TO_CHANGE}"
             )
+        for optimizer in self._given:
+            for parameter in get_parameters(optimizer):
+                if parameter.requires_grad and id(parameter) not in bindings:
+                    return self._warn_once(OUTSIDE_MODEL.format(shape=list(parameter.shape)))
 
     def _publish(self, bucket: Layer) -> None:
         """Add everything that the loop has changed since the bucket was last adopted."""

@@ -635,6 +635,33 @@ def test_parameter_that_one_rank_unfreezes_is_averaged_on_exit_with_a_warning(mo
         assert torch.equal(parameters_to_vector(model[0].parameters()), (initial + trained) / 2)
 
 
+@pytest.mark.parametrize("form", ["same group", "second optimizer", "tensor"])
+def test_optimizer_parameter_outside_the_model_gets_a_warning_on_entry(form, monkeypatch):
+    def make_optimizers(model):
+        head = [torch.zeros(3, 2, requires_grad=True)] if form == "tensor" else list(nn.Linear(2, 3).parameters())
+        if form == "second optimizer":
+            return [UNIT_RATE(model.parameters()), UNIT_RATE(head)]
+        return UNIT_RATE([*model.parameters(), *head])
+
+    models = make_zeros()
+    with pytest.warns(UserWarning, match=r"shape \[3, 2\] that is not in the context's model.*ModuleList") as caught:
+        with enter_ranks(monkeypatch, models, optimizer=make_optimizers) as contexts:
+            assert len(caught) == 2
+            raise_weights(models[0], contexts[0], 4)
+    assert len(caught) == 2  # One per rank.
+
+
+def test_parameter_outside_the_model_gets_the_warning_only_once_it_is_trainable(monkeypatch):
+    models = make_zeros()
+    head = nn.Linear(2, 3).requires_grad_(False)
+    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE) as (context, _):
+        context.optimizers[0].add_param_group({"params": head.parameters()})
+        raise_weights(models[0], context, 4)
+        head.requires_grad_(True)
+        with pytest.warns(UserWarning, match="not in the context's model"):
+            raise_weights(models[0], context, 4)
+
+
 def test_converted_parameter_leaves_the_rest_of_its_bucket_in_the_exchange(monkeypatch):
     models = make_zeros()
     with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE) as (context, _):
