@@ -1,5 +1,6 @@
 """The scripts of ``docs/from-ddp.md``, as printed there. Step counts set each rank's pace, instead of sleeps."""
 
+import itertools
 import math
 import os
 import random
@@ -17,7 +18,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 from ranks import TIMEOUT, free_port
-from torch.utils.data import DistributedSampler, Subset
+from torch.utils.data import DataLoader, DistributedSampler, Subset
 
 import minilayup as lu
 from tests.runtime.loops.common import assert_same_weights
@@ -122,7 +123,8 @@ def test_index_and_schedule_end_with_the_epoch_at_any_speed(
         pending, seen = [], []
         for index, _ in enumerate_epoch(loader, context, steps, scheduler, accumulation):
             context.global_steps += round(rng.uniform(0, 4 * peer_speed / accumulation))  # While the batch is loaded.
-            assert steps <= eval(formula, {"epoch": 1, "steps": steps, "context": context}) < 2 * steps
+            counter = eval(formula, {"epoch": 1, "steps": steps, "index": index, "accumulation": accumulation})
+            assert counter == steps + scheduler.step.call_count
             assert scheduler.step.call_count == index // accumulation < steps
             pending.append(index)
             seen.append(index)
@@ -144,21 +146,85 @@ def test_one_rank_enumerates_the_loader_even_if_every_step_is_skipped(enumerate_
     assert list(enumerate_epoch(loader, context, len(loader))) == list(enumerate(loader))
 
 
-def test_rate_function_follows_the_progress_of_all_ranks_through_each_interval(monkeypatch):
-    def train_step():
-        events.append(optimizer.param_groups[0]["lr"])
-        optimizer.step()
+def run_intervals(folder, first_step, max_steps, mode="step 2", durations=None):
+    """Run the loop that counts steps, on epochs of 7 steps and with a save every 5. Return its steps and its saves."""
 
+    def train_step(batches, step):
+        steps.append((step, optimizer.param_groups[0]["lr"]))
+        (model(next(batches)) - 1).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if mode != "step 2":
+            scheduler.step()
+
+    class Paced(lu.layup):
+        def is_due(self):
+            """Return whether the others have made their share of the steps before this rank's next one."""
+            share = self.steps * sum(durations[self.rank] / duration for duration in durations)
+            has_peer_finished = bool(self._group.transport._finished_peers)
+            return durations[self.rank] == 1 or self.global_steps >= share or has_peer_finished
+
+        def _on_step_end(self):
+            super()._on_step_end()
+            assert self._group.mesh.wait(self.is_due, TIMEOUT)
+
+    [code] = re.findall(r"```py\n(def repeat_epochs.*?)```", GUIDE.read_text("utf-8"), flags=re.DOTALL)
+    if mode == "step 1":
+        [loop] = re.findall(r"For step 1, write `(.+?)`", GUIDE.read_text("utf-8"))
+        code = re.sub("for index, _ in .*", f"{loop}:", code)
+
+    torch.manual_seed(0)
+    data = torch.randn(7 * 2 * int(os.environ["WORLD_SIZE"]), 4)
+    sampler = DistributedSampler(data, int(os.environ["WORLD_SIZE"]), int(os.environ["RANK"]))
+    loader = DataLoader(data, batch_size=2, sampler=sampler)
+    model = torch.nn.Linear(4, 1)
+    optimizer = torch.optim.Adam(model.parameters(), lr=1.0)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + first_step + step))
+    steps, saves = [], {}
+
+    def save(step):
+        saves[step] = (model.weight.tolist(), optimizer.param_groups[0]["lr"])
+
+    if mode == "plain":
+        step = first_step
+        for epoch in range(max_steps):
+            sampler.set_epoch(epoch)
+            for batch in loader:
+                if step >= max_steps:
+                    break
+                train_step(iter([batch]), step)
+                step += 1
+                if step % 5 == 0:
+                    save(step)
+    else:
+        names = runpy.run_path(folder / "shared_epoch.py") | {"itertools": itertools, "sampler": sampler}
+        names |= {"lu": SimpleNamespace(layup=Paced) if durations else lu, "loader": loader, "model": model}
+        names |= {"optimizer": optimizer, "scheduler": scheduler, "train_step": train_step, "save": save}
+        exec(code, names | {"first_epoch": 0, "first_step": first_step, "max_steps": max_steps, "save_every": 5})
+    return steps, saves, model.weight.tolist()
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("mode", ["step 1", "step 2"])
+@pytest.mark.parametrize(("first_step", "max_steps"), [(0, 17), (0, 14), (3, 15), (10, 10)])
+def test_loop_that_counts_steps_equals_the_plain_one_with_one_rank(folder, first_step, max_steps, mode, monkeypatch):
     set_rank(monkeypatch, 0, 1, free_port())
-    monkeypatch.setattr(lu.layup, "global_steps", property(lambda self: 2 * self.steps))  # As with faster peers.
-    events = []
-    model = torch.nn.Linear(1, 1)
-    optimizer = torch.optim.SGD(model.parameters())
-    [code] = re.findall(r"```py\n(for start .*?)```", GUIDE.read_text("utf-8"), flags=re.DOTALL)
-    names = {"lu": lu, "model": model, "optimizer": optimizer, "train_step": train_step, "get_lr": float}
-    names |= {"first_step": 4, "total_steps": 13, "interval": 4, "validate_and_save": lambda: events.append("save")}
-    exec(code, names)
-    assert events == [4, 6, "save", 8, 10, "save", 12, "save"]
+    assert run_intervals(folder, first_step, max_steps, mode) == run_intervals(folder, first_step, max_steps, "plain")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("durations", [(6, 1, 1), (1, 1, 6)], ids=["rank 0 is slow", "rank 2 is slow"])
+def test_loop_that_counts_steps_stops_within_an_epoch_and_makes_every_save_with_a_straggler(folder, durations):
+    reports = lu.launch(run_intervals, 3, folder, 0, 23, "step 2", durations)
+    _, expected_saves, expected_weights = reports[0]
+    assert {step: rate for step, (_, rate) in expected_saves.items()} == {s: 1 / (1 + s) for s in (5, 10, 15, 20)}
+    for steps, saves, weights in reports:
+        assert (saves, weights) == (expected_saves, expected_weights)
+        assert all(step < 23 and rate == 1 / (1 + step) for step, rate in steps)
+
+    counts = [len(steps) for steps, _, _ in reports]
+    assert counts[durations.index(6)] < 23 / 2  # It has skipped steps, which a test inside the context would miss.
+    assert sum(counts) > 3 * 23 - 2 * 5  # An interval may end as soon as its last step has begun.
 
 
 @pytest.mark.filterwarnings("error::UserWarning")
