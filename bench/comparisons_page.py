@@ -189,7 +189,12 @@ def render_wall_clock() -> str:
             rows.append(
                 [f"{title}, {condition}", seconds, *speedups, accuracies, format_points(result["accuracy_gain"])]
             )
-    columns = ["seconds: LayUp / DDP / shared memory", "speedup over DDP", "over shared memory", "over DDP, to 85%"]
+    columns = [
+        "seconds: LayUp / DDP / shared memory",
+        "throughput relative to DDP",
+        "relative to shared memory",
+        "speedup over DDP, to 85%",
+    ]
     table = render_markdown(["", *columns, "final accuracy: LayUp / DDP", "LayUp's gain in points"], rows)
 
     speedups = []
@@ -199,7 +204,7 @@ def render_wall_clock() -> str:
     if len(speedups) < 2:
         return table
     spread = f"between {min(speedups):.2f} and {max(speedups):.2f}"
-    return f"{table}\n\nIn {len(speedups)} repetitions of the first row, the speedup over DDP is {spread}."
+    return f"{table}\n\nIn {len(speedups)} repetitions of the first row, the throughput relative to DDP is {spread}."
 
 
 def render_link_runs(methods: dict[str, Any], baseline: str) -> str:

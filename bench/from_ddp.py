@@ -62,7 +62,7 @@ def measure(method, slowdown):
 
 
 def describe_ratio(rounds, method, baseline):
-    """Return the median and the range of a method's speedup over a baseline in the same round."""
+    """Return the median and the range of a method's throughput relative to a baseline in the same round."""
     ratios = [runs[baseline][0] / runs[method][0] for runs in rounds]
     return f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
 
@@ -76,7 +76,7 @@ def main():
         print(f"Slowdown {slowdown}: step against block {describe_ratio(rounds, 'step', 'block')}")
         for method in METHODS:
             loss = median(runs[method][1] for runs in rounds)
-            print(f"  {method:5}  speedup {describe_ratio(rounds, method, 'DDP')}, test loss {loss:.3f}", flush=True)
+            print(f"  {method:5}  throughput {describe_ratio(rounds, method, 'DDP')}, test loss {loss:.3f}", flush=True)
 
 
 if __name__ == "__main__":

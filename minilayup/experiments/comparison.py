@@ -173,39 +173,54 @@ class Comparison:
         return format_mean([run.score for run in runs], ".4g")
 
     def _describe_methods(self) -> list[str]:
-        """Return one sentence per method. The baseline is the first method that has a finished run."""
+        """Return one verdict per method. The baseline is the first method that has a finished run."""
         baseline = next(iter(self.completed), "")
         sentences = []
         for name, runs in self.results.items():
             if not runs:
                 sentences.append(f"{name} has no finished run.")
                 continue
-            answer = "is the baseline" if name == baseline else self._describe_speed(name, baseline)
+            answer = "is the baseline"
+            if name != baseline:
+                answer = self._describe_speed(name, baseline)
+            elif self.target is not None and not self.has_reached_target(name):
+                answer += f" and {self._describe_misses(name)}"
             sentences.append(f"{name} {answer}; its final {runs[0].metric} is {self.final(name)}.")
         return sentences
 
+    def _describe_misses(self, name: str) -> str:
+        """State in how many runs a method missed the target."""
+        times = self.to_target(name)
+        if misses := times.count(math.inf):
+            return f"missed {self.format_target()} in {misses} of {format_count(len(times), 'run')}"
+        return f"reached {self.format_target()} in every run"
+
     def _describe_speed(self, name: str, baseline: str) -> str:
         """State a method's speed relative to the baseline, as the geometric mean of the ratios for equal seeds."""
+        if self.target is not None and not (self.has_reached_target(name) and self.has_reached_target(baseline)):
+            throughput = replace(self, target=None)._describe_speed(name, baseline)
+            return (
+                f"{self._describe_misses(name)}, and {baseline} {self._describe_misses(baseline)}. {name} {throughput}"
+            )
         inconclusive = f"against {baseline} is inconclusive"
         if self.diverged.keys() & {name, baseline}:
             return f"{inconclusive}, because some runs diverged"
-        if self.target is not None and not (self.has_reached_target(name) and self.has_reached_target(baseline)):
-            per_sample = replace(self, target=None)._describe_speed(name, baseline)
-            return f"{per_sample}, but some runs missed {self.format_target()}"
 
-        goal = "per sample" if self.target is None else f"to {self.format_target()}"
+        measure = "the throughput" if self.target is None else f"as fast to {self.format_target()}"
         ours = self._get_log_times(name)
         logs = [time - ours[seed] for seed, time in self._get_log_times(baseline).items() if seed in ours]
         if not logs:
             return f"{inconclusive}, because they share no seed"
         if len(logs) == 1:
-            return f"{inconclusive} with one seed: {math.exp(logs[0]):.2f} times as fast {goal}"
+            return f"{inconclusive} with one seed: {math.exp(logs[0]):.2f} times {measure}"
 
         ratio, low, high = map(math.exp, estimate_mean(logs))
-        interval = f"{goal} (95% interval {low:.2f}–{high:.2f})"
+        interval = f"(95% interval {low:.2f}–{high:.2f})"
         if low <= 1 <= high:
-            return f"{inconclusive}: {ratio:.2f} times as fast {interval}"
-        return f"is {ratio:.2f} times as fast as {baseline} {interval}"
+            return f"{inconclusive}: {ratio:.2f} times {measure} {interval}"
+        if self.target is None:
+            return f"has {ratio:.2f} times the throughput of {baseline} {interval}"
+        return f"is {ratio:.2f} times as fast as {baseline} to {self.format_target()} {interval}"
 
     def _get_log_times(self, name: str) -> dict[int, float]:
         """Return the log of each seed's time to the target or, without a target, of its time per sample."""
@@ -315,8 +330,8 @@ class Comparison:
         outliers = [f"{name} ({run.threads})" for name, run in first_runs.items() if run.threads != threads]
         if outliers:
             notes.append(
-                f"These methods do not use {format_count(threads, 'thread')}, so compare them by samples rather than "
-                f"time: {', '.join(outliers)}."
+                f"These methods do not use {format_count(threads, 'thread')}, so a difference in time can come from "
+                f"the number of threads: {', '.join(outliers)}."
             )
         return notes
 

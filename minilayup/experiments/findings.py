@@ -63,7 +63,7 @@ def tabulate_race(race: Sweep) -> Table:
             return [f"{len(comparison.diverged[name])} diverged", "–"]
         if name not in comparison.completed:
             return ["not run", "–"]
-        # Whole rounds can exceed the samples. The ratio of two geometric means is the speedup of `list_findings`.
+        # Whole rounds can exceed the samples. The ratio of two geometric means is the ratio of `list_findings`.
         times = [run.seconds * first.samples / run.samples for run in comparison.results[name]]
         mean, low, high = (format_times([select(times)]) for select in (geometric_mean, min, max))
         return [f"{mean} ({low}–{high})" if len(times) > 1 else mean, comparison.final(name)]

@@ -75,7 +75,7 @@ def test_table_has_one_row_per_method_and_explains_caveats() -> None:
     text = str(table)
     assert "Mean ± standard deviation over 2 seeds; times in virtual s." in text
     assert "differ in updates per sample" in text  # Because of SyncSGD.
-    assert "do not use 2 threads, so compare them by samples rather than time: SGD() (1)." in text
+    assert "do not use 2 threads, so a difference in time can come from the number of threads: SGD() (1)." in text
     lines = text.splitlines()
     assert len({len(line) for line in lines[2:9]}) == 1  # The columns are aligned.
     assert "One seed; times in virtual s." in str(compare([lu.SGD()], seeds=1).table())
@@ -171,12 +171,18 @@ def test_table_fits_the_terminal(width: int) -> None:
         ([2.0], "against a is inconclusive with one seed: 2.00 times as fast to 50%"),
         (
             [2.0, 2.0, float("inf")],
-            "against a is inconclusive: 1.17 times as fast per sample (95% interval 0.12–11.76), "
-            "but some runs missed 50%",
+            "missed 50% in 1 of 3 runs, and a reached 50% in every run. "
+            "<b> against a is inconclusive: 1.17 times the throughput (95% interval 0.12–11.76)",
         ),
         (
             [float("inf")] * 3,
-            "is 0.40 times as fast as a per sample (95% interval 0.40–0.40), but some runs missed 50%",
+            "missed 50% in 3 of 3 runs, and a reached 50% in every run. "
+            "<b> has 0.40 times the throughput of a (95% interval 0.40–0.40)",
+        ),
+        (
+            [float("inf")],
+            "missed 50% in 1 of 1 run, and a reached 50% in every run. "
+            "<b> against a is inconclusive with one seed: 0.40 times the throughput",
         ),
     ],
 )
@@ -190,6 +196,17 @@ def test_display_starts_with_each_ratio_to_the_first_method(times, answer) -> No
     assert comparison._repr_html_().startswith(f"<p>{baseline}</p><p>&lt;b&gt; ")
 
 
+def test_verdict_names_a_baseline_that_missed_the_target() -> None:
+    missed = [
+        replace(run, settings={**run.settings, "seed": seed})
+        for seed, run in enumerate(2 * runs_with_scores([0.0, 0.1]))
+    ]
+    comparison = lu.Comparison("title", {"a": missed, "b": runs_with_times(4.0, 4.0)}, target=0.5)
+    baseline, sentence, *_ = repr(comparison).splitlines()
+    assert baseline.startswith("a is the baseline and missed 50% in 2 of 2 runs; ")
+    assert sentence.startswith("b reached 50% in every run, and a missed 50% in 2 of 2 runs. b has 2.50 times the")
+
+
 def test_display_has_one_test_although_the_table_has_another() -> None:
     times = {"DDP": (44, 60, 83), "PD-ASGD": (105, 22, 50), "LayUp": (24, 35, 53)}
     comparison = lu.Comparison("title", {name: runs_with_times(*each) for name, each in times.items()}, target=0.5)
@@ -200,13 +217,14 @@ def test_display_has_one_test_although_the_table_has_another() -> None:
         assert "unclear" not in text
         assert "the best" not in text
     comparison.diverged["LayUp"] = ["seed 3: far"]
+    assert "LayUp missed 50% in 1 of 4 runs, and DDP reached 50% in every run." in str(comparison)
     assert "LayUp against DDP is inconclusive, because some runs diverged" in str(comparison)
 
 
 def test_display_without_a_target_compares_throughput_and_states_the_step_time() -> None:
     engine = lu.Virtual(forward=0.002, backward=0.004, jitter=0)
     text = str(compare([lu.SGD(), lu.LayUp(2)], engine=engine))
-    assert "LayUp() is 2.00 times as fast as SGD() per sample" in text
+    assert "LayUp() has 2.00 times the throughput of SGD()" in text
     assert text.count("Trained on cpu with the engine Virtual. A step takes 0.006 virtual s") == 1
     assert str(lu.Comparison("empty", {"a": []})).startswith("a has no finished run")
 

@@ -32,9 +32,9 @@ def test_summary_explains_missing_seeds_and_runs() -> None:
 def test_too_few_seeds_to_tell_is_no_tie() -> None:
     race = race_with_times(SyncSGD=([4.0, 9.0], [16.0, 16.1]), LayUp=([9.0, 4.0], [4.0, 4.1]))
     assert list_findings(race) == [
-        "No straggler: LayUp against synchronous SGD is inconclusive: 1.00 times as fast per sample "
+        "No straggler: LayUp against synchronous SGD is inconclusive: 1.00 times the throughput "
         "(95% interval 0.00–29847.17).",
-        "One straggler: LayUp is 3.96 times as fast as synchronous SGD per sample (95% interval 3.52–4.46).",
+        "One straggler: LayUp has 3.96 times the throughput of synchronous SGD (95% interval 3.52–4.46).",
     ]
     assert describe_race(race_with_times(SyncSGD=([4.0], [9.0]), LayUp=([4.0], [9.0]))) == [TOO_FEW_SEEDS]
     assert list_findings(lu.Sweep("race")) == []

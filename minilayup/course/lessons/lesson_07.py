@@ -53,7 +53,7 @@ def _check_relative_throughput(answer: Any, forward: float, backward: float, bet
     if abs(answer - 1) <= 0.03:
         hint = "The ratio is 1 only if no thread ever waits. Can the backward threads keep up with the forward threads?"
     elif abs(answer - speedup) < 0.1:
-        hint = f"That is the speedup over one thread. Compare with {threads} Hogwild! threads instead."
+        hint = f"That is the throughput relative to one thread. Compare with {threads} Hogwild! threads instead."
     elif answer > 1:
         hint = f"Hogwild! keeps all {threads} threads busy, so the ratio is at most 1."
     elif abs(answer - backward / threads) <= 0.03:

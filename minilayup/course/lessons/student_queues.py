@@ -62,7 +62,7 @@ def check_queues(answer: Any) -> str:
     """Check exercise 07.4, in which the student implements the forward and backward threads of PD-ASGD.
 
     The answer is a function that takes a `Run` and returns the thread functions (forward, backward). It passes if all
-    batches are trained, at most `MAX_IN_FLIGHT` are in flight, and three threads are at least 2.4 times as fast as one.
+    batches are trained, at most `MAX_IN_FLIGHT` are in flight, and three threads have 2.4 times the throughput of one.
     """
     require_function(answer)
 
@@ -96,8 +96,8 @@ def check_queues(answer: Any) -> str:
         hint = "Take each view from `free`, so that the forward thread waits when all of them are in use."
         raise Problem(f"{peak} batches were in flight at once", hint)
 
-    speedup = BATCHES * (1 + BETA) / result.seconds
-    if speedup < 2.4:
+    gain = BATCHES * (1 + BETA) / result.seconds
+    if gain < 2.4:
         hint = "All three threads can compute at once. Leave the backward passes to the backward threads."
-        raise Problem(f"three threads are {speedup:.1f} times as fast as one", hint)
-    return f"at most {peak} batches in flight; three threads are {speedup:.1f} times as fast as one"
+        raise Problem(f"three threads have {gain:.1f} times the throughput of one", hint)
+    return f"at most {peak} batches in flight; three threads have {gain:.1f} times the throughput of one"

@@ -77,7 +77,7 @@ def curves(comparison: Comparison) -> str:
 
     spec = ".1%" if metric == "accuracy" else ".4g"
     scores = [f"{name} {fmean(run.score for run in runs):{spec}}" for name, runs in comparison.completed.items()]
-    description = f"{comparison.title}. Test {metric} against samples and time. Final {metric}: {', '.join(scores)}"
+    description = f"{comparison.title}. Test {metric} against time and samples. Final {metric}: {', '.join(scores)}"
     return plotting.render(figure, description)
 
 

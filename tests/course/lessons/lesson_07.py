@@ -232,7 +232,7 @@ MUTANTS = {
         "the queue is never closed": (queues(close=False), "close `ready`"),
         "a new view for each batch": (queues(pooled=False), "in flight at once"),
         "a view is free when it is taken": (queues(release_early=True), "still in flight"),
-        "the forward thread does it all": (queues(serial=True), "as fast as one"),
+        "the forward thread does it all": (queues(serial=True), "the throughput of one"),
         "some batches are lost": (queues(keep_all=False), "54 of 60"),
     },
     "07.5": {bug: (plain_pd_asgd(bug), phrase) for bug, phrase in BUGS.items()},
