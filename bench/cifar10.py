@@ -1,7 +1,7 @@
 """Train a ResNet on CIFAR-10 with one method. Copy this file as a recipe for your own experiments.
 
     python bench/cifar10.py layup --download          # ResNet-20 on the CPU and the virtual clock
-    python bench/cifar10.py layup --download --gpu    # ResNet-18 on all GPUs, in wall-clock time
+    python bench/cifar10.py layup --download --gpu --model resnet20    # The same on all GPUs, in wall-clock time
     python bench/cifar10.py layup --download --gpu --model resnet20 --workers 8    # A row of docs/comparisons.md
 
 A checkpoint is saved after every epoch and on Ctrl-C. Repeat the command to continue an interrupted run.

@@ -81,13 +81,12 @@ def test_every_number_among_the_results_of_the_readme_comes_from_the_data():
     assert not NUMBER.search(NAMES.sub("", text)), "Add the new number to make_readme_phrases."
 
 
-def test_readme_repeats_the_speed_of_the_ported_loop():
-    [row] = re.findall(r'`update="step"` \| ([\d.]+) \([^|]+\| [\d.]+ \| ([\d.]+) ', read_prose("docs/benchmarks.md"))
-    equal, straggler = map(float, row)
-    text = read_prose("README.md")
-    assert f"{straggler:.2f} times as fast as with DDP" in text
-    assert f"{straggler:.2f} times DDP's speed with the straggler and {equal:.2f} times without" in text
-    assert equal < 1  # "With equal ranks, DDP was faster."
+def test_readme_repeats_the_throughput_of_the_ported_loop():
+    pattern = r'`update="step"` \| ([\d.]+) \([^|]+\| [\d.]+ \| [\d.]+ \(([\d.]+) to ([\d.]+)\)'
+    [row] = re.findall(pattern, read_prose("docs/benchmarks.md"))
+    equal, low, high = map(float, row)
+    assert f"{low:.1f} to {high:.1f} times DDP's throughput" in read_prose("README.md")
+    assert equal < 1  # "With equal ranks, DDP was usually faster."
 
 
 def test_comparisons_state_the_conditions_of_the_explosions():

@@ -100,7 +100,7 @@ const diamond = (x, y) => tag("path", { fill: PINK, stroke: "currentColor", d: `
 
 function drawLimit(area, legendY) {
   return line(range(8 * MOST - 7).map((k) => [toX(area, 1 + k / 8), toY(area, limit(1 + k / 8))]), INK)
-    + line([[area.x, legendY - 5], [area.x + 20, legendY - 5]], INK) + text(area.x + 27, legendY, "stability limit", SMALL);
+    + line([[area.x, legendY - 5], [area.x + 20, legendY - 5]], INK) + text(area.x + 27, legendY, "limit", SMALL);
 }
 
 /** Draw a network's critical learning rates, scaled to match the quadratic's limit for one worker. */
@@ -109,7 +109,7 @@ function drawNetwork(area, legendY, data) {
     ? shape(area.x + x, legendY - 5) + text(area.x + x + 13, legendY, name, SMALL)
       + points.map(([workers, share]) => shape(toX(area, workers), toY(area, 2 * share))).join("")
     : "");
-  return series(data?.network, triangle, 138, "network") + series(data?.own, diamond, 232, "your run");
+  return series(data?.network, triangle, 78, "network (rescaled)") + series(data?.own, diamond, 238, "your run");
 }
 
 function drawMap(m, view) {

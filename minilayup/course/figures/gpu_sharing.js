@@ -89,7 +89,7 @@ function speedupPlot({ settings }, view, isShown, { left, top, width, height }) 
     + text(left - 14, y(n) + 5, `${n}×`, { anchor: "end", size: 13 })
     + text(x(n), bottom + 18, n, { anchor: "middle", size: 13 }));
   const value = speedup(settings), guess = view.told ? null : view.guess;
-  const title = isShown ? `Speedup: ${value.toFixed(2)}×` : "Speedup";
+  const title = isShown ? `Throughput: ${value.toFixed(2)}×` : "Throughput";
   const frame = text(left - 36, top - (view.narrow ? 20 : 44), title, { size: 15, weight: 650 }) + grid.join("")
     + line(left, bottom, left + width, bottom)
     + text(left + width / 2, bottom + 36, "workers", { anchor: "middle", size: 13 })
@@ -127,7 +127,7 @@ function say(model) {
   const baseline = `One worker alone keeps a GPU busy ${percent(utilization(loading))} of the time.`;
   const team = `${count(workers, "worker")} on ${count(gpus, "GPU")}`;
   if (!isFinished(model)) return `${baseline} The second timeline is for ${team}.`;
-  return `${baseline} With ${team}, the steady-state speedup is ${speedup(model.settings).toFixed(2)}×.`;
+  return `${baseline} With ${team}, the steady-state throughput is ${speedup(model.settings).toFixed(2)}× that of one worker.`;
 }
 
 export default {

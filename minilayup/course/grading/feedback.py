@@ -33,7 +33,9 @@ def format_feedback(record: StudentRecord, lessons: Collection[str]) -> str:
                 lines += [f"{id} (no longer part of the lesson)", str(verdict), ""]
             elif verdict.tried or exercise.graded:
                 suffix = "" if exercise.graded else " (optional)"
-                result = str(verdict) if verdict.tried else "– Not attempted."
+                # A cell that fails never assigns its answer, and leaves a note.
+                missing = "– No answer was found. A remark above may say why." if notebook.notes else "– Not attempted."
+                result = str(verdict) if verdict.tried else missing
                 lines += [f"{id} {exercise.title}{suffix}", result, ""]
     return "\n".join(lines)
 

@@ -220,6 +220,17 @@ def test_newer_python_is_named_after_an_error_and_a_lost_point(
         assert ("newer Python" in output) == (f"Anna Berg in lesson 04 (Python {NEWER}," in output) == is_named
 
 
+@pytest.mark.parametrize("notes", [CELL_ERROR, []], ids=["failed cell", "untouched"])
+def test_answer_whose_cell_has_failed_is_not_called_unattempted(course, monkeypatch, notes):
+    judgment = Judgment(dict.fromkeys(["04.1", "04.2"], Verdict(False, "an answer", "none", tried=False)), notes)
+    monkeypatch.setattr("minilayup.course.grading.runner.judge", lambda *arguments, **options: judgment)
+    course.put("in/Anna Berg/a.ipynb", make_notebook("answer_04_1 = 1"))
+    course.grade("in")
+    [feedback] = (file.read_text("utf-8") for file in course.out.glob("feedback/*/feedback.txt"))
+    assert ("Not attempted" in feedback) == (not notes)
+    assert all(note in feedback.partition("A remark above")[0] for note in notes)
+
+
 @pytest.mark.grading
 @pytest.mark.exhaustive
 def test_installing_the_named_modules_and_grading_again_restores_the_points(course, monkeypatch):
