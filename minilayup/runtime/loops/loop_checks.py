@@ -219,7 +219,7 @@ def observe_ddp(on_forward: Callable[[nn.Module], None], until: ExitStack) -> No
 
 def _patch_ddp() -> AbstractContextManager[Any]:
     # A model does not know its wrapper. A global forward hook would see it, but makes torch.compile compile again.
-    original = DistributedDataParallel._pre_forward
+    original: Callable[..., Any] = DistributedDataParallel._pre_forward
 
     def pre_forward(wrapper: DistributedDataParallel, /, *args: Any, **kwargs: Any) -> Any:
         for on_forward in _DDP_OBSERVERS.copy():
