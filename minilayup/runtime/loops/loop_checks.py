@@ -26,8 +26,8 @@ DDP_WRAPPER = (
     "inside backward() misses the averaged gradients. Remove the wrapper, and use lu.layup."
 )
 OUTSIDE_MODEL = (
-    "An optimizer has a trainable parameter of shape {shape} that is not in the context's model, so each rank trains "
-    "its own copy, which is never averaged. Pass every trained module to the context, as in "
+    "An optimizer has a trainable parameter of shape {shape} that is not in the context's model, so this context "
+    "neither exchanges nor averages it. Pass every trained module to one context, as in "
     "lu.layup(nn.ModuleList([model, head]), ...), and make a separate tensor an nn.Parameter of one of them."
 )
 SHARDED_OPTIMIZER = (

@@ -30,7 +30,6 @@ from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor, nn
-from torch.nn.utils import get_total_norm
 from torch.optim import Optimizer
 
 from ...errors import ArgumentError, warn
@@ -54,7 +53,6 @@ BUCKET_BYTES = 1 << 22
 # its own step has been averaged.
 WAIT_FRACTION = 0.05
 SAVED_ALLOWANCES = 4  # Reply times vary, so one step may use the share of this many steps if the others have not.
-EXPLOSION_RATIO = 1000  # Between the norms of a bucket's merges and weights. Ranks that train together stay far below.
 
 
 class StepMode:
@@ -185,7 +183,8 @@ class StepMode:
             if has_merges:
                 bucket.flat -= baseline  # Only the merges remain.
             weights = self._get_weights(bucket)
-            if has_merges and not _has_exploded(bucket.flat, weights):
+            # Merges that suited exploded weights do not suit a checkpoint that the loop has reloaded since.
+            if has_merges and not self._transport.has_exploded(bucket.flat, weights):
                 torch._foreach_add_(bucket.tensors, weights)
             else:
                 torch._foreach_copy_(bucket.tensors, weights)
@@ -198,9 +197,6 @@ class StepMode:
             bucket, had_merges = self._published.popitem()
             with self._transport.lock(bucket):
                 if has_new_merges := self._transport.has_changed(bucket):
-                    baseline = self._transport.baselines[bucket]
-                    if _has_exploded(bucket.flat, baseline):
-                        bucket.flat.copy_(baseline)
                     self._transport.set_baseline(bucket)
                 if had_merges or has_new_merges:
                     torch._foreach_copy_(self._get_weights(bucket), bucket.tensors)
@@ -259,12 +255,6 @@ class StepMode:
                     latest[kind] = part
                     buckets.append((name, part))
         return buckets if self._group.world_size > 1 else []
-
-
-def _has_exploded(merged: Tensor, own: Tensor | list[Tensor]) -> bool:
-    """Return whether values from gossip are not finite, or vastly larger than both 1 and a rank's own weights."""
-    ratio = merged.norm().item() / EXPLOSION_RATIO
-    return not (ratio < 1 or ratio < get_total_norm(own).item())
 
 
 def _compare_weights(weights: dict[int, Tensor]) -> Tensor:

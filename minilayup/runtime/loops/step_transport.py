@@ -10,11 +10,14 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn.utils import get_total_norm
 
 from ..gpu.streams import SideStreams, Streams, wait_for
 from ..multinode.sockets import Frame, FrameType
 from ..multinode.transport import MeshTransport
 from ..replica import Layer
+
+EXPLOSION_RATIO = 1000  # Between the norms of a layer's merges and weights. Ranks that train together stay far below.
 
 
 class ExclusiveStreams(SideStreams):
@@ -57,6 +60,12 @@ class StepTransport(MeshTransport):
         """Return whether the exchange rule has changed a layer since its latest `set_baseline`."""
         return self._versions[layer] != _get_version(layer)
 
+    @staticmethod
+    def has_exploded(merged: Tensor, own: Tensor | list[Tensor]) -> bool:
+        """Return whether values from gossip are NaN, or vastly larger than both 1 and a rank's own weights."""
+        ratio = merged.norm().item() / EXPLOSION_RATIO
+        return not (ratio <= 1 or ratio <= get_total_norm(own).item())
+
     def wait_for_replies(self, peer: int, layers: list[Layer], timeout: float) -> None:
         """Wait up to ``timeout`` seconds for a peer's replies, unless these or the previous ones have taken longer."""
         keys = [key for layer in layers if (key := (peer, layer.index)) in self._unacknowledged]
@@ -75,6 +84,13 @@ class StepTransport(MeshTransport):
             return self.baselines[layer]
         # A buffer for reuse would be one more copy of the model per peer.
         return self._allocate_on_host(flat, (FrameType.LAYER, layer.index)).copy_(flat, non_blocking=True)
+
+    @contextmanager
+    def _merging(self, frame: Frame) -> Iterator[tuple[Layer, Tensor]]:
+        with super()._merging(frame) as (layer, flat):
+            yield layer, flat
+            if self.has_exploded(layer.flat, self.baselines[layer]):
+                layer.flat.copy_(self.baselines[layer])
 
     def _on_reply(self, peer: int, frame: Frame) -> None:
         key = (peer, frame.number)

@@ -275,6 +275,8 @@ def load_value(model, value):
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_ranks_that_reload_after_an_explosion_get_nothing_of_it_back(ranks, exchange, exploding, value, monkeypatch):
     models = make_zeros(ranks)
+    for model in models:
+        load_value(model, 8)
     with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE, exchange=exchange) as contexts:
         for rank in range(exploding):
             raise_weights(models[rank], contexts[rank], (1 + rank) * value)
@@ -286,6 +288,19 @@ def test_ranks_that_reload_after_an_explosion_get_nothing_of_it_back(ranks, exch
             assert get_values(models) == [8] * ranks
         raise_weights(models[0], contexts[0], 6)  # Gossip works again.
     assert 8 < get_values(models)[-1] < 14
+
+
+@EXPLODED
+@pytest.mark.parametrize("exchange", ["average", "push-sum"])
+def test_peer_that_makes_no_more_steps_keeps_nothing_of_an_explosion(exchange, value, monkeypatch):
+    models = make_zeros()
+    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE, exchange=exchange) as (context, _):
+        raise_weights(models[0], context, value)
+        load_value(models[0], 0)
+        for _ in range(15):  # Each exchange would halve the peer's copy, until it passed for ordinary weights.
+            raise_weights(models[0], context, 0)
+            assert get_values(models) == [0, 0]
+    assert get_values(models) == [0, 0]
 
 
 @EXPLODED
@@ -320,13 +335,14 @@ def test_steps_after_a_nan_and_a_reload_reach_the_peer(exchange, monkeypatch):
     assert get_values(models) == [4, 4]
 
 
-def test_large_weights_are_merged_if_both_ranks_have_them(monkeypatch):
+@pytest.mark.parametrize("value", [2.0**20, 2.0**100], ids=["large", "infinite norm"])
+def test_large_weights_are_merged_if_both_ranks_have_them(value, monkeypatch):
     models = make_zeros()
     for model in models:
-        load_value(model, 2**20)
+        load_value(model, value)
     with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE, average=False) as contexts:
-        raise_weights(models[0], contexts[0], 2**21)
-    assert get_values(models) == [2**21] * 2
+        raise_weights(models[0], contexts[0], 2 * value)
+    assert get_values(models) == [2 * value] * 2
 
 
 def fit_with_reloads(exchange, cause):
