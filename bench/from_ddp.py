@@ -10,18 +10,17 @@ import sys
 import time
 import warnings
 from importlib import import_module
-from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 
 import torch.nn.functional as F
+from guide_runs import read_script
 from torch.utils.data import TensorDataset
 
 import minilayup as lu
 from minilayup.data import load_fashion_mnist
 
-GUIDE = Path(__file__).resolve().parents[1] / "docs" / "from-ddp.md"
 METHODS = ["DDP", "layer", "block", "step"]
 EPOCHS = 3
 ROUNDS = 12
@@ -31,13 +30,11 @@ def compute_loss(model, batch):
     return F.cross_entropy(model(batch[0]), batch[1])
 
 
-def read_script(method):
+def read_timed_script(method):
     """Return the source of the guide's script for DDP or for a value of ``update``."""
-    files = dict(re.findall(r"```python\n# (\w+)\.py\n(.*?)```", GUIDE.read_text("utf-8"), flags=re.DOTALL))
-    source = files["with_ddp" if method == "DDP" else "with_layup"]
-    source = source.replace("from shared_epoch import enumerate_epoch\n", files["shared_epoch"])
-    source = re.sub(r".*(clip_grad_norm_|print\(|with torch.no_grad).*\n", "", source)
-    return source.replace("batch_size=32", "batch_size=128").replace('update="step"', f'update="{method}"')
+    update = {} if method == "DDP" else {'update="step"': f'update="{method}"'}
+    source = read_script(method != "DDP", {"batch_size=32": "batch_size=128", **update})
+    return re.sub(r".*clip_grad_norm_.*\n", "", source)
 
 
 def measure(method, slowdown):
@@ -55,7 +52,7 @@ def measure(method, slowdown):
     warnings.simplefilter("error", UserWarning)  # A run that skips most of its sends would be faster for that reason.
     import_module("torch._dynamo")  # The first optimizer would import it on the clock.
     namespace = {}
-    exec(read_script(method), namespace)
+    exec(read_timed_script(method), namespace)
     start = time.perf_counter()
     model = namespace["train"](train_set, EPOCHS)
     return time.perf_counter() - start, compute_loss(model.eval(), test_set.tensors).item()
