@@ -13,7 +13,7 @@ import re
 import sys
 import sysconfig
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from copy import deepcopy
 from functools import cache, partial
 from importlib import import_module
@@ -242,8 +242,8 @@ def measure(setting: Setting) -> Run:
     return read()[setting]
 
 
-def get_mean(get: GetRun, setting: Setting, key: str = "loss", seeds: Iterable[int] = TUNING_SEEDS) -> float:
-    return fmean(get(setting._replace(seed=seed))[key] for seed in seeds)
+def get_mean(get: GetRun, setting: Setting) -> float:
+    return fmean(get(setting._replace(seed=seed))["loss"] for seed in TUNING_SEEDS)
 
 
 def main(stages: Mapping[str, Callable[[GetRun], Any]], description: str | None) -> None:
