@@ -26,6 +26,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
+from cifar10 import make_schedule
 from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.utils.data import TensorDataset
@@ -151,8 +152,7 @@ def cross_entropy(logits: Tensor, targets: Tensor) -> Tensor:
 
 
 def make_scheduler(optimizer: torch.optim.Optimizer, steps: int) -> torch.optim.lr_scheduler.LambdaLR:
-    rising = max(steps // 10, 1)
-    return torch.optim.lr_scheduler.LambdaLR(optimizer, lu.rules.WarmUp(rising, then=lu.rules.Cosine(steps - rising)))
+    return torch.optim.lr_scheduler.LambdaLR(optimizer, make_schedule(steps, warm_up=0.1))
 
 
 def average_after_steps(model: nn.Module, optimizer: torch.optim.Optimizer) -> nn.Module:
