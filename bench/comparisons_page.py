@@ -14,6 +14,9 @@ from statistics import fmean, geometric_mean, median
 from typing import Any
 
 import cifar10
+import from_ddp_adam
+import from_ddp_time
+import guide_runs
 
 from minilayup.experiments.paper.ratios import Ratio, Sample
 from minilayup.experiments.paper.report import LEGEND, render_claims, render_markdown
@@ -93,6 +96,9 @@ def render_cifar10() -> str:
         baseline, *others = group
         rows.append([f"**{title}**", RECIPES[baseline], *make_cells(group[baseline], {})])
         rows += [["", RECIPES[name], *make_cells(group[name], group[baseline])] for name in others]
+        if title == "Three workers":  # This group has both seeds of DDP, whose accuracy a straggler does not change.
+            ported = {run["seed"]: run for run in load("cifar10")["own_loop"].values()}
+            rows.append(["", "Ported loop, one 4× slower", *make_cells(ported, group[baseline])])
     for k, (title, (name, stage, score)) in enumerate(CONTROLS.items()):
         rows.append(["" if k else "**Controls**", title, *make_cells(get_final_runs(name, stage), {}, score)])
     return render_markdown(["", "Method", "Final test accuracy", "Gap in points", "Virtual seconds"], rows)
@@ -154,16 +160,15 @@ def render_exchanges() -> str:
 
 
 def render_calibration() -> str:
-    """Tabulate predicted against measured throughput, with errors beyond the target in bold."""
+    """Tabulate the errors of the predicted throughput, with those beyond the target in bold."""
     rows = []
     for row in load("calibration")["rows"]:
         error = median(row["ratios"]) - 1
         straggler = "none" if row["slowdown"] == 1 else f"{row['slowdown']:g}×"
-        throughputs = [f"{row[key]:,.0f}" for key in ("predicted", "measured")]
         errors = [f"**{error:+.0%}**" if abs(error) > TOLERANCE else f"{error:+.0%}"]
         errors.append(f"{min(row['ratios']) - 1:+.0%} to {max(row['ratios']) - 1:+.0%}")
-        rows.append([row["engine"], row["method"], straggler, *throughputs, *errors])
-    return render_markdown(["real run", "method", "straggler", "predicted", "measured", "median error", "range"], rows)
+        rows.append([row["engine"], row["method"], straggler, *errors])
+    return render_markdown(["real run", "method", "straggler", "median error", "range"], rows)
 
 
 def format_gap(difference: float, decimals: int = 1) -> str:
@@ -269,6 +274,33 @@ def render_clusters() -> str:
     return render_markdown(["cluster", "settings", "predicted too fast", "median absolute error", "range"], rows)
 
 
+def format_speedup(runs: list[guide_runs.Run], baseline: list[guide_runs.Run]) -> str:
+    speedups = from_ddp_time.get_speedups(runs, baseline)
+    return f"{median(speedups):.1f} ({min(speedups):.1f}–{max(speedups):.1f})"
+
+
+def render_own_loop_time() -> str:
+    """Tabulate the speedups to DDP's final loss, with the settings and mean losses of DDP and the ported loop."""
+    get = guide_runs.read().__getitem__
+    runs, rows = from_ddp_time.time_rivals(get), []
+    for ddp, port, *control in from_ddp_time.list_rivals(get):
+        title = f"{ddp.workload}, {'equal ranks' if ddp.slowdown == 1 else 'straggler'}"
+        cells = [f"{each.lr:.2g}, {each.steps}, {fmean(run['loss'] for run in runs[each]):.3f}" for each in (ddp, port)]
+        alone = format_speedup(runs[control[0]], runs[ddp]) if control else "–"
+        rows.append([title, *cells, format_speedup(runs[port], runs[ddp]), alone])
+    columns = ["DDP: rate, steps, loss", "Port: rate, steps, loss", "Port's speedup", "Fast rank alone"]
+    return render_markdown(["", *columns], rows)
+
+
+def render_own_loop_adam() -> str:
+    """Tabulate the GPT's test loss without and with the rule for AdamW."""
+    rows = []
+    for (ddp, ranks), losses in from_ddp_adam.compare_rates(guide_runs.read().__getitem__).items():
+        cells = [f"{losses[method]:.2f}, {losses[f'{method} with the rule']:.2f}" for method in ("port", "exact")]
+        rows.append([f"{ddp.lr:g}", str(ranks), f"{losses['DDP']:.2f}", *cells])
+    return render_markdown(["DDP's rate", "Ranks", "DDP", "Port", "Exact averaging"], rows)
+
+
 def fill(page: str) -> str:
     """Return the page with its tables replaced by the current ones."""
     link = load("wall_clock")["slow_link"]
@@ -282,6 +314,8 @@ def fill(page: str) -> str:
         "wall_clock": render_wall_clock(),
         "link_equal_time": render_link_runs(link["equal_time"]["methods"], "Local SGD"),
         "link_equal_samples": render_link_runs(link["methods"], "DDP"),
+        "own_loop_time": render_own_loop_time(),
+        "own_loop_adam": render_own_loop_adam(),
         "clusters": render_clusters(),
         "iid_control": render_iid_control(),
         "exchanges": render_exchanges(),

@@ -1,12 +1,16 @@
 """The results in the README's prose, and those of the manual that no table shows, follow from the stored data."""
 
 import re
-from statistics import fmean
+from statistics import fmean, median, stdev
 
 import cifar10
 import cifar10_study as study
+import from_ddp_adam as adam
+import from_ddp_time as timing
+import guide_runs
 import pytest
 from comparisons_page import ROOT, get_final_runs, group_final_runs, load
+from guide_runs import TUNING_SEEDS
 
 from minilayup.experiments.paper.ratios import Ratio, Sample
 
@@ -15,6 +19,7 @@ FRACTIONS = {2: "half", 3: "a third", 4: "a quarter"}
 NUMBER = re.compile(rf"\d|\b({'|'.join(WORDS)}|half|third|quarter|twice)\b", re.IGNORECASE)
 NAMES = re.compile(r"ResNet-20|CIFAR-10|(one|two)-way", re.IGNORECASE)
 TRAINING_IMAGES = 50_000
+GET_RUN = guide_runs.read().__getitem__
 
 
 def read_prose(page):
@@ -81,12 +86,71 @@ def test_every_number_among_the_results_of_the_readme_comes_from_the_data():
     assert not NUMBER.search(NAMES.sub("", text)), "Add the new number to make_readme_phrases."
 
 
-def test_readme_repeats_the_throughput_of_the_ported_loop():
-    pattern = r'`update="step"` \| ([\d.]+) \([^|]+\| [\d.]+ \| [\d.]+ \(([\d.]+) to ([\d.]+)\)'
-    [row] = re.findall(pattern, read_prose("docs/benchmarks.md"))
-    equal, low, high = map(float, row)
-    assert f"{low:.1f} to {high:.1f} times DDP's throughput" in read_prose("README.md")
-    assert equal < 1  # "With equal ranks, DDP was usually faster."
+def test_readme_and_guide_quote_the_time_to_the_loss_of_ddp():
+    runs, rivals = timing.time_rivals(GET_RUN), timing.list_rivals(GET_RUN)
+    equal, slow = [], {}
+    for ddp, *others in rivals:
+        port, *alone = (median(timing.get_speedups(runs[each], runs[ddp])) for each in others)
+        losses = [[run["loss"] for run in runs[each]] for each in (ddp, others[0])]
+        assert fmean(losses[1]) < fmean(losses[0]) + stdev(losses[0])  # "reached DDP's final loss"
+        if alone:
+            slow[ddp.workload] = port
+            assert alone[0] > 0.95 * port  # "Training on the fast rank alone was about as fast or faster"
+        else:
+            equal.append(port)
+            assert others[0].steps > ddp.steps  # "needs more steps and more time"
+    (speedup,) = {f"{each:.1f}" for each in equal}
+    ranks, slowdown, seeds = WORDS[ddp.ranks], ddp.slowdown, WORDS[len(runs[ddp])]
+
+    readme, guide = read_prose("README.md"), read_prose("docs/from-ddp.md")
+    assert "a small CNN and a small GPT reached DDP's final loss {CNN:.1f} and {GPT:.1f} times".format(**slow) in readme
+    assert f"one of {ranks} ranks was {WORDS[slowdown]} times slower (medians of {seeds} seeds)" in readme
+    assert f"With equal ranks, gossip had only {speedup} times DDP's speed" in readme
+    assert f"{min(slow.values()):.1f} to {max(slow.values()):.1f} times as fast with a {slowdown}× straggler" in guide
+    assert f"only {speedup} times as fast without one" in guide
+
+
+def test_data_support_the_rule_for_adamw():
+    low, tuned = adam.get_baselines(GET_RUN)
+    rates, steps = adam.compare_rates(GET_RUN), adam.count_steps(GET_RUN)
+    for ranks in adam.RANKS:
+        gaps = {name: loss - rates[low, ranks]["DDP"] for name, loss in rates[low, ranks].items()}
+        assert gaps["port with the rule"] < gaps["port"] / 4  # "closes most of the gap"
+        assert gaps["exact"] == pytest.approx(gaps["port"], abs=0.01)  # "gossip is not its cause"
+        assert steps[ranks]["best loss"] > rates[tuned, ranks]["DDP"] + 0.04  # "no rate that we tried closes the gap"
+        assert rates[tuned, ranks]["exact with the rule"] < rates[tuned, ranks]["port with the rule"]  # "gossip adds"
+    two, four, eight = (f"{steps[ranks]['steps'] - 1:.0%}" for ranks in adam.RANKS)
+    strong = [row for ddp, row in adam.compare_decays(GET_RUN).items() if ddp.weight_decay == 1]
+    (gain,) = {f"{row['kept'] - row['divided']:.1f}" for row in strong}
+
+    text = read_prose("docs/benchmarks.md")
+    assert f"{tuned.steps} steps, at DDP's tuned rate of {tuned.lr:g}" in text
+    assert two == four
+    assert f"two or four ranks reach DDP's loss with {two} more steps, and eight with {eight} more" in text
+    assert f"lowers the loss by about {gain}" in text
+    assert f"needed {two} to {eight} more steps" in read_prose("docs/from-ddp.md")
+
+
+def test_ported_loop_matches_ddp_on_cifar10_with_its_rate_and_steps():
+    three, *_, shared = group_final_runs().values()
+    ported, ddp = load("cifar10")["own_loop"], three["ddp"]
+    noise = abs(shared["sgd"][0]["accuracy"] - shared["sgd"][1]["accuracy"])
+    assert abs(get_mean(ported) - get_mean(ddp)) < noise
+    for run in ported.values():
+        assert all(run[key] == ddp[run["seed"]][key] for key in ("lr", "momentum", "epochs"))
+        assert fmean(run["steps"]) == pytest.approx(run["steps_of_ddp"], rel=0.01)
+        assert round(max(run["steps"]) / min(run["steps"])) == 4  # "one 4× slower"
+
+
+def test_benchmarks_quote_the_accuracies_of_fine_tuning():
+    def get_accuracies(ddp):
+        settings = ddp, adam.port(ddp, 4, has_rule=False), adam.port(ddp, 4)
+        return [fmean(GET_RUN(each._replace(seed=seed))["accuracy"] for seed in TUNING_SEEDS) for each in settings]
+
+    customary, tuned = map(get_accuracies, adam.compare_fine_tuning(GET_RUN))
+    phrase = "{:.0%} with DDP, {:.0%} without the rule, and {:.0%} with it".format(*customary)
+    assert phrase in read_prose("docs/benchmarks.md")
+    assert max(tuned) - min(tuned) < 0.005  # "within half a point"
 
 
 def test_comparisons_state_the_conditions_of_the_explosions():
