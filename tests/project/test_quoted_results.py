@@ -134,6 +134,7 @@ def test_data_support_the_rule_for_adamw():
 def test_ported_loop_matches_ddp_on_cifar10_with_its_rate_and_steps():
     three, *_, shared = group_final_runs().values()
     ported, ddp = load("cifar10")["own_loop"], three["ddp"]
+    assert [run["seed"] for run in ported.values()] == [0, 1]
     noise = abs(shared["sgd"][0]["accuracy"] - shared["sgd"][1]["accuracy"])
     assert abs(get_mean(ported) - get_mean(ddp)) < noise
     for run in ported.values():
