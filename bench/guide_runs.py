@@ -242,8 +242,8 @@ def measure(setting: Setting) -> Run:
     return read()[setting]
 
 
-def get_mean(get: GetRun, setting: Setting) -> float:
-    return fmean(get(setting._replace(seed=seed))["loss"] for seed in TUNING_SEEDS)
+def get_mean(get: GetRun, setting: Setting, score: str = "loss") -> float:
+    return fmean(get(setting._replace(seed=seed))[score] for seed in TUNING_SEEDS)
 
 
 def main(stages: Mapping[str, Callable[[GetRun], Any]], description: str | None) -> None:

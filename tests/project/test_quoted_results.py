@@ -10,7 +10,6 @@ import from_ddp_time as timing
 import guide_runs
 import pytest
 from comparisons_page import ROOT, get_final_runs, group_final_runs, load
-from guide_runs import TUNING_SEEDS
 
 from minilayup.experiments.paper.ratios import Ratio, Sample
 
@@ -146,7 +145,7 @@ def test_ported_loop_matches_ddp_on_cifar10_with_its_rate_and_steps():
 def test_benchmarks_quote_the_accuracies_of_fine_tuning():
     def get_accuracies(ddp):
         settings = ddp, adam.port(ddp, 4, has_rule=False), adam.port(ddp, 4)
-        return [fmean(GET_RUN(each._replace(seed=seed))["accuracy"] for seed in TUNING_SEEDS) for each in settings]
+        return [guide_runs.get_mean(GET_RUN, each, "accuracy") for each in settings]
 
     customary, tuned = map(get_accuracies, adam.compare_fine_tuning(GET_RUN))
     phrase = "{:.0%} with DDP, {:.0%} without the rule, and {:.0%} with it".format(*customary)
