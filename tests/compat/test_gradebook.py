@@ -42,6 +42,7 @@ def test_grade_book_of_format_2_keeps_its_points_without_a_kernel(release, lesso
         ("fce3862", "07", ["3", "1", "0"]),
         ("7263785", "06", ["2", "1", "0"]),
         ("ce40a4b", "10", ["3", "1", "0"]),
+        ("7ddd3ff", "08", ["2", "1", "0"]),
     ],
 )
 def test_grade_book_of_a_zip_file_without_a_key_keeps_its_points(release, lesson, totals, tmp_path, monkeypatch):
