@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from unittest.mock import patch
 
+import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
@@ -222,8 +223,10 @@ def _patch_ddp() -> AbstractContextManager[Any]:
     original: Callable[..., Any] = DistributedDataParallel._pre_forward
 
     def pre_forward(wrapper: DistributedDataParallel, /, *args: Any, **kwargs: Any) -> Any:
-        for on_forward in _DDP_OBSERVERS.copy():
-            on_forward(wrapper)
+        # A wrapper with the Python reducer can compile into one graph, which an observer would break.
+        if not (wrapper._use_python_reducer and torch.compiler.is_compiling()):
+            for on_forward in _DDP_OBSERVERS.copy():
+                on_forward(wrapper)
         return original(wrapper, *args, **kwargs)
 
     return patch.object(DistributedDataParallel, "_pre_forward", pre_forward)

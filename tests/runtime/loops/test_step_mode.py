@@ -379,3 +379,24 @@ def check_ddp_warnings(*cases):
 @pytest.mark.slow
 def test_ddp_warning_is_the_same_with_real_ranks():
     assert lu.launch(check_ddp_warnings, 2, "subclass", "unused", "other model") == [3, 3]
+
+
+def compile_wrapper_into_one_graph():
+    """Return how many graphs three contexts compile for a wrapper, and the warnings about an uncompiled one."""
+    from torch._dynamo.testing import CompileCounter
+
+    torch.distributed.init_process_group("gloo")
+    torch._dynamo.config.optimize_ddp = "python_reducer"  # Otherwise, DDP never compiles into one graph.
+    counter = CompileCounter()
+    teacher = torch.compile(DistributedDataParallel(make_mlp()), backend=counter, fullgraph=True)
+    model = make_mlp()
+    optimizer = MOMENTUM(model.parameters())
+    for _ in range(3):
+        assert count_ddp_warnings(model, optimizer, [lambda x: model(x) + teacher(x).detach()]) == 0
+    return counter.frame_count, count_ddp_warnings(model, optimizer, [DistributedDataParallel(model)])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks", [2, 3])
+def test_ddp_warning_does_not_break_a_full_graph(ranks):
+    assert lu.launch(compile_wrapper_into_one_graph, ranks) == [(1, 1)] * ranks
