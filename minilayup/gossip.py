@@ -280,7 +280,7 @@ class Cumulative(Exchange):
         applied = self._applied[j, theirs.index][i]
         delta = message.flat - applied
         theirs.flat.add_(delta)
-        applied.add_(delta)
+        applied.add_(delta.nan_to_num_(0, 0, 0))  # A NaN would outlast a reload of the weights.
         return None
 
 

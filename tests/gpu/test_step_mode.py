@@ -1,6 +1,8 @@
 """The streams and the memory of ``update="step"``, on simulated GPUs."""
 
+import copy
 import gc
+import math
 import threading
 from contextlib import contextmanager
 
@@ -19,7 +21,7 @@ from minilayup.gossip import EXCHANGES
 from minilayup.runtime.gpu.streams import SideStreams, _get_cached_stream
 from minilayup.runtime.loops import step_mode, step_transport
 from tests.runtime.loops.common import assert_same_weights, make_batches, make_twins, train
-from tests.runtime.loops.test_step_gossip import make_counter, raise_own_weights
+from tests.runtime.loops.test_step_shared_memory import make_counter, raise_own_weights, train_own_model
 
 pytestmark = pytest.mark.filterwarnings("ignore:Gossip skipped")
 
@@ -95,6 +97,46 @@ def test_nothing_races_among_concurrent_ranks(exchange, wait_fraction, races, mo
     assert not any(model[0].weight.cpu()[0].any() for model in models)
 
 
+@pytest.mark.parametrize("scale", [1.0, 1e6], ids=["small weights", "large weights"])
+@pytest.mark.parametrize(("exchange", "transfers"), [("average", 4), ("push-sum", 2)])
+def test_check_for_a_reload_costs_one_host_wait_per_bucket(exchange, transfers, scale, monkeypatch):
+    """Count the host's waits in a step that sends and receives. Without the check, it has an event and transfers."""
+
+    def count_waits():
+        before = sum(gpu.found()["waits"].values())
+        for context in contexts:
+            context.optimizers[0].step()
+            context._group.transport.flush()
+        return (sum(gpu.found()["waits"].values()) - before) / len(contexts)
+
+    monkeypatch.setattr(step_mode, "BUCKET_BYTES", 0)
+    buckets = 10
+    models = [nn.Sequential(*(nn.Linear(4, 4) for _ in range(buckets))).to(device) for device in TWO_GPUS]
+    for parameter in models[0].parameters():
+        parameter.data *= scale
+    gpu.watch(True)
+    try:
+        with enter_ranks(TWO_GPUS, models, exchange=exchange) as (_, contexts):
+            counts = [count_waits() for _ in range(3)]
+    finally:
+        gpu.watch(False)
+    assert counts == [1 + transfers * buckets + buckets] * 3
+
+
+@pytest.mark.parametrize("exchange", EXCHANGES)
+def test_reload_after_a_nan_recovers_and_nothing_races(exchange, races):
+    with enter_ranks(TWO_GPUS, exchange=exchange) as (models, contexts):
+        checkpoint = copy.deepcopy(models[0].state_dict())
+        models[0][0].weight.data.fill_(math.nan)
+        for rank in (0, 1, 0, 1):
+            contexts[rank].optimizers[0].step()
+            contexts[rank]._group.transport.flush()
+            if models[rank][0].weight.isnan().any():
+                models[rank].load_state_dict(checkpoint)
+    assert races() == {}
+    torch.testing.assert_close(models[1].state_dict(), checkpoint, check_device=False)
+
+
 def test_model_that_the_ranks_open_through_ipc_becomes_private():
     model = make_counter(2).to(TWO_GPUS[0])
     for values in lu.launch(raise_own_weights, 2, model):
@@ -102,8 +144,15 @@ def test_model_that_the_ranks_open_through_ipc_becomes_private():
     assert not any(tensor.cpu().any() for tensor in model.state_dict().values())
 
 
-def test_other_parameters_keep_their_memory():
-    models = [model.to(device) for model, device in zip(make_twins(), TWO_GPUS)]
+def test_models_that_the_ranks_open_on_different_gpus_stay_shared_with_the_caller():
+    models = [make_counter(1).to(device) for device in TWO_GPUS]
+    lu.launch(train_own_model, 2, models)
+    assert [model[0].bias.tolist() for model in models] == [pytest.approx([1, 1], abs=1e-5)] * 2
+
+
+@pytest.mark.parametrize("devices", [TWO_GPUS, 2 * TWO_GPUS[:1]], ids=["two GPUs", "one GPU"])
+def test_other_parameters_keep_their_memory(devices):
+    models = [model.to(device) for model, device in zip(make_twins(), devices)]
     kept = models[0].state_dict()
     with enter_ranks(TWO_GPUS, models):
         assert [t.data_ptr() for t in kept.values()] == [t.data_ptr() for t in models[0].parameters()]

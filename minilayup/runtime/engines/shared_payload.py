@@ -11,12 +11,13 @@ reads them, because they may be copy-on-write. Weights that are already in share
 from __future__ import annotations
 
 import io
+import os
 import pickle
 from collections.abc import Callable
 from functools import cache
 from multiprocessing.reduction import ForkingPickler
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
@@ -31,16 +32,28 @@ from .torch_settings import get_torch_settings, set_torch_settings
 MAX_SEPARATE_STORAGES = 100  # these are shared individually, without a copy into the packed buffer
 MARKER = list(range(1, ALIGNMENT + 1))  # known bytes at the end of each block of a run's memory
 
-_PACKED: WeakSet[UntypedStorage] = WeakSet()  # parts of a packed buffer, which PyTorch does not know to be shared
+# The keys of the parts of a packed buffer, which PyTorch does not know to be shared.
+_PACKED: WeakKeyDictionary[UntypedStorage, int] = WeakKeyDictionary()
 
 
-def is_in_shared_memory(tensor: Tensor) -> bool:
-    """Return whether a tensor is in the CPU's shared memory, or in GPU memory that another process may own."""
-    if tensor.layout != torch.strided:
-        return False
-    storage = tensor.untyped_storage()
-    # PyTorch calls every CUDA storage shared. One that it has opened through CUDA IPC cannot be resized.
-    return storage in _PACKED or (tensor.is_shared() if tensor.is_cpu else not storage.resizable())
+def identify_shared_memory(storage: UntypedStorage) -> object:
+    """Return a plain value that is equal in all processes of this host that have a storage's memory.
+
+    Returns None for private CPU memory. PyTorch does not identify GPU memory, so all storages on one GPU are equal.
+    """
+    if storage.device.type != "cpu":
+        return str(storage.device)
+    if not storage.is_shared():
+        return _PACKED.get(storage)
+    try:
+        descriptor = storage._get_shared_fd()  # type: ignore[attr-defined]
+    except RuntimeError:  # The sharing strategy is "file_system", as on macOS.
+        _, name, _ = storage._share_filename_cpu_()
+        return name
+    if descriptor < 0:  # It is a mapped file, which has a name if the mapping is shared.
+        return storage.filename
+    status = os.fstat(descriptor)
+    return status.st_dev, status.st_ino
 
 
 def allocate_blocks(sizes: dict[str, int]) -> dict[str, Tensor]:
@@ -114,7 +127,7 @@ class SharedPayload:
         if buffer.size == 0:
             return UntypedStorage(0)
         storage = torch.frombuffer(buffer, dtype=torch.uint8).untyped_storage()
-        _PACKED.add(storage)
+        _PACKED[storage] = key
         return storage
 
 

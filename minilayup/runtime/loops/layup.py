@@ -65,8 +65,8 @@ class layup(layerwise):
 
     Args:
         model: The model to train in place. Unless ``update`` is "step", its weights move into this rank's private flat
-            storage, so other processes and earlier aliases no longer share them. With "step", only weights in shared
-            memory move, and only if there are several ranks.
+            storage, so other processes and earlier aliases no longer share them. With "step", weights move only if
+            another rank's model has the same memory.
         rule: The optimizer, from `minilayup.rules` or in any form that ``optimizer`` takes. Default: ``rules.SGD()``.
         exchange: Name of the exchange rule that merges replicas. See `minilayup.methods.LayUp`.
         probability: Probability that a step sends its layers to a peer.

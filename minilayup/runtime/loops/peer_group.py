@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import socket
+from collections.abc import Container, Mapping
 from contextlib import ExitStack
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.distributed.constants import default_pg_timeout
 
@@ -14,6 +16,7 @@ from ...errors import ArgumentError
 from ...gossip import Exchange
 from ..checkpoint.config import serialize
 from ..clocks import RealClock
+from ..engines.shared_payload import identify_shared_memory
 from ..gpu.streams import SideStreams, synchronize
 from ..memory import Memory
 from ..multinode.evaluation import combine_snapshots
@@ -84,6 +87,22 @@ class PeerGroup:
         descriptions = {name: repr(serialize(value)) for name, value in settings.items()}
         synchronize_ranks(self.mesh, descriptions, list_weights(model), START_TIMEOUT)
 
+    def copy_common_memory(self, model: nn.Module) -> None:
+        """Give a model a private copy of any weights' memory that another rank has too. This is a collective."""
+        host = socket.gethostname()
+        storages = {tensor.untyped_storage() for tensor in list_weights(model) if torch._C._has_storage(tensor)}
+        ids = {storage: (host, name) for storage in storages if (name := identify_shared_memory(storage))}
+        reports = self.mesh.all_gather(list(ids.values()))
+        foreign = {item for rank, report in reports.items() if rank != self.rank for item in report}
+        common = [storage for storage in ids if ids[storage] in foreign]
+
+        # GPU memory that this rank has allocated can stay. It is resizable, unlike memory opened through CUDA IPC.
+        copies = {item: item.clone() for item in common if item.device.type == "cpu" or not item.resizable()}
+        attributes = [item for module in model.modules() for item in vars(module).values() if isinstance(item, Tensor)]
+        for tensor in (*model.parameters(), *model.buffers(), *attributes):  # Any of them may be tied to a weight.
+            if torch._C._has_storage(tensor) and (copy := copies.get(tensor.untyped_storage())) is not None:
+                tensor.data = tensor.data.set_(copy, tensor.storage_offset(), tensor.shape, tensor.stride())
+
     def attach(self, replica: Replica, exchange: Exchange, until: ExitStack, cls: Any = MeshTransport) -> None:
         """Create the transport that sends the layers of ``replica`` and merges into them, until a stack is closed."""
         memory = Memory()
@@ -100,12 +119,13 @@ class PeerGroup:
         """Block until every rank is ready to receive layers."""
         self.mesh.barrier(START_TIMEOUT)
 
-    def average(self, layers: list[Layer], tensors: list[Tensor]) -> None:
+    def average(self, layers: list[Layer], tensors: list[Tensor], excluded: Container[int] = ()) -> None:
         """Overwrite layers and other tensors with their averages over all live ranks.
 
         Args:
             layers: Layers, which get the weighted average that the exchange rule conserves.
             tensors: Tensors that gossip does not send, such as buffers, which get the plain average.
+            excluded: Ranks that receive the averages, but do not contribute to them.
         """
         flats = [layer.flat for layer in layers]
         buffers = self._select_different(tensors)
@@ -120,7 +140,8 @@ class PeerGroup:
         )
 
         def compute_average(reports: dict[int, Any]) -> list[Tensor]:
-            snapshot = combine_snapshots([Snapshot(**to_device(report, "cpu")) for report in reports.values()])
+            included = [report for rank, report in reports.items() if rank not in excluded] or reports.values()
+            snapshot = combine_snapshots([Snapshot(**to_device(report, "cpu")) for report in included])
             return [*mean_layers(snapshot), *mean_buffers(snapshot)]
 
         means = self.mesh.agree(vars(local_snapshot), compute_average)

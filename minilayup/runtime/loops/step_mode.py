@@ -11,9 +11,10 @@ parameter changes only in its own optimizer's ``step()``, and on entry and exit.
 A second copy, the *baseline*, has the weights from before those merges. The loop's changes are the parameters minus the
 baseline, and the merges are the copy minus the baseline, so neither overwrites the other.
 
-A rank drops merges with weights that have *exploded*: they are not finite, or are vastly larger than its own. A copy
-learns of a reloaded checkpoint only in the next ``step()``, so the ranks would otherwise keep passing such weights back
-to each other. The rank that has made them keeps them, until it reloads or the ranks average on exit.
+Weights have *exploded* if they are not finite, or are vastly larger than others. They spread to all ranks, as with DDP,
+because a script may rely on that to stop or to keep its checkpoint. But a copy learns of a reloaded checkpoint only in
+the next ``step()``, so ranks that reload would keep passing such weights back to each other. Therefore, once a rank's
+loop has replaced exploded weights, all ranks drop exploded merges for the rest of the context.
 
 The copy is divided into *buckets* of several layers, each of which is one `Layer` of a `Replica`, and one message.
 """
@@ -36,7 +37,6 @@ from ...errors import ArgumentError, warn
 from ...gossip import EXCHANGES, Exchange
 from ...rules import Rule
 from ..engines.preflight import check_model
-from ..engines.shared_payload import is_in_shared_memory
 from ..gpu.streams import record_completion
 from ..memory import count_bytes
 from ..multinode.serialization import list_weights
@@ -85,9 +85,7 @@ class StepMode:
         from .step_transport import StepTransport  # Deferred because it loads ZeroMQ.
 
         # A model that was an argument of the launcher is one set of tensors for all ranks and the caller.
-        for tensor in (*self._model.parameters(), *self._model.buffers()):
-            if self._group.world_size > 1 and is_in_shared_memory(tensor):
-                tensor.data = tensor.data.clone()
+        self._group.copy_common_memory(self._model)
 
         # A user's exchange rule may treat each layer differently.
         size = BUCKET_BYTES if type(exchange) in EXCHANGES.values() else 0
@@ -108,6 +106,8 @@ class StepMode:
         for bucket in self._buckets:
             with self._transport.lock(bucket):
                 self._transport.set_baseline(bucket)
+        # A mask of -inf among the trainable weights would turn into NaN in every merge.
+        self._transport.drops_explosions = any(bucket.flat.isinf().any() for bucket in self._buckets)
 
         for optimizer in self._optimizers:  # The loop may compile optimizer.step().
             until.enter_context(optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)))
@@ -135,6 +135,8 @@ class StepMode:
 
         parameters = set(get_parameters(optimizer))
         due = [bucket for bucket in self._buckets if not parameters.isdisjoint(bucket.parameters)]
+        if not self._transport.drops_explosions and self._has_reloaded(due):
+            self._transport.announce_reload()
         try:
             for bucket in due:
                 self._publish(bucket)
@@ -173,6 +175,12 @@ class StepMode:
                 if parameter.requires_grad and id(parameter) not in bindings:
                     return self._warn_once(OUTSIDE_MODEL.format(shape=list(parameter.shape)))
 
+    def _has_reloaded(self, buckets: list[Layer]) -> bool:
+        """Return whether the loop has replaced exploded weights in any of the buckets since it adopted them."""
+        # The host waits for a GPU's flags only after it has launched them all, and without the lock.
+        flags = [self._transport.replaces_explosion(bucket, self._get_weights(bucket)) for bucket in buckets]
+        return any(flags)
+
     def _publish(self, bucket: Layer) -> None:
         """Add everything that the loop has changed since the bucket was last adopted."""
         with self._transport.lock(bucket):
@@ -184,7 +192,7 @@ class StepMode:
                 bucket.flat -= baseline  # Only the merges remain.
             weights = self._get_weights(bucket)
             # Merges that suited exploded weights do not suit a checkpoint that the loop has reloaded since.
-            if has_merges and not self._transport.has_exploded(bucket.flat, weights):
+            if has_merges and not self._transport.should_drop(bucket.flat, weights):
                 torch._foreach_add_(bucket.tensors, weights)
             else:
                 torch._foreach_copy_(bucket.tensors, weights)
@@ -205,6 +213,9 @@ class StepMode:
         """Apply the remaining merges, and average the ranks' models if requested. This is a collective."""
         self._transport.finish()
         mesh = self._group.mesh
+        # Not announced earlier, because a rank that reloads and stops relies on the other ranks meeting its NaN too.
+        has_reloaded = self._transport.drops_explosions or self._has_reloaded(list(self._buckets))
+        self._transport.drops_explosions = any(mesh.all_gather(has_reloaded).values())
         is_edited = [not self._flatten_weights(b).equal(self._transport.baselines[b]) for b in self._buckets]
         for bucket, edits in zip(self._buckets, zip(*mesh.all_gather(is_edited).values())):
             self._publish(bucket)
@@ -212,12 +223,14 @@ class StepMode:
                 weights = self._flatten_weights(bucket)
                 is_common = mesh.agree(weights.cpu(), _compare_weights).to(weights.device)
                 bucket.flat.copy_(weights.where(is_common, bucket.flat))
+        # A rank that has adopted exploded weights in its last step has had no chance to reload.
+        excluded = self._transport.find_exploded_ranks() if self._transport.drops_explosions else ()
         if average:
-            self._group.average(self._replica.layers, [])
+            self._group.average(self._replica.layers, [], excluded)
         for bucket in self._buckets:
             torch._foreach_copy_(self._get_weights(bucket), bucket.tensors)
         if average:  # Besides buffers, this finds the parameters that the loop has trained outside the buckets.
-            self._group.average([], list_weights(self._model))
+            self._group.average([], list_weights(self._model), excluded)
 
     def _get_weights(self, bucket: Layer) -> list[Tensor]:
         """Return the data of a bucket's parameters. One that the loop has resized or converted counts as unchanged."""

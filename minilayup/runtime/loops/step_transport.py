@@ -10,7 +10,6 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn.utils import get_total_norm
 
 from ..gpu.streams import SideStreams, Streams, wait_for
 from ..multinode.sockets import Frame, FrameType
@@ -18,6 +17,7 @@ from ..multinode.transport import MeshTransport
 from ..replica import Layer
 
 EXPLOSION_RATIO = 1000  # Between the norms of a layer's merges and weights. Ranks that train together stay far below.
+MAX_RELOADED_NORM = 1e16  # Closer to the overflow of a float32 norm, weights that merely shrink would look reloaded.
 
 
 class ExclusiveStreams(SideStreams):
@@ -32,15 +32,18 @@ class StepTransport(MeshTransport):
 
     Attributes:
         baselines: The weights of each layer at its latest `set_baseline`. Do not modify them: they may be in flight.
+        drops_explosions: Whether to drop merges with exploded weights.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.side_streams = ExclusiveStreams(Streams(), in_order=True)
         self.baselines: dict[Layer, Tensor] = {}
+        self.drops_explosions = False
         self._versions: dict[Layer, tuple[int, int]] = {}  # Of the baselines.
         self._sent_at: dict[tuple[int, int], float] = {}  # Keyed by (peer, layer).
         self._reply_seconds: dict[tuple[int, int], float] = {}  # Of the latest reply, with the same keys.
+        self._mesh.on[FrameType.RELOADED] = self._on_reloaded
 
     @contextmanager
     def lock(self, layer: Layer) -> Iterator[None]:
@@ -60,11 +63,27 @@ class StepTransport(MeshTransport):
         """Return whether the exchange rule has changed a layer since its latest `set_baseline`."""
         return self._versions[layer] != _get_version(layer)
 
-    @staticmethod
-    def has_exploded(merged: Tensor, own: Tensor | list[Tensor]) -> bool:
-        """Return whether values from gossip are NaN, or vastly larger than both 1 and a rank's own weights."""
-        ratio = merged.norm().item() / EXPLOSION_RATIO
-        return not (ratio <= 1 or ratio <= get_total_norm(own).item())
+    def replaces_explosion(self, layer: Layer, weights: list[Tensor]) -> Tensor:
+        """Return whether a layer's baseline has exploded in comparison with the loop's finite weights."""
+        with self.lock(layer):
+            norm = compute_norm(weights)
+            return has_exploded(compute_norm([self.baselines[layer]]), norm) & (norm < MAX_RELOADED_NORM)
+
+    def announce_reload(self) -> None:
+        """Make all ranks drop merges with exploded weights. A peer learns of it before this rank's next layer."""
+        self.drops_explosions = True
+        self._mesh.send_all(Frame(FrameType.RELOADED))
+
+    def should_drop(self, merged: Tensor, own: list[Tensor]) -> bool:
+        """Return whether to drop values from gossip, given this rank's own weights."""
+        return self.drops_explosions and bool(has_exploded(compute_norm([merged]), compute_norm(own)))
+
+    def find_exploded_ranks(self) -> set[int]:
+        """Return the ranks with a layer that has exploded in comparison with another rank's. This is a collective."""
+        reports = self._mesh.all_gather([compute_norm([layer.flat]).item() for layer in self.baselines])
+        norms = torch.tensor(list(reports.values()), dtype=torch.float64)
+        smallest = norms.nan_to_num(nan=math.inf, posinf=math.inf).amin(dim=0)
+        return {rank for rank, row in zip(reports, norms) if has_exploded(row, smallest).any()}
 
     def wait_for_replies(self, peer: int, layers: list[Layer], timeout: float) -> None:
         """Wait up to ``timeout`` seconds for a peer's replies, unless these or the previous ones have taken longer."""
@@ -82,6 +101,8 @@ class StepTransport(MeshTransport):
         self._sent_at[peer, layer.index] = time.perf_counter()
         if flat is layer.flat and flat.is_cpu and not self.has_changed(layer):
             return self.baselines[layer]
+        if layer.steps is not None:  # They stay finite, so that a reload can use them. The message carries the NaN.
+            flat = flat + 0 * layer.flat
         # A buffer for reuse would be one more copy of the model per peer.
         return self._allocate_on_host(flat, (FrameType.LAYER, layer.index)).copy_(flat, non_blocking=True)
 
@@ -89,14 +110,29 @@ class StepTransport(MeshTransport):
     def _merging(self, frame: Frame) -> Iterator[tuple[Layer, Tensor]]:
         with super()._merging(frame) as (layer, flat):
             yield layer, flat
-            if self.has_exploded(layer.flat, self.baselines[layer]):
+            if self.should_drop(layer.flat, [self.baselines[layer]]):
                 layer.flat.copy_(self.baselines[layer])
+
+    def _on_reloaded(self, peer: int, frame: Frame) -> None:
+        self.drops_explosions = True
 
     def _on_reply(self, peer: int, frame: Frame) -> None:
         key = (peer, frame.number)
         # A mere acknowledgment, as in push-sum, is never worth a wait.
         self._reply_seconds[key] = time.perf_counter() - self._sent_at[key] if len(frame.data) else math.inf
         super()._on_reply(peer, frame)
+
+
+def compute_norm(tensors: list[Tensor]) -> Tensor:
+    """Return the L2 norm of a bucket's tensors, in at least float32 so that ordinary weights do not overflow it."""
+    dtype = torch.promote_types(tensors[0].dtype, torch.float32)
+    norm: Tensor = torch.stack(torch._foreach_norm(tensors, 2, dtype)).norm()
+    return norm
+
+
+def has_exploded(norm: Tensor, reference: Tensor) -> Tensor:
+    """Return whether a norm is NaN, or vastly larger than both 1 and a reference norm."""
+    return ~(norm <= EXPLOSION_RATIO * reference.clamp(min=1))
 
 
 def _get_version(layer: Layer) -> tuple[int, int]:

@@ -40,6 +40,7 @@ class FrameType(IntEnum):
     CLOSE_ACK = 10  # Acknowledges a CLOSE.
     PART = 11  # A leading part of a large payload. The number is the type of the frame that completes it.
     RECEIPT = 12  # The number is how many more bytes of bulk data have arrived.
+    RELOADED = 13  # The sender's loop has replaced exploded weights.
 
 
 PRIORITY_TYPES = {

@@ -1,7 +1,6 @@
 """With ``update="step"`` and several ranks, parameters change only in their ``step()``, and no merge is lost."""
 
 import copy
-import math
 import warnings
 from contextlib import contextmanager
 from functools import partial
@@ -17,7 +16,6 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import minilayup as lu
 from minilayup.gossip import EXCHANGES, Average, PushSum
-from minilayup.runtime.engines.shared_payload import MAX_SEPARATE_STORAGES
 from minilayup.runtime.loops import step_mode, step_transport
 from minilayup.runtime.multinode.sockets import FrameType
 from tests.runtime.loops.common import assert_same_weights, compute_loss, make_batches, make_mlp, make_twins, train
@@ -114,55 +112,6 @@ def test_parameters_and_buffers_keep_their_memory(monkeypatch):
     torch.testing.assert_close(*kept, rtol=0, atol=0)
 
 
-def test_only_tensors_in_shared_memory_become_private(monkeypatch):
-    def make_model():
-        model = nn.Sequential(nn.BatchNorm1d(12), make_mlp())
-        model[1][0].requires_grad_(False)
-        model[1][4].bias.data = torch.from_numpy(model[1][4].bias.detach().numpy().copy())
-        model[:1].share_memory()
-        model[1][0].share_memory()
-        return model
-
-    models = [make_model() for _ in range(2)]
-    kept = models[0].state_dict()
-    initial = copy.deepcopy(kept)
-    shared = {name for name, tensor in kept.items() if tensor.is_shared()}
-    with enter_ranks(monkeypatch, models, optimizer=lambda model: MOMENTUM(model.parameters())) as contexts:
-        take_step(models[0], contexts[0], *make_batches(1))
-    assert len(shared) == 7
-    for name, tensor in models[0].state_dict().items():
-        assert not tensor.is_shared()
-        assert (tensor.data_ptr() == kept[name].data_ptr()) == (name not in shared)
-        assert name not in shared or torch.equal(kept[name], initial[name])
-
-
-def raise_own_weights(model):
-    """Add 1 to each parameter and buffer in four steps, and return the values that they end with."""
-    optimizer = optim.SGD(model.parameters(), lr=0.25)
-    with lu.layup(model, optimizer, update="step", probability=1.0):
-        for _ in range(4):
-            optimizer.zero_grad()
-            (-sum(parameter.sum() for parameter in model.parameters())).backward()
-            optimizer.step()
-            model.count += 0.25
-    return torch.cat([flatten(model).cpu(), model.count.cpu()]).tolist()
-
-
-def make_counter(layers):
-    model = nn.Sequential(*make_zeros(layers))
-    model.register_buffer("count", torch.zeros(1))
-    return model
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("layers", [1, MAX_SEPARATE_STORAGES], ids=["few tensors", "packed tensors"])
-def test_model_that_is_an_argument_of_the_launcher_gives_each_rank_a_replica(layers):
-    model = make_counter(layers)
-    for values in lu.launch(raise_own_weights, 3, model):
-        assert values == pytest.approx([1] * (10 * layers + 1), abs=1e-5)
-    assert not any(tensor.any() for tensor in model.state_dict().values())
-
-
 @pytest.mark.parametrize("exchange", EXCHANGES)
 @pytest.mark.parametrize("is_in_place", [True, False], ids=["copied", "assigned"])
 def test_swapped_weights_stay_private_and_restoring_them_loses_no_merge(is_in_place, exchange, monkeypatch):
@@ -257,130 +206,6 @@ def test_step_changes_and_publishes_only_its_own_parameters(monkeypatch):
         model.bias.data -= 100
         context.optimizers[1].step()
         assert get_values(models) == [2, 2]
-
-
-# Exploded weights
-
-EXPLODED = pytest.mark.parametrize("value", [math.nan, math.inf, 1e30, 1e6])
-
-
-def load_value(model, value):
-    model.load_state_dict({name: torch.full_like(tensor, value) for name, tensor in model.state_dict().items()})
-
-
-@pytest.mark.sampled
-@EXPLODED
-@pytest.mark.parametrize("exploding", [1, 2], ids=["one explodes", "two explode"])
-@pytest.mark.parametrize("exchange", ["average", "push-sum"])
-@pytest.mark.parametrize("ranks", [2, 3])
-def test_ranks_that_reload_after_an_explosion_get_nothing_of_it_back(ranks, exchange, exploding, value, monkeypatch):
-    models = make_zeros(ranks)
-    for model in models:
-        load_value(model, 8)
-    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE, exchange=exchange) as contexts:
-        for rank in range(exploding):
-            raise_weights(models[rank], contexts[rank], (1 + rank) * value)
-            assert not flatten(models[rank]).abs().max() < 1e5
-        for model in models:
-            load_value(model, 8)
-        for model, context in 2 * list(zip(models, contexts)):
-            raise_weights(model, context, 0)
-            assert get_values(models) == [8] * ranks
-        raise_weights(models[0], contexts[0], 6)  # Gossip works again.
-    assert 8 < get_values(models)[-1] < 14
-
-
-@EXPLODED
-@pytest.mark.parametrize("exchange", ["average", "push-sum"])
-def test_peer_that_makes_no_more_steps_keeps_nothing_of_an_explosion(exchange, value, monkeypatch):
-    models = make_zeros()
-    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE, exchange=exchange) as (context, _):
-        raise_weights(models[0], context, value)
-        load_value(models[0], 0)
-        for _ in range(15):  # Each exchange would halve the peer's copy, until it passed for ordinary weights.
-            raise_weights(models[0], context, 0)
-            assert get_values(models) == [0, 0]
-    assert get_values(models) == [0, 0]
-
-
-@EXPLODED
-def test_reload_after_the_last_step_removes_the_explosion(value, monkeypatch):
-    models = make_zeros(3)
-    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE) as contexts:
-        raise_weights(models[0], contexts[0], value)
-        load_value(models[0], 6)
-    assert get_values(models) == [2] * 3
-
-
-@pytest.mark.parametrize("value", [math.nan, math.inf])
-@pytest.mark.parametrize("exchange", EXCHANGES)
-def test_rank_that_does_not_reload_keeps_its_nan_and_all_ranks_get_it_on_exit(exchange, value, monkeypatch):
-    models = make_zeros()
-    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE, exchange=exchange) as contexts:
-        raise_weights(models[0], contexts[0], value)
-        for rank in (1, 0, 1, 0):
-            raise_weights(models[rank], contexts[rank], 1)
-            assert not flatten(models[0]).isfinite().any()
-    assert not flatten(nn.ModuleList(models)).isfinite().any()
-
-
-@pytest.mark.parametrize("exchange", ["increment", "cumulative"])
-def test_steps_after_a_nan_and_a_reload_reach_the_peer(exchange, monkeypatch):
-    models = make_zeros()
-    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE, exchange=exchange, average=False) as (context, _):
-        raise_weights(models[0], context, math.nan)
-        load_value(models[0], 0)
-        for amount in (0, 4):
-            raise_weights(models[0], context, amount)
-    assert get_values(models) == [4, 4]
-
-
-@pytest.mark.parametrize("value", [2.0**20, 2.0**100], ids=["large", "infinite norm"])
-def test_large_weights_are_merged_if_both_ranks_have_them(value, monkeypatch):
-    models = make_zeros()
-    for model in models:
-        load_value(model, value)
-    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE, average=False) as contexts:
-        raise_weights(models[0], contexts[0], 2 * value)
-    assert get_values(models) == [2 * value] * 2
-
-
-def fit_with_reloads(exchange, cause):
-    """Fit a sum, and reload the initial weights whenever the loss is not finite. Return the error and the reloads."""
-    model = make_zeros(1)[0]
-    optimizer = optim.SGD(model.parameters(), lr=0.2)
-    reloads = 0
-    with lu.layup(model, optimizer, update="step", probability=1.0, exchange=exchange) as context:
-        torch.manual_seed(context.rank)
-        for index, x in enumerate(torch.randn(100, 32, 4)):
-            torch.distributed.barrier()  # Otherwise one rank might finish before another has exploded.
-            loss = (model(x) - x.sum(1, keepdim=True)).square().mean()
-            if not loss.isfinite():
-                load_value(model, 0)
-                optimizer.param_groups[0]["lr"] = 0.2
-                reloads += 1
-                continue
-            optimizer.zero_grad()
-            loss.backward()
-            if index == 10 and cause == "rate":
-                optimizer.param_groups[0]["lr"] = 100.0
-            elif index == 10 and context.rank == 0:
-                model.weight.grad.fill_(float(cause))
-            optimizer.step()
-    return (model.weight - 1).abs().max().item(), reloads
-
-
-def fit_after_each_cause(exchange):
-    torch.distributed.init_process_group("gloo")
-    return [fit_with_reloads(exchange, cause) for cause in ("nan", "inf", "rate")]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("ranks", "exchange"), [(2, "average"), (3, "average"), (3, "push-sum")])
-def test_real_ranks_recover_by_reloading(ranks, exchange):
-    reports = lu.launch(fit_after_each_cause, ranks, exchange)
-    assert all(error < 0.1 for report in reports for error, _ in report)
-    assert all(reloads > 0 for _, reloads in reports[0])
 
 
 # Gossip
