@@ -24,7 +24,7 @@ from __future__ import annotations
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from functools import cache
 from typing import TYPE_CHECKING, Any, cast
@@ -77,6 +77,7 @@ class StepMode:
         self._running: set[Optimizer] = set()  # Optimizers whose step() has begun and not ended.
         self._stepped = set(self._optimizers)  # In the latest step. The first call of step() begins a new one.
         self._published: dict[Layer, bool] = {}  # Buckets to adopt, and whether they had merges when published.
+        self._trained_norms: dict[Layer, Tensor] = {}  # Of each bucket after its latest update, before any merges.
         self._previous_step = time.perf_counter()
         self._timeout = 0.0  # Seconds that this step may still wait for replies.
 
@@ -135,7 +136,9 @@ class StepMode:
 
         parameters = set(get_parameters(optimizer))
         due = [bucket for bucket in self._buckets if not parameters.isdisjoint(bucket.parameters)]
-        if not self._transport.drops_explosions and self._has_reloaded(due):
+        norms = self._compute_norms(due)
+        self._trained_norms |= norms
+        if not self._transport.drops_explosions and self._transport.has_reloaded(norms):
             self._transport.announce_reload()
         try:
             for bucket in due:
@@ -175,11 +178,8 @@ class StepMode:
                 if parameter.requires_grad and id(parameter) not in bindings:
                     return self._warn_once(OUTSIDE_MODEL.format(shape=list(parameter.shape)))
 
-    def _has_reloaded(self, buckets: list[Layer]) -> bool:
-        """Return whether the loop has replaced exploded weights in any of the buckets since it adopted them."""
-        # The host waits for a GPU's flags only after it has launched them all, and without the lock.
-        flags = [self._transport.replaces_explosion(bucket, self._get_weights(bucket)) for bucket in buckets]
-        return any(flags)
+    def _compute_norms(self, buckets: Iterable[Layer]) -> dict[Layer, Tensor]:
+        return {bucket: self._transport.compute_norm(self._get_weights(bucket)) for bucket in buckets}
 
     def _publish(self, bucket: Layer) -> None:
         """Add everything that the loop has changed since the bucket was last adopted."""
@@ -211,20 +211,22 @@ class StepMode:
 
     def finish(self, average: bool) -> None:
         """Apply the remaining merges, and average the ranks' models if requested. This is a collective."""
-        self._transport.finish()
+        transport = self._transport
+        transport.finish()
         mesh = self._group.mesh
         # Not announced earlier, because a rank that reloads and stops relies on the other ranks meeting its NaN too.
-        has_reloaded = self._transport.drops_explosions or self._has_reloaded(list(self._buckets))
-        self._transport.drops_explosions = any(mesh.all_gather(has_reloaded).values())
-        is_edited = [not self._flatten_weights(b).equal(self._transport.baselines[b]) for b in self._buckets]
+        has_reloaded = transport.drops_explosions or transport.has_reloaded(self._compute_norms(self._buckets))
+        transport.drops_explosions = any(mesh.all_gather(has_reloaded).values())
+        is_edited = [not self._flatten_weights(b).equal(transport.baselines[b]) for b in self._buckets]
         for bucket, edits in zip(self._buckets, zip(*mesh.all_gather(is_edited).values())):
             self._publish(bucket)
             if any(edits):  # If all ranks have set a weight to the same value, such as 0, merges must not move it.
                 weights = self._flatten_weights(bucket)
                 is_common = mesh.agree(weights.cpu(), _compare_weights).to(weights.device)
                 bucket.flat.copy_(weights.where(is_common, bucket.flat))
-        # A rank that has adopted exploded weights in its last step has had no chance to reload.
-        excluded = self._transport.find_exploded_ranks() if self._transport.drops_explosions else ()
+        # A rank that has adopted exploded weights in its last step has had no chance to reload. One that has trained
+        # with them must pass them on, or the script would save that rank's optimizer state as if it were intact.
+        excluded = transport.find_late_explosions(self._trained_norms) if transport.drops_explosions else ()
         if average:
             self._group.average(self._replica.layers, [], excluded)
         for bucket in self._buckets:

@@ -17,7 +17,7 @@ from ..multinode.transport import MeshTransport
 from ..replica import Layer
 
 EXPLOSION_RATIO = 1000  # Between the norms of a layer's merges and weights. Ranks that train together stay far below.
-MAX_RELOADED_NORM = 1e16  # Closer to the overflow of a float32 norm, weights that merely shrink would look reloaded.
+MAX_NORM = 1e19  # A larger norm can overflow float32, although the weights are finite.
 
 
 class ExclusiveStreams(SideStreams):
@@ -63,11 +63,21 @@ class StepTransport(MeshTransport):
         """Return whether the exchange rule has changed a layer since its latest `set_baseline`."""
         return self._versions[layer] != _get_version(layer)
 
-    def replaces_explosion(self, layer: Layer, weights: list[Tensor]) -> Tensor:
-        """Return whether a layer's baseline has exploded in comparison with the loop's finite weights."""
-        with self.lock(layer):
-            norm = compute_norm(weights)
-            return has_exploded(compute_norm([self.baselines[layer]]), norm) & (norm < MAX_RELOADED_NORM)
+    @staticmethod
+    def compute_norm(tensors: list[Tensor]) -> Tensor:
+        """Return the L2 norm of a bucket's tensors."""
+        dtype = torch.float32 if tensors[0].dtype == torch.float16 else None  # Ordinary norms would overflow float16.
+        norm: Tensor = torch.stack(torch._foreach_norm(tensors, 2, dtype)).norm()
+        return norm
+
+    def has_reloaded(self, norms: dict[Layer, Tensor]) -> bool:
+        """Return whether a layer's baseline has exploded in comparison with the given norm of the loop's weights."""
+        flags = []
+        for layer, norm in norms.items():
+            with self.lock(layer):
+                baseline_norm = self.compute_norm([self.baselines[layer]]).clamp(max=MAX_NORM)
+                flags.append(has_exploded(baseline_norm, norm) & ~norm.isnan())
+        return any(flags)  # Only this waits for a GPU, and it does not hold the lock.
 
     def announce_reload(self) -> None:
         """Make all ranks drop merges with exploded weights. A peer learns of it before this rank's next layer."""
@@ -76,14 +86,20 @@ class StepTransport(MeshTransport):
 
     def should_drop(self, merged: Tensor, own: list[Tensor]) -> bool:
         """Return whether to drop values from gossip, given this rank's own weights."""
-        return self.drops_explosions and bool(has_exploded(compute_norm([merged]), compute_norm(own)))
+        return self.drops_explosions and bool(has_exploded(self.compute_norm([merged]), self.compute_norm(own)))
 
-    def find_exploded_ranks(self) -> set[int]:
-        """Return the ranks with a layer that has exploded in comparison with another rank's. This is a collective."""
-        reports = self._mesh.all_gather([compute_norm([layer.flat]).item() for layer in self.baselines])
-        norms = torch.tensor(list(reports.values()), dtype=torch.float64)
-        smallest = norms.nan_to_num(nan=math.inf, posinf=math.inf).amin(dim=0)
-        return {rank for rank, row in zip(reports, norms) if has_exploded(row, smallest).any()}
+    def find_late_explosions(self, trained_norms: dict[Layer, Tensor]) -> set[int]:
+        """Return the ranks whose weights have exploded only since their last update. This is a collective.
+
+        Args:
+            trained_norms: The norm of each layer after this rank's last update, before it adopted any merges.
+        """
+        own = [(float(trained_norms.get(layer, 0)), float(self.compute_norm([layer.flat]))) for layer in self.baselines]
+        reports = self._mesh.all_gather(own)
+        norms = torch.tensor(list(reports.values()), dtype=torch.float64)  # Indexed [rank, layer, trained or final].
+        smallest = norms[..., 1:].nan_to_num(nan=math.inf, posinf=math.inf).amin(dim=0)
+        exploded = has_exploded(norms, smallest).any(dim=1).tolist()
+        return {rank for rank, (before, after) in zip(reports, exploded) if after and not before}
 
     def wait_for_replies(self, peer: int, layers: list[Layer], timeout: float) -> None:
         """Wait up to ``timeout`` seconds for a peer's replies, unless these or the previous ones have taken longer."""
@@ -101,7 +117,8 @@ class StepTransport(MeshTransport):
         self._sent_at[peer, layer.index] = time.perf_counter()
         if flat is layer.flat and flat.is_cpu and not self.has_changed(layer):
             return self.baselines[layer]
-        if layer.steps is not None:  # They stay finite, so that a reload can use them. The message carries the NaN.
+        # The steps stay finite, so that they work again after a reload. Their message gets any NaN of the weights.
+        if layer.steps is not None and flat.shape == layer.flat.shape:
             flat = flat + 0 * layer.flat
         # A buffer for reuse would be one more copy of the model per peer.
         return self._allocate_on_host(flat, (FrameType.LAYER, layer.index)).copy_(flat, non_blocking=True)
@@ -121,13 +138,6 @@ class StepTransport(MeshTransport):
         # A mere acknowledgment, as in push-sum, is never worth a wait.
         self._reply_seconds[key] = time.perf_counter() - self._sent_at[key] if len(frame.data) else math.inf
         super()._on_reply(peer, frame)
-
-
-def compute_norm(tensors: list[Tensor]) -> Tensor:
-    """Return the L2 norm of a bucket's tensors, in at least float32 so that ordinary weights do not overflow it."""
-    dtype = torch.promote_types(tensors[0].dtype, torch.float32)
-    norm: Tensor = torch.stack(torch._foreach_norm(tensors, 2, dtype)).norm()
-    return norm
 
 
 def has_exploded(norm: Tensor, reference: Tensor) -> Tensor:

@@ -13,7 +13,7 @@ from ranks import TIMEOUT
 from torch import nn, optim
 
 import minilayup as lu
-from minilayup.gossip import EXCHANGES
+from minilayup.gossip import EXCHANGES, Increment, Message
 from minilayup.runtime.loops import step_mode
 from tests.runtime.loops.test_step_gossip import (
     UNIT_RATE,
@@ -103,6 +103,21 @@ def test_trainable_mask_of_negative_infinity_does_not_become_nan(monkeypatch):
     assert [model.bias.tolist() for model in models] == [[-math.inf, 4]] * 2
 
 
+class FirstElement(Increment):
+    def send(self, i, j, mine):
+        return Message(super().send(i, j, mine).flat[:1].repeat(2))
+
+    def receive(self, i, j, theirs, message):
+        theirs.flat.add_(message.flat[0])
+
+
+def test_custom_rule_may_send_steps_in_another_layout(monkeypatch):
+    models = make_zeros()
+    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE, exchange=FirstElement(), average=False) as contexts:
+        raise_weights(models[0], contexts[0], 4)
+    assert get_values(models) == [4, 4]
+
+
 # Loops that reload
 
 
@@ -171,6 +186,35 @@ def test_rank_that_adopts_an_explosion_in_its_last_step_is_left_out_of_the_avera
         assert get_values(models) == [model.mean.item() for model in models] == [6, 6]
     else:
         assert all(map(has_exploded, models))
+
+
+@EXPLODED
+def test_rank_that_has_trained_with_an_explosion_passes_it_on_exit(value, monkeypatch):
+    """Its optimizer's state is lost too, which a script that checks the averaged weights would otherwise save."""
+    models = make_zeros()
+    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE) as contexts:
+        raise_weights(models[0], contexts[0], value)
+        for _ in range(2):
+            raise_weights(models[1], contexts[1], 0)
+        load_value(models[0], 6)
+    assert all(map(has_exploded, models))
+
+
+@pytest.mark.parametrize(
+    ("dtype", "checkpoint", "value"),
+    [(torch.float16, 3e4, math.inf), (torch.bfloat16, 8, math.inf), (torch.float32, -1e30, math.nan)],
+    ids=str,
+)
+def test_reload_is_noticed_even_if_the_norm_of_the_checkpoint_overflows(dtype, checkpoint, value, monkeypatch):
+    models = make_zeros(dtype=dtype)
+    for model in models:
+        load_value(model, checkpoint)
+    expected = get_values(models)
+    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE) as contexts:
+        raise_weights(models[0], contexts[0], value)
+        load_value(models[0], checkpoint)
+        raise_weights(models[0], contexts[0], 0)
+    assert get_values(models) == expected
 
 
 def test_nan_is_kept_on_exit_if_all_ranks_have_one_after_a_reload(monkeypatch):
