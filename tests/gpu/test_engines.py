@@ -1,5 +1,7 @@
 """The process and torchrun engines on GPUs: agreement with the CPU, and no leaked memory."""
 
+import gc
+
 import pytest
 import torch
 from gpus import (
@@ -74,9 +76,11 @@ def test_methods_learn_on_the_process_engine_and_free_gpu_memory(name, devices):
 @simulated_only
 def test_workers_release_cuda_ipc_memory():
     """CUDA IPC memory that a worker does not release stays allocated until the allocating process exits."""
+    gc.collect()
+    before = gpu.never_closed()  # It also counts the arguments of lu.launch in earlier tests.
     for method in (lu.LayUp(2), lu.SyncSGD(2)):
         lu.train(small_task(), method, engine="processes", devices=ONE_GPU, **OPTIONS)
-    assert gpu.never_closed() == 0
+    assert gpu.never_closed() == before
 
 
 @pytest.mark.ci_cases("DDP-two GPUs", "LayUp average-*", "LayUp push-sum-two GPUs", "DiLoCo-two GPUs")
