@@ -217,14 +217,18 @@ def test_reload_is_noticed_even_if_the_norm_of_the_checkpoint_overflows(dtype, c
     assert get_values(models) == expected
 
 
-def test_nan_is_kept_on_exit_if_all_ranks_have_one_after_a_reload(monkeypatch):
+@pytest.mark.parametrize("is_late", [False, True], ids=["in the last step", "after the last step"])
+def test_nan_is_kept_on_exit_if_all_ranks_have_one_after_a_reload(is_late, monkeypatch):
     models = make_zeros()
     with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE) as contexts:
         raise_weights(models[0], contexts[0], math.nan)
         load_value(models[0], 0)
         for model, context in zip(models, contexts):
             raise_weights(model, context, 0)
-            raise_weights(model, context, math.nan)
+            if is_late:
+                load_value(model, math.nan)
+            else:
+                raise_weights(model, context, math.nan)
     assert flatten(nn.ModuleList(models)).isnan().all()
 
 
