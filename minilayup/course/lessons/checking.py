@@ -110,6 +110,20 @@ def is_within(value: float, correct: float, fraction: float) -> bool:
     return math.isfinite(correct) and abs(value - correct) <= fraction * abs(correct)
 
 
+def format_near(value: float, limit: float, digits: int = 0, kind: str = "f") -> str:
+    """Format a value with as many decimals as it takes to show on which side of a limit it is.
+
+    Args:
+        value: The measured value, such as 0.6195.
+        limit: The value that decides the verdict, such as 0.62.
+        digits: The smallest number of decimals.
+        kind: The presentation type of `format`: "f", or "%" for a percentage such as "61.95%".
+    """
+    while (text := f"{value:,.{digits}{kind}}") == f"{limit:,.{digits}{kind}}" and not math.isclose(value, limit):
+        digits += 1
+    return text
+
+
 def is_close(first: Tensor, second: Tensor) -> bool:
     """Return whether two tensors are equal except for float32 rounding."""
     return first.shape == second.shape and torch.allclose(first, second, rtol=0, atol=1e-5)
