@@ -10,7 +10,7 @@ from pathlib import Path
 from ..exercise import Verdict
 
 CHECKS = Path(__file__).parents[1] / "lessons"
-JUDGE = Path(__file__).with_name("judge.py")  # It gives the hint for an answer that hangs.
+JUDGE = Path(__file__).with_name("judge.py")  # It gives the hint for an answer that hangs or crashes.
 QUOTED_LINE = re.compile(r"\bline \d+ of ")  # Every check introduces a student's code with these words.
 SENTENCE_END = re.compile(r"(?<=[.?!])\s+")
 WORD = re.compile(r"[^\W\d_]+|[^\s\d]")  # Any other character counts as a word too.

@@ -1,9 +1,9 @@
 """Execution and checking of one submitted notebook.
 
-The notebook runs from top to bottom in a new kernel, after the lesson's setup cell. If a cell kills the kernel, the
-notebook restarts without that cell. If a name from the original lesson is undefined, it restarts with the original
-cells in front, because students often delete cells after running them. Unchanged cells that train on the learner's
-hardware are skipped, because no answer depends on them.
+The notebook runs from top to bottom in a new kernel, after the lesson's setup cell. If a cell kills the kernel or
+exhausts the notebook's memory, the notebook restarts without that cell. If a name from the original lesson is
+undefined, it restarts with the original cells in front, because students often delete cells after running them.
+Unchanged cells that train on the learner's hardware are skipped, because no answer depends on them.
 
 A failure that the student did not cause raises `EnvironmentFailed` instead of costing points. A timeout or a
 killed kernel can have either cause, so `Judgment` reports it, and the caller decides.
@@ -24,7 +24,7 @@ from ..hosted import INSTALL_ID
 from ..lesson import Numbers
 from ..notebook import HARDWARE_PREFIX, WIDGET_ID, first_line
 from .editions import find_exercises, find_original_cells
-from .kernel import CellError, Kernel, KernelDied, start_kernel
+from .kernel import OUT_OF_MEMORY, CellError, Kernel, KernelDied, start_kernel
 from .sandbox import Sandbox, copy_files, create_sandbox
 
 CELL_TIMEOUT = 120.0  # Seconds for each of the lesson's original cells.
@@ -159,11 +159,10 @@ class _NotebookRunner:
                 raise Stopped
             try:
                 error = self._run(kernel, cell, CELL_TIMEOUT if cell.strip() in self.originals else self.seconds)
-            except KernelDied as reason:
+            except KernelDied:
                 if self.stop.is_set():
                     raise Stopped from None
-                self.cells.remove(cell)
-                self.skipped_notes.append(f"{_describe_cell(cell)} was skipped because {reason}")
+                self._skip_culprit(kernel, cell)
                 return None
 
             if error is None:
@@ -180,6 +179,16 @@ class _NotebookRunner:
             notes.append(error.message if error.exception == "ValueError" else str(error))
         return notes
 
+    def _skip_culprit(self, kernel: Kernel, code: str) -> bool:
+        """Drop the cell that made the kernel die while it ran ``code``. Return False if that was an answer's check."""
+        if kernel.failure == OUT_OF_MEMORY:  # An earlier cell may have left too little memory for a correct answer.
+            code = max([code, *self.cells], key=kernel.growth.__getitem__)
+        if code not in self.cells:
+            return False
+        self.cells.remove(code)
+        self.skipped_notes.append(f"{_describe_cell(code)} was skipped because {kernel.failure}")
+        return True
+
     def _is_name_in_fallback(self, error: CellError) -> bool:
         """Return whether an error is a NameError for a name that occurs in the lesson's remaining original cells."""
         # The Jupyter protocol carries the undefined name only as part of Python's message.
@@ -191,11 +200,15 @@ class _NotebookRunner:
     def _check_answers(self, kernel: Kernel, sandbox: Sandbox) -> bool:
         """Check the remaining answers, and return False as soon as one of them kills the kernel."""
         while self.unchecked:
-            id = self.unchecked.pop(0)
+            id = self.unchecked[0]
+            code = f"{IN_KERNEL}.judge({id!r})"
             try:
-                failure = str(self._run(kernel, f"{IN_KERNEL}.judge({id!r})", CHECK_TIMEOUT) or "")
-            except KernelDied as reason:
-                failure = str(reason)
+                failure = str(self._run(kernel, code, CHECK_TIMEOUT) or "")
+            except KernelDied:
+                if self._skip_culprit(kernel, code):
+                    return False
+                failure = kernel.failure
+            self.unchecked.remove(id)
 
             _raise_if_disk_full(failure)
             file = sandbox.folder / f"{id}.json"
@@ -211,9 +224,9 @@ class _NotebookRunner:
                     passed=False,
                     expected="an answer that can be checked",
                     yours=failure[:MAX_TEXT_LENGTH],
-                    hint="Does your function terminate?",
+                    hint="The check of your answer did not finish.",
                 )
-            if kernel.is_dead:
+            if kernel.failure:
                 return False
         return True
 

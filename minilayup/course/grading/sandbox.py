@@ -43,8 +43,8 @@ class Sandbox:
     environment: dict[str, str]
 
 
-def kill_processes(tag: str) -> None:
-    """Kill all processes started in a sandbox, including those that moved to a new session.
+def iter_processes(tag: str) -> Iterator[psutil.Process]:
+    """Yield all processes started in a sandbox, including those that moved to a new session.
 
     Args:
         tag: A sandbox's value of the environment variable ``MINILAYUP_GRADES``, or a prefix of it.
@@ -53,7 +53,14 @@ def kill_processes(tag: str) -> None:
     for process in psutil.process_iter():
         with suppress(psutil.Error):
             if process.environ().get(TAG_VARIABLE, "").startswith(tag):
-                process.kill()
+                yield process
+
+
+def kill_processes(tag: str) -> None:
+    """Kill the processes that `iter_processes` yields."""
+    for process in iter_processes(tag):
+        with suppress(psutil.Error):
+            process.kill()
 
 
 def get_tag_prefix() -> str:
