@@ -53,7 +53,7 @@ class Verdict:
         expected: A description of a correct answer that does not give it away.
         yours: A description of the student's answer or its behavior.
         hint: Advice for the next attempt, shown only if the answer failed.
-        tried: False if the answer is still the notebook's stub.
+        tried: False if no part of the notebook's stub has been filled in.
     """
 
     passed: bool
@@ -173,7 +173,12 @@ class Exercise:
         answer = to_builtin(answer)
         untried = Verdict(False, f"an answer to exercise {self.id}, “{self.title}”", "not tried yet", tried=False)
         if is_untouched(answer):
-            return untried
+            entries = _name_entries(answer, f"answer_{self.id.replace('.', '_')}")
+            missing = [name for name, entry in entries if is_untouched(entry)]
+            if len(missing) == len(entries):
+                return untried
+            hint = "Fill in the missing entries. Only a complete answer is checked."
+            return Verdict(False, untried.expected, f"no value for {', '.join(missing)}", hint)
 
         try:
             return self.check(answer, **self.asks)
@@ -249,6 +254,14 @@ def is_untouched(answer: Any) -> bool:
     if isinstance(answer, (list, tuple)):
         return not answer or any(map(is_untouched, answer))
     return answer is ... or answer is None
+
+
+def _name_entries(answer: Any, name: str) -> list[tuple[str, Any]]:
+    """Return the innermost entries of an answer called ``name``, with names such as ``answer_07_2['d']``."""
+    if not isinstance(answer, (dict, list, tuple)) or not answer:
+        return [(name, answer)]
+    items = answer.items() if isinstance(answer, dict) else enumerate(answer)
+    return [entry for key, value in items for entry in _name_entries(value, f"{name}[{key!r}]")]
 
 
 def to_builtin(answer: Any) -> Any:

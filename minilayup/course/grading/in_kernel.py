@@ -3,7 +3,7 @@
 An answer that passes a ``check`` call earns its point, whatever later cells do. Otherwise, it is checked after the last
 cell. The answer is then the last value other than the stub that its variable held after a cell, or else the value
 passed to ``check``, so moved cells or a leftover stub cost no points. It is also copied when it is assigned, so a later
-experiment that modifies it in place costs none either.
+experiment that modifies it in place costs none either. A partly filled answer counts only if there is no complete one.
 """
 
 from __future__ import annotations
@@ -52,6 +52,7 @@ class AnswerCollector:
         self.enforce_parameters = enforce_parameters
         self.from_variables: dict[str, Any] = {}
         self.from_checks: dict[str, Any] = {}
+        self.incomplete: dict[str, Any] = {}
         self.copies: dict[str, Any] = {}
         self.passed: dict[str, Verdict] = {}
 
@@ -67,18 +68,29 @@ class AnswerCollector:
         """Record the value of each ``answer_*`` variable that no longer holds its stub."""
         for id in self.lesson.exercises:
             answer = self.shell.user_ns.get(_name_variable(id), ...)
-            if not is_untouched(answer) and answer is not self.from_variables.get(id):
+            if is_untouched(answer):
+                self._record_incomplete(id, answer)
+            elif answer is not self.from_variables.get(id):
                 self.from_variables[id] = answer
                 self.copies[id] = to_builtin(answer)
 
     def on_check(self, id: str, answer: Any) -> None:
         """Replace `Lesson.check`: record the answer and, until one has passed, check it."""
-        if id in self.lesson.exercises and id not in self.passed and not is_untouched(answer):
+        if id not in self.lesson.exercises or id in self.passed:
+            return
+        if is_untouched(answer):
+            self._record_incomplete(id, answer)
+        else:
             self.from_checks[id] = answer
             lesson = self.lesson if self.enforce_parameters else self._find_notebook_lesson()
             verdict = lesson.exercises[id].grade(answer)
             if verdict.passed:
                 self.passed[id] = verdict
+
+    def _record_incomplete(self, id: str, answer: Any) -> None:
+        """Keep a partly filled answer, so that the feedback can name its missing entries."""
+        if self.lesson.exercises[id].grade(answer).tried:
+            self.incomplete[id] = answer
 
     def _find_notebook_lesson(self) -> Lesson:
         opened = [value for value in self.shell.user_ns.values() if isinstance(value, Lesson)]
@@ -98,7 +110,7 @@ class AnswerCollector:
 
     def judge(self, id: str) -> None:
         """Check the answer to one exercise and write the verdict to ``<id>.json``."""
-        answer = self.from_variables.get(id, self.from_checks.get(id, ...))
+        answer = (self.incomplete | self.from_checks | self.from_variables).get(id, ...)
         exercise = self.lesson.exercises[id]
         verdict = self.passed.get(id) or exercise.grade(answer)
         if not verdict.passed and id in self.copies and _is_modified(to_builtin(answer), self.copies[id]):

@@ -85,6 +85,8 @@ def require_number(answer: Any, hint: str) -> None:
 
 def require_keys(answer: Any, keys: Collection[str], hint: str) -> None:
     """Raise `Problem` unless an answer is a dict with exactly these keys."""
+    if isinstance(answer, dict) and (missing := [repr(key) for key in keys if key not in answer]):
+        raise Problem(f"no value for {', '.join(sorted(missing))} in {answer!r}", hint)
     if not isinstance(answer, dict) or set(answer) != set(keys):
         raise Problem(repr(answer), hint)
 

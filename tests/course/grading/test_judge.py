@@ -11,6 +11,7 @@ import psutil
 import pytest
 
 from minilayup.course.bundled import lesson_folder, notebook, shipped_notebooks
+from minilayup.course.grading.hints import anonymize_hint
 from minilayup.course.grading.judge import EnvironmentFailed, SetupFailed, judge
 from minilayup.course.grading.records import MISMATCH_NOTE
 from minilayup.course.grading.sandbox import TAG_VARIABLE, get_tag_prefix
@@ -95,6 +96,21 @@ def test_modifying_an_answer_in_place_costs_no_point():
     assert list_passed(judge("05", experiment)) == ["05.1"]
     correction = [f"answer_05_1 = {wrong}", "check('05.1', answer_05_1)", "answer_05_1['layer'] = 314000"]
     assert list_passed(judge("05", correction)) == ["05.1"]
+
+
+@forked
+def test_partly_filled_answer_is_reported_but_never_replaces_a_complete_one():
+    stub = read_cells("05")["stub-05-1"]
+    partial = "{'block': 358440, 'layer': ...}"
+    cells = [f"answer_05_1 = {partial}", stub, "check('05.3', {'offset': None, 'beta': 2})"]
+    verdicts = judge("05", cells).verdicts
+    assert verdicts["05.1"].yours == "no value for answer_05_1['layer']"
+    assert verdicts["05.3"].yours == "no value for answer_05_3['offset']"
+    assert anonymize_hint(verdicts["05.1"]) == verdicts["05.1"].hint
+    assert not verdicts["05.2"].tried
+
+    cells = [f"answer_05_1 = {partial}", "answer_05_1['layer'] = 314000", f"answer_05_1 = {partial}"]
+    assert list_passed(judge("05", cells)) == ["05.1"]
 
 
 @forked

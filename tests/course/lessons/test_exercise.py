@@ -6,6 +6,7 @@ import pytest
 
 import minilayup as lu
 from minilayup.course.exercise import Exercise, Verdict, is_untouched, locate_line
+from minilayup.course.lessons.checking import Problem, format_near, require_keys
 
 CALLING_EXERCISE = Exercise("00.1", "Call the answer", "repair", minutes=5, check=lambda answer: answer())
 
@@ -81,6 +82,48 @@ def test_unimplemented_function_is_not_an_attempt():
 @pytest.mark.parametrize("answer", [..., None, {"a": ...}, [], (1, ...), {}])
 def test_stubs_are_untouched(answer):
     assert is_untouched(answer)
+
+
+@pytest.mark.parametrize("answer", [..., None, {"a": ..., "b": (None, ...)}, [], {}, (..., ...)])
+def test_answer_without_any_value_is_not_an_attempt(answer):
+    assert not CALLING_EXERCISE.grade(answer).tried
+
+
+@pytest.mark.parametrize(
+    ("answer", "missing"),
+    [
+        ({"a": 0, "b": ..., "c": None}, "answer_00_1['b'], answer_00_1['c']"),
+        ((..., 0.1), "answer_00_1[0]"),
+        ({"4 cores": (1, ..., 2), "2 cores": []}, "answer_00_1['4 cores'][1], answer_00_1['2 cores']"),
+    ],
+)
+def test_partly_filled_answer_names_its_missing_entries(answer, missing):
+    verdict = CALLING_EXERCISE.grade(answer)
+    assert verdict.tried
+    assert not verdict.passed
+    assert verdict.yours == f"no value for {missing}"
+
+
+def test_omitted_keys_are_named():
+    with pytest.raises(Problem, match="no value for 'b', 'c' in"):
+        require_keys({"a": 1}, "abc", "Use the stub's keys.")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        ((0.6195, 0.62, 0, "%"), "61.95%"),
+        ((0.61999, 0.62, 0, "%"), "61.999%"),
+        ((0.55, 0.62, 0, "%"), "55%"),
+        ((40.02, 40), "40.02"),
+        ((9299.6, 9300), "9,299.6"),
+        ((0.1 + 0.2, 0.3, 1), "0.3"),
+        ((float("inf"), 40), "inf"),
+        ((float("nan"), 40), "nan"),
+    ],
+)
+def test_number_gets_the_decimals_that_distinguish_it_from_its_limit(arguments, text):
+    assert format_near(*arguments) == text
 
 
 @pytest.mark.parametrize("answer", [0, "", False, [1], {"a": 0}])
