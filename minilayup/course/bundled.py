@@ -226,4 +226,18 @@ def _redirect_markdown(path: str, text: str, paths: list[str]) -> str:
         relative = posixpath.relpath(_place(target), posixpath.dirname(_place(path)) or ".")
         return f"[{link[1]}]({relative}{link[3] or ''})"
 
-    return RELATIVE_LINK.sub(redirect, text)
+    redirected = RELATIVE_LINK.sub(redirect, text)
+    return _add_anchors(redirected) if is_reference else redirected
+
+
+def _add_anchors(page: str) -> str:
+    """Give each heading the anchor that it has on GitHub, which the links use. JupyterLab derives another one."""
+    from markdown_it import MarkdownIt
+
+    lines = page.split("\n")
+    for token in MarkdownIt().parse(page):
+        if token.type == "heading_open" and token.map:
+            heading = lines[token.map[0]]
+            anchor = re.sub(r"[^\w -]", "", heading).strip().lower().replace(" ", "-")
+            lines[token.map[0]] = f'<a id="{anchor}"></a>\n\n{heading}'
+    return "\n".join(lines)

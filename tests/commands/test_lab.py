@@ -428,6 +428,28 @@ def test_folder_of_a_checkout_has_working_links_and_solutions_only_through_revea
     assert "answer_04_1 = " in capsys.readouterr().out
 
 
+@pytest.mark.slow
+def test_copies_of_the_manual_have_an_anchor_for_every_link_to_a_section(tmp_path):
+    folder = bundled.lesson_folder(tmp_path)
+    links = [
+        (file.parent / path if path else file, anchor)
+        for file in [*folder.glob("*.ipynb"), *folder.rglob("*.md")]
+        for path, anchor in re.findall(r"\]\(([\w./-]*)#([^)\s]+)\)", file.read_text("utf-8"))
+    ]
+    assert len(links) > 18
+    for page, anchor in links:
+        assert re.search(rf'<a id="{anchor}"></a>\n\n#', page.read_text("utf-8")), (page, anchor)
+
+
+def test_only_headings_of_the_manual_get_anchors(course):
+    page = "# Time to DDP's `loss`\n\n```sh\n# A comment\n```\n"
+    (course.clone / "guide.md").write_text(page)
+    (course.tracked / "notes.md").write_text("# Mine\n[a](../guide.md#time-to-ddps-loss)")
+    bundled.lesson_folder()
+    assert course.read("reference/guide.md") == f'<a id="time-to-ddps-loss"></a>\n\n{page}'
+    assert course.read("notes.md") == "# Mine\n[a](reference/guide.md#time-to-ddps-loss)"
+
+
 def test_unwritable_folder_is_rejected(installed: Path) -> None:
     (installed / "file").write_text("in the way")
     with pytest.raises(ArgumentError, match="cannot be written to"):
