@@ -11,10 +11,9 @@ from torch import Tensor, nn
 from torch.optim.sgd import sgd  # The SGD class would import the compiler, which takes seconds.
 
 from ... import models, tasks
-from ...experiments.flops import count_flops
 from ...experiments.footprint import live_activations
 from ..exercise import Asked, Exercise, Mistake, are_counts, is_number
-from .checking import Problem, expects, flatten, is_within, require_function
+from .checking import Problem, expects, flatten, format_near, is_close, is_within, require_function
 
 # -- 01.1: Peak activation memory --------------------------------------------------------------------------------------
 
@@ -58,15 +57,20 @@ def _check_peak_memory(answer: Any, width: float, batch: float) -> str:
         return yours
 
     shared_hint = "A ReLU's output and the next layer's input are the same piece of memory."
+    loss_hint = "For the size of the tensor that the loss saves, see the last line of the table."
     input_hint = "Tensors that exist before the forward pass do not count as activations."
     mistakes = [
         Mistake(2 * relus + loss + images, "the batch too, and every ReLU output twice", f"{shared_hint} {input_hint}"),
         Mistake(2 * relus + loss, "every ReLU output twice", shared_hint),
-        Mistake(2 * relus, "every ReLU output twice, without the loss", f"{shared_hint} The loss also saves a tensor."),
-        Mistake(2 * (relus + loss), "everything twice", f"{shared_hint} A linear layer does not save its output."),
-        Mistake(relus, "only the hidden layers", "The loss also saves a tensor: see the last line of the table."),
+        Mistake(2 * relus, "every ReLU output twice, without the loss", f"{shared_hint} {loss_hint}"),
+        Mistake(
+            2 * (relus + loss),
+            "everything twice, or 8 bytes per element",
+            f"{shared_hint} A linear layer does not save its output, and a float32 takes 4 bytes.",
+        ),
+        Mistake(relus, "only the hidden layers", loss_hint),
         Mistake(relus + loss + images, "the batch too", input_hint),
-        Mistake(relus + images, "the batch too, without the loss", f"{input_hint} The loss also saves a tensor."),
+        Mistake(relus + images, "the batch too, without the loss", f"{input_hint} {loss_hint}"),
         Mistake(relus + loss + weights, "the weights too", input_hint),
         Mistake(weights, "only the weights", input_hint),
         Mistake(correct / FLOAT_BYTES, "elements instead of bytes", "A float32 takes 4 bytes."),
@@ -76,54 +80,45 @@ def _check_peak_memory(answer: Any, width: float, batch: float) -> str:
     ]
     nearest = min(mistakes, key=lambda mistake: abs(answer - mistake.answer))
     if is_within(answer, nearest.answer, 0.01):
-        raise Problem(f"{yours}, which counts {nearest.description}", nearest.hint)
+        raise Problem(f"{yours}, about as much as if you count {nearest.description}", nearest.hint)
 
     factor = max(answer, correct) / max(1, min(answer, correct))
     direction = "too high" if answer > correct else "too low"
     hint = "List the saved tensors, and count each one once: batch size × features × 4 bytes."
-    raise Problem(f"{yours}, {direction} by a factor of {factor:.2f}", hint)
+    raise Problem(f"{yours}, {direction} by a factor of {format_near(factor, 1.01, 2)}", hint)
 
 
 # -- 01.2: Repairing SGD -----------------------------------------------------------------------------------------------
 
 Train = Callable[..., Any]
-LR = 0.1
+LR = 0.13  # An unusual value exposes an answer that ignores its lr argument.
 
 
-class _Quadratic(nn.Module):
-    """A model that outputs a quadratic loss centered on the batch, so each batch gives another gradient direction."""
+def _create_model() -> nn.Module:
+    """Return a module with three parameters, of which two have the same shape."""
+    values = [[1.0, -2.0, 0.5], [0.7], [-0.4, 0.9, 1.6]]
+    return nn.ParameterList(torch.tensor(value, dtype=torch.float64) for value in values)
 
-    def __init__(self) -> None:
-        super().__init__()
-        self.w = nn.Parameter(torch.tensor([1.0, -2.0, 0.5], dtype=torch.float64))
-        self.b = nn.Parameter(torch.tensor([0.7], dtype=torch.float64))
 
-    def forward(self, batch: Tensor) -> Tensor:
-        h = torch.tensor([1.0, 0.5, 0.25], dtype=torch.float64)
-        return 0.5 * ((h * (self.w - batch)) ** 2).sum() + 0.5 * ((self.b - batch[0]) ** 2).sum()
+def _compute_loss(model: nn.Module, batch: Tensor) -> Tensor:
+    """Return a quadratic loss centered on the batch, so that each batch gives another gradient direction."""
+    return (torch.linspace(0.5, 0.1, 7) * (flatten(model.parameters()) - batch) ** 2).sum()
 
 
 def _batches(steps: int) -> list[Tensor]:
     generator = torch.Generator().manual_seed(1)
-    return [torch.randn(3, dtype=torch.float64, generator=generator) for _ in range(steps)]
-
-
-def _weights(model: nn.Module) -> Tensor:
-    return flatten(model.parameters()).detach()
+    return [torch.randn(7, dtype=torch.float64, generator=generator) for _ in range(steps)]
 
 
 def _trajectory(train: Train, case: _Case) -> list[Tensor]:
-    """Run a training loop and return the weights at each evaluation of the loss, and after the last step."""
-    model = _Quadratic()
-    trajectory = []
+    """Return the initial weights, and those after each step of a training loop.
 
-    def loss(module: nn.Module, batch: Tensor) -> Tensor:
-        trajectory.append(_weights(model))
-        value: Tensor = module(batch)
-        return value
-
-    train(model, loss, _batches(case.steps), LR, case.momentum, case.weight_decay)
-    return [*trajectory, _weights(model)]
+    Each step count has a separate run, so that it does not matter how often the loop evaluates the loss.
+    """
+    models = [_create_model() for _ in range(case.steps + 1)]
+    for steps, model in enumerate(models[1:], start=1):
+        train(model, _compute_loss, _batches(steps), LR, case.momentum, case.weight_decay)
+    return [flatten(model.parameters()).detach() for model in models]
 
 
 def _reference_sgd(
@@ -206,7 +201,7 @@ CASES = [
             Mistake(
                 _reference_sgd(lr=lambda settings: -settings["lr"]),
                 "the update goes uphill",
-                "Subtract the gradient to reduce the loss.",
+                "Follow the sign from the gradient to the update, which must point against the gradient.",
             ),
         ],
     ),
@@ -224,7 +219,7 @@ CASES = [
             Mistake(
                 _reference_sgd(weight_decay=lambda settings: 0.0),
                 "no weight decay is applied",
-                "Use the weight_decay argument when you compute g.",
+                "Follow the weight_decay argument through g and the velocity to the update.",
             ),
         ],
     ),
@@ -237,7 +232,8 @@ CASES = [
             Mistake(
                 _reference_sgd(momentum=lambda settings: 0.0),
                 "no momentum is applied",
-                "What fraction of the previous velocity should carry over to this step?",
+                "The previous velocity has no effect on the update. Follow v from one step into the next. Note that "
+                "`v = …` rebinds a name, whereas an operation in place changes the stored tensor.",
             ),
             Mistake(
                 _reference_sgd(dampening=lambda settings: settings["momentum"]),
@@ -294,20 +290,19 @@ def _check_sgd(answer: Any) -> str:
 
 def _first_deviation(actual: list[Tensor], reference: list[Tensor]) -> tuple[int, str, str] | None:
     """Return (step, description, hint) for the first step at which two weight trajectories differ, or None."""
-    if len(actual) != len(reference):
-        hint = "Take exactly one step per batch."
-        return len(actual), f"{len(actual) - 1} of {len(reference) - 1} batches were used", hint
-
     for step in range(1, len(reference)):
-        if torch.allclose(actual[step], reference[step], rtol=1e-9, atol=1e-12):
+        if is_close(actual[step], reference[step]):
             continue
         update = actual[step] - actual[step - 1]
         correct_update = reference[step] - reference[step - 1]
         if not update.any():
-            hint = "Is the velocity still zero when you apply it? Do you update the parameter itself, in place?"
+            hint = (
+                "Either this step is zero, for example because the velocity is still zero when it is applied, or it "
+                "does not reach the parameter. `p = …` rebinds a name instead of changing the tensor in place."
+            )
             return step, "the weights do not change", hint
         ratio = float(update @ correct_update / (correct_update @ correct_update))
-        description = f"projected onto the correct direction, the update is {ratio:.2f} times the correct one"
+        description = f"along the correct direction, the update is {format_near(ratio, 1, 2)} times the correct one"
         return step, description, "Work through one step on paper: gradient, weight decay, velocity, update."
     return None
 
@@ -316,7 +311,6 @@ def _first_deviation(actual: list[Tensor], reference: list[Tensor]) -> tuple[int
 
 MIN_BETA = 1.85
 MAX_BYTES = 1_250_000
-MAX_WEIGHTS = 15_000_000
 
 
 @expects(
@@ -329,17 +323,14 @@ def _check_mlp_design(answer: Any) -> str:
     The answer is (layer width, number of hidden layers). It passes if the ratio of backward to forward FLOPs is at
     least `MIN_BETA` and the activations take at most `MAX_BYTES` at batch size 64.
     """
-    if not are_counts(answer, 2) or answer[1] > 200:
-        raise Problem(f"{answer!r}", "Enter two integers (width, hidden), with hidden at most 200.")
+    if not are_counts(answer, 2):
+        raise Problem(f"{answer!r}", "Enter two positive integers (width, hidden).")
 
+    # These equal the results of count_flops and live_activations, which take too long for thousands of layers.
     width, hidden = answer
-    if INPUTS * width + (hidden - 1) * width**2 > MAX_WEIGHTS:
-        raise Problem(f"more than {MAX_WEIGHTS:,} weights", "That model is too large to test. Start near (256, 3).")
-
-    task = _mlp_task(width, hidden)
-    beta = count_flops(task, task.model(), _batch(64)).beta
-    peak = live_activations(task, task.model(), _batch(64)).peak
-    yours = f"a FLOP ratio of {beta:.3f} and {peak:,} bytes of activations"
+    beta = 2 - INPUTS / (INPUTS + (hidden - 1) * width + CLASSES)
+    peak = FLOAT_BYTES * (64 * (hidden * width + CLASSES) + 1)
+    yours = f"a FLOP ratio of {format_near(beta, MIN_BETA, 3)} and {peak:,} bytes of activations"
     if peak > MAX_BYTES:
         hint = "The activations need too much memory. They grow with width × hidden, and the weights do not count."
         raise Problem(yours, hint)

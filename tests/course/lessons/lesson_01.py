@@ -103,6 +103,23 @@ def one_batch(model: Any, loss: Any, batches: Any, *settings: float) -> None:
     buggy_sgd()(model, loss, batches[:1], *settings)
 
 
+def short_sgd(key: Any = id, dtype: Any = None, rebinds_velocity: bool = False, fixed_lr: float = 0) -> Any:
+    """Return an SGD loop that stores its velocities in ``dtype``, under ``key(parameter)``. The default is correct."""
+
+    def train(model: Any, loss: Any, batches: Any, lr: float, momentum: float, weight_decay: float) -> None:
+        velocity = {key(p): torch.zeros_like(p, dtype=dtype) for p in model.parameters()}
+        for batch in batches:
+            model.zero_grad()
+            loss(model, batch).backward()
+            for p in model.parameters():
+                v = momentum * velocity[key(p)] + p.grad + weight_decay * p.data
+                if not rebinds_velocity:
+                    velocity[key(p)].copy_(v)
+                p.data -= (fixed_lr or lr) * v
+
+    return train
+
+
 MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
     "01.1": {
         "memory of the ReLU and of the layer after it is counted twice": (209_920, "same piece"),
@@ -116,6 +133,7 @@ MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
         "numbers, not bytes": (26_880, "4 bytes"),
         "one image": (840, "whole batch"),
         "kilobytes": (107.5, "answer in bytes"),
+        "just outside the tolerance": (108_700, "factor of 1.011"),
         "a guess": (150_000, "too high"),
     },
     "01.2": {
@@ -131,15 +149,20 @@ MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
         "half the rate": (buggy_sgd(rate=0.5), "0.50 times"),
         "uphill": (buggy_sgd(rate=-1), "uphill"),
         "a new tensor instead of the parameter": (rebinds, "in place"),
-        "one step, not one a batch": (one_batch, "1 of 3 batches"),
+        "a new tensor instead of the velocity": (short_sgd(rebinds_velocity=True), "rebinds a name"),
+        "a fixed learning rate": (short_sgd(fixed_lr=0.1), "times the correct one"),
+        "one velocity for all weights of a shape": (short_sgd(key=lambda p: p.shape), "with momentum only"),
+        "almost the right rate": (buggy_sgd(rate=1.001), "1.001 times"),
+        "one step, not one a batch": (one_batch, "step 2: the weights do not change"),
         "a path instead of a function": ([1.0], "not a function"),
     },
     "01.3": {
         "the network of the figure": ((256, 3), "first layer"),
         "too wide": ((2048, 4), "memory"),
         "shallow and as wide as memory allows": ((1500, 3), "first layer"),
-        "swapped values": ((19, 256), "hidden at most 200"),
+        "just below the ratio": ((442, 11), "1.8496"),
+        "no hidden layer": ((256, 0), "positive integers"),
         "too deep": ((256, 40), "memory"),
-        "far too large": ((100_000, 3), "too large"),
+        "far too large": ((100_000, 3), "memory"),
     },
 }
