@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any, NamedTuple
 
@@ -151,6 +152,7 @@ def _check_throughput(answer: Any, rows: float, seconds: float, slow_2: float, s
 
 # -- 02.2 --------------------------------------------------------------------------------------------------------------
 LR = 0.3
+Sizes = Sequence[Sequence[int]]  # Batch sizes, indexed as [step][worker].
 Worker = Callable[[int, nn.Module, list[Batch], list[Any], Callable[[], None], float], None]
 
 
@@ -160,73 +162,58 @@ def _initial_model() -> nn.Module:
         return nn.Sequential(nn.Linear(5, 6), nn.Tanh(), nn.Linear(6, 4)).double()
 
 
-def _make_batches(sizes: Sequence[int], rounds: int) -> list[list[Batch]]:
-    """Return random batches indexed as [worker][round], given each worker's batch size."""
+def _make_batches(sizes: Sizes, dtype: torch.dtype = torch.float64) -> list[list[Batch]]:
+    """Return random batches of the given sizes, indexed as [step][worker]. Their values do not depend on ``dtype``."""
     with seeded(3):
-        return [
-            [(torch.randn(size, 5, dtype=torch.float64), torch.randint(4, (size,))) for _ in range(rounds)]
-            for size in sizes
-        ]
+        return [[(torch.randn(size, 5).to(dtype), torch.randint(4, (size,))) for size in step] for step in sizes]
 
 
-def _train(worker: Worker, sizes: Sequence[int], rounds: int, delays: Sequence[float]) -> tuple[list[nn.Module], Any]:
+def _train(worker: Worker, case: _Case, dtype: torch.dtype) -> tuple[list[nn.Module], Any]:
     """Run a student's worker function on the virtual clock, where a forward pass takes one second.
 
     Args:
         worker: The student's function.
-        sizes: The batch size of each worker.
-        rounds: The number of batches per worker.
-        delays: The virtual seconds that each worker takes to wake up after the barrier opens.
+        case: The test case.
+        dtype: The precision of the replicas and inputs during training.
 
     Returns:
-        The replicas, and the number of barrier calls of each worker.
+        The replicas in float64, and the number of barrier calls of each worker.
 
     Raises:
         ProgramError: If a worker raises an exception or the workers deadlock.
     """
     clock = VirtualClock()
-    count = len(sizes)
-    replicas = [_initial_model() for _ in sizes]
+    count = len(case.delays)
+    replicas = [_initial_model().to(dtype) for _ in case.delays]
     board = [None] * count
     barrier_calls = [0] * count
-    batches = _make_batches(sizes, rounds)
+    batches = [list(shard) for shard in zip(*_make_batches(case.sizes, dtype))]
     barrier = clock.barrier(count)
 
     def meet(i: int) -> None:
         barrier_calls[i] += 1
         barrier.wait()
-        clock.sleep(delays[i])
+        clock.sleep(case.delays[i])
 
     for replica in replicas:
         replica.register_forward_pre_hook(lambda module, inputs: clock.sleep(1.0))
 
     bodies = [partial(worker, i, replicas[i], batches[i], board, partial(meet, i), LR) for i in range(count)]
     clock.run([Program(i, body, index=i) for i, body in enumerate(bodies)])
-    return replicas, barrier_calls
+    return [replica.double() for replica in replicas], barrier_calls
 
 
-def _train_reference(reduction: str, sizes: Sequence[int], rounds: int) -> nn.Module:
+def _train_reference(weigh: Callable[[Tensor], Tensor], sizes: Sizes) -> nn.Module:
     """Train a single model on the batches of all workers, as a reference for the student's replicas.
 
     Args:
-        reduction: "concatenate" trains on one large batch, which is correct. "sum", "mean" and "weighted sum" combine
-            the workers' losses in ways that students commonly get wrong.
-        sizes: The batch size of each worker.
-        rounds: The number of batches per worker.
+        weigh: A function from the batch sizes of a step to the coefficients of the workers' mean losses.
+        sizes: The batch sizes of all steps.
     """
     model = _initial_model()
-    for batches in zip(*_make_batches(sizes, rounds)):
-        if reduction == "concatenate":
-            x, y = (torch.cat(parts) for parts in zip(*batches))
-            loss = F.cross_entropy(model(x), y)
-        else:
-            losses = [F.cross_entropy(model(x), y) for x, y in batches]
-            weights = {
-                "sum": [1.0] * len(sizes),
-                "mean": [1 / len(sizes)] * len(sizes),
-                "weighted sum": [float(len(y)) for _, y in batches],
-            }[reduction]
-            loss = torch.stack([weight * worker_loss for weight, worker_loss in zip(weights, losses)]).sum()
+    for step, batches in zip(sizes, _make_batches(sizes)):
+        losses = torch.stack([F.cross_entropy(model(x), y) for x, y in batches])
+        loss = weigh(losses.new_tensor(step)) @ losses
         gradients = torch.autograd.grad(loss, list(model.parameters()))
         with torch.no_grad():
             for parameter, gradient in zip(model.parameters(), gradients):
@@ -235,75 +222,77 @@ def _train_reference(reduction: str, sizes: Sequence[int], rounds: int) -> nn.Mo
 
 
 class _Case(NamedTuple):
-    """A test case of exercise 02.2: the arguments of `_train`, and the feedback for an answer that fails it."""
+    """A test case of exercise 02.2.
 
-    sizes: Sequence[int]
-    rounds: int
+    Attributes:
+        sizes: The batch sizes of all steps.
+        delays: The virtual seconds that each worker takes to wake up after the barrier opens.
+        name: The description of the case in a verdict.
+        hint: Advice that points to what this case adds to the earlier ones, which the answer has passed.
+    """
+
+    sizes: Sizes
     delays: Sequence[float]
     name: str
-    description: str
     hint: str
 
 
-_is_close = partial(has_same_weights, within=1e-9)  # The order of summation differs.
+_is_close = partial(has_same_weights, within=1e-5)  # Rounding in float32 is below 1e-6, and mistakes are above 1e-3.
 NO_DELAYS = (0.0, 0.0, 0.0)
 WRONG_REDUCTIONS = [
     Mistake(
-        "sum",
+        torch.ones_like,
         "the gradients are summed, not averaged",
         "A sum multiplies the effective learning rate by the number of workers.",
     ),
     Mistake(
-        "weighted sum",
+        lambda sizes: sizes,
         "the gradients are multiplied by their batch sizes, but not normalized",
         "The coefficients of the gradients must add up to 1.",
     ),
     Mistake(
-        "mean",
+        lambda sizes: torch.ones_like(sizes) / len(sizes),
         "the mean is unweighted, so a sample in a small batch counts more than one in a large batch",
-        "Every sample must count equally. Workers may store more than their gradients in board.",
+        "Every sample must count equally, so a gradient's coefficient depends on the number of samples behind it.",
     ),
 ]
 CASES = [
     _Case(
-        sizes=(4, 4, 4),
-        rounds=1,
+        sizes=[(4, 4, 4)],
         delays=NO_DELAYS,
         name="three workers, equal batch sizes, one step",
-        description="the weights differ from those of one step on the global batch",
-        hint="Compare the update with the mean of the three gradients in board.",
+        hint="What coefficient does each sample's gradient have in your update, and what in the mean over 12 samples?",
     ),
     _Case(
-        sizes=(2, 4, 6),
-        rounds=1,
+        sizes=[(2, 4, 7)],
         delays=NO_DELAYS,
-        name="batches of 2, 4 and 6 samples",
-        description="the weights differ from those of one step on the global batch",
-        hint="What coefficient does each sample have in the mean loss over all 12 samples?",
+        name="batches of 2, 4 and 7 samples",
+        hint="What coefficient does each sample's gradient have in your update, and what in the mean over 13 samples?",
     ),
     _Case(
-        sizes=(4, 4, 4),
-        rounds=3,
+        sizes=[(4, 4, 4)] * 3,
         delays=NO_DELAYS,
         name="three steps",
-        description="the first step is correct, but later steps are not",
-        hint="What state carries over from the previous step?",
+        hint="A single step is correct. Follow the gradients and board from the end of one step into the next.",
     ),
     _Case(
-        sizes=(4, 4, 4),
-        rounds=3,
+        sizes=[(4, 4, 4)] * 3,
         delays=(2.5, 0.0, 0.0),
         name="worker 0 leaves the barrier 2.5 s after the others",
-        description="the replicas drift apart, because worker 0 reads gradients of the next step",
-        hint="Before a worker overwrites its gradient, how can it be sure that all workers have read it?",
+        hint="Without the delay, the weights are correct. What can the others read during the delay, and what can "
+        "they overwrite in their next step?",
     ),
     _Case(
-        sizes=(3, 1, 5),
-        rounds=4,
-        delays=(0.0, 3.5, 1.5),
-        name="unequal batch sizes and delayed workers",
-        description="each case works alone, but their combination fails",
-        hint="Everything that a worker reads from board must belong to the same step as the gradients.",
+        sizes=[(3, 1, 5), (3, 6, 2), (1, 2, 2)],
+        delays=NO_DELAYS,
+        name="batch sizes that change from step to step",
+        hint="A single step with unequal batches is correct. Which sizes enter the coefficients of the second step?",
+    ),
+    _Case(
+        sizes=[(3, 1, 5, 2), (2, 6, 1, 4), (7, 2, 3, 3), (1, 4, 2, 1)],
+        delays=(0.0, 3.5, 1.5, 0.5),
+        name="four workers with changing batch sizes and different delays",
+        hint="The cases with three workers pass. Does anything depend on their number, or on which of them is late?",
     ),
 ]
 
@@ -318,41 +307,44 @@ def _check_worker(answer: Any) -> str:
     require_function(answer)
 
     for case in CASES:
+        # The exercise names no precision, and a product of matrices fails if an answer assumes the other one.
+        with suppress(Problem):
+            _diagnose_worker(answer, case, torch.float64)
+            continue
         with in_case(case.name):
-            _diagnose_worker(answer, case)
+            _diagnose_worker(answer, case, torch.float32)
     return f"the same weights as with the global batch in all {len(CASES)} test cases"
 
 
-def _diagnose_worker(worker: Worker, case: _Case) -> None:
-    """Raise `Problem` if a student's worker function fails a test case."""
+def _diagnose_worker(worker: Worker, case: _Case, dtype: torch.dtype) -> None:
+    """Raise `Problem` if a student's worker function fails a test case in the given precision."""
     try:
-        replicas, barrier_calls = _train(worker, case.sizes, case.rounds, case.delays)
+        replicas, barrier_calls = _train(worker, case, dtype)
     except ProgramError as error:
         if isinstance(error.__cause__, Deadlock):
             hint = "Every worker must call meet() equally often, on every path through the loop."
             raise Problem("deadlock: some workers wait at a barrier that the others never reach", hint) from None
         verdict = explain_error(error)
-        raise Problem(
-            verdict.yours, f"Write to board before the barrier, and read from it afterward. {verdict.hint}".strip()
-        ) from None
+        raise Problem(verdict.yours, verdict.hint) from None
 
     if len(set(barrier_calls)) > 1:
         hint = "A worker that skips the barrier may read gradients that are missing or out of date."
         raise Problem(f"the workers call meet() unequally often: {barrier_calls}", hint)
     if all(_is_close(replica, _initial_model()) for replica in replicas):
-        raise Problem("the weights do not change", "Update the parameters in place.")
+        hint = "Either the step is zero, or it does not reach the parameters: `p = …` only rebinds a name."
+        raise Problem("the weights do not change", hint)
 
-    reference = _train_reference("concatenate", case.sizes, case.rounds)
+    reference = _train_reference(lambda sizes: sizes / sizes.sum(), case.sizes)
     if all(_is_close(replica, reference) for replica in replicas):
         return
 
     for mistake in WRONG_REDUCTIONS:
-        if _is_close(replicas[0], _train_reference(mistake.answer, case.sizes, case.rounds)):
+        if _is_close(replicas[0], _train_reference(mistake.answer, case.sizes)):
             raise Problem(mistake.description, mistake.hint)
 
-    if case.rounds == 1 and not _is_close(replicas[0], replicas[1]):
-        raise Problem("the replicas differ from each other", "Every worker must apply the gradients of all workers.")
-    raise Problem(case.description, case.hint)
+    is_equal = all(_is_close(replica, replicas[0]) for replica in replicas)
+    state = "are equal, but differ from the single model" if is_equal else "differ from each other"
+    raise Problem(f"the replicas {state}", case.hint)
 
 
 # -- 02.3 --------------------------------------------------------------------------------------------------------------

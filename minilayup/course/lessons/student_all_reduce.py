@@ -62,22 +62,22 @@ CASES = [
             Mistake(
                 {"mixing": [(0, 0), (0, 0)]},
                 "the weights do not change",
-                "Update the parameters of the given model in place, under torch.no_grad().",
+                "Either the step is zero, or it does not reach the given model: `p = …` only rebinds a name.",
             ),
             Mistake(
                 {"mixing": [(1, 1), (1, 1)]},
                 "the gradients are summed, not averaged",
-                "all_reduce computes a sum, so the step grows with the number of ranks. Scale the result in place.",
+                "all_reduce computes a sum. Follow its result to the update, which needs the mean over the ranks.",
             ),
             Mistake(
                 {"mixing": [(0.25, 0.25), (0.25, 0.25)]},
                 "the step is half as long as it should be",
-                "The gradients are divided by the world size twice. Scale either the loss or the gradients.",
+                "Count the divisions between the loss and the update. ReduceOp.AVG includes one by the world size.",
             ),
             Mistake(
                 {"mixing": [(-0.5, -0.5), (-0.5, -0.5)]},
                 "the update increases the loss",
-                "Subtract the averaged gradient from the weights.",
+                "Follow the sign from the gradient to the update, which must point against the gradient.",
             ),
             *(
                 Mistake(
@@ -123,7 +123,7 @@ CASES = [
             Mistake(
                 {"sources": (0, 1)},
                 "the replicas keep their initial difference",
-                "Equal updates keep replicas equal only if they start equal. Copy rank 0's weights before training.",
+                "Equal updates keep replicas equal only if they start equal. Rank 0's weights do not reach rank 1.",
             ),
             Mistake(
                 {"sources": (1, 1)},
@@ -190,7 +190,7 @@ def _diagnose(case: _Case, replicas: Sequence[Tensor], reference: Tensor) -> Non
             raise Problem(mistake.description, mistake.hint)
 
     if is_close(replicas[0], reference):
-        hint = "Both ranks need the result. reduce delivers it to one rank, and all_reduce to all of them."
+        hint = "Follow rank 1 through the function. Does it receive the same values as rank 0, and use them alike?"
         raise Problem("rank 0 is correct, but rank 1 is not", hint)
 
     parameters = dict(_create_model(0).named_parameters())
@@ -198,7 +198,7 @@ def _diagnose(case: _Case, replicas: Sequence[Tensor], reference: Tensor) -> Non
     parts = zip(parameters, replicas[0].split(sizes), reference.split(sizes))
     wrong = [name for name, actual, correct in parts if not is_close(actual, correct)]
     if len(wrong) < len(parameters):
-        raise Problem(f"only some parameters are wrong: {', '.join(wrong)}", "Treat every parameter in the same way.")
+        raise Problem(f"only some parameters are wrong: {', '.join(wrong)}", "How are these treated differently?")
 
     state = "are equal, but differ from the reference" if is_close(*replicas) else "differ from each other"
     raise Problem(f"the replicas {state}", case.hint)

@@ -99,6 +99,17 @@ def by_batch_size(sizes):
     return [size / sum(sizes) for size in sizes]
 
 
+def first_sizes_only(i, model, batches, board, meet, lr):
+    """Exchange the batch sizes only in the first step."""
+    seen = []
+
+    def weigh(sizes):
+        seen.append(sizes)
+        return by_batch_size(seen[0])
+
+    worker(weigh)(i, model, batches, board, meet, lr)
+
+
 def reads_too_early(i, model, batches, board, meet, lr):
     for x, y in batches:
         F.cross_entropy(model(x), y).backward()
@@ -150,7 +161,10 @@ MUTANTS = {
             "differ from each other",
         ),
         "one rank skips the barrier": (worker(by_batch_size, skips=True), "unequally often"),
-        "reads before the barrier": (reads_too_early, "before the barrier"),
+        "reads before the barrier": (reads_too_early, "first = board[0][0]"),
+        "the sizes of the first step": (first_sizes_only, "change from step to step"),
+        "exactly three workers": (worker(lambda sizes: by_batch_size(sizes[:3])), "four workers"),
+        "shares rounded to percent": (worker(lambda sizes: [round(s, 2) for s in by_batch_size(sizes)]), "coefficient"),
         "nothing is written": (worker(lambda sizes: [0.0] * len(sizes)), "do not change"),
         "a string": ("answer", "not a function"),
     },
