@@ -6,11 +6,12 @@ import inspect
 import random
 import threading
 import time
+from itertools import permutations
 from typing import Any
 
-from ..exercise import Asked, Exercise, Verdict, explain_error, is_number
+from ..exercise import TIMEOUT_HINT, Asked, Exercise, Verdict, explain_error, is_number
 from ..figures.interleaving import ETA, START, WRITES, interleave
-from .checking import Problem, expects, require_function, require_keys
+from .checking import Problem, expects, is_within, require_function, require_keys
 from .locking import Trial, Update
 
 ADD, STORE = WRITES
@@ -76,7 +77,7 @@ def _check_interleavings(answer: Any, start: float, moves: float) -> str:
             "stale": sum(step.staleness > 0 for step in writes),
             "w": steps[-1].w * start / START,
         }[quantity]
-        if value != correct:
+        if not is_within(value, correct, 1e-6):
             wrong.append(item)
 
     if not wrong:
@@ -92,7 +93,7 @@ def _check_interleavings(answer: Any, start: float, moves: float) -> str:
 # -- 03.2 --------------------------------------------------------------------------------------------------------------
 
 
-SCHEDULES = 40
+SCHEDULES = 40  # The number of random schedules.
 EXPECTED_UPDATE = "an update function without lost updates, stale updates, deadlock or unnecessary waiting"
 
 
@@ -117,8 +118,8 @@ def _check_locking(answer: Any) -> str | Verdict:
     thread.start()
     thread.join(30)  # The schedules take under a second unless the answer blocks forever.
     if not verdicts:
-        hint = "Use only the given locks. Restart the kernel to remove the blocked thread."
-        raise Problem("it blocks on something other than the given locks", hint)
+        hint = f"The check cannot interrupt a wait for anything but the given locks. Restart the kernel. {TIMEOUT_HINT}"
+        raise Problem("it is still running after 30 seconds", hint)
     return verdicts[0]
 
 
@@ -135,7 +136,7 @@ def _find_blocking_name(answer: Any) -> str:
 
 
 HINTS = {
-    "deadlock": "Each worker holds a lock that another one needs. In which order does each acquire its two locks?",
+    "deadlock": "Which locks does each worker hold while it waits, and in which order does it acquire them?",
     "unreleased lock": "Release every lock that you acquire.",
     "wrong number of computations": "Call compute(first, second) exactly once, with the values that you read.",
     "lost": "Another worker writes between your read and your write. Hold both locks from the read to the write.",
@@ -153,32 +154,39 @@ def _draw_pairs(rng: random.Random) -> list[tuple[int, int]]:
 @expects(EXPECTED_UPDATE)
 def _run_schedules(answer: Update) -> str | Verdict:
     """Test a student's update function for deadlocks, lost or stale updates and unnecessary waiting."""
+    rngs = map(random.Random, range(SCHEDULES))
+    schedules = [[_draw_pairs(rng) for _ in range(3)] for rng in rngs]
+    # Random schedules rarely close a cycle of waiting workers. Locks without one global order have a cycle of two or
+    # three, so start the workers of each such cycle at the same instant.
+    for cycle in (*permutations(range(4), 2), *permutations(range(4), 3)):
+        schedules.append([[(cycle[k - 1], j)] for k, j in enumerate(cycle)])
+
     updates = 0
     lost = 0
     stale = 0
-    for seed in range(SCHEDULES):
-        rng = random.Random(seed)
-        pairs = [_draw_pairs(rng) for _ in range(3)]
-        trial = Trial(answer, pairs, seed)
+    for number, pairs in enumerate(schedules):
+        trial = Trial(answer, pairs, seed=number if number < SCHEDULES else None)
         if trial.error is not None:
             return explain_error(trial.error)
         if trial.problem:
-            yours = f"{trial.problem} in schedule {seed} of {SCHEDULES}: {trial.details}"
+            yours = f"{trial.problem} in schedule {number + 1} of {len(schedules)}: {trial.details}"
             raise Problem(yours, HINTS[trial.problem])
         updates += trial.updates
         lost += trial.lost
         stale += trial.stale
 
-    if lost or stale:
-        yours = f"of {updates} weight updates in {SCHEDULES} schedules, {lost} are lost and {stale} are stale"
+    if stale:
+        yours = f"of {updates} weight updates in {len(schedules)} schedules, {lost} are lost and {stale} are stale"
         raise Problem(yours, HINTS["lost" if lost else "stale"])
+    if lost:
+        hint = "Follow the values of w[i] and w[j] through compute and back into w, both for i < j and for i > j."
+        raise Problem("no write is stale, but the weights end with wrong values", hint)
 
-    disjoint = Trial(answer, [[(0, 1)] * 5, [(3, 2)] * 5], seed=None)
-    if disjoint.seconds > 5.5:
-        yours = f"two workers that share no weight take {disjoint.seconds:g} virtual seconds instead of 5"
-        raise Problem(yours, HINTS["slow"])
+    for a, b, c, d in permutations(range(4)):
+        if Trial(answer, [[(a, b)], [(c, d)]], seed=None).seconds > 1.5:  # Each update takes about 1 s.
+            raise Problem(f"the updates {a, b} and {c, d} share no weight, but one waits for the other", HINTS["slow"])
 
-    return f"0 of {updates} updates are lost or stale in {SCHEDULES} schedules, and no worker waits unnecessarily"
+    return f"0 of {updates} updates are lost or stale in {len(schedules)} schedules, and no worker waits unnecessarily"
 
 
 # -- 03.3 --------------------------------------------------------------------------------------------------------------
@@ -192,15 +200,15 @@ def _check_worst_order(answer: Any) -> str:
     order loses more updates.
     """
     if not isinstance(answer, str) or sorted(answer) != ["A"] * 9 + ["B"] * 9:
-        yours = f"{answer!r}" if not isinstance(answer, str) else f"{answer.count('A')} A and {answer.count('B')} B"
-        raise Problem(yours, "Each thread makes three updates, which takes nine letters.")
+        hint = "Give a string of nine letters A and nine letters B, in upper case and without spaces."
+        raise Problem(repr(answer), hint)
 
     last = interleave(answer, STORE)[-1]
     lost = 6 - len(last.kept)
     hints = {
-        0: "Let one thread read before the other one writes.",
-        1: "Let a thread read early and write late.",
-        2: "Let a thread read early and write late.",
+        0: "An update is lost only if two updates overlap: both threads read before either one writes.",
+        1: "A late store erases all updates since its thread's read. How many can you fit in between?",
+        2: "A late store erases all updates since its thread's read. How many can you fit in between?",
         3: "Alternating loses as many. The copy that is stored last can itself result from an earlier late store.",
     }
     yours = f"{lost} of 6 updates are lost, w is {last.w:g}"

@@ -16,6 +16,8 @@ from ...runtime.threads import Clock, Deadlock, Program, ProgramError
 class Lock:
     """A lock for threads on the virtual clock, implemented as a queue with one token.
 
+    Other threads get to run after each `acquire` and `release`, as they may on a real machine.
+
     Attributes:
         holder: The thread that holds the lock, or None.
         waiting: The threads that are blocked on the lock.
@@ -28,13 +30,17 @@ class Lock:
         self.holder: Program | None = None
         self.waiting: list[Program] = []
 
-    def acquire(self) -> None:
-        """Acquire the lock, blocking until it is free."""
+    def acquire(self, *args: object, **kwargs: object) -> bool:
+        """Acquire the lock, blocking until it is free, and return True like `threading.Lock`."""
+        if args or kwargs:
+            raise TypeError("In this exercise, acquire() takes no arguments. It always waits until the lock is free.")
         program = self._clock.program
         self.waiting.append(program)
         self._tokens.get()
         self.waiting.remove(program)
         self.holder = program
+        self._clock.sleep(0)
+        return True
 
     def release(self) -> None:
         """Release the lock."""
@@ -42,6 +48,7 @@ class Lock:
             raise RuntimeError("A worker released a lock that it does not hold.")
         self.holder = None
         self._tokens.put("token")
+        self._clock.sleep(0.01)  # A waiting thread acquires its locks and reads before this one continues.
 
     def __enter__(self) -> None:
         self.acquire()
@@ -78,7 +85,7 @@ class Trial:
         details: A description of the problem.
         error: The exception that the student's function raised, or None.
         updates: The number of updates in the schedule.
-        lost: The number of updates missing from the final values.
+        lost: The number of updates by which the final values are off, summed over the numbers.
         stale: The number of writes computed from outdated values.
         seconds: The duration in virtual seconds.
     """
@@ -100,8 +107,10 @@ class Trial:
             self._record_error(error)
 
         self.seconds = self._clock.ended
-        self.updates = 2 * sum(map(len, pairs))
-        self.lost = self.updates + sum(self._numbers)  # Every update that survives subtracts 1.
+        touched = [k for updates in pairs for pair in updates for k in pair]
+        self.updates = len(touched)
+        # Every update that survives subtracts 1.
+        self.lost = sum(abs(number + touched.count(k)) for k, number in enumerate(self._numbers))
         self.stale = self._numbers.stale
 
     def _work(self, worker: int, pairs: Sequence[tuple[int, int]]) -> None:

@@ -100,6 +100,45 @@ def lock_around_the_write(i, j, w, locks, compute):
         locks[k].release()
 
 
+def write_after_release(i, j, w, locks, compute):
+    with locks[min(i, j)], locks[max(i, j)]:
+        first, second = compute(w[i], w[j])
+    w[i], w[j] = first, second
+
+
+def one_write_after_release(i, j, w, locks, compute):
+    low, high = sorted((i, j))
+    with locks[low]:
+        with locks[high]:
+            w[low], second = compute(w[low], w[high])
+        w[high] = second
+
+
+def swaps_the_weights(i, j, w, locks, compute):
+    low, high = sorted((i, j))
+    with locks[low], locks[high]:
+        w[i], w[j] = compute(w[low], w[high])
+
+
+def returns_the_result(i, j, w, locks, compute):
+    with locks[min(i, j)], locks[max(i, j)]:
+        return compute(w[i], w[j])
+
+
+def locks_the_range(i, j, w, locks, compute):
+    held = locks[min(i, j) : max(i, j) + 1]
+    for lock in held:
+        lock.acquire()
+    w[i], w[j] = compute(w[i], w[j])
+    for lock in held:
+        lock.release()
+
+
+def backs_off(i, j, w, locks, compute):
+    with locks[i]:
+        locks[j].acquire(timeout=0.5)
+
+
 def one_big_lock(i, j, w, locks, compute):
     locks[0].acquire()
     w[i], w[j] = compute(w[i], w[j])
@@ -147,6 +186,12 @@ MUTANTS = {
         "the GIL makes it safe: no locks": (no_locks, "lost"),
         "adding in place is enough": (in_place_without_locks, "stale"),
         "only the write is locked": (lock_around_the_write, "lost"),
+        "the write follows the release": (write_after_release, "between your read and your write"),
+        "one write follows the release": (one_write_after_release, "between your read and your write"),
+        "the weights are read in the order of the locks": (swaps_the_weights, "wrong values"),
+        "the result is returned instead of stored": (returns_the_result, "wrong values"),
+        "every lock from i to j": (locks_the_range, "one waits for the other"),
+        "a timeout": (backs_off, "takes no arguments"),
         "one lock for everything": (one_big_lock, "unnecessarily"),
         "a lock is not released": (never_released, "release every lock"),
         "with statements in argument order": (nested_in_argument_order, "deadlock"),
@@ -156,8 +201,9 @@ MUTANTS = {
     },
     "03.3": {
         "taking turns": ("AB" * 9, "late store"),
-        "one after the other": ("AAABBB" * 3, "before the other one writes"),
+        "one after the other": ("AAABBB" * 3, "before either one writes"),
         "one late store": ("A" + "B" * 9 + "A" * 8, "late store"),
         "too long": ("ABB" * 9, "nine letters"),
+        "spaces between the groups": ("A BBBBBB AA B AAAAAA BB", "without spaces"),
     },
 }
