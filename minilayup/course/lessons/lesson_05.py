@@ -141,7 +141,7 @@ def _check_middle_layers(answer: Any) -> str:
         hint = "Layer 8 gains if thread 2 reads it before the whole-model update. Start thread 2 later."
         raise Problem(f"{summary}, including the last one", hint)
     if len(gaining) < 3:
-        hint = "Gradients wait longer if the backward pass is longer. Raise beta, or start thread 2 a little earlier."
+        hint = "Gradients wait longer with a larger beta. The later thread 2 starts, the more reads follow the update."
         raise Problem(f"{summary}, which is too few", hint)
     return summary
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -10,12 +11,13 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...runtime.engines.process_state import seeded
-from ...runtime.memory import count_bytes
 from ..exercise import explain_error, has_same_weights
 from .checking import Problem, expects, in_case, require_function
 
-LR = 0.1
-MOMENTUM = 0.9
+# Unusual values expose an answer that ignores its arguments.
+LR = 0.13
+MOMENTUM = 0.8
+_is_close = partial(has_same_weights, within=1e-6)  # Rounding in float32 is below 1e-7, and mistakes are above 1e-4.
 
 
 class TiedNet(nn.Module):
@@ -40,7 +42,7 @@ Install = Callable[[nn.Module, float, int], None]
 
 def _train(
     install: Install | None, tied: bool, batches: int, parts: int, momentum: float = 0.0
-) -> tuple[nn.Module, int]:
+) -> tuple[nn.Module, bool]:
     """Train a `TiedNet` on fixed random data.
 
     Args:
@@ -51,24 +53,23 @@ def _train(
         momentum: The momentum of `torch.optim.SGD`.
 
     Returns:
-        The model, and the peak bytes held in ``.grad`` during the last backward pass.
-
-    Raises:
-        Problem: If ``install`` uses the wrong kind of hook.
+        The model, and whether the last backward pass completed a gradient before an earlier one was applied and freed.
     """
     with seeded(1):
         model = TiedNet(tied)
         x = torch.randn(batches, parts, 4, 6)
         y = torch.randint(8, (batches, parts, 4))
 
-    optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=momentum) if install is None else None
-    parameters = list(model.parameters())
-    live_bytes = [0]
+    optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=momentum)
+    before: dict[Tensor, Tensor] = {}  # Each parameter's value at the start of the backward pass.
+    completed: list[Tensor] = []
+    delays: list[bool] = []
 
     def on_gradient(leaf: Tensor) -> None:
-        live_bytes.append(count_bytes(p.grad for p in parameters))
+        delays.extend(p.grad is not None or p.equal(before[p]) for p in completed)
+        completed.append(leaf)
 
-    for parameter in parameters:
+    for parameter in model.parameters():
         parameter.register_post_accumulate_grad_hook(on_gradient)
 
     if install is not None:
@@ -76,38 +77,24 @@ def _train(
 
     for batch in range(batches):
         for part in range(parts):
-            del live_bytes[1:]
+            before = {p: p.clone() for p in model.parameters()}
+            completed.clear()
+            delays.clear()
             loss = F.cross_entropy(model(x[batch, part]), y[batch, part]) / parts
             loss.backward()
-        if optimizer is not None:
+        if install is None:
             optimizer.step()
             optimizer.zero_grad()
-    if any(p._backward_hooks for p in parameters):
-        raise Problem(
-            "uses register_hook, which runs before .grad is set",
-            "That hook receives the gradient, and its return value replaces it. "
-            "Use register_post_accumulate_grad_hook, which receives the parameter.",
-        )
-    return model, max(live_bytes)
-
-
-def _check_gradient_memory(install: Install, batches: int, mistake: str) -> str:
-    """Describe the peak gradient memory of a student's hooks, and report ``mistake`` if they free nothing early."""
-    model, peak = _train(install, tied=False, batches=batches, parts=1)
-    total = count_bytes(model.parameters())
-    if peak >= total:
-        raise Problem(mistake, "Update each parameter in its own hook, not all of them in the last hook.")
-    return f"at most {peak} of {total} bytes in .grad"
+    return model, any(delays)
 
 
 class _Case(NamedTuple):
-    """A test case of exercise 05.2: the arguments of `_train`, and the feedback for an answer that fails it."""
+    """A test case: the arguments of `_train`, and a hint that points to what it adds to the earlier cases."""
 
     tied: bool
     batches: int
     parts: int
     name: str
-    description: str
     hint: str
 
 
@@ -116,125 +103,106 @@ CASES = [
         tied=False,
         batches=1,
         parts=1,
-        name="one batch, no tied weight",
-        description="a single step already differs",
-        hint="Each parameter must change by -lr * gradient, exactly once.",
+        name="a single step",
+        hint="In the first step, a hook must add -lr times its own parameter's gradient. What does yours add?",
     ),
     _Case(
         tied=False,
-        batches=3,
+        batches=4,
         parts=1,
-        name="three batches",
-        description="the first step is correct, but later ones include the previous batch's gradient",
-        hint="A gradient must be freed after the update. Otherwise, the next backward() accumulates into it.",
+        name="four batches",
+        hint="The first step is correct. Follow whatever your hook keeps between calls into the later batches.",
     ),
     _Case(
         tied=True,
-        batches=1,
+        batches=4,
         parts=1,
         name="a tied weight",
-        description="the tied weight is updated twice",
-        hint="Two modules share this parameter, so a loop over the modules finds it twice. Give it one hook.",
+        hint="Here, two modules share one parameter. How many hooks does it get, and how often is it updated?",
     ),
     _Case(
         tied=False,
         batches=2,
         parts=3,
         name="batches of three micro-batches",
-        description="layers are updated before all micro-batches have been accumulated",
-        hint="The hook runs in every backward() call. In which one is the batch's gradient complete?",
+        hint="With parts=1, the weights are correct. Follow one parameter through six backward() calls: what is in "
+        "its .grad, when is it updated, and by how much?",
     ),
     _Case(
         tied=True,
         batches=3,
-        parts=2,
-        name="a tied weight and micro-batches together",
-        description="each works alone, but the combination does not",
-        hint="Count the hook calls per parameter, not per module.",
+        parts=5,
+        name="a tied weight and five micro-batches",
+        hint="A tied weight alone works, and so do three micro-batches. How many hooks run for the tied weight in "
+        "each backward() call, and in which call is it updated?",
     ),
 ]
 
 
-@expects("weights bitwise equal to torch.optim.SGD's, with each gradient applied and freed in backward()")
+@expects("the weights of torch.optim.SGD, with each gradient applied and freed in its own hook")
 def check_repaired_hook(answer: Any) -> str:
     """Check exercise 05.2, in which the student repairs hooks that apply SGD during the backward pass.
 
     The answer is a function ``(model, lr, parts)`` that installs the hooks, where ``parts`` counts micro-batches. It
-    passes if training matches `torch.optim.SGD` bit for bit, frees every gradient and never holds all gradients at
-    once.
+    passes if training matches `torch.optim.SGD` up to rounding, and each hook applies and frees its own gradient.
     """
     require_function(answer)
-
-    for case in CASES:
-        try:
-            model, _ = _train(answer, case.tied, case.batches, case.parts)
-        except NotImplementedError:
-            raise
-        except (RuntimeError, TypeError, AttributeError) as error:
-            verdict = explain_error(error)
-            hint = f"{case.hint} {verdict.hint}" if case.tied or case.parts > 1 else verdict.hint
-            raise Problem(f"{case.name}: {verdict.yours}", hint.strip()) from None
-
-        untrained, _ = _train(answer, case.tied, batches=0, parts=case.parts)
-        with in_case(case.name):
-            if has_same_weights(model, untrained):
-                hint = "Which line changes a parameter, and in which backward() call is it reached?"
-                raise Problem("no weight is ever updated", hint)
-
-            reference, _ = _train(None, case.tied, case.batches, case.parts)
-            if not has_same_weights(model, reference):
-                raise Problem(case.description, case.hint)
-            if any(p.grad is not None for p in model.parameters()):
-                hint = "The weights are correct, but no memory is saved. Set .grad to None after the update."
-                raise Problem("gradients are not freed after the update", hint)
-
-    memory = _check_gradient_memory(answer, batches=2, mistake="a whole-model update: all gradients exist at once")
-    return f"bitwise equal in {len(CASES)} cases; {memory}"
+    return _check_hooks(answer, CASES, momentum=0)
 
 
 @expects("the weights of torch.optim.SGD with momentum, with each gradient applied and freed in its own hook")
 def check_momentum_hook(answer: Any) -> str:
     """Check exercise 05.4, in which the student writes hooks that apply SGD with momentum in ``backward()``.
 
-    The answer is a function ``(model, lr, momentum)`` that installs the hooks. It passes if training matches
-    `torch.optim.SGD`, frees every gradient and never holds all gradients at once.
+    The answer is a function ``(model, lr, momentum)`` that installs the hooks. It passes under the conditions of
+    exercise 05.2, but without micro-batches.
     """
     require_function(answer)
-
-    def install(model: nn.Module, lr: float, parts: int) -> None:
-        answer(model, lr, MOMENTUM)
-
-    for tied, batches, case in ((False, 1, "one batch"), (False, 4, "four batches"), (True, 4, "a tied weight")):
-        model, _ = _train(install, tied, batches, parts=1)
-        with in_case(case):
-            _diagnose(model, tied, batches)
-
-    memory = _check_gradient_memory(install, batches=4, mistake="all gradients exist at once, as with optimizer.step()")
-    return f"the weights of torch.optim.SGD; {memory}"
+    cases = [case for case in CASES if case.parts == 1]
+    return _check_hooks(lambda model, lr, parts: answer(model, lr, MOMENTUM), cases, MOMENTUM)
 
 
-def _diagnose(model: nn.Module, tied: bool, batches: int) -> None:
-    """Raise `Problem` if a model trained by a student's hooks differs from one trained by SGD with momentum."""
+def _check_hooks(install: Install, cases: list[_Case], momentum: float) -> str:
+    """Raise `Problem` at the first test case that a student's hooks fail, or describe their success."""
+    for case in cases:
+        with in_case(case.name):
+            _diagnose(install, case, momentum)
+    return f"the weights of torch.optim.SGD in all {len(cases)} test cases, and no gradient outlives its hook"
 
-    def matches_sgd(momentum: float, batches: int) -> bool:
-        reference, _ = _train(None, tied, batches, parts=1, momentum=momentum)
-        return has_same_weights(model, reference, within=1e-6)
 
-    if matches_sgd(momentum=0, batches=0):
-        hint = "Register the hook, and update the parameter in place. `w = w - …` only rebinds a local name."
+def _diagnose(install: Install, case: _Case, momentum: float) -> None:
+    """Raise `Problem` if a student's hooks differ from SGD with this momentum, or apply or free a gradient late."""
+
+    def matches_sgd(batches: int, momentum: float) -> bool:
+        reference, _ = _train(None, case.tied, batches, case.parts, momentum)
+        return _is_close(model, reference)
+
+    try:
+        model, is_late = _train(install, case.tied, case.batches, case.parts)
+    except NotImplementedError:
+        raise
+    except (RuntimeError, TypeError, AttributeError) as error:
+        verdict = explain_error(error)
+        hint = f"{case.hint} {verdict.hint}" if case.tied or case.parts > 1 else verdict.hint
+        raise Problem(verdict.yours, hint.strip()) from None
+
+    if any(p._backward_hooks and p.grad is not None for p in model.parameters()):
+        raise Problem(
+            "uses register_hook, which runs before .grad is set",
+            "That hook receives the gradient, and its return value replaces it. "
+            "Use register_post_accumulate_grad_hook, which receives the parameter.",
+        )
+    if matches_sgd(batches=0, momentum=0):
+        hint = "Either the update is never reached, or its step is zero, or it rebinds a name, as `p = …` does."
         raise Problem("no weight is ever updated", hint)
+    if not matches_sgd(case.batches, momentum):
+        if matches_sgd(case.batches, momentum=0):
+            hint = "The previous v has no effect on the update. Follow it from one call of the hook into the next."
+            raise Problem("the result is that of SGD without momentum", hint)
+        raise Problem("the weights differ from those of torch.optim.SGD", case.hint)
     if any(p.grad is not None for p in model.parameters()):
-        raise Problem(
-            "gradients remain after the backward pass", "Set .grad to None, or the next backward() adds to it."
-        )
-    if matches_sgd(MOMENTUM, batches):
-        return
-    if batches == 1:
-        raise Problem(
-            "the first step already differs", "After the first step, each v equals its own parameter's gradient."
-        )
-    if matches_sgd(momentum=0, batches=batches):
-        raise Problem("the result is that of SGD without momentum", "Keep each v between batches, outside the hook.")
-    raise Problem(
-        "the first step is correct, but later ones are not", "Store a separate v for each parameter, and update it."
-    )
+        hint = "The weights are correct, but a gradient's memory is freed only when its .grad becomes None."
+        raise Problem("gradients remain after the backward pass", hint)
+    if is_late:
+        hint = "The weights are correct, but each parameter must be updated, and its gradient freed, in its own hook."
+        raise Problem("a parameter's update or its gradient waits for another parameter's hook", hint)

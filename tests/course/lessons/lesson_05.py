@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import statistics
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -211,6 +212,48 @@ def halved_learning_rate(model: nn.Module, lr: float, parts: int) -> None:
     at_each_micro_batch(model, lr / 2, parts)
 
 
+def counting(
+    step: Any = lambda p, lr, parts: p.add_(p.grad, alpha=-lr),
+    is_due: Any = lambda calls, parts: calls % parts == 0,
+    per_module: bool = False,
+) -> Any:
+    """Return an answer to exercise 05.2 that counts each parameter's hook calls. The default is correct."""
+
+    def install(model: nn.Module, lr: float, parts: int) -> None:
+        calls: Counter[Any] = Counter()
+
+        @torch.no_grad()
+        def hook(p: Any) -> None:
+            if p.grad is None:
+                return
+            calls[p] += 1
+            if is_due(calls[p], parts):
+                step(p, lr, parts)
+                p.grad = None
+
+        for _, p in model.named_parameters(remove_duplicate=not per_module):
+            p.register_post_accumulate_grad_hook(hook)
+
+    return install
+
+
+def deferred(count: int) -> Any:
+    """Return an answer that frees each .grad in its hook, but applies the steps in groups of ``count``."""
+
+    def install(model: nn.Module, lr: float, parts: int) -> None:
+        steps = []
+
+        def step(p: Any, lr: float, parts: int) -> None:
+            steps.append((p, lr * p.grad))
+            if len(steps) == count or p is next(model.parameters()):
+                while steps:
+                    torch.Tensor.sub_(*steps.pop())
+
+        counting(step)(model, lr, parts)
+
+    return install
+
+
 # -- 05.4: with momentum -----------------------------------------------------------------------------------------------
 def register_hooks(model: nn.Module, hook: Callable[[Any], None]) -> None:
     for p in model.parameters():
@@ -240,6 +283,17 @@ def keeps_gradients(model: nn.Module, lr: float, momentum: float) -> None:
 
 def dampened_momentum(model: nn.Module, lr: float, momentum: float) -> None:
     with_momentum(model, lr, momentum, scale=1 - momentum)
+
+
+def updates_before_the_velocity(model: nn.Module, lr: float, momentum: float) -> None:
+    v = {p: torch.zeros_like(p) for p in model.parameters()}
+
+    def hook(p: Any) -> None:
+        p.data -= lr * v[p]
+        v[p] = momentum * v[p] + p.grad
+        p.grad = None
+
+    register_hooks(model, hook)
 
 
 def shared_momentum_buffer(model: nn.Module, lr: float, momentum: float) -> None:
@@ -285,11 +339,17 @@ MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
     "05.2": {
         "an applied gradient is freed automatically": (never_freed, "freed"),
         "unrepaired": (unrepaired, "freed"),
-        "each module owns its weight": (a_hook_for_each_module, "twice"),
-        "each use is an update": (updates_tied_weight_twice, "updated twice"),
+        "each module owns its weight": (a_hook_for_each_module, "how many hooks"),
+        "each use is an update": (updates_tied_weight_twice, "how often is it updated"),
         "the hook fires once a batch": (at_each_micro_batch, "micro-batches"),
         "a gradient hook will do": (gradient_hook, "uses register_hook"),
-        "hooks that update the whole model": (all_at_the_end, "whole-model update"),
+        "hooks that update the whole model": (all_at_the_end, "waits for another"),
+        "a counter that is never reset": (counting(is_due=lambda calls, parts: calls == parts), "keeps between calls"),
+        "divides by parts again": (counting(step=lambda p, lr, parts: p.sub_(lr * p.grad / parts)), "by how much"),
+        "a fixed learning rate": (counting(step=lambda p, lr, parts: p.sub_(0.1 * p.grad)), "single step"),
+        "the second hook of a tied weight returns early": (counting(per_module=True), "how many hooks"),
+        "gradients are set aside until the last hook": (deferred(4), "waits for another"),
+        "two parameters are updated together": (deferred(2), "waits for another"),
         "wrong step size": (halved_learning_rate, "single step"),
     },
     "05.3": {
@@ -297,7 +357,7 @@ MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
         "earlier writes are enough": (f"UpdateWaterfall offset=0 layers=8 beta=2 ages={HERE}", "no layer gains"),
         "the backward pass does not matter": (
             f"UpdateWaterfall offset=75 layers=8 beta=0.5 ages={HERE}",
-            "raise beta",
+            "larger beta",
         ),
         "thread 2 starts too early": ({"offset": 10, "beta": 2}, "start it later"),
         "the offset is out of range": ({"offset": 150, "beta": 2}, "offset"),
@@ -308,6 +368,8 @@ MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
         "a gradient that was used goes away by itself": (keeps_gradients, "remain"),
         "v is a mean of gradients": (dampened_momentum, "first step"),
         "one v for all weights of a shape": (shared_momentum_buffer, "its own parameter's"),
-        "optimizer step in the last hook": (after_the_pass, "at once"),
+        "optimizer step in the last hook": (after_the_pass, "waits for another"),
+        "a fixed momentum": (lambda model, lr, momentum: with_momentum(model, lr, 0.9), "four batches"),
+        "the update precedes the velocity": (updates_before_the_velocity, "its step is zero"),
     },
 }
