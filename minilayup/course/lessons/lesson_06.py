@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -11,7 +12,7 @@ from ...runtime.clocks import VirtualClock
 from ...runtime.threads import Deadlock, Program, ProgramError
 from ..exercise import Asked, Exercise, has_length
 from ..figures.forward_backward import VirtualRun, ideal, virtual_run
-from .checking import Problem, expects, is_within, require_function, require_keys, require_numbers
+from .checking import Problem, expects, in_case, is_within, require_function, require_keys, require_numbers
 
 SEEDS = range(3)
 
@@ -77,7 +78,7 @@ def _throughput_hint(predicted: float, t_f: float, t_b: float) -> str:
     for value, hint in mistakes:
         if is_within(predicted, value, 0.02):
             return hint
-    return "Compute the batches per second of each thread group. The slower group is the bottleneck."
+    return "How many batches can each thread group finish in 1,000 ms, and which group is the bottleneck?"
 
 
 def _in_flight_hint(predicted: float, slack: float) -> str:
@@ -178,6 +179,7 @@ class SiteView:
         if self._held >= 0:
             raise ViewReused(f"a view received batch {batch} while it still held the activations of batch {self._held}")
         self._held = batch
+        self._site._views[self._site.clock.program.index].add(self)
         self._site.flying += 1
         self._site.peak = max(self._site.peak, self._site.flying)
         self._site.clock.sleep(1.0)
@@ -207,6 +209,7 @@ class Site:
         self.done: list[int] = []
         self.flying = 0  # Number of batches in flight.
         self.peak = 0
+        self._views = defaultdict[int, set[SiteView]](set)  # The views that each forward thread has used.
         self._left = iter(range(self.count))
 
     def view(self) -> SiteView:
@@ -219,59 +222,78 @@ class Site:
 
     def run(self, bodies: list[Callable[[], None]]) -> None:
         """Run each function in its own thread until all finish. Raise `ProgramError` if one of them fails."""
-        until = time.monotonic() + 4.0  # Keeps an infinite loop from hanging the notebook.
+        until = time.monotonic() + 15.0  # Keeps an infinite loop from hanging the notebook.
 
         def tick() -> None:
             if time.monotonic() > until:
-                raise TimeoutError("the threads did not finish within 4 s, so one of them may loop forever")
+                raise TimeoutError("the threads did not finish within 15 s, so one of them may loop forever")
 
         kinds = ["forward"] * self.forward + ["backward"] * self.backward
         programs = [Program(k, body, kind, k) for k, (body, kind) in enumerate(zip(bodies, kinds))]
         self.clock.run(programs, tick)
 
 
-@expects("all 60 batches trained once, at most 4 in flight, about 1 batch per virtual second, and no deadlock")
+@expects(
+    "all 60 batches trained once, with the views of each forward thread's own pool, at about 1 batch per virtual "
+    "second and without a deadlock"
+)
 def _check_view_pool(answer: Any) -> str:
     """Check exercise 06.3, in which the student connects forward and backward threads with queues.
 
-    The answer is a function that takes a simulated run (`Site`) and returns a list of four thread functions. It passes
-    if they backpropagate every batch once, with at most four in flight, at 0.85 or more batches per virtual second.
+    The answer is a function that takes a simulated run (`Site`) and returns a list of thread functions. It passes if
+    they backpropagate every batch once, at 0.85 or more batches per virtual second, and each forward thread uses only
+    the views of its own pool.
     """
     require_function(answer)
+    summary = _run_view_pool(answer, Site())
 
+    # The default numbers are all 2, so an answer can confuse them, and the threads run in lockstep, so even a shared
+    # pool gives each thread the same views every time.
     site = Site()
-    bodies = answer(site)
+    site.forward, site.backward, site.each = 5, 3, 1
+    with in_case("with site.forward = 5, site.backward = 3 and site.each = 1"):
+        _run_view_pool(answer, site)
+    return summary
+
+
+def _run_view_pool(connect: Callable[[Site], Any], site: Site) -> str:
+    """Run a student's threads on one site, raise `Problem` at the first mistake, and otherwise describe the run."""
+    bodies = connect(site)
     if not isinstance(bodies, list) or len(bodies) != site.forward + site.backward or not all(map(callable, bodies)):
-        raise Problem(f"a function that returns {bodies!r}", "Return a list of four functions.")
+        raise Problem(f"a function that returns {bodies!r}", "Return a list with one function per thread.")
 
     try:
         site.run(bodies)
     except ProgramError as error:
         if isinstance(error.__cause__, ViewReused):
-            raise Problem(str(error.__cause__), "Return a view to its pool only after its backward pass.") from None
+            hint = "A view holds one batch until its backward pass has ended. How can a pool offer it before that?"
+            raise Problem(str(error.__cause__), hint) from None
         if isinstance(error.__cause__, Deadlock):
             raise Problem(
                 f"deadlock after {len(site.done)} of 60 batches: every remaining thread waits on a queue",
-                "A forward thread waits while its pool is empty. Fill each pool before the threads start, and return "
-                "each view to the pool that it came from."
+                "A forward thread waits while its pool is empty. Follow one view: when does it enter which pool?"
                 if len(site.done) < site.count
-                else "Check the number of producers. A loop over a queue ends once that many threads have closed it.",
+                else "A loop over a queue ends only if the number of close() calls equals its number of producers.",
             ) from None
         raise
 
     if sorted(site.done) != list(range(site.count)):
-        raise Problem(f"{len(set(site.done))} of 60 batches were trained", "Each loss must be backpropagated once.")
-    if site.peak > site.forward * site.each:
         raise Problem(
-            f"{site.peak} batches were in flight at once, each with its own activations",
-            "Take views from a fixed pool, so that a forward thread waits when its pool is empty.",
+            f"{len(set(site.done))} of 60 batches were trained",
+            "Each batch needs exactly one backward pass. Can a thread end while there is still work for it?",
+        )
+    views = max(map(len, site._views.values()))
+    if views > site.each:
+        raise Problem(
+            f"one forward thread used {views} different views, and {site.peak} batches were in flight at once",
+            "A forward thread's own pool has only site.each views. Where do the others come from?",
         )
 
     rate = site.count / site.clock.ended
     if rate < 0.85:
         raise Problem(
             f"{rate:.2f} batches per virtual second",
-            "Two backward threads with 2 s per pass can finish 1 batch per second. What keeps them idle?",
+            "A backward pass takes 2 s, so two backward threads can finish 1 batch per second. What keeps them idle?",
         )
     return f"60 batches, at most {site.peak} in flight, {rate:.2f} batches per virtual second"
 

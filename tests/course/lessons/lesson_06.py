@@ -113,14 +113,27 @@ FINDINGS = [
 ]
 
 
-def buggy_threads(producers=2, pooled=True, release_early=False, serial=False, is_filled=True, is_returned=True):
-    """Return an answer to exercise 06.3 with the selected bugs."""
+def buggy_threads(
+    producers=lambda site: site.forward,
+    pool_size=lambda site: site.each,
+    pooled=True,
+    release_early=False,
+    serial=False,
+    is_returned=True,
+    shares_pool=False,
+    repeats_view=False,
+):
+    """Return an answer to exercise 06.3 with the selected bugs, which is correct with the default arguments."""
 
     def connect(site):
-        ready = site.clock.queue(producers)
+        ready = site.clock.queue(producers(site))
         pools = [site.clock.queue() for _ in range(site.forward)]
-        for pool in pools * site.each * is_filled:
-            pool.put(site.view())
+        if shares_pool:
+            pools = pools[:1] * site.forward
+        for pool in pools:
+            first = site.view()
+            for _ in range(pool_size(site)):
+                pool.put(first if repeats_view else site.view())
 
         def forward(pool):
             for batch in site.batches():
@@ -169,11 +182,18 @@ MUTANTS = {
         "a thread for each core": ({"4 cores": (1, 3, 0), "2 cores": (1, 1, 0)}, "the backward threads"),
     },
     "06.3": {
-        "unrepaired": (buggy_threads(producers=1, pooled=False, release_early=True), "deadlock"),
-        "never closed": (buggy_threads(producers=1), "deadlock"),
-        "too many producers": (buggy_threads(producers=3), "number of producers"),
-        "pools never filled": (buggy_threads(is_filled=False), "fill each pool"),
-        "views never returned": (buggy_threads(is_returned=False), "return each view"),
+        "unrepaired": (buggy_threads(producers=lambda site: 1, pooled=False, release_early=True), "deadlock"),
+        "never closed": (buggy_threads(producers=lambda site: 1), "deadlock"),
+        "too many producers": (buggy_threads(producers=lambda site: 3), "number of producers"),
+        "counts the consumers": (buggy_threads(producers=lambda site: site.backward), "site.backward = 3"),
+        "always two producers": (buggy_threads(producers=lambda site: 2), "site.forward = 5"),
+        "a producer for each view": (buggy_threads(producers=lambda site: site.each), "site.forward = 5"),
+        "always two views": (buggy_threads(pool_size=lambda site: 2), "2 different views"),
+        "a view for each backward thread": (buggy_threads(pool_size=lambda site: site.backward), "own pool"),
+        "one pool for all": (buggy_threads(shares_pool=True), "own pool"),
+        "one view twice in a pool": (buggy_threads(repeats_view=True), "how can a pool offer it"),
+        "pools never filled": (buggy_threads(pool_size=lambda site: 0), "pool is empty"),
+        "views never returned": (buggy_threads(is_returned=False), "follow one view"),
         "a pool without bounds": (buggy_threads(pooled=False), "in flight at once"),
         "view released before its backward pass": (buggy_threads(release_early=True), "still held"),
         "forward and backward in one thread": (buggy_threads(serial=True), "batches per virtual second"),
