@@ -117,7 +117,7 @@ def measure_influence(graph: str, seeds: list[int], samples: int) -> Record:
 
 
 def summarize_figure() -> Record:
-    """Compute the values quoted for the gossip figure: the limits of one-sided pushes and consensus times on rings."""
+    """Compute the quoted limits of one-sided pushes, and the bounds on the time to consensus on rings."""
     shares = [percent / 100 for percent in final_shares("one-sided push", "complete")]
     return {
         "star": round_floats(one_sided_influence("star", WORKERS_DRAWN)[0]),

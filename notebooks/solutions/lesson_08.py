@@ -23,9 +23,10 @@ def settle(x, reply):
 answer_08_2 = receive, settle
 
 # %% 08.3
-# On a ring, two workers are up to 8 hops apart. Use the third neighbor for shortcuts in different directions: a graph
-# of 16 workers with degree 3 needs no more than 4 hops between any two. A random graph is nearly as good:
-# nx.random_regular_graph(3, 16, seed=…) passes for some seeds.
+# A split that cuts few edges makes the spectral gap small, and thus the bound large. A ring falls into halves if you cut
+# 2 edges. With edges to the opposite worker, 4 are still enough: keep two opposite quarters together. In this graph, a
+# ring whose third edges lead 5 workers ahead and 5 back in turn, every split into halves cuts at least 6.
+# nx.random_regular_graph(3, 16, seed=…) also passes for some seeds.
 import networkx as nx
 
 answer_08_3 = nx.moebius_kantor_graph()

@@ -200,7 +200,11 @@ def contraction(graph: str | networkx.Graph, workers: int) -> float:
 
 
 def exchanges_to_agree(graph: str | networkx.Graph, workers: int, left: float = 0.01) -> float:
-    """Estimate the pairwise averages per worker that shrink the replicas' standard deviation by the factor ``left``."""
+    """Return an upper bound on the pairwise averages per worker that shrink the consensus error to the share ``left``.
+
+    The bound follows from `contraction`, and holds for the root mean square of the error over runs, from any initial
+    values. A typical run takes about half as many exchanges, or fewer.
+    """
     return 2 * math.log(left) / math.log(contraction(graph, workers)) / workers
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import torch
@@ -13,7 +13,7 @@ from ...task import Task
 from ...topology import peers_of
 from ..exercise import Asked, Exercise, has_length
 from ..figures.gossip_steps import Gossip, exchanges_to_agree
-from .checking import Problem, expects, require_number
+from .checking import Problem, expects, format_near, require_number
 
 # -- Experiments -------------------------------------------------------------------------------------------------------
 
@@ -42,12 +42,12 @@ def tug_of_war(workers: int) -> Task:
 
 
 # -- 08.1 --------------------------------------------------------------------------------------------------------------
-@expects("the value to which the three workers converge, to within 0.02")
+@expects("the value to which the three workers converge, rounded to one decimal or to within 0.02")
 def _check_lost_message(answer: Any, x0: float, x1: float, x2: float) -> str:
     """Check exercise 08.1, in which the student predicts the result of push-sum after a lost message.
 
     Three workers start at ``x0``, ``x1`` and ``x2``. Worker 0 sends to worker 1, whose message to worker 2 is then
-    lost. The answer is the value to which they converge. It passes within 0.02 of the simulated value.
+    lost. The answer is the value to which they converge. It passes if it matches the simulated value.
     """
     start = [x0, x1, x2]
     require_number(answer, "Submit one number, such as 4.5.")
@@ -57,22 +57,29 @@ def _check_lost_message(answer: Any, x0: float, x1: float, x2: float) -> str:
         gossip.step(pair)
 
     state = gossip.state()
-    if abs(answer - state.mean) <= 0.02:
+    if _matches(answer, state.mean):
         return f"{answer:g}"
 
-    if abs(answer - sum(start) / 3) <= 0.02:
+    if _matches(answer, sum(start) / 3):
         hint = "That is the mean of the initial values. What did the lost message carry besides a number?"
-    elif abs(answer - sum(mass * x for mass, x in zip(state.weights, state.values)) / 3) <= 0.02:
+    elif _matches(answer, sum(mass * x for mass, x in zip(state.weights, state.values)) / 3):
         hint = "You divided by 3, the initial total mass. How much mass is left after the loss?"
-    elif abs(answer - sum(state.values) / 3) <= 0.02:
+    elif _matches(answer, sum(state.values) / 3):
         hint = "That is the unweighted mean after the loss. Do all three values count the same in push-sum?"
     else:
-        hint = "Write down each worker's value and mass after each message. The sender keeps half of its mass."
+        hint = (
+            "What are each worker's value and mass after each message, and which two sums are conserved from then on?"
+        )
     raise Problem(f"{answer:g}", hint)
 
 
+def _matches(answer: float, value: float) -> bool:
+    """Return whether an answer is within 0.02 of a value, or is that value rounded to one decimal."""
+    return abs(answer - value) <= 0.02 or round(answer, 4) == round(value, 1)
+
+
 # -- 08.2 --------------------------------------------------------------------------------------------------------------
-SHARD_SIZES = [600, 200, 100, 100]
+SHARD_SIZES = [600, 200, 130, 70]
 
 
 @expects("an exchange that conserves size_x·x + size_y·y, keeps concurrent updates and leads to consensus")
@@ -82,53 +89,74 @@ def _check_weighted_exchange(answer: Any) -> str:
     The answer is a pair of functions: ``receive`` updates the receiver, and ``settle`` applies the reply to the sender.
     To pass, repeated exchanges must bring four workers to the same value.
 
-    The exchange must conserve the weighted sum, even if the sender trains while it waits for the reply.
+    Every exchange must conserve the weighted sum, even if the sender trains while it waits for the reply, and even if
+    another exchange is in flight. Each simulation adds one of these difficulties, which tells what caused a failure.
     """
     if not (has_length(answer, 2) and all(map(callable, answer))):
         raise Problem(f"{answer!r}", "Submit both functions: (receive, settle).")
 
-    receive, settle = answer
-    for local_step in (0.0, 0.5):
-        received = receive(1.0, 0.0, 600, 200)
-        if not (isinstance(received, Collection) and len(received) == 2):
-            raise Problem(f"receive returns {received!r}", "Return two values: the new y and a reply.")
-        y, reply = received
-        x = settle(1.0 + local_step, reply)
-        if x is None:
-            raise Problem("settle returns None", "Return the new value of x.")
-        before = 600 * (1.0 + local_step)
-        after = 600 * x + 200 * y
-        if abs(after - before) < 1e-6:
-            continue
-        yours = f"x = 1 (600 samples) and y = 0 (200 samples): 600·x + 200·y should be {before:g} but is {after:g}"
-        if local_step:
-            yours += f", if x grows by {local_step:g} before the reply arrives"
-            hint = "The sender's concurrent update must survive. Which reply is still valid after x has changed?"
-        elif abs(x - 1) < 1e-9:
-            hint = "Only one side moves. The sender must lose what the receiver gains, weighted by shard size."
-        else:
-            hint = "The worker with the larger shard should move less. What is the weighted mean of x and y?"
-        raise Problem(yours, hint)
-
-    values = _simulate_exchanges(receive, settle)
+    values = _simulate_exchanges(answer)
     spread = max(values) - min(values)
     if spread > 1e-3:
         raise Problem(
-            f"the sum is conserved, but after 200 exchanges four workers are still {spread:.2g} apart",
-            "Doing nothing also conserves the sum. The exchange must bring the two values closer together.",
+            f"the sum is conserved, but after 400 exchanges four workers are still {spread:.2g} apart",
+            "Conserving the sum is not enough. Repeated exchanges must bring all workers to the same value.",
         )
+
+    hint = (
+        "This fails only if the sender has trained since it sent x. Its concurrent update must survive. Which reply is "
+        "still valid after x has changed?"
+    )
+    _simulate_exchanges(answer, max_update=0.5, hint=hint)
+    hint = (
+        "This fails only while another exchange is in flight. receive and settle run on different workers, so the "
+        "reply is all that they can share."
+    )
+    _simulate_exchanges(answer, max_update=0.5, senders=2, hint=hint)
     return f"workers with {SHARD_SIZES} samples converge to the weighted mean, {values[0]:.3f}"
 
 
-def _simulate_exchanges(receive: Callable[..., Any], settle: Callable[..., Any]) -> list[float]:
-    """Return the values of four workers after 200 random pairwise exchanges, starting from [1, 0, 0, 0]."""
-    values = [1.0, 0.0, 0.0, 0.0]
+def _simulate_exchanges(
+    answer: Sequence[Callable[..., Any]], max_update: float = 0.0, senders: int = 1, hint: str = ""
+) -> list[float]:
+    """Return the values of four workers after 400 rounds. Raise `Problem` if an exchange changes the weighted sum.
+
+    Args:
+        answer: The student's ``receive`` and ``settle``.
+        max_update: The largest change of a sender's value while it waits for the reply.
+        senders: The number of exchanges in flight in each round. Their replies arrive in random order.
+        hint: The hint for a changed sum. By default, it says whether the receiver's new value is the weighted mean.
+    """
+    receive, settle = answer
+    values = [0.9, 0.1, -0.6, 1.7]
     rng = random.Random(0)
-    for _ in range(200):
-        i, j = rng.sample(range(4), 2)
-        values[j], reply = receive(values[i], values[j], SHARD_SIZES[i], SHARD_SIZES[j])
-        values[i] = settle(values[i], reply)
-    return [float(value) for value in values]
+    for _ in range(400):
+        workers = rng.sample(range(4), 2 * senders)
+        in_flight = [
+            (i, j, receive(values[i], values[j], SHARD_SIZES[i], SHARD_SIZES[j]))
+            for i, j in zip(workers[::2], workers[1::2])
+        ]
+        rng.shuffle(in_flight)
+        for i, j, received in in_flight:
+            if not (isinstance(received, Collection) and len(received) == 2):
+                raise Problem(f"receive returns {received!r}", "Return two values: the new y and a reply.")
+            new_y, reply = received
+            x = values[i] + rng.uniform(-max_update, max_update)
+            new_x = settle(x, reply)
+            if new_x is None:
+                raise Problem("settle returns None", "Return the new value of x.")
+
+            y, size_x, size_y = values[j], SHARD_SIZES[i], SHARD_SIZES[j]
+            before = size_x * x + size_y * y
+            after = size_x * new_x + size_y * new_y
+            if not abs(after - before) <= 0.01:  # This allows for float32.
+                yours = f"x = {x:.3g} and y = {y:.3g} become {new_x:.3g} and {new_y:.3g}, so {size_x}·x + {size_y}·y "
+                yours += f"changes from {before:.2f} to {after:.2f}"
+                if abs(new_y - before / (size_x + size_y)) < 1e-4:
+                    raise Problem(yours, hint or "The new y is right, but the new x is not. What does the reply do?")
+                raise Problem(yours, hint or "The new y is not the mean of x and y, weighted by these shard sizes.")
+            values[i], values[j] = float(new_x), float(new_y)
+    return values
 
 
 # -- 08.3 --------------------------------------------------------------------------------------------------------------
@@ -138,25 +166,25 @@ MAX_EXCHANGES = 40
 
 
 @expects(
-    f"{WORKERS} workers with at most {MAX_DEGREE} neighbors each, whose consensus error falls to 1% within "
-    f"{MAX_EXCHANGES} exchanges per worker"
+    f"{WORKERS} workers with at most {MAX_DEGREE} neighbors each, for which exchanges_to_agree gives a bound of at "
+    f"most {MAX_EXCHANGES} exchanges per worker"
 )
 def _check_graph(answer: Any) -> str:
     """Check exercise 08.3, in which the student designs a communication graph for 16 workers.
 
-    The answer is the graph. It passes if no worker has more than three neighbors and pairwise averaging shrinks the
-    differences between replicas to 1% within `MAX_EXCHANGES` exchanges per worker.
+    The answer is the graph. It passes if no worker has more than three neighbors and the bound of `exchanges_to_agree`
+    is at most `MAX_EXCHANGES`. A typical run reaches consensus sooner than that bound.
     """
     edges = {frozenset((i, j)) for i, peers in enumerate(peers_of(answer, WORKERS)) for j in peers}
     degree = max(sum(i in edge for edge in edges) for i in range(WORKERS))
-    needed = exchanges_to_agree(answer, WORKERS)
-    yours = f"up to {degree} neighbors, {needed:.0f} exchanges per worker"
+    bound = exchanges_to_agree(answer, WORKERS)
+    yours = f"up to {degree} neighbors, and a bound of {format_near(bound, MAX_EXCHANGES)} exchanges per worker"
     if degree > MAX_DEGREE:
-        raise Problem(yours, "A worker has too many neighbors. Spread the edges more evenly.")
-    if needed <= MAX_EXCHANGES:
+        raise Problem(yours, f"A worker has too many neighbors. The limit is {MAX_DEGREE}.")
+    if bound <= MAX_EXCHANGES:
         return yours
 
-    hint = "The spectral gap is too small. How many hops separate the two workers that are farthest apart?"
+    hint = "The spectral gap is too small. Is there a large group of workers that only a few edges connect to the rest?"
     raise Problem(yours, hint)
 
 
