@@ -12,7 +12,7 @@ from ...methods import Method
 from ...runtime.run import Diverged
 from ..exercise import Asked, Exercise, is_method_with_rate
 from ..resources import small_task
-from .checking import Problem, expects, require_numbers, simulate
+from .checking import Problem, expects, format_near, is_within, require_numbers, simulate
 from .student_layup import check_layup
 from .student_layup_step import check_layup_step
 
@@ -24,12 +24,12 @@ QUANTITIES = {
 }
 
 
-@expects("; ".join(QUANTITIES.values()) + ": in percent, each to within 2 points")
+@expects("; ".join(QUANTITIES.values()) + ": in percent, rounded to whole numbers or more precisely")
 def _check_shares(answer: Any, slow_2: float, slow_3: float) -> str:
     """Check exercise 09.1, in which the student predicts a straggler's influence on the averaged model.
 
     The answer is a dict of percentages for worker 3: its share of the model's steps under pairwise averaging and under
-    push-sum, and its share of the push-sum weight. It passes if each is within 2 points of the theoretical value.
+    push-sum, and its share of the push-sum weight. It passes if each matches the theoretical value.
 
     Workers 0 and 1 run at full speed. ``slow_2`` and ``slow_3`` are the slowdown factors of workers 2 and 3.
     """
@@ -39,14 +39,19 @@ def _check_shares(answer: Any, slow_2: float, slow_3: float) -> str:
     correct = {rule: _last_percent(theory.progress_shares(speeds, rule)) for rule in ("average", "push-sum")}
     correct["mass"] = _last_percent([1 / speed for speed in speeds])
     for key, quantity in QUANTITIES.items():
-        if abs(answer[key] - correct[key]) <= 2:
+        if _matches(answer[key], correct[key]):
             continue
-        hints = [hint for wrong, hint in _mistakes(speeds, correct["mass"])[key] if abs(answer[key] - wrong) <= 1]
-        hint = hints[0] if hints else "For each worker, write down its speed, its coefficient and their product."
+        hints = [hint for wrong, hint in _mistakes(speeds, correct["mass"])[key] if _matches(answer[key], wrong)]
+        hint = hints[0] if hints else "What are each worker's speed and its coefficient under this rule?"
         if 0 < answer[key] < 1:
             hint = "Give the answer in percent: 50, not 0.5."
         raise Problem(f"{quantity}: {answer[key]:g}%", hint)
     return ", ".join(f"{key} {answer[key]:.3g}%" for key in QUANTITIES)
+
+
+def _matches(answer: float, percent: float) -> bool:
+    """Return whether an answer is within 3% of a percentage, or as close as rounding or truncating it to an integer."""
+    return is_within(answer, percent, 0.03) or -1 < answer - percent < 0.51
 
 
 def _mistakes(speeds: list[float], mass: float) -> dict[str, list[tuple[float, str]]]:
@@ -116,30 +121,30 @@ def _check_method_design(answer: Any, megabytes: float) -> str:
         scores.append(run.score)
         sent = run.bytes_put / 1e6
         drift = run.points[-1].drift
-        yours = f"{method}, learning rate {lr:g}: {', '.join(f'{score:.1%}' for score in scores)}; {sent:.0f} MB sent, "
+        accuracies = ", ".join(format_near(score, TARGET, 1, "%") for score in scores)
+        yours = f"{method}, learning rate {lr:g}: {accuracies}; {format_near(sent, megabytes)} MB sent, "
         yours += f"drift {drift:.1e}, {run.samples_per_second:.0f} samples/s"
         if sent > megabytes:
-            hint = f"{sent:.0f} MB exceeds the limit of {megabytes:g} MB. Fewer exchanges increase the drift. "
+            hint = f"That exceeds the limit of {megabytes:g} MB. Fewer exchanges increase the drift. "
             hint += "How much drift can you afford?"
             raise Problem(yours, hint)
         if scores[-1] < TARGET:
-            raise Problem(yours, _low_accuracy_hint(run.samples_per_second, drift, lr, method))
+            raise Problem(yours, _low_accuracy_hint(run.samples_per_second, drift, method))
     return yours
 
 
-def _low_accuracy_hint(speed: float, drift: float, lr: float, method: Method) -> str:
+def _low_accuracy_hint(speed: float, drift: float, method: Method) -> str:
     """Return a hint for a run that missed the target accuracy of exercise 09.2."""
     if speed < 10:
         return "The cluster can train over 30 samples/s. Does your method wait for the straggler?"
-    if drift > 0.02:
-        return "Throughput is high, but so is drift: each replica learns only its own labels. Exchange more often."
-    if lr < 0.08:
-        return "Training is stable but slow. Try a larger learning rate."
     if getattr(method, "exchange", None) == "push-sum":
+        return "How does push-sum weight the fast workers' steps? Try pairwise averaging."
+    if drift > 0.02:
         return (
-            "Throughput and drift are fine. How does push-sum weight the fast workers' steps? Try pairwise averaging."
+            "Throughput is high, but so is drift: each replica leans toward its own labels. The drift depends on the "
+            "learning rate as well as on the exchanges."
         )
-    return "Throughput and drift are fine. Vary the learning rate and the method's options, one at a time."
+    return "Throughput is high, and the drift is at most 0.02. Vary the learning rate and the options, one at a time."
 
 
 # -- 09.3 --------------------------------------------------------------------------------------------------------------
@@ -182,15 +187,12 @@ def _check_push_sum(answer: Any) -> str:
     for layers in (1, LAYERS):
         for seed in range(3):
             x, means = _simulate_gossip(answer(4, layers), layers, seed)
-            case = format_count(layers, "layer")
-            spread = max(max(values) - min(values) for values in zip(*x))
-            if not spread < 1e-3:
-                yours = f"{case}: two replicas are still {spread:.2g} apart"
-                raise Problem(yours, "Does every message carry some mass?")
-            errors = [abs(values[0] - mean) for values, mean in zip(zip(*x), means)]
-            if max(errors) > 1e-3:
-                yours = f"{case}: at consensus, layer {errors.index(max(errors))} is {max(errors):.2g} from the mean"
-                hint = "A receiver with more mass must move less. Use the mass-weighted average."
+            for layer, (values, mean) in enumerate(zip(zip(*x), means)):
+                if all(abs(value - mean) <= 1e-3 for value in values):
+                    continue
+                yours = f"{format_count(layers, 'layer')}: the replicas of layer {layer} end between {min(values):.3f} "
+                yours += f"and {max(values):.3f}, but their initial mean is {mean:.3f}"
+                hint = "Print all masses and values around one message. Which change? Is the sum of mass × value kept?"
                 if layers > 1:
                     hint = "Each layer must conserve its sum of mass × value. Does sending another layer change it?"
                 raise Problem(yours, hint)

@@ -18,13 +18,13 @@ from ...runtime.replica import Layer
 from ...runtime.run import Diverged, Run
 from ...runtime.threads import Program
 from ..exercise import explain_error
-from .checking import Problem, expects, require_function
+from .checking import Problem, expects, format_near, require_function
 from .student_method import SECONDS, SLOW, WORKERS, StudentMethod, train_with_straggler
 
 TARGET = 0.65
 SEEDS = 3
 SYNC_SECONDS = 400.0  # Virtual seconds. Synchronous SGD reaches the target after 270 to 340.
-MIN_SPEEDUP = 1.8  # Over synchronous SGD. LayUp achieves 3, or 2 if it exchanges half as often.
+MIN_SPEEDUP = 1.8  # Over synchronous SGD. LayUp achieves about 3, depending on the peers that it draws.
 
 
 # -- Updates and sends -------------------------------------------------------------------------------------------------
@@ -33,7 +33,7 @@ class LayerCall(NamedTuple):
 
     Attributes:
         program: The index of the calling thread.
-        batch: The batch that the thread was working on.
+        batch: The index of the batch that the thread was working on.
         seconds: The virtual time of the call.
         layer: The layer index.
         worker: The worker whose layer was updated or sent.
@@ -101,9 +101,9 @@ class RecordingMethod(StudentMethod):
 
 def diagnose_calls(calls: Sequence[LayerCall], layers: int = 3) -> tuple[str, str] | None:
     """Return (description, hint) if the recorded updates and sends deviate from LayUp, or None."""
-    batches = defaultdict[tuple[int, int], list[LayerCall]](list)
+    batches = defaultdict[int, list[LayerCall]](list)
     for call in calls:
-        batches[call.program, call.batch].append(call)
+        batches[call.batch].append(call)
 
     updated = {call.layer for call in calls if call.peer is None}
     sends = [call for call in calls if call.peer is not None]
@@ -111,16 +111,11 @@ def diagnose_calls(calls: Sequence[LayerCall], layers: int = 3) -> tuple[str, st
         description = f"it updates only {_format_layers(updated)}" if updated else "it updates no layer"
         return description, "on_layer is called for each layer. Apply the SGD step there, with run.write."
 
-    for batch_calls in batches.values():
-        steps = [call.layer for call in batch_calls if call.peer is None]
-        if len(steps) > len(set(steps)):
-            hint = "Apply each gradient once: on_layer is already called once per layer."
-            return "a layer is updated more than once per batch", hint
-
     if not sends:
         return "every layer is updated, but none is sent", "The replicas train in isolation. Send with run.put."
-    if any(call.worker != call.program for call in sends):
-        return "a worker sends another worker's layer", "The first argument of run.put is the sender's index."
+    if any(call.worker != call.program for call in calls):
+        hint = "Which replica does worker i pass to run.view, and which sender to run.put?"
+        return "a worker updates or sends another worker's layer", hint
     if self_sends := sum(call.peer == call.worker for call in sends):
         hint = "Draw the peer from the other workers, as run.draw_peer does."
         return f"{self_sends / len(sends):.0%} of the messages go from a worker to itself", hint
@@ -129,14 +124,24 @@ def diagnose_calls(calls: Sequence[LayerCall], layers: int = 3) -> tuple[str, st
     if len(sent) < layers:
         hint = "The other layers drift apart. Send each layer that on_layer receives."
         return f"it sends only {_format_layers(sent)}", hint
-    return _diagnose_timing(batches.values(), layers) or _diagnose_peers(sends)
+    if problem := _diagnose_timing(batches.values()) or _diagnose_peers(sends):
+        return problem
+
+    # The workers number their batches together. The end of the run can interrupt each worker's last one.
+    expected = [f"{action} layer {layer}" for layer in reversed(range(layers)) for action in ("updates", "sends")]
+    for batch in range(min({call.program: call.batch for call in calls}.values())):
+        actual = [f"{'updates' if call.peer is None else 'sends'} layer {call.layer}" for call in batches[batch]]
+        if actual != expected:
+            hint = "In every batch, each layer is updated once and then sent once, before the next layer's turn."
+            return f"in batch {batch}, it {', '.join(actual) or 'neither updates nor sends a layer'}", hint
+    return None
 
 
 def _format_layers(layers: set[int]) -> str:
     return " and ".join(f"layer {layer}" for layer in sorted(layers))
 
 
-def _diagnose_timing(batches: Iterable[list[LayerCall]], layers: int) -> tuple[str, str] | None:
+def _diagnose_timing(batches: Iterable[list[LayerCall]]) -> tuple[str, str] | None:
     """Return (description, hint) if a layer is sent before its update or after the backward pass, or None."""
     for batch_calls in batches:
         steps = {call.layer: position for position, call in enumerate(batch_calls) if call.peer is None}
@@ -145,9 +150,9 @@ def _diagnose_timing(batches: Iterable[list[LayerCall]], layers: int) -> tuple[s
                 hint = "The peer should receive this batch's update. Take the SGD step first."
                 return f"layer {call.layer} is sent before it is updated", hint
         end = max((call.seconds for call in batch_calls if call.peer is None), default=math.inf)
-        if any(call.peer is not None and call.layer == layers - 1 and call.seconds >= end for call in batch_calls):
+        if any(call.peer is not None and call.layer > 0 and call.seconds >= end for call in batch_calls):
             hint = "That is a whole-model exchange. Send each layer as soon as it is updated."
-            return "the layers are sent after the backward pass", hint
+            return "layers are sent after the backward pass", hint
     return None
 
 
@@ -175,7 +180,7 @@ def sync_times() -> list[float]:
 
 
 @expects(
-    "each layer is updated once and sent to a random peer during the backward pass; with one worker "
+    "in every batch, each layer is updated once and sent to a random peer during the backward pass; with one worker "
     f"{SLOW:g} times slower, {TARGET:.0%} accuracy is reached {MIN_SPEEDUP:g} times as fast as by synchronous SGD"
 )
 def check_layup(answer: Any) -> str:
@@ -195,7 +200,7 @@ def check_layup(answer: Any) -> str:
             description, hint = error.args
             raise Problem(description, f"{hint} {explain_error(error).hint}".strip()) from None
         except Diverged as error:
-            yours, hint = diagnose_calls(method.calls) or (f"{error}", "Is the update scaled correctly?")
+            yours, hint = diagnose_calls(method.calls) or (f"{error}", "The check expects plain, unscaled SGD steps.")
             raise Problem(yours, hint) from None
         if not method.calls:
             raise NotImplementedError  # The notebook's stub makes no calls.
@@ -205,18 +210,15 @@ def check_layup(answer: Any) -> str:
 
     student_seconds = fmean(times)
     sync_seconds = fmean(sync_times())
-    if MIN_SPEEDUP * student_seconds <= sync_seconds:
-        summary = f"{TARGET:.0%} after {student_seconds:.0f} virtual s; synchronous SGD needs {sync_seconds:.0f} s"
-        return f"{summary}, {sync_seconds / student_seconds:.1f} times as long"
+    speedup = sync_seconds / student_seconds
+    yours = f"{TARGET:.0%} after {student_seconds:.0f} virtual s; synchronous SGD needs {sync_seconds:.0f} s, "
+    yours += f"{format_near(speedup, MIN_SPEEDUP, 1)} times as long"
+    if speedup >= MIN_SPEEDUP:
+        return yours
 
-    if math.isfinite(student_seconds):
-        outcome = f"after {student_seconds:.0f} virtual s"
-    else:
-        outcome = f"missed on some seed within {SECONDS:.0f} virtual s"
-
-    yours = (
-        f"{TARGET:.0%} {outcome}; synchronous SGD after {sync_seconds:.0f} s; {result.samples_per_second:.0f} samples/s"
-    )
+    if math.isinf(student_seconds):
+        yours = f"{TARGET:.0%} missed on some seed within {SECONDS:.0f} virtual s"
+    yours += f"; {result.samples_per_second:.0f} samples/s"
     if result.samples_per_second < 25:
-        raise Problem(yours, "The workers wait for the straggler. Remove any barrier or all-reduce.")
-    raise Problem(yours, "Throughput is fine. How often do workers exchange, and are the updates unscaled?")
+        raise Problem(yours, "The cluster can train over 30 samples/s. Does a worker wait, as in an all-reduce?")
+    raise Problem(yours, "The order of the calls and the throughput are right, but the model learns too slowly.")

@@ -144,7 +144,7 @@ def check_layup_step(answer: Any) -> str | Verdict:
                 leftover[worker] = _check_step(cluster, worker, peer, leftover.get(worker, {}))
             case = "worker 2 averages with worker 0, which is in the middle of its backward pass"
             _check_concurrent_steps(cluster)
-            case = "worker 2 averages with worker 0, which is in the middle of an update"
+            case = "another worker takes a step while worker 0 is in the middle of an update"
             _check_lock_free(cluster)
         if cluster.monitor.error is not None:
             raise cluster.monitor.error
@@ -176,7 +176,7 @@ def _check_step(cluster: Cluster, worker: int, peer: int | None, previous: dict[
         raise Problem(f"replica {worker} received no gradients", hint)
     gradients = _compute_gradients(before[worker], cluster.batches[worker])
     if not all(is_close(record.gradients[index], gradient) for index, gradient in enumerate(gradients)):
-        hint = "Use the loss F.cross_entropy(model(x), y), and leave the weights alone until the backward pass."
+        hint = "The check differentiates F.cross_entropy(model(x), y), a mean, at the weights from before the step."
         raise Problem("the gradients are not those of the replica's cross-entropy loss", hint)
 
     for index in reversed(range(len(NAMES))):
@@ -214,9 +214,9 @@ def _check_timing(record: StepRecord, before: Weights, after: Weights, worker: i
 
 
 def _check_concurrent_steps(cluster: Cluster) -> None:
-    """Pause worker 0, whose peer is 1, after its last layer. Meanwhile, let worker 2 take a step with worker 0."""
+    """Pause worker 0, whose peer is 2, after its last layer. Meanwhile, let worker 2 change both of their replicas."""
     before = cluster.copy_weights()
-    threads = [cluster.start(0, peer=1, pause=True), cluster.start(2, peer=0)]
+    threads = [cluster.start(0, peer=2, pause=True), cluster.start(2, peer=0)]
     try:
         cluster.finish(threads[1])
     finally:
@@ -229,34 +229,33 @@ def _check_concurrent_steps(cluster: Cluster) -> None:
     outer, _, inner = cluster.records
     after = cluster.copy_weights()
     for index, name in enumerate(NAMES):
-        updates = [(inner.gradients[index], 2, 0), (outer.gradients[index], 0, 1)]
+        updates = [(inner.gradients[index], 2, 0), (outer.gradients[index], 0, 2)]
         if index >= len(NAMES) - 2:  # Worker 0 had finished the last layer before the pause.
             updates.reverse()
         expected = [weights[index] for weights in before]
         for gradient, worker, peer in updates:
             expected = _apply_layup(expected, gradient, worker, peer)
 
-        actual = [weights[index] for weights in after]
-        if all(map(is_close, actual, expected)):
-            continue
-        if is_close(torch.stack(actual).sum(0), torch.stack(expected).sum(0)):
-            hint = "Do the workers share a variable, such as a global peer? Each needs its own; see nonlocal."
-            raise Problem(f"{name} is averaged with the wrong replica", hint)
-        hint = "A copy from before the backward pass is out of date by now. Read both tensors inside the hook."
-        raise Problem(f"the sum of the replicas is not conserved in {name}", hint)
+        if not all(map(is_close, (weights[index] for weights in after), expected)):
+            hint = (
+                "Each step is right on its own. Does the hook use anything that the other worker's step puts out of "
+                "date, such as a global peer or a copy of the weights from before the backward pass?"
+            )
+            raise Problem(f"{name} has the wrong values after both steps", hint)
 
 
 def _check_lock_free(cluster: Cluster) -> None:
-    """Let worker 2 take a whole step before each in-place operation of worker 0, which a lock would enclose."""
+    """Let the other workers take whole steps before each in-place operation of worker 0, which a lock would enclose."""
     others: list[threading.Thread] = []
     problems: list[Problem] = []
 
     class Interleave(TorchDispatchMode):
         def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
             if func._schema.is_mutable and not problems:
-                others.append(cluster.start(2, peer=0))
                 try:
-                    cluster.finish(others[-1])
+                    for worker, peer in ((2, 0), (2, 1), (1, 0)):  # A lock may belong to either replica or to the pair.
+                        others.append(cluster.start(worker, peer))
+                        cluster.finish(others[-1])
                 except Problem as problem:  # Raised below, after worker 0 has released its lock.
                     problems.append(problem)
             return func(*args, **kwargs or {})
@@ -280,7 +279,7 @@ def _diagnose_update(
 
     change = new[worker] - old[worker]
     if is_close(new[worker], old[worker]):
-        return "is not updated", "Does it have a hook? Update in place: p = p - … only rebinds the name p."
+        return "is not updated", "Does a hook reach its update in this call? Note that p = p - … only rebinds the name."
     if is_close(change, LR * gradient):
         return "moves along the gradient", "Check the sign: SGD subtracts lr times the gradient."
     if previous is not None and is_close(change, -LR * (gradient + previous)):
@@ -316,7 +315,7 @@ def _list_wrong_exchanges(
     if peer == 0:
         hint = "Worker 0 is a valid peer, but `if peer:` treats 0 as false. Compare with None."
     else:
-        hint = "Does the hook see this step's peer (see nonlocal), and does it modify both tensors in place?"
+        hint = "Print the peer that the hook sees (compare nonlocal), and both parameters after the exchange."
     yield updated, theirs, "is updated but not averaged", hint
 
     hint = "A one-sided exchange does not conserve the sum of the replicas. Move both tensors."
@@ -364,7 +363,8 @@ def _diagnose_error(error: Exception) -> str:
 
 
 def _create_model() -> nn.Sequential:
-    return nn.Sequential(nn.Linear(4, 5), nn.Tanh(), nn.Linear(5, 6), nn.Tanh(), nn.Linear(6, 3))
+    # Two biases have the same shape, so the shape does not identify a parameter.
+    return nn.Sequential(nn.Linear(4, 5), nn.Tanh(), nn.Linear(5, 5), nn.Tanh(), nn.Linear(5, 3))
 
 
 def _compute_gradients(weights: list[Tensor], batch: tuple[Tensor, Tensor]) -> tuple[Tensor, ...]:

@@ -1,5 +1,6 @@
 """Test data for lesson 09: the findings its figure must show and the wrong answers its checks must recognize."""
 
+import math
 from functools import partial
 from types import SimpleNamespace
 
@@ -129,6 +130,28 @@ class NoMassSent(OneMass):
         return x, 0.0
 
 
+class AliasedMasses:
+    """A rule with one push-sum weight per layer, but whose workers all share one list of them."""
+
+    def __init__(self, workers, layers):
+        self.mass = [[1.0] * layers] * workers
+
+    def send(self, i, layer, x):
+        self.mass[i][layer] /= 2
+        return x, self.mass[i][layer]
+
+    def receive(self, j, layer, x, message):
+        self.mass[j][layer] += message[1]
+        return x + (message[0] - x) * message[1] / self.mass[j][layer]
+
+
+class MassInFirstLayerOnly(AliasedMasses):
+    """A rule whose other layers end as NaN."""
+
+    def __init__(self, workers, layers):
+        self.mass = [[1.0] + [math.nan] * (layers - 1) for _ in range(workers)]
+
+
 class Typo(OneMass):
     """A rule that raises an `AttributeError`."""
 
@@ -141,7 +164,7 @@ def layup(actions, peer_of=None, after=lambda *worker: None, **options):
 
     Args:
         actions: One character per action on each layer. "w" updates it, "p" sends it, "g" fetches the peer's layer,
-            and "2" skips the remaining actions for all layers but layer 2.
+            "2" skips the remaining actions for all layers but layer 2, and "?" skips them if there is no peer.
         peer_of: A function (worker, rng) that picks a batch's peer. Defaults to a random peer, as in LayUp.
         after: A function (run, worker, peer, layers) to call after each backward pass.
         options: Keyword arguments for `Run.write`.
@@ -152,7 +175,7 @@ def layup(actions, peer_of=None, after=lambda *worker: None, **options):
             for action in actions:
                 if action == "w":
                     run.write(view, layer, grads, **options)
-                elif action == "2" and layer.index != 2:
+                elif (action == "2" and layer.index != 2) or (action == "?" and peer is None):
                     return
                 elif action == "p" and peer is not None:
                     run.put(i, peer, layer)
@@ -171,6 +194,15 @@ def layup(actions, peer_of=None, after=lambda *worker: None, **options):
 def if_peer(i, rng):
     """Pick a peer like code that tests ``if peer:``, which mistakes worker 0 for no peer."""
     return rng.choice([j for j in range(4) if j != i]) or None
+
+
+def sometimes(probability):
+    """Return a function that picks a random peer with this probability, and otherwise None."""
+    return lambda i, rng: rng.choice([j for j in range(4) if j != i]) if rng.random() < probability else None
+
+
+def send_first_two(run, i, peer, layers):
+    send_all(run, i, peer, layers[:2])
 
 
 def send_all(run, i, peer, layers):
@@ -286,6 +318,32 @@ def bind_index_late(i, replicas, lr):
     return layup_step(exchange=lambda own, other: average(own, last[(i + 1) % len(replicas)]))(i, replicas, lr)
 
 
+def average_with_old_peer(i, replicas, lr):
+    """Average with a copy of the peer's weights made before the backward pass."""
+    copies = {}
+
+    def exchange(own, other):
+        own.data.lerp_(copies[other], 0.5)
+        other.data.copy_(own.data)
+
+    inner = layup_step(exchange=exchange)(i, replicas, lr)
+
+    def step(x, y, peer):
+        copies.update({other: other.detach().clone() for replica in replicas for other in replica.parameters()})
+        inner(x, y, peer)
+
+    return step
+
+
+def find_parameter_by_shape(i, replicas, lr):
+    owners = {parameter: replica for replica in replicas for parameter in replica.parameters()}
+
+    def exchange(own, other):
+        average(own, next(parameter for parameter in owners[other].parameters() if parameter.shape == own.shape))
+
+    return layup_step(exchange=exchange)(i, replicas, lr)
+
+
 RIGHT = {"average": 7.4, "push-sum": 25, "mass": 55.6}
 
 MUTANTS = {
@@ -295,6 +353,8 @@ MUTANTS = {
         "share of steps equals share of push-sum weight": (RIGHT | {"push-sum": 55.6}, "how many steps"),
         "masses stay equal": (RIGHT | {"mass": 25}, "gives half"),
         "the straggler has little push-sum weight": (RIGHT | {"mass": 7.4}, "other way around"),
+        "read from the figure's 4× straggler": ({"average": 8, "push-sum": 25, "mass": 57}, "averaging: 8%"),
+        "worker 2 at full speed": (RIGHT | {"average": 6.25}, "each worker's speed"),
         "not in percent": ({"average": 0.074, "push-sum": 0.25, "mass": 0.556}, "percent"),
     },
     "09.2": {
@@ -302,15 +362,20 @@ MUTANTS = {
         "no drift at all": ((lu.SyncSGD(4), 0.2), "wait"),
         "the least drift that gossip has": ((lu.LayUp(4, probability=1.0), 0.1), "how much drift"),
         "push-sum": ((lu.LayUp(4, exchange="push-sum"), 0.1), "fast workers' steps"),
+        "push-sum with a small rate": ((lu.LayUp(4, exchange="push-sum"), 0.05), "fast workers' steps"),
+        "push-sum with a large rate": ((lu.LayUp(4, exchange="push-sum"), 0.3), "fast workers' steps"),
+        "too large a rate": ((lu.LayUp(4, probability=0.25), 0.4), "depends on the learning rate"),
         "shared memory": ((lu.Hogwild(4), 0.05), "its own memory"),
         "five workers": ((lu.LayUp(5), 0.1), "cluster"),
     },
     "09.3": {
         "unrepaired": (OneMass, "sending another layer"),
         "one mass, halved once for each batch": (HalvedOnce, "sending another layer"),
-        "no mass at all": (Midpoint, "move less"),
+        "no mass at all": (Midpoint, "print all masses"),
+        "one list for all workers": (AliasedMasses, "print all masses"),
+        "NaN in the later layers": (MassInFirstLayerOnly, "nan"),
         "a typo": (Typo, "self.masses[i]"),
-        "messages without mass": (NoMassSent, "some mass"),
+        "messages without mass": (NoMassSent, "print all masses"),
     },
     "09.4": {
         "updates but never sends": (layup("w"), "none is sent"),
@@ -320,16 +385,21 @@ MUTANTS = {
         "sends to itself": (layup("wp", lambda i, rng: rng.randrange(4)), "to itself"),
         "sends one layer only": (layup("w2p"), "sends only layer 2"),
         "updates one layer only": (layup("2wp"), "updates only layer 2"),
-        "updates twice": (layup("wwp"), "each gradient once"),
+        "updates twice": (layup("wwp"), "updates layer 2, updates layer 2"),
+        "sends twice": (layup("wpp"), "sends layer 2, sends layer 2"),
+        "sends two layers after the backward pass": (layup("w2p", after=send_first_two), "after the backward pass"),
+        "gossips in half of the batches": (layup("wp", sometimes(0.5)), "in every batch"),
+        "gossips in most batches": (layup("wp", sometimes(0.9)), "in every batch"),
+        "skips a batch without a peer": (layup("?wp", sometimes(0.9)), "neither updates nor sends"),
         "sends the peer's layer": (layup("wg"), "another worker's layer"),
         "mistakes worker 0 for no peer": (layup("wp", if_peer), "0 as false"),
         "draws a peer once": (layup("wp", lambda i, rng: (i + 1) % 4), "same peer"),
         "sends a layer index": (layup("w", after=send_layer_index), "run.put(i, peer, 2)"),
         "a typo in the loop": (layup("wp", lambda i, rng: rng.choise([0, 1])), "rng.choise("),
         "a typo in the hook": (layup("wp", scael=1), "run.write(view, layer, grads, **options)"),
-        "rarely communicates": (layup("wp", lambda i, rng: rng.choice([(i + 1) % 4, *[None] * 49])), "how often"),
-        "steps that are too short": (layup("wp", scale=0.1), "unscaled"),
-        "waits for all": (layup("wp", after=all_reduce), "remove any barrier"),
+        "rarely communicates": (layup("wp", lambda i, rng: rng.choice([(i + 1) % 4, *[None] * 49])), "in every batch"),
+        "steps that are too short": (layup("wp", scale=0.1), "learns too slowly"),
+        "waits for all": (layup("wp", after=all_reduce), "does a worker wait"),
         "no function": (lu.LayUp(4), "the function itself"),
     },
     "09.5": {
@@ -356,6 +426,8 @@ MUTANTS = {
         "exchanges after the pass": (layup_step(order="u|e"), "whole-model exchange"),
         "trips autograd's version check": (layup_step(exchange=average_detached), "through .data"),
         "overwrites a concurrent exchange": (average_with_old_copy, "out of date"),
+        "overwrites the peer's concurrent update": (average_with_old_peer, "out of date"),
+        "finds the peer's parameter by its shape": (find_parameter_by_shape, "layer 2's bias"),
         "binds the index late": (bind_index_late, "functools.partial"),
         "a typo in the hook": (layup_step(lambda p, lr: p.data.sub_(lr * p.gard)), "p.gard"),
     },

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import defaultdict
 
 import pytest
 import torch
@@ -100,6 +101,19 @@ def test_lock_inside_the_hook_is_reported(monkeypatch, part):
     verdict = grade(layup_step(**{part: locked}))
     assert "with lock:" in verdict.yours
     assert "no lock" in verdict.hint
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("find_key", [lambda own, other: other, lambda own, other: frozenset((own, other))])
+def test_lock_of_the_peer_or_the_pair_is_reported(monkeypatch, find_key):
+    monkeypatch.setattr(student_layup_step, "DEADLOCK_SECONDS", 2.0)
+    locks = defaultdict(threading.Lock)
+
+    def locked(own, other):
+        with locks[find_key(own, other)]:
+            average(own, other)
+
+    assert "no lock" in grade(layup_step(exchange=locked)).hint
 
 
 @pytest.mark.slow
