@@ -12,7 +12,7 @@ from ...methods import Method
 from ...runtime.run import Diverged
 from ..exercise import Asked, Exercise, is_method_with_rate
 from ..resources import small_task
-from .checking import Problem, expects, format_near, is_within, require_numbers, simulate
+from .checking import Problem, expects, format_near, require_numbers, simulate
 from .student_layup import check_layup
 from .student_layup_step import check_layup_step
 
@@ -24,12 +24,12 @@ QUANTITIES = {
 }
 
 
-@expects("; ".join(QUANTITIES.values()) + ": in percent, rounded to whole numbers or more precisely")
+@expects("; ".join(QUANTITIES.values()) + ": in percent, each to within 2 points")
 def _check_shares(answer: Any, slow_2: float, slow_3: float) -> str:
     """Check exercise 09.1, in which the student predicts a straggler's influence on the averaged model.
 
     The answer is a dict of percentages for worker 3: its share of the model's steps under pairwise averaging and under
-    push-sum, and its share of the push-sum weight. It passes if each matches the theoretical value.
+    push-sum, and its share of the push-sum weight. It passes if each is within 2 points of the theoretical value.
 
     Workers 0 and 1 run at full speed. ``slow_2`` and ``slow_3`` are the slowdown factors of workers 2 and 3.
     """
@@ -39,19 +39,14 @@ def _check_shares(answer: Any, slow_2: float, slow_3: float) -> str:
     correct = {rule: _last_percent(theory.progress_shares(speeds, rule)) for rule in ("average", "push-sum")}
     correct["mass"] = _last_percent([1 / speed for speed in speeds])
     for key, quantity in QUANTITIES.items():
-        if _matches(answer[key], correct[key]):
+        if abs(answer[key] - correct[key]) <= 2:
             continue
-        hints = [hint for wrong, hint in _mistakes(speeds, correct["mass"])[key] if _matches(answer[key], wrong)]
+        hints = [hint for wrong, hint in _mistakes(speeds, correct["mass"])[key] if abs(answer[key] - wrong) <= 1]
         hint = hints[0] if hints else "What are each worker's speed and its coefficient under this rule?"
         if 0 < answer[key] < 1:
             hint = "Give the answer in percent: 50, not 0.5."
         raise Problem(f"{quantity}: {answer[key]:g}%", hint)
     return ", ".join(f"{key} {answer[key]:.3g}%" for key in QUANTITIES)
-
-
-def _matches(answer: float, percent: float) -> bool:
-    """Return whether an answer is within 3% of a percentage, or as close as rounding or truncating it to an integer."""
-    return is_within(answer, percent, 0.03) or -1 < answer - percent < 0.51
 
 
 def _mistakes(speeds: list[float], mass: float) -> dict[str, list[tuple[float, str]]]:

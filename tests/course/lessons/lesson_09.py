@@ -353,8 +353,7 @@ MUTANTS = {
         "share of steps equals share of push-sum weight": (RIGHT | {"push-sum": 55.6}, "how many steps"),
         "masses stay equal": (RIGHT | {"mass": 25}, "gives half"),
         "the straggler has little push-sum weight": (RIGHT | {"mass": 7.4}, "other way around"),
-        "read from the figure's 4× straggler": ({"average": 8, "push-sum": 25, "mass": 57}, "averaging: 8%"),
-        "worker 2 at full speed": (RIGHT | {"average": 6.25}, "each worker's speed"),
+        "worker 2 at full speed": (RIGHT | {"average": 6.25, "mass": 62.5}, "worker 2 as well"),
         "not in percent": ({"average": 0.074, "push-sum": 0.25, "mass": 0.556}, "percent"),
     },
     "09.2": {

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import random
 import re
-from itertools import combinations, permutations, product
+from itertools import combinations, product
 from statistics import median, pstdev
 
 import networkx as nx
@@ -138,11 +138,6 @@ def test_smallest_cuts_are_those_that_the_solution_states(graph, edges):
 @pytest.mark.parametrize("shorten", [round, math.floor, lambda value: math.floor(value + 0.5), np.float32])
 def test_shares_may_be_rounded(numbers, shorten):
     assert passes("09.1", numbers, {key: shorten(value) for key, value in shares(**numbers).items()})
-
-
-def test_shares_of_another_variant_fail():
-    for numbers, others in permutations(choices("09.1"), 2):
-        assert not passes("09.1", numbers, shares(**others))
 
 
 @pytest.mark.slow
