@@ -244,7 +244,8 @@ def _describe_line(frame: traceback.FrameSummary, quote: str = "") -> str:
 
 
 def _is_student_code(frame: traceback.FrameSummary) -> bool:
-    return not frame.filename.startswith(LIBRARY_PATHS)
+    is_generated = (frame.filename, frame.name) == ("<string>", "__init__")  # The constructor of a dataclass.
+    return not is_generated and not frame.filename.startswith(LIBRARY_PATHS)
 
 
 def is_untouched(answer: Any) -> bool:

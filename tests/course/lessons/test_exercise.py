@@ -30,6 +30,10 @@ def test_argument_error_is_reported_without_its_type():
     assert CALLING_EXERCISE.grade(answer).yours == "Invalid value."
 
 
+def test_invalid_argument_of_a_dataclass_points_to_student_line():
+    assert "lambda: lu.Hogwild(-1)" in CALLING_EXERCISE.grade(lambda: lu.Hogwild(-1)).hint
+
+
 def test_exception_in_thread_points_to_student_line():
     def thread_body():
         return [][7]
