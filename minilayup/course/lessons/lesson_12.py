@@ -11,7 +11,7 @@ from ...runtime.run import Diverged
 from ...tasks import fashion_mnist
 from ...train import train
 from ..exercise import Asked, Exercise, is_method_with_rate
-from .checking import Problem, expects, require_number
+from .checking import Problem, expects, format_near, require_number
 from .student_blocks import check_block_learning
 
 
@@ -32,7 +32,7 @@ def _check_bubble(answer: Any, blocks: float, parts: float) -> str:
     steps = parts + blocks - 1
 
     def is_close(fraction: float) -> bool:
-        return bool(abs(answer - fraction) <= 0.005)
+        return bool(abs(answer - fraction) < 0.005001)  # In floating point, 0.13 - 0.125 exceeds 0.005.
 
     if is_close(idle / steps):
         return f"{answer:.3g}"
@@ -96,7 +96,7 @@ def _check_method_design(answer: Any) -> str:
     try:
         memory = footprint(task, method, samples=12 * BATCH_SIZE, **options)
         peak_bytes = memory.together + memory.kept
-        yours += f": {peak_bytes / 1e6:.2f} MB"
+        yours += f": {format_near(peak_bytes / 1e6, MEGABYTES, 2)} MB"
         if peak_bytes > MEGABYTES * 1e6:
             cause = "weights and their copies" if memory.kept > memory.together else "activations of in-flight batches"
             hint = f"The memory limit is exceeded, mostly because of {cause}. Which methods store fewer of them?"
@@ -112,16 +112,17 @@ def _check_method_design(answer: Any) -> str:
                 progress=False,
                 **options,
             )
-            if run.to_target(TARGET) < SECONDS:
+            if run.to_target(TARGET) <= SECONDS:
                 yours += f"; {TARGET:.0%} after {run.to_target(TARGET):.0f} s"
                 continue
             in_time = [point.score for point in run.points if point.seconds <= SECONDS]  # The last batches overrun.
-            yours += f"; {max(in_time, default=0.0):.1%} at best, with {run.samples:,} samples"
-            if run.samples < 0.6 * SECONDS / 3 * THREADS * BATCH_SIZE:
-                reason = "Throughput is low: the method has too few threads, or they are often idle."
-            else:
-                reason = "Throughput is high enough, so try another learning rate."
-            raise Problem(yours, f"The time limit is exceeded. {reason}")
+            best = format_near(max(in_time, default=0.0), TARGET, 1, "%")
+            hint = (
+                "The time limit is exceeded. The accuracy depends on the throughput, the method's gradients and the "
+                f"learning rate. {THREADS} threads that never wait process about "
+                f"{SECONDS / 3 * THREADS * BATCH_SIZE:,.0f} samples in that time."
+            )
+            raise Problem(f"{yours}; with seed {seed}, {best} at best, after {run.samples:,} samples", hint)
     except Diverged as error:
         raise Problem(f"{yours}: a run diverged", f"{error}") from None
     return yours

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from ...runtime.engines.process_state import seeded
 from ...runtime.threads import preserve_torch_state
 from ..resources import small_task
-from .checking import Problem, expects, flatten, require_function
+from .checking import Problem, expects, flatten, in_case, require_function
 
 Learn = Callable[[Sequence[nn.Module], Sequence[nn.Linear], Tensor, Tensor], Any]
 
@@ -23,14 +23,18 @@ BATCHES = 300
 BATCH_SIZE = 64
 LR = 0.1
 
+# The layer widths and the batch size of each test case. The cases have no size in common.
+CASES = (((6, 9, 8, 4), 23), ((7, 12, 11, 13, 10, 3), 14))
+
 AUTOGRAD_ERRORS = {  # {phrase in PyTorch's error message: (description, hint)}
     "second time": (
-        "a gradient flows back into the previous stage",
-        "Each stage needs its own autograd graph. Is its input still attached to the previous stage's graph?",
+        "a backward pass reaches a graph that an earlier one has freed",
+        "Each stage needs its own autograd graph, with one backward pass through it. A second pass can come from the "
+        "same stage's loss, or from a later stage whose input is still attached to this graph.",
     ),
     "does not require grad": (
         "a loss does not depend on any parameter, so it has no gradient",
-        "Check what you detach. The local logits must stay connected to the stage's parameters.",
+        "The local logits must stay connected to the stage's parameters in the autograd graph.",
     ),
 }
 
@@ -43,7 +47,8 @@ class BlockNet:
     """
 
     def __init__(self, *widths: int) -> None:
-        inner = [nn.Sequential(nn.Linear(a, b), nn.ReLU()) for a, b in pairwise(widths[:-1])]
+        # After a ReLU, an answer that applies another ReLU to a stage's output would go unnoticed.
+        inner = [nn.Sequential(nn.Linear(a, b), nn.GELU()) for a, b in pairwise(widths[:-1])]
         self.blocks: list[nn.Module] = [*inner, nn.Linear(widths[-2], widths[-1])]
         self.feedback = [nn.Linear(widths[-1], features, bias=False) for features in widths[1:-1]]
 
@@ -60,11 +65,7 @@ class BlockNet:
 
 def _flat_gradients(layers: Sequence[nn.Module]) -> list[Tensor]:
     """Return one flattened gradient per layer, with zeros for parameters that have no gradient."""
-    flattened = []
-    for layer in layers:
-        grads = [torch.zeros_like(p) if p.grad is None else p.grad for p in layer.parameters()]
-        flattened.append(flatten(grads))
-    return flattened
+    return [flatten(torch.zeros_like(p) if p.grad is None else p.grad for p in layer.parameters()) for layer in layers]
 
 
 def _learn_correctly(blocks: Sequence[nn.Module], feedback: Sequence[nn.Linear], x: Tensor, y: Tensor) -> None:
@@ -93,15 +94,17 @@ def check_block_learning(answer: Any) -> str:
     """
     require_function(answer)
 
-    with seeded(3):
-        net = BlockNet(6, 9, 8, 4)
-        x = torch.randn(24, 6)
-        y = torch.arange(24) % 4
-
     with preserve_torch_state():
         torch.set_num_threads(1)  # Matrices this small are slower on several cores.
         try:
-            _diagnose(answer, net, x, y)
+            for widths, samples in CASES:
+                with seeded(3), in_case(f"with {len(widths) - 1} stages and {samples} samples"):
+                    _diagnose(
+                        answer,
+                        BlockNet(*widths),
+                        torch.randn(samples, widths[0]),
+                        torch.randint(widths[-1], (samples,)),
+                    )
         except RuntimeError as error:
             for phrase, (yours, hint) in AUTOGRAD_ERRORS.items():
                 if phrase in str(error):
@@ -118,21 +121,10 @@ def _diagnose(learn: Learn, net: BlockNet, x: Tensor, y: Tensor) -> None:
 
     block_grads = _flat_gradients(actual.blocks)
     feedback_grads = _flat_gradients(actual.feedback)
-    block_learns = [bool(grad.any()) for grad in block_grads]
-    feedback_learns = [bool(grad.any()) for grad in feedback_grads]
-    if not any(block_learns + feedback_learns):
-        raise Problem("no parameter has a gradient", "Each stage needs a loss. Which call computes a loss's gradients?")
-    if not block_learns[-1]:
+    if not flatten(block_grads + feedback_grads).isfinite().all():
         raise Problem(
-            "the last stage has no gradient", "Its outputs are already logits, so it needs no feedback layer."
+            "a gradient is NaN or infinite", "Print each stage's logits and loss to find the first such value."
         )
-    if not any(block_learns[:-1] + feedback_learns):
-        raise Problem(
-            "only the last stage has a gradient", "Each other stage needs a local loss, from its feedback layer."
-        )
-    if not all(block_learns):
-        hint = "Is its output detached before the loss? Then the gradient cannot reach the stage's parameters."
-        raise Problem(f"stages[{block_learns.index(False)}] has no gradient", hint)
 
     for k in range(len(block_grads) - 1):
         perturbed = copy.deepcopy(net)
@@ -142,10 +134,6 @@ def _diagnose(learn: Learn, net: BlockNet, x: Tensor, y: Tensor) -> None:
         if not torch.allclose(perturbed_grads[k], block_grads[k], rtol=1e-3, atol=1e-6):
             hint = f"The gradient of stages[{k}] depends on later stages' weights. Which input is not detached?"
             raise Problem("a gradient crosses a stage boundary", hint)
-
-    if not all(feedback_learns):
-        hint = "The local loss also trains the feedback weights. Are they detached?"
-        raise Problem(f"feedback[{feedback_learns.index(False)}] has no gradient", hint)
 
     imitation_grads = _flat_gradients(net.with_gradients(_learn_by_imitation, x, y).feedback)
     if all(map(_scale_factor, feedback_grads, imitation_grads)):
@@ -162,10 +150,16 @@ def _compare_gradients(label: str, grads: list[Tensor], reference: Sequence[nn.M
     for k, (grad, correct) in enumerate(zip(grads, _flat_gradients(reference))):
         if torch.allclose(grad, correct, rtol=1e-3, atol=1e-6):
             continue
+        if not grad.any():
+            hint = (
+                "Its .grad is None or zero when your function returns. Follow the path from that stage's loss to "
+                "these parameters: does a backward pass reach them, and does its result stay in .grad?"
+            )
+            raise Problem(f"{label}[{k}] has no gradient", hint)
         if factor := _scale_factor(grad, correct):
-            hint = "backward() accumulates into .grad, so call it once per loss. Each loss is a mean over the batch."
-            raise Problem(f"the gradient of {label}[{k}] is {factor:.3g} times the correct one", hint)
-        hint = "The local loss is the plain cross-entropy of the stage's logits. What else does yours contain?"
+            hint = "Its direction is correct. Does this factor match the number of samples, stages or backward passes?"
+            raise Problem(f"the gradient of {label}[{k}] is {factor:.4g} times the correct one", hint)
+        hint = "It differs from the gradient of the mean cross-entropy between that stage's logits and the labels."
         raise Problem(f"the gradient of {label}[{k}] points in the wrong direction", hint)
 
 

@@ -55,6 +55,15 @@ def with_steps(blocks, feedback, x, y):
             p.data -= 0.1 * p.grad
 
 
+def three_stages(blocks, feedback, x, y):
+    buggy_learn()(blocks[:3], feedback, x, y)
+
+
+def balanced_classes(blocks, feedback, x, y):
+    """Weight each class by its inverse frequency, which changes nothing if all classes are equally frequent."""
+    buggy_learn(weight=1 / y.bincount(minlength=feedback[0].in_features).clamp(min=1))(blocks, feedback, x, y)
+
+
 def untouched(blocks, feedback, x, y):
     """Run only the forward pass, like the notebook's stub."""
     for block in blocks:
@@ -81,20 +90,28 @@ MUTANTS = {
             "does not depend on any parameter",
         ),
         "fixed feedback": (buggy_learn(on_feedback=lambda w: w.detach()), "feedback[0] has no gradient"),
-        "only the last stage has a loss": (buggy_learn(local_losses=False), "only the last stage"),
+        "only the last stage has a loss": (buggy_learn(local_losses=False), "stages[0] has no gradient"),
         "each loss twice": (buggy_learn(times=2), "2 times"),
-        "a sum over the samples": (buggy_learn(reduction="sum"), "mean over the batch"),
+        "a sum over the samples": (buggy_learn(reduction="sum"), "23 samples: the gradient of stages[0] is 23 times"),
         "feedback imitates": (imitating, "reproduce"),
         "with steps": (with_steps, "takes the optimizer step"),
         "another loss": (buggy_learn(label_smoothing=0.5), "wrong direction"),
-        "nothing is done yet": (untouched, "no parameter has a gradient"),
+        "nothing is done yet": (untouched, "stages[0] has no gradient"),
+        "exactly three stages": (three_stages, "with 5 stages"),
+        "weighted classes": (balanced_classes, "wrong direction"),
+        "another activation before the logits": (buggy_learn(on_output=F.relu), "wrong direction"),
+        "another activation between the stages": (
+            buggy_learn(on_input=lambda x: x.detach().relu() if x.grad_fn else x),
+            "stages[1]",
+        ),
+        "NaN gradients": (buggy_learn(on_output=lambda h: h * torch.nan), "NaN or infinite"),
     },
     "12.3": {
         "backpropagation": ((lu.SGD(), 0.1), "time limit"),
         "four threads that share weights": ((lu.Hogwild(4), 0.05), "memory limit"),
         "stashed weights for each batch in flight": ((lu.Pipeline(4), 0.1), "memory limit"),
         "more threads": ((lu.Greedy(5), 0.1), "thread limit"),
-        "learning rate too small": ((lu.Greedy(4), 0.001), "another learning rate"),
+        "learning rate too small": ((lu.Greedy(4), 0.001), "the learning rate"),
         "far above the stability threshold": ((lu.Greedy(4), 1000.0), "diverged"),
     },
 }
