@@ -34,7 +34,7 @@ answer_13_2 = measure_kappa
 
 # %% 13.3
 # The floor h · Var / 2 grows monotonically from 0 to infinity at the stability limit, so bisection finds the target.
-# The SDE's floor ησ²/4 would allow η = 0.12, about twice as much.
+# The SDE's floor, ησ²(1 + h²τη²)/4, would allow η = 0.113, almost twice as much.
 from minilayup import theory
 
 curvature = 0.5

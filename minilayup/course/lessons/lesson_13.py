@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from ...experiments import theory
 from ..exercise import Asked, Exercise, Mistake, Verdict, explain_error, is_number, to_builtin
-from .checking import Problem, expects, flatten, is_within, require_function
+from .checking import Problem, expects, flatten, in_case, is_within, require_function
 
 TOLERANCE = 0.02  # Relative, for every numeric answer.
 _is_close = partial(is_within, fraction=TOLERANCE)
@@ -21,12 +21,6 @@ _is_close = partial(is_within, fraction=TOLERANCE)
 
 def _is_positive(answer: Any) -> bool:
     return is_number(answer) and 0 < answer < math.inf
-
-
-def _find_mistake(answer: float, mistakes: Iterable[Mistake]) -> Mistake | None:
-    """Return the mistake whose result is closest to the answer, if it is within the tolerance."""
-    matches = [mistake for mistake in mistakes if _is_close(answer, mistake.answer)]
-    return min(matches, key=lambda mistake: abs(answer - mistake.answer), default=None)
 
 
 # -- 13.1 --------------------------------------------------------------------------------------------------------------
@@ -85,21 +79,48 @@ def _check_variance(answer: Any, workers: float, curvature: float, lr: float) ->
         Mistake(math.sqrt(correct), "the standard deviation of θ", "The variance is its square."),
         Mistake(curvature * correct / 2, "the noise floor of the loss", "Give the variance of θ, not the mean loss."),
     ]
-    if mistake := _find_mistake(answer, mistakes):
-        raise Problem(f"{answer:g}, which is {mistake.description}", mistake.hint)
+    value, description, hint = min(mistakes, key=lambda mistake: abs(answer - mistake.answer))
+    if _is_close(answer, value):
+        raise Problem(f"{answer:g}, which is {description}", hint)
     raise Problem(
         f"{answer:g}, which is too {'large' if answer > correct else 'small'}",
-        "Find τ, σ and a first, then φ and ψ in radians. Keep three significant digits.",
+        "Compare your τ, σ and a with the exercise, and then your φ and ψ with the exact formula. Both are in radians.",
     )
 
 
 # -- 13.2 --------------------------------------------------------------------------------------------------------------
 AUTOGRAD_HINTS = {  # Part of PyTorch's error message: hint.
-    "does not require grad": "To differentiate a gradient again, compute it with create_graph=True.",
-    "a second time": "Every iteration differentiates the same graph, so pass retain_graph=True.",
+    "does not require grad": (
+        "This call differentiates a tensor that has no autograd graph. The gradient of the loss has one only if the "
+        "earlier call, which computes it, has create_graph=True. The Hessian-vector products need no graph."
+    ),
+    "a second time": "Every iteration differentiates the same graph, but a call without retain_graph=True freed it.",
     "only for scalar outputs": "Differentiate the scalar gradient · vector, or pass the vector as grad_outputs.",
-    "modified by an inplace operation": "Leave the parameters and their gradients unchanged.",
+    "modified by an inplace operation": (
+        "A tensor that autograd needs was changed in place: a parameter, a gradient or a vector that is not detached."
+    ),
 }
+MAX_NEW_EDGES = 5000  # Per backward pass. A Hessian-vector product adds fewer than 200 to the autograd graph.
+
+
+def _limit_graph_growth(gradient: Tensor | None) -> None:
+    """Raise `Problem` if the backward pass that computed a parameter's gradient has built a huge autograd graph.
+
+    If each product is differentiated through all earlier ones, the network's graph almost quadruples per iteration and
+    soon fills the memory. Only new nodes count, because a correct answer may keep a chain that it never differentiates.
+    """
+    nodes = [getattr(gradient, "grad_fn", None)]
+    for node in nodes:
+        if node and "counted" not in node.metadata:
+            node.metadata["counted"] = True
+            nodes += [parent for parent, _ in node.next_functions]
+    if len(nodes) > MAX_NEW_EDGES:
+        raise Problem(
+            "its autograd graph grows with every iteration, so the check stopped it before the memory ran out",
+            "The vector must be a constant, but it is still connected to the earlier products, so autograd "
+            "differentiates them too. Compute the products without create_graph=True, or detach the whole vector after "
+            "normalizing it.",
+        )
 
 
 class _Problem(NamedTuple):
@@ -169,6 +190,8 @@ def _check_kappa(answer: Any) -> str | Verdict:
         torch.default_generator.manual_seed(0)  # The student's start vector is random.
         for problem in _create_problems():
             parameters = [nn.Parameter(weight.clone()) for weight in problem.weights]
+            for parameter in parameters:
+                parameter.register_hook(_limit_graph_growth)
             try:
                 kappa = answer(problem.loss(*parameters), list(parameters), problem.lr, problem.tau)
             except NotImplementedError:
@@ -178,27 +201,26 @@ def _check_kappa(answer: Any) -> str | Verdict:
                 advice = [hint for message, hint in AUTOGRAD_HINTS.items() if message in str(error)]
                 return replace(verdict, hint=" ".join([*advice, verdict.hint]).strip())
 
-            if not all(map(torch.equal, parameters, problem.weights)):
-                hint = "A measurement must not change the model. Keep the vector in tensors of its own."
-                raise Problem(f"on {problem.name}, it modifies the parameters", hint)
-            if fault := _diagnose_kappa(to_builtin(kappa), problem):
-                description, hint = fault
-                raise Problem(f"on {problem.name}, it returns {description}", hint)
+            with in_case(f"on {problem.name}"):
+                if not all(map(torch.equal, parameters, problem.weights)):
+                    raise Problem("it modifies the parameters", "A measurement must not change the model.")
+                _diagnose_kappa(to_builtin(kappa), problem)
     return "correct on a convex quadratic, a saddle and a small network"
 
 
-def _diagnose_kappa(kappa: Any, problem: _Problem) -> tuple[str, str] | None:
-    """Return a description of an incorrect κ and a hint, or None if it is correct."""
+def _diagnose_kappa(kappa: Any, problem: _Problem) -> None:
+    """Raise `Problem` unless κ is correct."""
     if not is_number(kappa):
-        return f"{kappa!r}", "Return κ as one number."
+        raise Problem(f"it returns {kappa!r}", "Return κ as one number.")
     if not math.isfinite(kappa) or kappa == 0:
-        return f"{kappa}", "Repeated products overflow. Normalize the vector in every iteration."
+        hint = "Print the vector's norm in every iteration, to see whether it overflows or becomes zero."
+        raise Problem(f"it returns {kappa}", hint)
 
     hessian, blocks = _compute_hessian(problem)
     alpha = _spectral_norm(hessian)
     correct = alpha * problem.lr * problem.tau
     if _is_close(kappa, correct):
-        return None
+        return
 
     weights = [weight.clone().requires_grad_() for weight in problem.weights]
     gradient = flatten(torch.autograd.grad(problem.loss(*weights), weights))
@@ -207,6 +229,7 @@ def _diagnose_kappa(kappa: Any, problem: _Problem) -> tuple[str, str] | None:
     mistakes = [
         Mistake(alpha, "α itself", "Multiply α by the learning rate and the staleness."),
         Mistake(alpha * problem.lr, "αη", "κ also contains the staleness."),
+        Mistake(scale, "ητ, as if α were 1", "A unit vector's norm is always 1. α is the norm before normalizing."),
         Mistake(correct + alpha * problem.lr, "αη(τ + 1)", "The weights move by τ updates, not τ + 1."),
         Mistake(alpha**2 * scale, "α²ητ", "Take the square root of the sum of squares to get a norm."),
         Mistake(-correct, "negative", uses_magnitude),
@@ -222,16 +245,14 @@ def _diagnose_kappa(kappa: Any, problem: _Problem) -> tuple[str, str] | None:
             "The Hessian couples the layers. Iterate on one vector that covers all parameters.",
         ),
     ]
-    if mistake := _find_mistake(kappa, mistakes):
-        return f"{kappa:.4g}, which is {mistake.description}", mistake.hint
-
-    if kappa > correct:
-        hint = (
-            "No unit vector is stretched by more than α. Normalize all tensors together, and do not accumulate .grad."
-        )
-    else:
-        hint = "The iteration has not converged. Make each product, divided by its total norm, the next vector."
-    return f"{kappa:.4g} instead of {correct:.4g}", hint
+    for value, description, hint in mistakes:
+        if is_within(kappa, value, 0.001):  # An iteration that stops too early can come within 2% by chance.
+            raise Problem(f"it returns {kappa:.4g}, which is {description}", hint)
+    raise Problem(
+        f"it returns {kappa:g} instead of {correct:g}",
+        f"Print your estimate of α in every iteration, and compare it with the true {alpha:.4g}. The estimate is the "
+        "Euclidean norm of the Hessian times a unit vector, and each norm covers all tensors together.",
+    )
 
 
 # -- 13.3 --------------------------------------------------------------------------------------------------------------
@@ -252,15 +273,18 @@ def _check_floor(answer: Any) -> str:
 
     floor = _compute_floor(answer)
     if floor == math.inf:
-        hint = "Search only below the stability limit. It applies to η·h, not to η."
+        hint = "The variance is finite only while η·h is below the stability limit, so the answer is smaller."
         raise Problem(f"η = {answer:g}, which diverges", hint)
 
-    yours = f"η = {answer:g}, whose noise floor is {floor:.3g}"
+    yours = f"η = {answer:g}, whose noise floor is {floor:g}"
     if _is_close(floor, FLOOR):
         return yours
 
-    if _is_close(answer, 4 * FLOOR):
-        hint = "That solves the SDE's formula, which ignores staleness. Use the exact variance."
+    if 0.11 <= answer <= 0.12:  # The SDE allows 0.113, or 0.12 without its staleness noise.
+        hint = (
+            "That is about what the SDE allows, which treats staleness as independent noise and so underestimates the "
+            "floor. Use the exact variance."
+        )
     elif _is_close(2 * floor / FLOOR_CURVATURE, FLOOR):
         hint = "You limited the variance of θ. The mean loss is h/2 times the variance."
     elif floor > FLOOR:
@@ -284,7 +308,7 @@ def _check_probability(answer: Any) -> str:
     budget = theory.local_sgd_drift(1, 1, DRIFT_WORKERS, LOCAL_STEPS)
     ratio = theory.layup_drift(1, 1, DRIFT_WORKERS, answer) / budget
     equal_bytes = (1 - 1 / DRIFT_WORKERS) / LOCAL_STEPS
-    yours = f"p = {answer:g}: {ratio:.2f} times the drift of local SGD, for {answer / equal_bytes:.2f} times its bytes"
+    yours = f"p = {answer:g}: {ratio:g} times the drift of local SGD, for {answer / equal_bytes:.2f} times its bytes"
     if _is_close(ratio, 1):
         return yours
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from functools import partial
 from typing import Any
 
@@ -27,6 +28,49 @@ def power_iteration(loss, parameters, lr, tau, *, iterations=50, rescale=normali
     for _ in range(iterations):
         product = torch.autograd.grad(grads, parameters, rescale(product), retain_graph=retain)
     return total_norm(product) * lr * tau
+
+
+def flatten(tensors):
+    return torch.cat([tensor.flatten() for tensor in tensors])
+
+
+def through_dot(gradient, parameters, vector):
+    return flatten(torch.autograd.grad(gradient @ vector, parameters, create_graph=True))
+
+
+def through_backward(gradient, parameters, vector):
+    for parameter in parameters:
+        parameter.grad = None
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # PyTorch warns of a reference cycle.
+        (gradient * vector).sum().backward(create_graph=True)
+    return flatten(parameter.grad for parameter in parameters)
+
+
+def through_each_tensor(gradient, parameters, vector):
+    return flatten(torch.autograd.grad(gradient @ vector, each, create_graph=True)[0] for each in parameters)
+
+
+def iterate(multiply=through_dot, rescale=lambda product: product / product.norm(), iterations=50, recompute=False):
+    """Return an answer to exercise 13.2 whose products have a graph. It stops itself before the memory runs out."""
+
+    def answer(loss, parameters, lr, tau):
+        gradient = flatten(torch.autograd.grad(loss, parameters, create_graph=True))
+        product = torch.randn_like(gradient)
+        for _ in range(iterations):
+            first_node = torch.autograd._get_sequence_nr()
+            if recompute:
+                gradient = flatten(torch.autograd.grad(loss, parameters, create_graph=True))
+            product = multiply(gradient, parameters, rescale(product))
+            if torch.autograd._get_sequence_nr() - first_node > 50_000:
+                raise MemoryError("The check did not stop a growing graph.")
+        return product.norm().item() * lr * tau
+
+    return answer
+
+
+def _normalizes_last(loss, parameters, lr, tau):
+    return total_norm(normalize(torch.autograd.grad(loss, parameters))) * lr * tau
 
 
 def _rayleigh_quotient(loss, parameters, lr, tau):
@@ -69,7 +113,16 @@ MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
             partial(power_iteration, rescale=lambda tensors: [tensor / tensor.norm() for tensor in tensors]),
             "all tensors together",
         ),
-        "one iteration": (partial(power_iteration, iterations=1), "not converged"),
+        "one iteration": (partial(power_iteration, iterations=1), "compare it with the true"),
+        "seven iterations": (iterate(rescale=lambda v: v.detach() / v.norm().item(), iterations=7), "instead of 2.4"),
+        "the norm of the normalized vector": (_normalizes_last, "before normalizing"),
+        "the vector keeps its graph": (iterate(), "must be a constant"),
+        "the same with backward()": (iterate(through_backward), "must be a constant"),
+        "the same for each tensor": (iterate(through_each_tensor), "must be a constant"),
+        "the same with a new gradient each time": (iterate(recompute=True), "must be a constant"),
+        "only the norm is detached": (iterate(rescale=lambda v: v / v.norm().item()), "must be a constant"),
+        "only the norm keeps its graph": (iterate(rescale=lambda v: v.detach() / v.norm()), "must be a constant"),
+        "the attached vector is normalized in place": (iterate(rescale=lambda v: v.div_(v.norm())), "not detached"),
         "the signed eigenvalue": (_rayleigh_quotient, "negative curvature"),
         "one tensor at a time": (_per_tensor, "couples the layers"),
         "the gradient's norm": (_gradient_norm, "a second time"),
@@ -81,7 +134,8 @@ MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
         "no function": (4.2, "function"),
     },
     "13.3": {
-        "the SDE": (0.12, "ignores staleness"),
+        "the SDE": (0.113, "what the SDE allows"),
+        "the SDE without staleness": (0.12, "what the SDE allows"),
         "the variance in place of the loss": (0.0234, "h/2"),
         "above the stability limit": (0.2, "diverges"),
         "too large": (0.08, "too high"),
