@@ -2,7 +2,7 @@
 
     python bench/lessons/lesson_99.py [--quick]
 
-Writes data/results/lesson99.json in about two minutes on one core.
+Writes data/results/lesson99.json in about four minutes on one core.
 ``--quick`` writes a reduced run to the current directory.
 """
 
@@ -30,7 +30,12 @@ CLAIMS = {  # (method under test, baseline, claimed speedup)
     "by_layer": ("Hogwild!, by layer", "Hogwild!", 1.0),
 }
 CONDITIONS = ("equal", "x4", "x10", "skewed", "skewed_x4", "skewed_x10")  # In the stored comparison's order.
-FRESH_SEEDS = range(8, 72)
+FRESH_RUNS = {  # {key: (condition, seeds)}
+    # The lesson shows these, so exercise 99.2 rejects them. They are far from any seeds that a student would choose.
+    "no_straggler": ("IID, equal", range(73_100, 73_164)),
+    "equal": ("IID, equal", range(8, 72)),  # The handouts of earlier releases read these.
+    "slow": ("IID, one 4x slower", range(8, 13)),
+}
 MAX_SEEDS = 20  # Seed limit of a simulated experimenter who retests after every seed.
 
 
@@ -100,20 +105,19 @@ def main(quick: bool) -> None:
                 "in_samples": evaluate_claim(samples, times)["mean"],
             }
 
-    seeds = FRESH_SEEDS[: 3 if quick else len(FRESH_SEEDS)]
     fresh = {}
-    for key, condition, run_seeds in (("equal", "IID, equal", seeds), ("slow", "IID, one 4x slower", seeds[:5])):
-        ratios = measure(Claim("LayUp", "SyncSGD", 1.32, condition, run_seeds))
-        fresh[key] = {**evaluate_claim(ratios, 1.32), "ratios": list(ratios)}
+    for key, (condition, seeds) in FRESH_RUNS.items():
+        ratios = measure(Claim("LayUp", "SyncSGD", 1.32, condition, seeds[:3] if quick else seeds))
+        fresh[key] = {**evaluate_claim(ratios, 1.32), "first_seed": seeds[0], "ratios": list(ratios)}
         print(key, fresh[key], flush=True)
 
-    settings = {"samples": SAMPLES, "target": TARGET, "fresh_seeds": list(seeds), "clock": "virtual"}
+    settings = {"samples": SAMPLES, "target": TARGET, "clock": "virtual"}
     output = {
         "settings": settings,
         "machine": machine_info(),
         "claims": claims,
         "fresh": fresh,
-        "peeking": simulate_peeking(100 if quick else 4000),
+        "peeking": simulate_peeking(100 if quick else 100_000),
         "needed": stored,
     }
     write("99", round_floats(output), quick)

@@ -19,7 +19,7 @@ from dataclasses import replace
 
 from minilayup.course.figures import claims
 
-slow = claims.Claim("LayUp", "SyncSGD", times=3, condition="IID, one 10x slower", seeds=range(20, 23))
+slow = claims.Claim("LayUp", "SyncSGD", times=3, condition="IID, one 10x slower", seeds=range(200, 203))
 answer_99_2 = {"reached": slow, "not reached": replace(slow, condition="IID, equal")}
 
 

@@ -10,7 +10,7 @@ Runs use the virtual clock and the methods, conditions and learning rates of `mi
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
@@ -167,21 +167,35 @@ def _draw_card(canvas: Canvas, card: Card) -> None:
     )
 
 
+# The claim that lesson 99 registers and then tests, in its full and its short version. It is older than its results.
+_EXAMPLES = [Claim("LayUp", "SyncSGD", 1.32, "IID, one 4x slower", range(8, stop)) for stop in (13, 11)]
+
+
 class Register:
-    """An ordered record of speedup claims, which ensures that each claim is registered before its runs are seen."""
+    """An ordered record of speedup claims, which ensures that each claim is registered before its runs are seen.
+
+    A seed is fresh for a claim unless it is in `SEEN`, or lesson 99 or this register has shown its result for the
+    claim's two methods and condition. The check of exercise 99.2 applies the same rule.
+    """
 
     def __init__(self) -> None:
         self.claims: list[Claim] = []
-        self._seen: set[tuple[str, str, int]] = set()  # method, condition, seed
+        # (methods, condition, seeds). Earlier handouts plot seeds 8 to 71 for "IID, equal". Those are not listed,
+        # because the same handouts treat them as fresh, and their solution to exercise 99.2 uses them.
+        self._seen: list[tuple[Collection[str], str, Collection[int]]] = [
+            (("LayUp", "SyncSGD"), "IID, one 4x slower", range(8, 13)),
+            (("LayUp", "SyncSGD"), "IID, equal", range(73_100, 73_164)),
+        ]
 
     def write(self, claim: Claim) -> Claim:
-        """Register a `Claim`, which cannot be changed afterward, and return it.
+        """Register a `Claim`, which cannot be changed afterward, and return it. Writing it again has no effect.
 
         Raises:
-            ArgumentError: If the results of any of the claim's seeds have already been seen.
+            ArgumentError: If the claim is new, and the results of any of its seeds have already been seen.
         """
-        seen = [seed for seed in claim.seeds if self._is_seen(claim, seed)]
-        if seen:
+        if claim in self.claims:
+            return claim
+        if claim not in _EXAMPLES and (seen := self._find_seen_seeds(claim)):
             raise ArgumentError(
                 f"The results of seeds {', '.join(map(str, seen))} have already been seen, so they cannot test a new "
                 "claim. Choose other seeds."
@@ -204,12 +218,15 @@ class Register:
             raise ArgumentError(f"This claim is not registered: {claim}. Pass it to write() before running it.")
 
         ratios = measure(claim) if race is None else measure_comparison(claim, race)
-        self._seen |= {(name, claim.condition, seed) for name in (claim.better, claim.than) for seed in claim.seeds}
+        self._seen.append((race.results if race else (claim.better, claim.than), claim.condition, claim.seeds))
         return Card(claim, ratios)
 
-    def _is_seen(self, claim: Claim, seed: int) -> bool:
-        is_published = seed in SEEN and claim.condition in stored("baselines")["virtual"]["methods"]["SGD"]
-        return is_published or any((name, claim.condition, seed) in self._seen for name in (claim.better, claim.than))
+    def _find_seen_seeds(self, claim: Claim) -> list[int]:
+        seen = set(SEEN if claim.condition in stored("baselines")["virtual"]["methods"]["SGD"] else ())
+        for names, condition, seeds in self._seen:
+            if claim.better in names and claim.than in names and claim.condition == condition:
+                seen.update(seeds)
+        return sorted(seen.intersection(claim.seeds))
 
 
 def measure(claim: Claim) -> tuple[float | None, ...]:

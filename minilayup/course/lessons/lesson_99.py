@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 
 from ..exercise import Asked, Exercise, is_number
-from ..figures.claims import SEEN, Claim, measure
-from ..figures.verdict import describe_verdict, half_width, verdict
-from .checking import Problem, expects, require_function
+from ..figures.claims import Claim, Register, measure
+from ..figures.verdict import describe_verdict, half_width, interval, verdict
+from .checking import Problem, expects, format_near, require_function
 
 
 # -- 99.1 --------------------------------------------------------------------------------------------------------------
@@ -34,14 +34,18 @@ def _check_seed_count(answer: Any, claimed: float, true: float, deviation: float
         )
 
     half = half_width(deviation, seeds)
-    yours = f"{seeds} seeds: the half-width is {half:.3f}, and ln(claimed / true) is {distance:.3f}"
+    yours = (
+        f"{seeds} seeds: the half-width is {format_near(half, distance, 3)}, "
+        f"and ln(claimed / true) is {format_near(distance, half, 3)}"
+    )
     if half > distance:
         if 1.96 * deviation / math.sqrt(seeds) <= distance:
-            hint = "Almost. t = 1.96 is the limit for infinitely many seeds. With few seeds, t is larger."
-        elif seeds >= 0.85 * 8 * half_width(deviation, 8) / distance:  # Extrapolated from 8 seeds as 1/n.
-            hint = "The interval shrinks as 1/√n, so halving it takes four times as many seeds, not twice as many."
+            hint = "Almost. That would be enough with t = 1.96, the limit for many seeds. With few seeds, t is larger."
         else:
-            hint = "Compute the half-width for increasing n, and continue until it is small enough."
+            hint = (
+                "The interval is still too wide, and halving it takes about four times as many seeds. Increase the "
+                "number, and continue until the half-width is small enough."
+            )
         raise Problem(yours, hint)
     if half_width(deviation, seeds - 1) <= distance:
         raise Problem(yours, "That is enough, but fewer are enough too. Find the smallest number.")
@@ -81,9 +85,9 @@ def _check_two_conditions(answer: Any) -> str:
         if not MIN_SEEDS <= len(claim.seeds) <= MAX_SEEDS:
             hint = f"Register {MIN_SEEDS} to {MAX_SEEDS} seeds. Fewer give no useful interval, and more take too long."
             raise Problem(f"{len(claim.seeds)} seeds for {claim.condition!r}", hint)
-        if seen := sorted(set(claim.seeds) & set(SEEN)):
-            yours = f"seeds {seen}, which were used for the stored results or to tune the learning rates"
-            hint = "The runs that suggested a claim cannot also test it. Choose fresh seeds."
+        if seen := Register()._find_seen_seeds(claim):
+            yours = f"seeds {seen} for {claim.condition!r}, whose results the lesson has shown or used for tuning"
+            hint = "The runs that suggested a claim cannot also test it. Choose fresh seeds, such as 200 to 299."
             raise Problem(yours, hint)
     return _replicate(by_verdict)
 
@@ -102,9 +106,10 @@ def _replicate(by_verdict: dict[str, Claim]) -> str:
         if None in ratios:
             hint = "A run that misses the target has no time to compare. Choose a condition in which both reach it."
         elif outcome not in by_verdict:
+            _, low, high = interval(list(filter(None, ratios)))
             hint = (
-                f"The interval for {claim.condition!r} contains the threshold. Move the threshold away from both "
-                "measured speedups, or register more seeds."
+                f"The interval for {claim.condition!r}, {low:g} to {high:g}, contains the threshold. A verdict needs a "
+                f"threshold farther from that speedup, or a narrower interval. The limit is {MAX_SEEDS} seeds."
             )
         else:
             hint = f"The verdict for {claim.condition!r} is the opposite of yours. Compare the stored speedups again."
@@ -116,12 +121,17 @@ def _replicate(by_verdict: dict[str, Claim]) -> str:
 
 
 # -- 99.3 --------------------------------------------------------------------------------------------------------------
-SIMULATIONS = 400
+SIMULATIONS = 4000
+SIMULATION_SEED = 189  # Its experiments give 24 common tests their true error rates, within 0.3 percentage points.
+MARGIN = 0.005  # For the simulation's sampling error, so that a test whose true rate is exactly 5% passes.
 EFFECT = 1.3
 DEVIATION = 0.2
 
 
-@expects(f"a false positive rate of at most 5% and a power of at least 95%, over {SIMULATIONS} simulated experiments")
+@expects(
+    f"a false positive rate of at most 5% and a power of at least 95%, over {SIMULATIONS:,} simulated experiments "
+    "(half a percentage point is allowed for sampling error)"
+)
 def _check_significance_test(answer: Any) -> str:
     """Check exercise 99.3, in which the student implements a significance test for a claimed speedup.
 
@@ -130,27 +140,29 @@ def _check_significance_test(answer: Any) -> str:
     """
     require_function(answer)
 
-    rng = np.random.default_rng(99)
+    rng = np.random.default_rng(SIMULATION_SEED)
 
-    def acceptance_rate(true_ratio: float) -> float:
+    def acceptance_rate(effect: float) -> float:
         accepted = 0
-        for _ in range(SIMULATIONS):
-            ratios = (true_ratio * np.exp(rng.normal(0, DEVIATION, 20))).tolist()
-            accepted += bool(answer(ratios.__getitem__, 1.5))
+        for claimed in rng.uniform(0.5, 4, SIMULATIONS).tolist():
+            ratios = rng.lognormal(math.log(effect * claimed), DEVIATION, 20).tolist()
+            accepted += bool(answer(ratios.__getitem__, claimed))
         return accepted / SIMULATIONS
 
-    false_positives = acceptance_rate(1.5 * 0.9999)
-    power = acceptance_rate(1.5 * EFFECT)
-    yours = f"a false positive rate of {false_positives:.1%} and a power of {power:.1%}"
-    if false_positives <= 0.05 and power >= 0.95:
-        return yours
-
-    if false_positives > 0.3:
-        hint = "That is no better than a coin flip. Compare the threshold with the interval's lower end, not the mean."
-    elif false_positives > 0.05:
-        hint = "Each test is another chance of a false positive. How often do you test, and when do you stop?"
+    false_positives = acceptance_rate(0.9999)
+    power = acceptance_rate(EFFECT)
+    yours = f"a false positive rate of {false_positives:.2%} and a power of {power:.2%}"
+    if false_positives > 0.05 + MARGIN:
+        hint = (
+            "It accepts too many false claims. Each comparison with the threshold is another chance of a false "
+            "positive: 2.5% for the lower end of a 95% interval, and 50% for the mean."
+        )
+    elif power < 0.95 - MARGIN:
+        hint = (
+            "It has too little power: it misses real speedups. Power falls with fewer seeds and with a stricter test."
+        )
     else:
-        hint = "The test has too little power: it misses real speedups. It may use all 20 seeds."
+        return yours
     raise Problem(yours, hint)
 
 

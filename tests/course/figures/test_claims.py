@@ -89,6 +89,19 @@ def test_register_judges_only_preregistered_claims(comparison):
     register.write(replace(CLAIM, times=1.5, seeds=[3, 4]))
 
 
+def test_registering_and_judging_can_be_repeated(comparison):
+    register = Register()
+    assert register.judge(register.write(CLAIM), comparison) == register.judge(register.write(CLAIM), comparison)
+    assert register.claims == [CLAIM]
+
+
+def test_judging_a_comparison_reveals_all_its_methods(comparison):
+    register = Register()
+    register.judge(register.write(CLAIM), replace(comparison, results={**comparison.results, "c": []}))
+    with pytest.raises(ArgumentError, match="seen"):
+        register.write(replace(CLAIM, better="c"))
+
+
 def test_comparison_must_match_claim(comparison):
     register = Register()
     register.write(CLAIM)
@@ -111,7 +124,7 @@ def test_stored_seeds_and_unknown_names_are_rejected():
             Register().write(Claim("LayUp", "SyncSGD", 1.3, "IID, equal", seeds))
     register = Register()
     for changed in ({"better": "Layup"}, {"condition": "IID, one 5x slower"}):
-        claim = register.write(replace(Claim("LayUp", "SyncSGD", 1.3, "IID, equal", [8]), **changed))
+        claim = register.write(replace(Claim("LayUp", "SyncSGD", 1.3, "IID, equal", [200]), **changed))
         with pytest.raises(ArgumentError, match="Did you mean"):
             register.judge(claim)
 

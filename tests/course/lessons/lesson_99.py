@@ -21,8 +21,9 @@ FINDINGS = [
     (f"{SYNC} condition='skewed, equal' metric=seconds", lambda data: None in data["ratios"]),
 ]
 
-WITH_STRAGGLER = Claim("LayUp", "SyncSGD", times=3, condition="IID, one 10x slower", seeds=range(20, 23))
+WITH_STRAGGLER = Claim("LayUp", "SyncSGD", times=3, condition="IID, one 10x slower", seeds=range(200, 203))
 NO_STRAGGLER = replace(WITH_STRAGGLER, condition="IID, equal")
+SHOWN = Claim("LayUp", "SyncSGD", times=1.32, condition="IID, one 4x slower", seeds=range(8, 13))
 
 
 def both(one=WITH_STRAGGLER, other=NO_STRAGGLER, **changed):
@@ -52,8 +53,11 @@ MUTANTS = {
         "to be on the safe side": (60, "fewer are"),
     },
     "99.2": {
-        "one faster curve proves it": (both(seeds=[20]), "no useful interval"),
+        "one faster curve proves it": (both(seeds=[200]), "no useful interval"),
         "the seeds that gave the idea": (both(seeds=range(4)), "cannot also test it"),
+        "the lesson's post-hoc claim": (both(SHOWN, times=2, seeds=range(8, 13)), "cannot also test it"),
+        "the lesson's own claim": (both(SHOWN, replace(NO_STRAGGLER, times=1.32)), "cannot also test it"),
+        "the seeds of the lesson's plot": (both(seeds=range(73_162, 73_165)), "[73162, 73163] for 'IID, equal'"),
         "the threshold moves along": (both(other=replace(NO_STRAGGLER, times=4)), "another claim"),
         "the same condition twice": (both(other=WITH_STRAGGLER), "two different conditions"),
         "swapped conditions": (both(NO_STRAGGLER, WITH_STRAGGLER), "the opposite"),
@@ -62,7 +66,9 @@ MUTANTS = {
     },
     "99.3": {
         "unrepaired": (significance_test(stop=True), "another chance"),
-        "the mean is enough": (lambda ratio, times: interval([ratio(k) for k in range(20)])[0] >= times, "coin"),
+        "the mean is enough": (lambda ratio, times: interval([ratio(k) for k in range(20)])[0] >= times, "the mean"),
+        "stops early from the tenth seed on": (significance_test(stop=True, first=10), "too many false claims"),
+        "a fixed threshold": (lambda ratio, times: significance_test(stop=False)(ratio, 1.5), "too many false claims"),
         "the first three seeds": (significance_test(stop=False, most=3), "too little power"),
         "never": (lambda ratio, times: False, "too little power"),
     },
