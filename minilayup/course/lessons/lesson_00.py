@@ -2,36 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import cache
+import itertools
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
-from ... import tasks
 from ...experiments import theory
 from ...methods import Hogwild
 from ...runtime.clocks import VirtualClock
-from ...runtime.engines.in_process import Virtual
+from ...runtime.engines.process_state import seeded
 from ...runtime.results.result import Result
-from ..exercise import Asked, Exercise, has_length, has_same_weights
-from .checking import Problem, expects, require_function, require_number, simulate
+from ..exercise import LIBRARY_PATHS, Asked, Exercise, has_length, has_same_weights, is_number
+from .checking import Problem, expects, format_near, require_function, require_number
 
 STRAGGLER_PARAMETERS = {
     "workers": Asked("{:g} Hogwild! workers", 8, (3, 5, 6), is_integer=True),  # Not 4: the notebook shows that answer.
     "factor": Asked("{:g} times slower", 4),  # Other factors give nearly the same answers.
 }
-
-
-@cache
-def _remaining_throughput(workers: int, factor: float) -> float:
-    """Simulate Hogwild! with and without one straggler, and return the percentage of throughput that remains."""
-    task = tasks.quadratic()
-
-    def count_samples(slow: dict[int, float]) -> int:
-        result = simulate(task, Hogwild(workers), lr=0.01, seconds=120, engine=Virtual(jitter=0), slow=slow)
-        return result.samples
-
-    baseline = count_samples(slow={})
-    return 100 * count_samples(slow={0: factor}) / baseline
+CLOCKS = ("time", "monotonic", "perf_counter", "process_time")  # Each also has a version that ends in "_ns".
+TICK_NS = 93_784_123_456_789  # A step that changes every unit, from nanoseconds to days.
+RANDOM_SEED = 6  # The first two random integers differ with this seed, even from a range as small as 2.
 
 
 @expects(
@@ -42,12 +36,12 @@ def _remaining_throughput(workers: int, factor: float) -> float:
 def _check_throughput(answer: Any, workers: float, factor: float) -> str:
     """Check exercise 00.1, in which the student predicts how much throughput Hogwild! keeps with one straggler.
 
-    The answer is a percentage of the throughput without a straggler. It passes within 2 percentage points of a
-    simulation in which one of ``workers`` workers is ``factor`` times slower.
+    The answer is a percentage of the throughput without a straggler. It passes within 2 percentage points of the
+    throughput that remains if one of ``workers`` workers is ``factor`` times slower.
     """
     require_number(answer, "Enter one number, such as 50.")
 
-    correct = _remaining_throughput(int(workers), factor)
+    correct = 100 * theory.straggler_speed(int(workers), factor)[1]
     if abs(answer - correct) <= 2:
         return f"{answer:g}%"
 
@@ -57,13 +51,36 @@ def _check_throughput(answer: Any, workers: float, factor: float) -> str:
         hint = "That is the result for synchronous training. Hogwild! is asynchronous, so no worker waits."
     elif abs(answer - 100 * (1 - 1 / workers)) < 0.6:
         hint = "The straggler is not gone: it still processes batches, only at a lower rate."
-    elif answer >= 98:
+    elif 98 <= answer <= 100:
         hint = "The other workers keep their speed, but the straggler itself does less work. How much less?"
-    elif answer < correct:
-        hint = "Only the straggler slows down. What is its throughput, and what is that of each of the others?"
     else:
-        hint = "Add up the relative throughputs of all workers, and divide by the number of workers."
+        hint = "What is the straggler's throughput, that of each of the others, and the total without a straggler?"
     raise Problem(f"{answer:g}%", hint)
+
+
+@contextmanager
+def _replace_clocks(answer: Callable[[], Result]) -> Iterator[None]:
+    """Give the student's code a clock that advances by `TICK_NS` at each reading.
+
+    On a real clock, two seeds can be equal: ``time.time_ns() % 1000`` is always 0 if the clock counts microseconds.
+    """
+    caller = threading.get_ident()
+    readings = itertools.count(TICK_NS, TICK_NS)
+    clocks = [getattr(time, name + unit) for name in CLOCKS for unit in ("", "_ns")]
+
+    def read(clock: Callable[[], float]) -> float:
+        if threading.get_ident() != caller or sys._getframe(1).f_code.co_filename.startswith(LIBRARY_PATHS):
+            return clock()
+        return next(readings) if isinstance(clock(), int) else next(readings) / 1e9
+
+    with ExitStack() as stack:
+        # After `from time import time_ns`, the student's globals hold the clock too.
+        for namespace in (vars(time), getattr(answer, "__globals__", {})):
+            for name, value in list(namespace.items()):
+                if any(value is clock for clock in clocks):
+                    stack.callback(namespace.update, {name: value})
+                    namespace[name] = partial(read, value)
+        yield
 
 
 @expects("a reproducible run of Hogwild! with 3 workers on 640 samples, with worker 0 slowed by a factor of 4")
@@ -75,31 +92,44 @@ def _check_reproducible(answer: Callable[[], Result]) -> str:
     """
     require_function(answer)
 
-    first = answer()
-    if not isinstance(first, Result):
-        raise Problem(f"a function that returns {type(first).__name__}", "Return the result of lu.train.")
-    if first.unit != VirtualClock.unit:
-        raise Problem(
-            f"a run on real threads ({first.threads} of them)",
-            "The operating system decides the order of updates on real threads. Which engine is deterministic?",
-        )
-    if first.method != str(Hogwild(3)):
-        raise Problem(f"a run of {first.method}", "Check the method and its number of workers.")
-    if first.samples != 640:
-        raise Problem(f"{first.samples} samples", "Check the samples argument.")
-    if first.settings["slow"] != {"0": 4.0}:
-        raise Problem(
-            f"stragglers: {first.settings['slow'] or 'none'}", "Check the slow argument. Workers are numbered from 0."
-        )
+    # With fixed clocks and random generators, a seed that is drawn from them gets the same verdict every time.
+    with _replace_clocks(answer), seeded(RANDOM_SEED):
+        first = answer()
+        _check_settings(first)
+        time.sleep(1)  # datetime.now() cannot be replaced, so it must show another second in the next call.
+        second = answer()
 
-    second = answer()
+    if first is second:
+        raise Problem("two calls that return the same object", "Each call must train a new model.")
     if not has_same_weights(first.model, second.model):
         seeds = f"{first.settings['seed']} and {second.settings['seed']}"
         raise Problem(
             f"two calls that end with different weights, with seeds {seeds}",
-            "The seed determines the initial weights, the batches and the order of events. Is yours constant?",
+            "Both calls must start from the same model, data and settings. Which value changes between them?",
         )
     return "two calls that end with bitwise identical weights"
+
+
+def _check_settings(run: Any) -> None:
+    """Raise `Problem` unless a run has the settings of exercise 00.2."""
+    if not isinstance(run, Result):
+        raise Problem(f"a function that returns {type(run).__name__}", "Return the result of lu.train.")
+    if run.unit != VirtualClock.unit:
+        raise Problem(
+            f"a run on real threads ({run.threads} of them)",
+            "The operating system decides the order of updates on real threads. Which engine is deterministic?",
+        )
+    if run.method != str(Hogwild(3)):
+        raise Problem(f"a run of {run.method}", "Check the method and its number of workers.")
+    if run.samples != 640:
+        raise Problem(f"{run.samples} samples", "The run must end after exactly 640 samples, in whole batches.")
+
+    stragglers = {worker: factor for worker, factor in run.settings["slow"].items() if factor != 1}
+    if stragglers != {"0": 4}:
+        raise Problem(
+            f"slowdown factors by worker: {stragglers or 'none'}",
+            "Worker 0 must be the only straggler, and its factor must be 4.",
+        )
 
 
 @expects("a cluster that keeps under 20% of its throughput if synchronous, and over 95% if asynchronous")
@@ -109,15 +139,18 @@ def _check_straggler_design(answer: Any) -> str:
     The answer is (worker count, the straggler's slowdown factor). It passes if the workers keep under 20% of their
     throughput with a barrier and over 95% without one.
     """
-    if not has_length(answer, 2):
-        raise Problem(f"{answer!r}", "Enter two numbers: (workers, slowdown).")
+    if not has_length(answer, 2) or not is_number(answer[0]) or answer[0] % 1:
+        raise Problem(f"{answer!r}", "Enter (workers, slowdown), with a whole number of workers.")
 
     workers, factor = answer
-    sync, no_sync = theory.straggler_speed(workers, factor)
-    yours = f"{workers} workers, slowdown {factor:g}: {sync:.1%} if synchronous, {no_sync:.1%} if asynchronous"
+    sync, no_sync = theory.straggler_speed(int(workers), factor)
+    yours = (
+        f"{workers:g} workers, slowdown {factor:g}: {format_near(sync, 0.2, 1, '%')} if synchronous, "
+        f"{format_near(no_sync, 0.95, 1, '%')} if asynchronous"
+    )
     if sync >= 0.2:
         raise Problem(yours, "Synchronous training runs at the straggler's speed. Make it slower.")
-    if no_sync <= 0.95:
+    if round(no_sync, 12) <= 0.95:  # Exactly 95% can come out as 0.9500000000000001.
         raise Problem(yours, "The straggler is too large a fraction of the cluster. How can you reduce that?")
     return yours
 
