@@ -17,10 +17,11 @@ from ...errors import ArgumentError
 from ...experiments import theory
 from ...methods import Hogwild
 from ...runtime.engines.in_process import Virtual
+from ...runtime.results.score import is_target_met
 from ...runtime.run import Diverged
 from ..exercise import Asked, Exercise, is_number
 from ..resources import small_task
-from .checking import Problem, expects, require_function, require_keys, simulate
+from .checking import Problem, expects, format_near, require_function, require_keys, simulate
 from .student_hogwild import check_hogwild
 
 CLOCK = Virtual(jitter=0.3)  # Workers start in phase. This jitter desynchronizes them within about ten batches.
@@ -149,7 +150,7 @@ def _check_worker_count(answer: Any, curvature: float, lr: float) -> str:
     The answer is a worker count. It passes if it is the largest at which learning rate ``lr`` converges on a quadratic
     loss with the given ``curvature``.
     """
-    if not is_number(answer) or answer != answer or answer < 1:
+    if not is_number(answer) or answer % 1 or answer < 1:
         raise Problem(f"{answer!r}, which is not a number of workers", "Give a positive integer.")
 
     scaled_lr = curvature * lr
@@ -198,9 +199,9 @@ def _check_learning_rate(answer: Any, goal: float) -> str:
         raise ArgumentError(f"{answer!r} cannot be run. {usage}")
 
     accuracies = scores(float(lr), int(size))
-    summary = ", ".join(f"{score:.0%}" if score else "diverged" for score in accuracies)
+    summary = ", ".join(format_near(score, goal / 100, kind="%") if score else "diverged" for score in accuracies)
     yours = f"learning rate {lr:g}, batch size {size}: {summary}"
-    if min(accuracies) >= goal / 100:
+    if is_target_met(min(accuracies), goal / 100, is_accuracy=True):
         return yours
 
     if size > BATCH:
@@ -223,6 +224,10 @@ def _check_learning_rate(answer: Any, goal: float) -> str:
 
 
 # -- 04.3 --------------------------------------------------------------------------------------------------------------
+CURVATURE = np.array([1.1, 0.5])
+START = np.array([1.5, -0.7])
+
+
 @expects("the trajectory of gradient descent with staleness tau, as in theory.delayed_descent")
 def _check_delayed_descent(answer: Any) -> str:
     """Check exercise 04.3, in which the student implements gradient descent with delayed gradients.
@@ -232,58 +237,47 @@ def _check_delayed_descent(answer: Any) -> str:
     """
     require_function(answer)
 
-    curvature = np.array([1.0, 0.5])
-    lr = 0.3
-    steps = 40
-    for tau in (0, 6, 2):
-        returned = answer(lambda theta: curvature * theta, np.ones(2), lr, tau, steps)
+    # The delays come first, because tau = 0 does not show by how much an index is off.
+    for tau, lr, steps in ((6, 0.2, 40), (2, 0.3, 25), (0, 0.45, 7)):
+        returned = answer(lambda theta: CURVATURE * theta, START.copy(), lr, tau, steps)
         trajectory = np.array([np.asarray(theta, dtype=float) for theta in returned])
-        _diagnose_trajectory(trajectory, tau, curvature, lr, steps)
+        _diagnose_trajectory(trajectory, tau, lr, steps)
     return "the trajectories match for tau = 0, 2 and 6"
 
 
-def _diagnose_trajectory(trajectory: Any, tau: int, curvature: Any, lr: float, steps: int) -> None:
+def _diagnose_trajectory(trajectory: Any, tau: int, lr: float, steps: int) -> None:
     """Raise `Problem` for an incorrect trajectory of delayed gradient descent."""
 
-    def has_delay(delay: int) -> bool:
-        return bool(np.allclose(trajectory, _reference_trajectory(curvature, lr, delay, steps), rtol=1e-6, atol=1e-9))
+    def compare(delay: int) -> Any:
+        """Return for each entry whether it is correct for this delay, up to float32 rounding."""
+        reference = START * np.transpose([theory.delayed_descent(lr * c, delay, steps) for c in CURVATURE])
+        return np.isclose(trajectory, reference, atol=1e-4).all(axis=1)
 
-    reference = _reference_trajectory(curvature, lr, tau, steps)
-    if trajectory.shape != reference.shape:
+    shape = (steps + 1, len(START))
+    if trajectory.shape != shape:
         raise Problem(
-            f"an array of shape {trajectory.shape} instead of {reference.shape} at tau = {tau}",
-            "Return the initial weights and the weights after each step.",
+            f"an array of shape {trajectory.shape} instead of {shape} for {steps} steps at tau = {tau}",
+            "The result must have one entry for the initial weights and one for each step.",
         )
-    if has_delay(tau):
+    if compare(tau).all():
         return
 
-    if np.ptp(trajectory, axis=0).max() < 1e-12:
+    if (trajectory == trajectory[0]).all():
         raise Problem(
-            f"at tau = {tau} all entries equal the final weights",
-            "Every entry of the list refers to the same array. What does -= do to that array?",
+            f"at tau = {tau} all entries are equal",
+            "Each step should give new weights. An operation such as -= changes all entries that share the same array.",
         )
-    if has_delay(0):
-        raise Problem(
-            f"at tau = {tau} it is the trajectory of ordinary gradient descent, with fresh gradients",
-            "Evaluate the gradient at the weights of tau updates ago.",
-        )
-
-    for delay in (tau - 1, tau + 1):
-        if delay >= 0 and has_delay(delay):
-            hint = "The index is off by one: tau = 0 must select the newest weights."
-            raise Problem(f"at tau = {tau} it is the trajectory of tau = {delay}", hint)
-
-    is_correct = np.isclose(trajectory, reference).all(axis=1)
-    first = np.argmax(~is_correct)
+    for delay in range(tau + 2):
+        if compare(delay).all():
+            raise Problem(
+                f"at tau = {tau} it is the trajectory of tau = {delay}",
+                f"The gradient receives weights that are {delay} updates old. Print them, and compare with the list.",
+            )
     raise Problem(
-        f"at tau = {tau} the trajectory first differs at update {first}",
-        "The initial history must stay constant. Do the first updates modify it in place?",
+        f"at tau = {tau} the first wrong entry is entry {compare(tau).argmin()}",
+        "When the function returns, entry k must still hold the weights after k updates. Print the list after each "
+        "of the first steps, and compare it with a calculation by hand.",
     )
-
-
-def _reference_trajectory(curvature: Any, lr: float, tau: int, steps: int) -> Any:
-    """Return the correct trajectory of delayed gradient descent, with shape [steps + 1, dimensions]."""
-    return np.stack([theory.delayed_descent(lr * float(c), tau, steps) for c in curvature], axis=1)
 
 
 EXERCISES = [

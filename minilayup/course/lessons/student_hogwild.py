@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from ...runtime.threads import preserve_torch_state
 from ..exercise import Verdict, explain_error
-from .checking import Problem, accepts_arguments, flatten, is_close
+from .checking import Problem, accepts_arguments, flatten, format_near, is_close
 from .thread_monitor import Aborted
 from .thread_stepper import ThreadStepper
 
@@ -37,7 +37,8 @@ SWAPPED_PARAMETERS = Problem(
 )
 PRIVATE_STORAGE = Problem(
     "a thread's parameters do not share their storage with the model's",
-    "deepcopy and load_state_dict copy the values. Point each parameter's .data at the model's tensor instead.",
+    "Each of them must have the data_ptr() that the model's parameter had when your function was called. deepcopy, "
+    "clone, copy_ and load_state_dict only copy the values.",
 )
 REPLACED_STORAGE = Problem(
     "after an update, the parameters no longer use the shared storage",
@@ -45,8 +46,17 @@ REPLACED_STORAGE = Problem(
 )
 ACCUMULATED_GRAD = Problem(
     "a gradient was added to that of an earlier batch",
-    "backward() accumulates into .grad, so clear it in every step. An optimizer clears and updates only the parameters "
-    "that it was given, which must be the thread's own.",
+    "backward() accumulates into .grad, and that of the thread's own parameters was not cleared after the previous "
+    "batch. zero_grad() clears only the parameters of its own module or optimizer.",
+)
+MISSING_UPDATE = Problem(
+    "a thread starts its next batch, but its previous step has not changed the model's weights",
+    "Every batch needs its own update, between its backward pass and the next batch. Print whether your update runs "
+    "there, and the .grad of the parameters that it changes.",
+)
+WRONG_LOSS_ARGUMENTS = Problem(
+    "the arguments of loss_fn are not the model's outputs and the batch's targets, in this order",
+    "The call is loss_fn(outputs, targets), with both tensors unchanged.",
 )
 VERSION_HINT = (
     "Another thread's update incremented a version counter that this thread's parameters share. detach() shares the "
@@ -84,14 +94,15 @@ def _to_verdict(failure: BaseException) -> Verdict:
     if "modified by an inplace operation" in str(failure):  # PyTorch has no exception class for this error.
         return replace(verdict, hint=f"{VERSION_HINT} {verdict.hint}")
     if isinstance(failure, TypeError) and not verdict.hint:  # It was raised before the student's function began.
-        return replace(verdict, hint="A thread calls target(*args). One argument needs a comma, as in args=(shard,).")
+        hint = "A thread calls target(*args), with one item per parameter. A tuple of one needs a comma: (shard,)."
+        return replace(verdict, hint=hint)
     return verdict
 
 
 class _Network(nn.Module):
     """A two-layer network that reports each forward pass to ``on_forward``, as do all its copies."""
 
-    def __init__(self, generator: torch.Generator, on_forward: Callable[[nn.Module, Tensor], None]) -> None:
+    def __init__(self, generator: torch.Generator, on_forward: Callable[[nn.Module, Tensor], _Step]) -> None:
         super().__init__()
         with torch.random.fork_rng(devices=[]):
             self.hidden = nn.Linear(4, 5, bias=False)
@@ -99,13 +110,14 @@ class _Network(nn.Module):
         for parameter in self.parameters():
             nn.init.normal_(parameter, std=0.5, generator=generator)
         # deepcopy shares a function, whereas it would copy a bound method's object.
-        self.on_forward: Callable[[nn.Module, Tensor], None] = lambda module, inputs: on_forward(module, inputs)
+        self.on_forward: Callable[[nn.Module, Tensor], _Step] = lambda module, inputs: on_forward(module, inputs)
 
     def forward(self, inputs: Tensor) -> Tensor:
-        self.on_forward(self, inputs)
+        step = self.on_forward(self, inputs)
         # As in a deep network, the backward pass then needs every weight and checks its version counter.
         inputs = inputs.detach().requires_grad_()
         outputs: Tensor = self.output(self.hidden(inputs).tanh())
+        step.outputs = outputs.tolist()
         return outputs
 
 
@@ -115,12 +127,14 @@ class _Step:
 
     Attributes:
         batch: The index of the batch.
+        outputs: The model's outputs, as nested lists.
         scale: The factor by which the student multiplied the loss, or None before the backward pass.
         gradients: The gradients by parameter index.
         weights: The shared weights at the start of the backward pass. None before it, and after the first write.
     """
 
     batch: int
+    outputs: object = None
     scale: float | None = None
     gradients: dict[int, Tensor] = field(default_factory=dict)
     weights: bytes | None = None
@@ -136,8 +150,7 @@ class _Trial:
         self._lr = lr
         self._model = _Network(generator, self._on_forward)
         self._shared = [parameter.data for parameter in self._model.parameters()]
-        self._arrays = [tensor.numpy() for tensor in self._shared]
-        self._initial = [tensor.clone() for tensor in self._shared]
+        self._initial = flatten(self._shared)
         self._batches = [
             (torch.randn(3, 4, generator=generator), torch.randn(3, 2, generator=generator)) for _ in range(num_batches)
         ]
@@ -158,9 +171,10 @@ class _Trial:
 
     # -- Callbacks, in the student's threads ---------------------------------------------------------------------------
 
-    def _on_forward(self, module: nn.Module, inputs: Tensor) -> None:
+    def _on_forward(self, module: nn.Module, inputs: Tensor) -> _Step:
         thread = threading.current_thread()
-        self._current.pop(thread, None)
+        previous = self._current.pop(thread, None)
+        lacks_update = previous and previous.weights == self._snapshot()
         leaves: list[Tensor] = list(module.parameters())
         self.stepper.pause()
 
@@ -168,6 +182,8 @@ class _Trial:
             self.stepper.fail(SWAPPED_PARAMETERS)
         if [leaf.data_ptr() for leaf in leaves] != [tensor.data_ptr() for tensor in self._shared]:
             self.stepper.fail(REPLACED_STORAGE if thread in self._leaves else PRIVATE_STORAGE)
+        if lacks_update:
+            self.stepper.fail(MISSING_UPDATE)
         self._leaves[thread] = leaves
         self._current[thread] = self._start_step(inputs)
 
@@ -176,6 +192,7 @@ class _Trial:
                 self._hooked.add(leaf)
                 leaf.register_hook(partial(self._on_gradient, index))
                 leaf.register_post_accumulate_grad_hook(partial(self._on_accumulated, index))
+        return self._current[thread]
 
     def _start_step(self, inputs: Tensor) -> _Step:
         matches = [k for k, (known, _) in enumerate(self._batches) if torch.equal(known, inputs)]
@@ -185,7 +202,7 @@ class _Trial:
             raise Aborted
 
         if any(step.batch == matches[0] for step in self._steps):
-            hint = "Divide the batches among the threads, so that each batch is used exactly once."
+            hint = "Each batch must be used exactly once. Print, inside each thread, which batches it receives."
             self.stepper.fail(Problem(f"batch {matches[0]} is used more than once", hint))
         if len(self._steps) > self._num_threads * len(self._batches):
             raise Aborted  # The loop may be endless.
@@ -194,6 +211,9 @@ class _Trial:
         return step
 
     def _loss_fn(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        step = self._current.get(threading.current_thread())
+        if step and (outputs.tolist() != step.outputs or not torch.equal(targets, self._batches[step.batch][1])):
+            self.stepper.fail(WRONG_LOSS_ARGUMENTS)
         loss = nn.functional.mse_loss(outputs, targets)
         if loss.requires_grad:
             loss.register_hook(self._on_backward)
@@ -226,7 +246,8 @@ class _Trial:
 
     def _snapshot(self) -> bytes:
         """Copy the shared weights. This runs very often, and NumPy has much less overhead than PyTorch."""
-        return b"".join([array.tobytes() for array in self._arrays])
+        # The arrays cannot be kept, because model.share_memory() frees the memory that they point to.
+        return b"".join([tensor.numpy().tobytes() for tensor in self._shared])
 
     # -- After training ------------------------------------------------------------------------------------------------
 
@@ -247,26 +268,20 @@ class _Trial:
 
     def _check_weights(self) -> Problem | None:
         """Compare the change of the weights with the sum of all updates."""
-        changes = [after.detach() - before for after, before in zip(self._model.parameters(), self._initial)]
-        updates = [
-            -self._lr * torch.stack([step.gradients[index] / (step.scale or 1.0) for step in self._steps]).sum(0)
-            for index in range(len(changes))
-        ]
-        change = flatten(changes)
-        expected = flatten(updates)
+        change = flatten(self._model.parameters()).detach() - self._initial
+        expected = -self._lr * flatten(
+            torch.stack([step.gradients[index] / (step.scale or 1.0) for step in self._steps]).sum(0)
+            for index in range(len(self._shared))
+        )
         if is_close(change, expected):
             return None
 
-        if not all(tensor.any() for tensor in changes):
-            return Problem(
-                "some or all of the model's parameters never change",
-                "Apply each gradient to the shared storage. An optimizer must hold the parameters whose .grad is set.",
-            )
         factor = (change @ expected / (expected @ expected)).item()
         if is_close(change, factor * expected):
-            hint = "Subtract lr times each batch's gradient. Unlike synchronous SGD, Hogwild! does not average."
-            return Problem(f"the weights change by {factor:.3g} times the sum of the SGD updates", hint)
+            hint = "Each step must change the weights by -lr times its batch's gradient, for any number of threads."
+            return Problem(f"the weights change by {format_near(factor, 1, 3)} times the sum of the SGD updates", hint)
         return Problem(
             "the weights do not change by the sum of the SGD updates, so some updates are lost or altered",
-            "Use plain SGD, and subtract from the current weights in place. Storing an old copy erases other updates.",
+            "Compare each parameter before and after one step. It must change by exactly -lr times its gradient, also "
+            "if another thread has written to it since the step began.",
         )

@@ -122,9 +122,9 @@ class ThreadStepper(ThreadMonitor):
         blocked = [thread for thread in others if thread not in self._paused]
         if not others:
             description = "the calling thread trains, and no other thread is running"
-            hint = "Pass the function itself, as in Thread(target=worker, args=(…,)), and call start(), not run()."
+            hint = "Thread(target=worker(…)) and run() call worker in the current thread, and start() in a new one."
         elif len(others) < self._num_threads or not blocked:
-            hint = "Start all num_threads threads before you join the first one, and give each of them batches."
+            hint = "num_threads threads must each have a batch at the same time. Note that join() waits for a thread."
         else:
             description += f"; another one waits{describe_place(blocked[0])}"
             hint = "Hogwild! is lock-free. A lock around the step makes the threads train one after another."

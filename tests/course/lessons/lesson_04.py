@@ -6,6 +6,7 @@ import copy
 import threading
 from collections.abc import Callable
 from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -91,6 +92,23 @@ def _half_copied(gradient: Any, theta: Any, lr: float, tau: int, steps: int) -> 
     return history[tau:]
 
 
+def _copied_at_first(gradient: Any, theta: Any, lr: float, tau: int, steps: int) -> Any:
+    """Copy the initial history, but leave the appended weights aliased."""
+    history = [theta.copy()] * (tau + 1)
+    for _ in range(steps):
+        theta -= lr * gradient(history[-1 - tau])
+        history.append(theta)
+    return history[tau:]
+
+
+def descend(gradient: Any, theta: Any, lr: float, tau: int, steps: int, newest: int = -1) -> Any:
+    """Solve exercise 04.3, unless ``newest`` is changed."""
+    history = [theta] * (tau + 1)
+    for _ in range(steps):
+        history.append(history[-1] - lr * gradient(history[newest - tau]))
+    return history[tau:]
+
+
 def make_view(model):
     view = copy.deepcopy(model)
     for private, shared in zip(view.parameters(), model.parameters()):
@@ -118,6 +136,7 @@ def make_hogwild(
     launch=start_and_join,
     clears=True,
     locked=None,
+    compute_loss=lambda loss_fn, outputs, targets: loss_fn(outputs, targets),
 ):
     """Return an answer to exercise 04.4 that is correct with the default arguments."""
 
@@ -130,7 +149,7 @@ def make_hogwild(
                 with locks["step"]:
                     if clears:
                         module.zero_grad()
-                    loss = loss_fn(module(inputs), targets)
+                    loss = compute_loss(loss_fn, module(inputs), targets)
                     with locks["backward"]:
                         loss.backward()
                     with locks["update"]:
@@ -159,6 +178,31 @@ def _store_old_copy(view, lr):
         parameter.data.copy_(value)
 
 
+def _clear_then_step(view, lr):
+    view.zero_grad()
+    torch.optim.SGD(view.parameters(), lr=lr).step()
+
+
+def _update_first_layer(view, lr):
+    update_in_place(view.hidden, lr)
+
+
+def _update_after_all_batches(model, loss_fn, batches, lr, num_threads):
+    """Apply every gradient once, so that the sum of the updates is right, but only at the end."""
+
+    def worker(shard):
+        parameters = list(model.parameters())
+        for gradients in [torch.autograd.grad(loss_fn(model(x), y), parameters) for x, y in shard]:
+            for parameter, gradient in zip(parameters, gradients):
+                parameter.data -= lr * gradient
+
+    start_and_join([threading.Thread(target=worker, args=(batches[k::num_threads],)) for k in range(num_threads)])
+
+
+def _pair_with_first_targets(batches, k, n):
+    return [(inputs, batches[k][1]) for inputs, _ in batches[k::n]]
+
+
 def _misspelled(view, lr):
     view.paramters()
 
@@ -181,6 +225,7 @@ MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
         "divide it by the root of N": (100, "unstable"),
         "the staleness in place of the workers": (7, "workers does that staleness"),
         "no delay may remain": (1, "stable"),
+        "a fraction of a worker": (8.35, "positive integer"),
         "a string": ("eight", "number"),
     },
     "04.2": {
@@ -194,9 +239,13 @@ MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
     },
     "04.3": {
         "every entry is one array": (_aliased, "same array"),
-        "the gradient at the newest weights": (_newest, "fresh gradients"),
-        "one update short": (_one_short, "tau = 0"),
-        "aliased initial history": (_half_copied, "initial history"),
+        "the gradient at the newest weights": (_newest, "0 updates old"),
+        "one update short": (_one_short, "5 updates old"),
+        "aliased initial history": (_half_copied, "wrong entry is entry 0"),
+        "aliased later entries": (_copied_at_first, "wrong entry is entry 1"),
+        "an index that is off by one": (partial(descend, newest=0), "5 updates old"),
+        "ignores the initial weights": (lambda gradient, theta, *rest: descend(gradient, theta**0, *rest), "entry 0"),
+        "a fixed learning rate": (lambda gradient, theta, lr, *rest: descend(gradient, theta, 0.3, *rest), "entry 1"),
         "no function": (0.3, "function"),
     },
     "04.4": {
@@ -207,7 +256,13 @@ MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
         "a shared version counter": (make_hogwild(view=_make_detached_view), "version counter"),
         "an update out of place": (make_hogwild(update=_rebind), "update in place"),
         "storing a copy": (make_hogwild(update=_store_old_copy), "lost"),
-        "no update": (make_hogwild(update=lambda view, lr: None), "never change"),
+        "no update": (make_hogwild(update=lambda view, lr: None), "has not changed"),
+        "zero_grad between backward and step": (make_hogwild(update=_clear_then_step), "has not changed"),
+        "all updates at the end": (_update_after_all_batches, "has not changed"),
+        "only one layer is updated": (make_hogwild(update=_update_first_layer), "each parameter"),
+        "swapped arguments": (make_hogwild(compute_loss=lambda fn, out, y: fn(y, out)), "in this order"),
+        "an extra softmax": (make_hogwild(compute_loss=lambda fn, out, y: fn(out.softmax(1), y)), "unchanged"),
+        "another batch's targets": (make_hogwild(shard=_pair_with_first_targets), "the batch's targets"),
         "averaging": (make_hogwild(update=lambda view, lr: update_in_place(view, lr / 3)), "0.333 times"),
         "no zero_grad": (make_hogwild(clears=False), "accumulates"),
         "all batches in every thread": (make_hogwild(shard=lambda batches, k, n: batches), "more than once"),
@@ -215,8 +270,11 @@ MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
         "a lock around the step": (make_hogwild(locked="step"), 'with locks["step"]'),
         "a lock around the backward pass": (make_hogwild(locked="backward"), 'with locks["backward"]'),
         "a lock around the update": (make_hogwild(locked="update"), 'with locks["update"]'),
-        "run instead of start": (make_hogwild(launch=lambda threads: [t.run() for t in threads]), "not run()"),
-        "joining inside the loop": (make_hogwild(launch=_join_each_at_once), "before you join"),
+        "run instead of start": (
+            make_hogwild(launch=lambda threads: [t.run() for t in threads]),
+            "start() in a new one",
+        ),
+        "joining inside the loop": (make_hogwild(launch=_join_each_at_once), "join() waits"),
         "no join": (make_hogwild(launch=lambda threads: [t.start() for t in threads]), "join() on every thread"),
         "joining only the last thread": (make_hogwild(launch=_join_last), "join() on every thread"),
         "a typo in a thread": (make_hogwild(update=_misspelled), "view.paramters()"),

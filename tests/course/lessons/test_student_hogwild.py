@@ -103,6 +103,16 @@ def with_multiprocessing_thread_pool(model, loss_fn, batches, lr, num_threads):
     pool.join()
 
 
+def with_shared_memory(model, *arguments, **options):
+    model.share_memory()
+    make_hogwild(**options)(model, *arguments)
+
+
+def compute_loss_twice(loss_fn, outputs, targets):
+    loss_fn(outputs.detach(), targets).item()
+    return loss_fn(outputs.double(), targets.double())
+
+
 def join_with_timeout(threads):
     for thread in threads:
         thread.start()
@@ -116,6 +126,8 @@ def join_with_timeout(threads):
     [
         make_hogwild(),
         make_hogwild(launch=join_with_timeout),
+        make_hogwild(compute_loss=compute_loss_twice),
+        with_shared_memory,
         with_locked_iterator,
         with_functional_call,
         with_hooks,
@@ -143,6 +155,10 @@ def test_reading_the_progress_leaves_no_reference_cycle():
 
 def test_functional_call_on_a_shared_module_fails():
     assert not grade(partial(with_functional_call, copy_module=lambda model: model)).passed
+
+
+def test_lock_is_found_after_share_memory():
+    assert 'with locks["update"]' in grade(partial(with_shared_memory, locked="update")).yours
 
 
 def test_deadlock_is_reported_with_its_line():
