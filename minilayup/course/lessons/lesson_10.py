@@ -5,11 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, NamedTuple
 
-from ... import tasks
-from ...runtime.engines.in_process import Virtual
-from ..exercise import Asked, Exercise, are_counts, is_number
-from ..figures.gpu_sharing import Sharing
-from .checking import Problem, expects, is_within, require_function, require_numbers, simulate
+from ..exercise import Asked, Exercise, has_length, is_number
+from .checking import Problem, expects, format_near, is_within, require_function, require_numbers
 from .student_prefetch import check_prefetch
 
 
@@ -108,20 +105,28 @@ class _Workload(NamedTuple):
     gpu_ms: float  # Per step.
     warmup_ms: float  # Extra GPU time of the first step.
     queued_ms: float  # Work already in the stream.
+    tolerance: float = 0.1  # Relative. It allows for the idle time at the start and the end of the timed steps.
 
 
+# With so little host time, a correct timer is exact for any number of steps. A wrong divisor therefore stands out, and
+# so do the first step and the queued work, even in a mean over 100,000 steps.
+GPU_BOUND = _Workload(cpu_ms=0.1, gpu_ms=20_000.0, warmup_ms=300_000.0, queued_ms=200_000.0, tolerance=1e-5)
 WORKLOADS = [
+    GPU_BOUND,
     _Workload(cpu_ms=1.0, gpu_ms=4.0, warmup_ms=300.0, queued_ms=50.0),
     _Workload(cpu_ms=6.0, gpu_ms=4.0, warmup_ms=200.0, queued_ms=80.0),
     _Workload(cpu_ms=2.0, gpu_ms=9.0, warmup_ms=500.0, queued_ms=30.0),
 ]
+OVERLAP_HINT = (
+    "You time too few steps from one synchronization to the next. Each one makes the host and the GPU take turns, "
+    "whereas in training they overlap: the host prepares the next batch while the GPU computes."
+)
 
 
 class _RecordingGPU(PretendGPU):
     """A simulated GPU that logs the calls made by a student's timing function.
 
-    A training step logs "step" and a synchronization logs "wait". Reading the clock logs "busy" if GPU work is pending,
-    and "idle" otherwise.
+    A training step logs "step". Reading the clock logs "busy" if GPU work is pending, and "idle" otherwise.
     """
 
     def __init__(self, workload: _Workload) -> None:
@@ -134,10 +139,6 @@ class _RecordingGPU(PretendGPU):
         self.log.append("busy" if self._busy_until > self._now else "idle")
         return super().now()
 
-    def synchronize(self) -> None:
-        self.log.append("wait")
-        super().synchronize()
-
     def step(self) -> None:
         """Simulate one training step: prepare a batch on the CPU, then launch the forward and backward passes."""
         self.log.append("step")
@@ -146,12 +147,12 @@ class _RecordingGPU(PretendGPU):
         self._warmup_ms = 0.0
 
 
-@expects("the steady-state time per step in milliseconds, within 10%, for each of three models")
+@expects("the steady-state time per step in milliseconds: within 10%, and exact if the host's time is negligible")
 def _check_timing(answer: Any) -> str:
     """Check exercise 10.2, in which the student times a training step on a simulated GPU.
 
-    The answer is a function ``(gpu, step)`` that returns milliseconds per step. It passes if it is within 10% of the
-    steady-state time for each of three workloads.
+    The answer is a function ``(gpu, step)`` that returns milliseconds per step. It passes if it returns the
+    steady-state time of each workload, within that workload's tolerance.
     """
     require_function(answer, "Submit the function: ms_per_step.")
 
@@ -161,13 +162,14 @@ def _check_timing(answer: Any) -> str:
         measured = answer(gpu, gpu.step)
         if not is_number(measured):
             raise Problem(f"{measured!r} instead of a number", "Return the milliseconds per step.")
-        if not is_within(measured, max(workload.cpu_ms, workload.gpu_ms), 0.1):
+        if not is_within(measured, max(workload.cpu_ms, workload.gpu_ms), workload.tolerance):
             yours = (
-                f"{measured:.3g} ms, for a step that takes {workload.cpu_ms:g} ms on the host "
-                f"and {workload.gpu_ms:g} ms on the GPU"
+                f"{measured:,g} ms, for a step that takes {workload.cpu_ms:g} ms on the host "
+                f"and {workload.gpu_ms:,g} ms on the GPU"
             )
-            raise Problem(yours, _timing_hint(gpu.log))
-        timings.append(f"{measured:.3g} ms")
+            # A timer that is exact for the first workload can fail the others only by losing the overlap.
+            raise Problem(yours, _timing_hint(gpu.log) if workload is GPU_BOUND else OVERLAP_HINT)
+        timings.append(f"{measured:,g} ms")
     return ", ".join(timings)
 
 
@@ -176,22 +178,18 @@ def _timing_hint(log: list[str]) -> str:
     reads = [k for k, event in enumerate(log) if event in ("idle", "busy")]
     between = log[reads[0] : reads[-1]] if reads else []
     if "step" not in between:
-        return "Read the clock before and after the steps that you time."
+        return "No step ran between two calls of gpu.now(). Read that clock before and after the steps that you time."
 
     if log[reads[-1]] == "busy":
-        return "The GPU was still running when you stopped the timer. A launch returns at once, so synchronize first."
+        return "The GPU was still running when you last read the clock. A launch returns before its work is done."
     if log[reads[0]] == "busy":
-        return "The GPU still had earlier work queued when you started the timer, and you timed that work too."
+        return "The GPU still had earlier work queued when you first read the clock. That work must not be timed."
     if "step" not in log[: reads[0]]:
-        return "The first step is much slower, because it allocates memory and loads kernels. Should you time it?"
-    if between.count("wait") > 1:
-        return (
-            "You synchronize between steps, so the host and the GPU take turns. In training they overlap: the host "
-            "prepares the next batch while the GPU computes."
-        )
-    if between.count("step") < 8:
-        return "You time too few steps, so the idle time at the start and the end distorts the mean."
-    return "You read the clock at the right moments. Did you divide by the number of steps between them?"
+        return "You read the clock before the first step, which also allocates memory and loads kernels."
+    return (
+        f"The GPU was idle at your first and last readings of the clock, with {between.count('step')} steps between "
+        "them. Compare your result with their mean time. gpu.now() is in milliseconds."
+    )
 
 
 # -- 10.3 --------------------------------------------------------------------------------------------------------------
@@ -208,36 +206,27 @@ TARGET = 9_300  # Samples per second.
 def _check_gpu_sharing(answer: Any) -> str:
     """Check exercise 10.3, in which the student chooses how workers share one GPU.
 
-    The answer is (worker count, batch size). It passes if the simulated run fits in `MEMORY_GB` gigabytes and trains at
-    least `TARGET` samples per second.
+    The answer is (worker count, batch size). It passes if the run fits in `MEMORY_GB` gigabytes and trains at least
+    `TARGET` samples per second in the steady state.
     """
-    if not are_counts(answer, 2) or answer[0] > 64:
+    if not has_length(answer, 2) or not all(is_number(n) and n > 0 and n % 1 == 0 for n in answer) or answer[0] > 64:
         raise Problem(f"{answer!r}", "Give two integers, (workers, batch size), with at most 64 workers.")
 
     workers, batch_size = answer
     used_gb = FIXED_GB + workers * batch_size * SAMPLE_GB
     if used_gb > MEMORY_GB + 1e-9:
         hint = "Each worker stores the activations of its own batch. Reduce the batch size or the number of workers."
-        raise Problem(f"{workers} × {batch_size} samples, which need {used_gb:.1f} GB", hint)
+        raise Problem(f"{workers} × {batch_size} samples, which need {used_gb:g} GB", hint)
 
     gpu_ms = LAUNCH_MS + SAMPLE_MS * batch_size
-    clock = Virtual(forward=gpu_ms / 3, backward=2 * gpu_ms / 3, jitter=0)
-    run = simulate(
-        tasks.quadratic(),
-        Sharing(workers, away=CPU_MS),
-        lr=1e-3,
-        seconds=100 * gpu_ms,
-        batch_size=1,
-        engine=clock,
-        trace=True,
-    )
-    throughput = 1e3 * batch_size * run.updates / run.seconds
-    yours = f"{workers} × {batch_size} samples: {throughput:,.0f} samples/s, {used_gb:.1f} GB"
+    utilization = min(1, workers * gpu_ms / (CPU_MS + gpu_ms))
+    throughput = 1e3 * utilization * batch_size / gpu_ms
+    yours = f"{workers:g} × {batch_size:g} samples: {format_near(throughput, TARGET)} samples/s, {used_gb:g} GB"
     if throughput >= TARGET:
         return yours
 
-    if workers * gpu_ms < CPU_MS + gpu_ms:
-        hint = "The GPU is idle while a batch is being loaded. What could run on it in the meantime?"
+    if utilization < 1:
+        hint = "The GPU is idle whenever all workers are loading a batch. What would keep it busy for that long?"
     elif workers > 2:
         hint = "The GPU is already always busy. More workers mean smaller batches, and each batch has a fixed cost."
     else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 from unittest import mock
@@ -16,10 +17,11 @@ from .stream_model import COPY_MS, DEVICE, Operation, StreamModel, get_values
 
 BATCHES = 10
 STEP_MS = 4.0
-MAX_TENSORS = 4
+BATCH_SHAPE = torch.Size([2, 3])
+MAX_BATCHES = 4
 IDEAL_MS = COPY_MS + BATCHES * STEP_MS
 SERIAL_MS = BATCHES * (COPY_MS + STEP_MS)
-ALLOWED_MS = IDEAL_MS + (MAX_TENSORS - 1) * COPY_MS + 0.5  # The first step may wait for a few prefetched batches.
+ALLOWED_MS = IDEAL_MS + (MAX_BATCHES - 1) * COPY_MS + 0.5  # The first step may wait for a few prefetched batches.
 STEP = "the training step"
 # The model also replaces these in torch.cuda, so that the verdict never depends on the machine's GPUs.
 CUDA_FUNCTIONS = (
@@ -78,10 +80,25 @@ def plot_prefetch(prefetch: Prefetch) -> Chart:
     )
 
 
+class _CountingModel(StreamModel):
+    """A model that counts the batches on the GPU by their size, because one tensor can hold many of them."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.peak_batches = 0.0
+        self._batches: weakref.WeakKeyDictionary[object, float] = weakref.WeakKeyDictionary()
+
+    def allocate(self, values: Tensor) -> Tensor:
+        tensor = super().allocate(values)
+        self._batches[tensor.memory] = values.numel() / BATCH_SHAPE.numel()  # type: ignore[attr-defined]
+        self.peak_batches = max(self.peak_batches, sum(self._batches.values()))
+        return tensor
+
+
 def _train(prefetch: Prefetch, count: int, reads_loss: bool) -> StreamModel:
     """Run a training loop over ``count`` batches, and raise `Problem` at the first race or wrong batch."""
-    cuda = StreamModel()
-    expected = torch.arange(count * 6.0).reshape(count, 2, 3)
+    cuda = _CountingModel()
+    expected = torch.arange(count * 6.0).reshape(count, *BATCH_SHAPE)
     batches = [cuda.pin(batch.clone()) for batch in expected]
     received = 0
     with mock.patch.multiple(torch.cuda, **{name: getattr(cuda, name) for name in CUDA_FUNCTIONS}), cuda:
@@ -97,7 +114,7 @@ def _train(prefetch: Prefetch, count: int, reads_loss: bool) -> StreamModel:
             if cuda.current_stream() is not cuda.default_stream():
                 raise Problem(
                     "the training step runs on your side stream",
-                    "A with block stays active while its generator is paused. Move the yield out of it.",
+                    "The stream that is current at the yield, for example in a with block, stays current for the step.",
                 )
 
             step = cuda.launch(STEP, STEP_MS, reads=[batch], has_workspace=True)
@@ -105,7 +122,7 @@ def _train(prefetch: Prefetch, count: int, reads_loss: bool) -> StreamModel:
             if received == count or not torch.equal(get_values(batch), expected[received]):
                 raise Problem(
                     f"step {received} of {count} received the wrong batch",
-                    "Yield each batch exactly once, in order. Does the next copy replace it before it is yielded?",
+                    "Each batch must be yielded once, in order and unchanged. Trace which batch each yield refers to.",
                 )
             if reads_loss:
                 cuda.host = cuda.host.join(step.done)
@@ -116,7 +133,7 @@ def _train(prefetch: Prefetch, count: int, reads_loss: bool) -> StreamModel:
     if received < count:
         raise Problem(
             f"yielded {received} of {count} batches",
-            "If you copy one batch ahead, the last one is still waiting when the loop ends. Yield it too.",
+            "The generator ended too early. When the input runs out, which batches have not been yielded yet?",
         )
     return cuda
 
@@ -134,26 +151,33 @@ class _Loader:
         return len(self._batches)
 
 
-def _check_problems(cuda: StreamModel) -> None:
+def _check_problems(cuda: _CountingModel) -> None:
     if cuda.problems:
         problem = cuda.problems[0]
         if problem.kind in BLOCKING_HINTS:
             raise Problem(f"{problem.description}, in {problem.line}", BLOCKING_HINTS[problem.kind])
         raise Problem(problem.description, _explain_race(problem))
-    if cuda.peak_tensors > MAX_TENSORS:
+    if cuda.peak_batches > MAX_BATCHES:
         raise Problem(
-            f"more than {MAX_TENSORS} batches on the GPU at once",
-            "A real dataset does not fit in GPU memory. Copy one batch ahead, and keep no batch that you have yielded.",
+            f"more than {MAX_BATCHES} batches on the GPU at once",
+            "A real dataset does not fit in GPU memory. The limit counts the batches that are copied ahead, and every "
+            "yielded batch that a variable still refers to.",
         )
 
 
 def _explain_race(problem: stream_model.Problem) -> str:
     if problem.kind == "read":
-        return "Streams are unordered. Before you yield a batch, make the compute stream wait for that batch's copy."
+        return (
+            "Streams are unordered, and the stream that reads the batch did not wait for that batch's copy. "
+            "a.wait_stream(b) makes a wait for the work that has been launched on b so far."
+        )
     if problem.kind == "write":
         return f"Before you refill a buffer, the side stream must wait for its last use. See {problem.line}"
     if problem.kind == "unrecorded":
-        return "The allocator knows only the stream that allocated a batch. Call record_stream with the compute stream."
+        return (
+            "The allocator protects a batch only on the stream that allocated it and on those passed to its "
+            "record_stream. The stream that still uses this batch was not among them when the batch was freed."
+        )
     return (
         "Memory from the default stream may still be in use there. Allocate the batch on the side stream, or make that "
         f"stream wait first. See {problem.line}"

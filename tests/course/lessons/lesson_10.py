@@ -47,11 +47,11 @@ FINDINGS = [
 MFU = 4.2e12 * 1500 / 64 / 312e12
 
 
-def buggy_timer(warm=True, before=True, after=True, within=False, steps=20, divide=True):
+def buggy_timer(warm=1, before=True, after=True, within=False, steps=20, divisor=None):
     """Return a timing function for exercise 10.2 with the selected mistakes."""
 
     def ms(gpu, step):
-        if warm:
+        for _ in range(warm):
             step()
         if before:
             gpu.synchronize()
@@ -62,7 +62,7 @@ def buggy_timer(warm=True, before=True, after=True, within=False, steps=20, divi
                 gpu.synchronize()
         if after:
             gpu.synchronize()
-        return (gpu.now() - start) / (steps if divide else 1)
+        return (gpu.now() - start) / (divisor or steps)
 
     return ms
 
@@ -132,6 +132,10 @@ def refills_buffer(cuda, device, batches, allocates_once=True):
         yield buffer
 
 
+def copies_into_one_tensor(cuda, device, batches):
+    yield from torch.stack(list(batches)).pin_memory().to(device, non_blocking=True)
+
+
 def loops_forever(cuda, device, batches):
     while True:
         cuda.current_stream().wait_stream(cuda.Stream())
@@ -148,13 +152,18 @@ MUTANTS = {
         "a difference instead of a ratio": ({"mfu": MFU, "most": 1 - MFU}, "ratio"),
     },
     "10.2": {
-        "unrepaired: no synchronization": (buggy_timer(warm=False, before=False, after=False), "still running"),
-        "synchronizes only at the end": (buggy_timer(warm=False, before=False), "earlier work"),
-        "the first step counts": (buggy_timer(warm=False), "first step"),
+        "unrepaired: no synchronization": (buggy_timer(warm=0, before=False, after=False), "still running"),
+        "synchronizes only at the end": (buggy_timer(warm=0, before=False), "earlier work"),
+        "the first step counts": (buggy_timer(warm=0), "first step"),
         "no synchronization after warmup": (buggy_timer(before=False), "earlier work"),
         "synchronizes in every step": (buggy_timer(within=True), "overlap"),
         "one step": (buggy_timer(steps=1), "too few"),
-        "all steps together": (buggy_timer(divide=False), "divide"),
+        "all steps together": (buggy_timer(divisor=1), "20 steps between"),
+        "19 steps divided by 20": (buggy_timer(steps=19, divisor=20), "19 steps between"),
+        "20 steps divided by 19": (buggy_timer(divisor=19), "20 steps between"),
+        "1,000 steps divided by 1,001": (buggy_timer(steps=1000, divisor=1001), "1000 steps between"),
+        "a long run without a warmup": (buggy_timer(warm=0, steps=10_000), "first step"),
+        "a long run with one of three fixes": (buggy_timer(warm=0, before=False, steps=1000), "earlier work"),
         "no clock": (lambda gpu, step: 4.0, "before and after"),
         "a number": (4.0, "function"),
     },
@@ -163,6 +172,8 @@ MUTANTS = {
         "more workers, more speed": ((4, 170), "smaller batches"),
         "two workers with the largest batch": ((2, 680), "its own batch"),
         "two workers with small batches": ((2, 200), "fixed cost per batch"),
+        "one sample too few": ((2, 265), "9,298 samples/s"),
+        "one sample too many": ((2, 341), "40.1 GB"),
         "swapped values": ((340, 2), "at most 64"),
     },
     "10.4": {
@@ -180,7 +191,8 @@ MUTANTS = {
         "no lookahead": (without_lookahead, "starts too late"),
         "copies wait for steps": (lambda *args: without_lookahead(*args, waits_for_step=True), "previous step"),
         "copies all batches first": (lambda *args: list(without_lookahead(*args)), "does not fit"),
-        "yields inside the with block": (yields_on_side_stream, "move the yield"),
+        "copies all batches as one tensor": (copies_into_one_tensor, "does not fit"),
+        "yields inside the with block": (yields_on_side_stream, "current at the yield"),
         "refills a buffer that is in use": (refills_buffer, "refill"),
         "allocates on the default stream": (lambda *args: refills_buffer(*args, False), "allocate the batch"),
         "yields host tensors": (lambda cuda, device, batches: batches, "host tensor"),
