@@ -12,13 +12,16 @@ const KEPT = 400; // Number of recent updates that a simulation keeps.
 /**
  * Create a simulation at time 0. A forward pass takes 1 s and a backward pass `beta` s, split equally among the layers.
  *
- * hogwild: Whether all forward + backward threads run both passes. Their starts are spread evenly over one step.
+ * hogwild: Whether all forward + backward threads run both passes.
+ * isStaggered: Whether the threads' starts are spread evenly over one step. This is the default for both methods,
+ *   because a head start would look like a higher throughput.
  * slack: Number of batches that may be in flight beyond one per thread.
  * update: "layer" updates each layer immediately, and "block" updates all layers after the backward pass.
  * rate: Learning rate.
  */
 export function machine(given) {
   const { hogwild = false, forward = 1, backward = 1, slack = 0, beta = 2, update = "layer", rate = 0.5 } = given;
+  const { isStaggered = true } = given;
   const m = {
     hogwild, beta, update, rate, capacity: forward + slack, time: 0, taken: 0, done: 0, due: [], order: 0,
     free: { items: Array(forward + backward + slack).fill("context"), waiting: [] }, ready: { items: [], waiting: [] },
@@ -28,7 +31,7 @@ export function machine(given) {
   const kinds = [...Array(forward).fill("forward"), ...Array(backward).fill("backward")];
   m.threads = kinds.map((kind, index) => ({ index, kind: hogwild ? "both" : kind, batch: null }));
   for (const thread of m.threads) {
-    thread.program = { both, forward: forwards, backward: backwards }[thread.kind](m, thread);
+    thread.program = runThread(m, thread, isStaggered ? (thread.index * (1 + beta)) / kinds.length : 0);
     resume(m, thread, 0);
   }
   return runTo(m, 0);
@@ -55,9 +58,12 @@ export function runTo(m, time) {
 
 // -- Threads, as generators that yield to wait ------------------------------------------------------------------------
 
+function* runThread(m, thread, delay) {
+  if (delay) yield delay;
+  yield* { both, forward: forwards, backward: backwards }[thread.kind](m, thread);
+}
+
 function* both(m, thread) {
-  const begins = (thread.index * (1 + m.beta)) / m.threads.length;
-  if (begins) yield begins;
   for (;;) {
     const batch = take(m);
     yield* goForward(m, thread, batch);

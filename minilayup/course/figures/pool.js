@@ -3,7 +3,8 @@
 import { createFigure } from "./machine.js";
 import { countSteadyBatches } from "./machine_model.js";
 
-const pair = (settings) => [settings.slack, 0].map((slack) => ({ ...settings, slack, update: "block" }));
+const pair = (settings) =>
+  [settings.slack, 0].map((slack) => ({ ...settings, slack, update: "block", isStaggered: false }));
 
 export default createFigure({
   name: "Pool",

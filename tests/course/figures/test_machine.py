@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import asdict
 from functools import partial
 
 import node
@@ -23,6 +24,7 @@ SECONDS = 24
 RATE = 0.1
 SETTINGS = [
     {"hogwild": hogwild, "forward": forward, "backward": backward, "slack": slack, "beta": beta, "update": update}
+    | {"isStaggered": hogwild}
     for update in ("layer", "block")
     for hogwild, forward, backward, slack, beta in (
         (False, 1, 1, 0, 2),
@@ -34,6 +36,12 @@ SETTINGS = [
         (True, 2, 4, 0, 2),
         (True, 2, 3, 0, 3.5),
     )
+]
+SETTINGS += [  # Lesson 07 also staggers the decoupled threads.
+    {"hogwild": False, "forward": forward, "backward": backward, "slack": 1, "beta": beta, "update": update}
+    | {"isStaggered": True}
+    for update in ("layer", "block")
+    for forward, backward, beta in ((1, 1, 4), (1, 2, 2), (2, 4, 2), (3, 3, 1), (4, 3, 2.5), (2, 5, 0.5))
 ]
 
 
@@ -64,27 +72,27 @@ def make_task(observed):
     return lu.Task(lambda: nn.Sequential(*(MeanLayer() for _ in range(LAYERS))), samples, samples[:1] - 1, loss)
 
 
-@dataclass(frozen=True)
-class StaggeredHogwild(lu.Hogwild):
-    """Hogwild! whose threads start at evenly spaced times within one step."""
+def stagger(method, step):
+    """Return a copy of a method whose threads start at evenly spaced times within ``step`` seconds."""
 
-    step: float = 3.0
+    class Staggered(type(method)):
+        def programs(self, run):
+            def start_delayed(index, body):
+                if index:
+                    run.clock.sleep(index * step / self.threads)
+                body()
 
-    def programs(self, run):
-        def start_delayed(index, body):
-            if index:
-                run.clock.sleep(index * self.step / self.workers)
-            body()
+            return [Program(p.worker, partial(start_delayed, k, p.body)) for k, p in enumerate(super().programs(run))]
 
-        return [Program(p.worker, partial(start_delayed, k, p.body)) for k, p in enumerate(super().programs(run))]
+    return Staggered(**asdict(method))
 
 
-def trace_virtual_run(observed, hogwild, forward, backward, slack, beta, update):
+def trace_virtual_run(observed, hogwild, forward, backward, slack, beta, update, **options):
     """Train with the figure's settings on the virtual clock and return the trace events."""
-    coupled = StaggeredHogwild(forward + backward, update, step=1 + beta)
+    method = lu.Hogwild(forward + backward, update) if hogwild else lu.PDASGD(forward, backward, slack, update=update)
     return lu.train(
         make_task(observed),
-        coupled if hogwild else lu.PDASGD(forward, backward, slack, update=update),
+        stagger(method, 1 + beta) if options["isStaggered"] else method,
         seconds=SECONDS,
         batch_size=1,
         lr=RATE * LAYERS,
@@ -166,6 +174,33 @@ def test_each_lesson_has_expected_answer_and_accepts_old_state_lines(module, out
     common = settings.keys() & old_settings.keys()
     assert common == {"write_at_once": {"beta"}, "pool": {"forward", "backward", "slack"}, "machine": set()}[module]
     assert all(settings[name] == float(old_settings[name]) for name in common)
+
+
+@pytest.mark.parametrize("update", ["layer", "block"])
+def test_pd_asgd_never_leads_and_ties_at_a_balanced_ratio(update):
+    """Compare the numbers of batches in lesson 07's figure, for all thread counts and backward times."""
+    grid = [
+        {"forward": forward, "backward": backward, "beta": halves / 2, "update": update}
+        for forward, backward, halves in itertools.product(range(1, 5), range(1, 7), range(1, 9))
+    ]
+    script = """settings => {
+      const model = figure.start({ ...figure.bet.at, ...settings }), [decoupled, hogwild] = model.machines;
+      const advance = () => (figure.advance(model, 1 / 64), decoupled.done - hogwild.done);
+      const leads = Array.from({ length: 40 * 64 }, advance);
+      return [Math.min(...leads), Math.max(...leads)];
+    }"""
+    for settings, (least, most) in zip(grid, node.node("machine", f"{json.dumps(grid)}.map({script})"), strict=True):
+        assert most == 0, settings
+        assert (least == 0) == (settings["backward"] == settings["beta"] * settings["forward"]), settings
+
+
+@pytest.mark.parametrize("update", ["layer", "block"])
+def test_both_methods_have_the_same_curve_at_the_initial_settings(update):
+    start = f"figure.start({{ ...figure.bet.at, update: {update!r} }})"
+    ends = "(m => (figure.advance(m, figure.bet.runs), m.machines.map(m => [m.path, m.hasDiverged])))"
+    decoupled, hogwild = node.node("machine", f"{ends}({start})")
+    assert decoupled == hogwild
+    assert decoupled[1] == (update == "block")
 
 
 @pytest.mark.parametrize(("module", "diverged"), [("write_at_once", [False, True]), ("pool", [True, False])])
