@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...experiments import theory
-from ...methods import PDASGD, Hogwild, Method
+from ...methods import Method
 from ...runtime.engines.in_process import Virtual
 from ...runtime.run import Diverged
 from ..exercise import Asked, Exercise, is_method_with_rate
 from ..resources import small_task, stored
-from .checking import Problem, expects, require_keys, require_number, simulate
+from .checking import Problem, expects, format_near, require_keys, require_number, simulate
 from .student_pd_asgd import check_pd_asgd
 from .student_queues import check_queues
 
@@ -46,7 +46,7 @@ def _check_relative_throughput(answer: Any, forward: float, backward: float, bet
     """
     threads = int(forward + backward)
     speedup = theory.speed_up(int(forward), int(backward), beta)
-    require_number(answer, "Give one number, such as 1.5.")
+    require_number(answer, "Give one number, such as 0.5.")
     if abs(answer - speedup / threads) <= 0.03:
         return f"{answer:g}"
 
@@ -61,7 +61,7 @@ def _check_relative_throughput(answer: Any, forward: float, backward: float, bet
             f"The forward threads work too. A Hogwild! thread needs 1 + {beta:g} forward times per batch, not {beta:g}."
         )
     else:
-        hint = "Compute the throughput of each thread group. The slower one sets the throughput of PD-ASGD."
+        hint = f"That would mean that PD-ASGD trains {answer:.0%} as many batches as Hogwild! in the same time."
     raise Problem(f"{answer:g}", hint)
 
 
@@ -110,13 +110,11 @@ def _check_claims(answer: Any) -> str:
     if not wrong:
         return yours
 
-    claim = wrong[0]
-    if correct[claim] == "not shown":
-        hint = f"Claim {claim}: take the differences seed by seed. Is their mean beyond {T_LIMIT} standard errors?"
-    elif answer[claim] == "not shown":
-        hint = f"Claim {claim}: the two rows may overlap, but the test is paired. Use the per-seed differences."
-    else:
-        hint = f"Claim {claim}: check the sign of the mean difference. Judge by the learning rates, not by staleness."
+    threads, *methods = CLAIMS[wrong[0]]
+    first, second = (statistics.fmean(results[threads][method]["rates"]) for method in methods)
+    hint = (
+        f"Claim {wrong[0]} is the first that differs from the paired test. Its mean difference is {first - second:.4f}."
+    )
     raise Problem(yours, hint)
 
 
@@ -171,24 +169,22 @@ def _is_efficient(outcome: _Outcome) -> bool:
     return outcome.samples >= MIN_SAMPLES and outcome.staleness <= MAX_STALENESS
 
 
-def _design_hint(method: Method, lr: float, outcome: _Outcome) -> str:
-    """Return the most useful change to a design that missed a target."""
-    if outcome.staleness > MAX_STALENESS and outcome.samples >= MIN_SAMPLES:
-        if isinstance(method, (Hogwild, PDASGD)) and method.update == "block":
-            return "Whole-model updates are too stale. Which option lowers staleness without costing throughput?"
-        if isinstance(method, PDASGD) and method.slack:
-            return "Batches that wait in the queue add staleness. Reduce the slack."
-        return "The staleness is too high, whatever the learning rate. Keep fewer batches in flight."
-    if method.threads < THREADS:
-        return f"{THREADS} threads are allowed, and your method uses {method.threads}. More threads train more samples."
+def _design_hint(outcome: _Outcome) -> str:
+    """Return a hint for the first target that a design missed."""
     if outcome.samples < MIN_SAMPLES:
-        advice = "Match the F:B ratio to the pass times." if isinstance(method, PDASGD) else "Avoid synchronization."
-        return f"Your threads often wait: busy threads would train about {FULL_SAMPLES:,.0f} samples. {advice}"
-    if not isinstance(method, (Hogwild, PDASGD)):
-        return "Averaging replicas divides each update by their number. Raise the learning rate, or share one model."
-    if lr < 0.04:
-        return "The method is a good choice, but training is slow. Raise the learning rate."
-    return "The method is a good choice, but it oscillates at this learning rate. Lower it."
+        return (
+            f"There are too few samples. {THREADS} threads that never wait would train about {FULL_SAMPLES:,.0f}. "
+            "Threads wait at a barrier, or if the F:B ratio does not match the pass times."
+        )
+    if outcome.staleness > MAX_STALENESS:
+        return (
+            "The staleness is too high, whatever the learning rate. It depends on when each layer is updated, and on "
+            "the number of batches in flight, including those in a queue."
+        )
+    return (
+        "Only the score misses its target. It falls if the learning rate is too low or too high, and some methods "
+        "reach it at no rate."
+    )
 
 
 @expects(
@@ -206,7 +202,7 @@ def _check_method_design(answer: Any) -> str:
 
     method, lr = answer
     if method.threads > THREADS:
-        hint = "Forward and backward threads both count toward the limit."
+        hint = "All threads count toward the limit, whichever passes they run."
         raise Problem(f"{method} with {method.threads} threads", hint)
 
     try:
@@ -220,12 +216,13 @@ def _check_method_design(answer: Any) -> str:
         raise Problem(f"a run of {method} diverged", hint) from None
 
     yours = (
-        f"{method}, learning rate {lr:g}: score {mean.score:.1%}, mean staleness {mean.staleness:.2f}, "
-        f"{mean.samples:,.0f} samples per run ({len(runs)} seeds)"
+        f"{method}, learning rate {lr:g}: score {format_near(mean.score, TARGET, 1, '%')}, "
+        f"mean staleness {format_near(mean.staleness, MAX_STALENESS, 2)}, "
+        f"{format_near(mean.samples, MIN_SAMPLES)} samples per run ({len(runs)} seeds)"
     )
     if _is_efficient(mean) and mean.score >= TARGET:
         return yours
-    raise Problem(yours, _design_hint(method, lr, mean))
+    raise Problem(yours, _design_hint(mean))
 
 
 THROUGHPUT_PARAMETERS = {

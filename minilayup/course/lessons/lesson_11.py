@@ -46,20 +46,34 @@ def _gigabytes_sent(workers: float, weights: float, batches: float, steps: float
     return {"sync": batches * ring, "local": batches / steps * ring, "layup": workers * batches * 0.5 * 2 * size}
 
 
-def _traffic_hint(ratio: float, workers: float, steps: float) -> str:
-    """Return a hint for an incorrect communication volume, given its ratio to the correct one."""
+def _traffic_hint(name: str, ratios: dict[str, float], workers: float, steps: float) -> str:
+    """Return a hint for the incorrect volume of one method, given each method's ratio to its correct volume."""
+    ratio = ratios[name]
     mistakes = [
-        (1 / 4, "You counted parameters instead of bytes. A float32 has four bytes."),
+        (0, "Not waiting is not the same as not sending. The workers of every method exchange data."),
+        (1 / 4, "That is a quarter, as if a parameter had one byte. A float32 has four bytes."),
         (1 / workers, "That is the volume of one worker. Give the total over all workers."),
-        (1 / 2, "That is half. A ring has two phases, and a gossip message is answered with a reply of equal size."),
-        (workers / 2, "That sends every gradient whole to every other worker. A ring sends it in parts of size 1/n."),
-        (workers / (2 * (workers - 1)), "That is one copy per worker. In a ring, each worker sends 2(n − 1)/n copies."),
-        (workers / (workers - 1), "Almost: each phase of a ring all-reduce has n − 1 steps, not n."),
-        (steps, f"That is an all-reduce at every step. How many are needed with {steps:g} local steps per round?"),
-        (2, "That is twice the volume. Count each message once. In what fraction of steps does LayUp gossip?"),
     ]
-    hints = [hint for wrong, hint in mistakes if is_within(ratio, wrong, 0.02)]
-    return hints[0] if hints else "Multiply the model's size in bytes by the number of copies that are sent."
+    hint = "It is too high." if ratio > 1 else "It is too low."
+    if all(is_within(other, ratio, 0.04) for other in ratios.values()):
+        hint += (
+            " All three numbers are off by the same factor. They have in common the model's size, the number of "
+            "steps and the unit, which is 1 GB = 10⁹ bytes."
+        )
+    elif name == "layup":
+        mistakes += [
+            (1 / 2, "That is half. A gossip message is answered with a reply of equal size."),
+            (2, "That is twice the volume, as if each worker gossiped in every step."),
+        ]
+    else:
+        mistakes += [
+            (1 / 2, "That is half, or the volume of one of the ring's two phases."),
+            (workers / 2, "That sends the whole model to every other worker. A ring sends it in parts of size 1/n."),
+            (workers / (2 * (workers - 1)), "That is one copy per worker. In a ring, each sends 2(n − 1)/n copies."),
+            (workers / (workers - 1), "Almost: each phase of a ring all-reduce has n − 1 steps, not n."),
+            (steps, f"That is {steps:g} times the volume. A round of local steps has only one all-reduce."),
+        ]
+    return next((text for wrong, text in mistakes if is_within(ratio, wrong, 0.02)), hint)
 
 
 @expects(
@@ -77,14 +91,10 @@ def _check_traffic(answer: Any, workers: float, weights: float, batches: float, 
     require_numbers(answer, correct, "Give a dict with three numbers: 'sync', 'local' and 'layup'.")
 
     yours = ", ".join(f"{name} {value:,.6g}" for name, value in answer.items())
-    for name, gigabytes in correct.items():
-        ratio = answer[name] / gigabytes
-        if abs(ratio - 1) <= 0.02:
-            continue
-        hint = _traffic_hint(ratio, workers, steps)
-        if ratio == 0:
-            hint = "Not waiting is not the same as not sending. Asynchronous workers still exchange their weights."
-        raise Problem(yours, f"Check '{name}'. {hint}")
+    ratios = {name: answer[name] / gigabytes for name, gigabytes in correct.items()}
+    for name, ratio in ratios.items():
+        if not is_within(ratio, 1, 0.02):
+            raise Problem(yours, f"Check '{name}'. {_traffic_hint(name, ratios, workers, steps)}")
     return yours
 
 
@@ -100,42 +110,56 @@ class BigramModel(nn.Module):
         return F.embedding(tokens, self.table)
 
 
-@expects("the exponential of the mean loss over all tokens, for any batch size")
+def _evaluate(answer: Any, sequences: Tensor, batch_size: int) -> float:
+    """Return the perplexity that a student's function computes, and raise `Problem` if it exceeds the batch size."""
+
+    def require_batch(module: nn.Module, inputs: Any, logits: Tensor) -> None:
+        if (count := logits.shape[:-2].numel()) > batch_size:
+            hint = "A real test set does not fit in memory, so the model may get at most batch_size sequences at once."
+            raise Problem(f"the model got {count} sequences at once with batch size {batch_size}", hint)
+
+    model = BigramModel()
+    model.register_forward_hook(require_batch)
+    value = answer(model, sequences, batch_size)
+    try:
+        return float(value)
+    except (TypeError, ValueError, RuntimeError):
+        raise Problem(f"a function that returns {value!r}", "Return the perplexity as one number.") from None
+
+
+@expects("the exponential of the mean loss over all tokens, computed batch by batch, for any batch size")
 def _check_perplexity(answer: Any) -> str:
     """Check exercise 11.2, in which the student computes a language model's perplexity in batches.
 
     The answer is a function ``(model, sequences, batch_size)``. It passes if it returns the perplexity of the whole
-    dataset to within 0.1%, regardless of the batch size.
+    dataset to within 0.1%, regardless of the batch size, and never passes a larger batch to the model.
 
     One of the three batch sizes tested leaves a partial last batch. About half of the sequences count upward, as the
     model predicts, and the rest are random.
     """
     require_function(answer, "Submit the function: perplexity.")
 
-    model = BigramModel()
     generator = torch.Generator().manual_seed(0)
-    ordered = (torch.randint(8, (50, 1), generator=generator) + torch.arange(9)) % 8
+    ordered = (torch.randint(8, (50, 1), generator=generator) + torch.arange(12)) % 8
     is_ordered = torch.rand(50, 1, generator=generator) < 0.5
-    sequences = torch.where(is_ordered, ordered, torch.randint(8, (50, 9), generator=generator))
-    with torch.no_grad():
-        losses = [float(language_model_loss(model, sequence[None])) for sequence in sequences]
+    sequences = torch.where(is_ordered, ordered, torch.randint(8, (50, 12), generator=generator))
+    correct = language_model_loss(BigramModel(), sequences).exp().item()
 
-    correct = math.exp(sum(losses) / 50)
-    by_size = {size: float(answer(model, sequences, size)) for size in (50, 10, 7)}
-    yours = ", ".join(f"{value:.2f} with batch size {size}" for size, value in by_size.items())
+    by_size = {size: _evaluate(answer, sequences, size) for size in (50, 10, 7)}
+    yours = ", ".join(f"{value:.3f} with batch size {size}" for size, value in by_size.items())
     if all(is_within(value, correct, 1e-3) for value in by_size.values()):
         return yours
 
-    if abs(by_size[50] - correct) > 1e-3 * correct:
+    if not is_within(by_size[50], correct, 1e-3):
         hint = "The result is wrong even with all sequences in one batch. "
         if abs(by_size[50] - math.log(correct)) < 1e-3:
             hint += "You returned the loss itself instead of its exponential."
         elif abs(by_size[50] - 2 ** math.log(correct)) < 1e-3:
             hint += "The loss is in nats, not bits, so the base is e, not 2."
         else:
-            hint += "Average the loss over all sequences, then apply exp."
-    elif abs(by_size[10] - correct) > 1e-3 * correct:
-        hint = "Accuracies can be averaged over batches, but the mean of exponentials is not exp of the mean."
+            hint += "In that case, the exercise's original function gives the right result."
+    elif not is_within(by_size[10], correct, 1e-3):
+        hint = "One batch works, but five equal batches do not. A mean of exponentials is not exp of the mean."
     else:
         hint = "Equal batches work. With batch size 7, the last batch has a single sequence. What is its weight?"
     raise Problem(yours, hint)
@@ -168,12 +192,11 @@ def _check_local_steps(answer: Any) -> str:
     wait_with_fewer = _wait_fraction(answer - 1)
     yours = f"H = {answer:g}: all-reduces take {wait:.1%} of the time"
     if wait > MAX_WAIT:
-        hint = "That is too much. How long does one all-reduce take, and how many steps take nine times as long?"
+        hint = "That is too much. With more local steps per round, the all-reduces take a smaller share."
         raise Problem(yours, hint)
     if wait_with_fewer <= MAX_WAIT:
-        hint = f"Fewer steps also meet the limit: H = {answer - 1:g} gives {wait_with_fewer:.1%}. "
-        hint += "The limit is a fraction of the total time, and all links of the ring send at once."
-        raise Problem(yours, hint)
+        hint = f"Fewer steps also meet the limit: H = {answer - 1:g} gives {wait_with_fewer:.1%}."
+        raise Problem(f"{yours}, but this H is not the smallest", hint)
     return f"{yours}; with one step fewer, {wait_with_fewer:.1%}"
 
 

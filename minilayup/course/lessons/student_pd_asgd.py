@@ -7,11 +7,13 @@ on how the operating system schedules the threads.
 
 from __future__ import annotations
 
+import queue
 import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import replace
 from typing import Any, NamedTuple, NoReturn
+from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
@@ -20,7 +22,7 @@ from ..exercise import Verdict, explain_error, locate_line
 from .checking import Problem, expects, in_case, require_function
 from .thread_monitor import Aborted, ThreadMonitor
 
-BATCHES = 24
+BATCHES = 23  # A prime, so that no number of threads or views divides it.
 LAYERS = 3
 LR = 0.25
 MAX_TIMEOUTS = 20  # How often the threads' timeouts may expire after the last batch.
@@ -28,6 +30,17 @@ EXPECTED = (
     "separate forward and backward threads, up to F + B + slack batches in flight, each batch trained once with "
     "layer-wise updates, and no thread left running"
 )
+_GRADIENT = 1.5  # Unlike 1, it differs from its sign and its square.
+_STOP_HINT = (
+    "A backward thread may stop only when all forward threads have ended and no loss is waiting. A sentinel that is "
+    "sent earlier, an empty queue or a timeout does not show that."
+)
+_SHARING_HINT = (
+    "An update reaches the model and all views only if a hook changes their shared storage in place. A deepcopy has "
+    "neither the hooks nor that storage, and an assignment to .data replaces the storage."
+)
+
+_qsize = queue.Queue.qsize
 
 
 class Case(NamedTuple):
@@ -45,7 +58,7 @@ CASES = [Case(1, 1, 1), Case(2, 3, 0), Case(3, 2, 2)]
 
 
 class ProbeModel(nn.Module):
-    """A model in which each layer has one weight per batch, whose gradient is 1 for that batch and 0 for the others.
+    """A model in which each layer has one weight per batch, whose gradient is 0 for all other batches.
 
     The final weights show how often each batch was applied, in whichever order.
     """
@@ -97,38 +110,50 @@ class Trial:
         self.has_late_update = False
         self.has_seen_update = False
         self.finished_at_return: int | None = None
+        self.has_outlived_call = False  # Whether a backward thread was running when the function returned.
+        self.watched: Container[threading.Thread] = ()  # The threads of which `_read_size` may delay one.
+        self.has_outdated_size = False
 
+        self.has_early_end = False  # Whether a thread ended before any loss existed.
         self.paused_forward = 0  # The forward passes that ran at once.
         self.paused_backward = 0
         self.paused_in_flight = 0  # The batches in flight while all backward passes were paused.
         self.stuck: list[str] = []  # The lines of the threads that never ended.
-        self.has_stuck_forward = False
 
     def run(self, answer: Callable[..., Any]) -> None:
-        """Call the student's function, and let the paused passes continue in four stages."""
-        batches = list(zip(torch.eye(BATCHES), torch.arange(BATCHES)))
+        """Call the student's function, and let the paused passes continue in stages."""
+        batches = list(zip(_GRADIENT * torch.eye(BATCHES), torch.arange(BATCHES)))
 
         def call() -> None:
             answer(self.model, self.compute_loss, batches, LR, *self.case)
             self.finished_at_return = len(self.finished)
+            self.has_outlived_call = any(thread in monitor.running for thread in self.passes["backward"].copy())
 
-        with self.monitor as monitor:
+        with (
+            patch.object(queue.Queue, "qsize", lambda waiting: self._read_size(waiting)),
+            patch.object(queue.Queue, "empty", lambda waiting: not waiting.qsize()),
+            self.monitor as monitor,
+        ):
+            monitor.lingering = self.passes["backward"]
             monitor.call(call)
             monitor.settle()
             self.paused_forward = len(self.started)
+            self.has_early_end = monitor.running != monitor.started
 
             self._open("forward")
             self.paused_backward = self.passes["backward"].total()
             self.paused_in_flight = len(self.in_flight)
 
             # The last batch lags behind, which exposes a shutdown that does not wait for every thread.
-            for gate in ("backward", "last forward", "last backward"):
-                self._open(gate)
+            self._open("backward", watched=self.passes["forward"])
+            self._open("last forward", watched=self.passes["backward"])
+            self._open("last backward")
+            monitor.lingering = ()
+            monitor.notify()
             for _ in range(MAX_TIMEOUTS):
-                if not monitor.has_timed_out or not monitor.settle():
+                if not monitor.settle():
                     break
             self.stuck = [locate_line(thread) or "a thread pool" for thread in monitor.running.copy()]
-            self.has_stuck_forward = any(thread in self.passes["forward"] for thread in monitor.running.copy())
 
     def compute_loss(self, model: Any, batch: tuple[Tensor, Tensor]) -> Tensor:
         """Run a forward pass. The student's function receives this method as ``loss_fn``."""
@@ -136,10 +161,22 @@ class Trial:
         loss: Tensor = model(lambda weights: self._run_forward(weights, x, int(index)))
         return loss
 
-    def _open(self, gate: str) -> None:
+    def _open(self, gate: str, watched: Container[threading.Thread] = ()) -> None:
+        self.watched = watched
         self.open_gates.add(gate)
         self.monitor.notify()
         self.monitor.settle()
+
+    def _read_size(self, waiting: queue.Queue[Any]) -> int:
+        """Return a queue's size. Delay the first watched thread that finds an item, until the others have taken it."""
+        size = _qsize(waiting)
+        with self.lock:
+            if not size or threading.current_thread() not in self.watched:
+                return size
+            self.watched = ()
+        self.has_outdated_size = True
+        self.monitor.block(lambda: False, timeout=0)  # The timeout expires once all other threads are blocked.
+        return size
 
     def _enter(self, kind: str, is_last: bool) -> None:
         """Count a "forward" or "backward" pass, and pause it until its gate is open."""
@@ -157,21 +194,25 @@ class Trial:
             if batch in self.started:
                 self._stop(
                     "a batch had two forward passes",
-                    "The forward threads must share the batches. Let them take from one queue or one iterator.",
+                    "Each batch must reach exactly one of the forward threads, once.",
                 )
             # Stop before the backward passes, because threads that clear the same .grad can crash Python.
             if any(weights[0] is others[0] for others in self.in_flight.values()):
                 self._stop(
                     "two batches in flight use the same Parameter objects, so they would share .grad",
-                    "Give each batch a view of its own, and reuse it only after its backward pass has finished.",
+                    "A view belongs to one batch from the start of its forward pass until its backward() has returned.",
                 )
             self.started.append(batch)
             self.in_flight[batch] = weights
             self.peak_in_flight = max(self.peak_in_flight, len(self.in_flight))
-            is_last = len(self.started) == BATCHES
+            remaining = BATCHES - len(self.started)
 
-        self._enter("forward", is_last)
-        self.has_seen_update |= bool(weights[0].any())
+        self._enter("forward", not remaining)
+        # A view may be a copy from before the batches that can be in flight with this one.
+        self.has_seen_update |= int(weights[0].count_nonzero()) >= BATCHES - sum(self.case) - 1
+        # A single backward thread lags by two batches, so that a loss is waiting when the forward threads end. Several
+        # lag by one, so that the others have nothing to do while the last forward pass runs.
+        is_last = remaining < (2 if self.case.backward == 1 else 1)
         total = torch.zeros(())
         for layer, weight in enumerate(weights):
             total = _ProbeLayer.apply(total, weight, x, lambda layer=layer: self._on_backward(batch, layer, is_last))
@@ -194,7 +235,7 @@ def _require_decoupling(trial: Trial) -> None:
     if not trial.started:
         raise Problem(
             "no forward pass was started" + _describe_stuck(trial),
-            "Fill the pool of free views, start the threads, and let a forward thread call loss_fn(view, batch).",
+            "No thread got as far as a call of loss_fn(view, batch).",
         )
     if trial.passes["forward"].keys() & trial.passes["backward"].keys():
         raise Problem(
@@ -202,18 +243,23 @@ def _require_decoupling(trial: Trial) -> None:
             "A forward thread only computes the loss, and hands it to a backward thread through a queue.",
         )
     if not trial.paused_backward:
-        hint = "Pass the function as target= without calling it, and start all threads before you join any."
-        if trial.monitor.has_timed_out:
-            hint = "A pass can take longer than any timeout. Stop a backward thread with a sentinel instead."
-        elif not trial.stuck and not trial.finished:
-            hint = "A backward thread must take each loss from the queue and call its backward()."
+        threads = len(trial.monitor.started) - 1
+        hint = "No thread got as far as a call of loss.backward()."
+        if threads < forward + backward:
+            hint = (
+                f"Only {threads} of {forward + backward} threads had been started. They must all run at the same time, "
+                "but join() and target=function() hold up the code that starts the next one."
+            )
+        elif trial.has_early_end:
+            hint = f"A thread ended too early, before the first loss was ready. {_STOP_HINT}"
         raise Problem("no backward pass started while losses were waiting" + _describe_stuck(trial), hint)
     counts = [("forward", trial.paused_forward, forward), ("backward", trial.paused_backward, backward)]
     for kind, count, wanted in counts:
         if count != wanted:
             raise Problem(
                 f"the number of {kind} passes that can run at once is {count} instead of {wanted}",
-                f"Start exactly num_{kind} {kind} threads, give each a view, and hold no lock during a pass.",
+                f"The check pauses the {kind} passes and counts them. The count depends on the number of threads, "
+                "on the views that they can get, and on any lock that is held during a pass.",
             )
 
 
@@ -221,7 +267,9 @@ def _require_bound(trial: Trial) -> None:
     """Raise `Problem` unless the number of batches in flight reaches F + B + slack and never exceeds it."""
     limit = sum(trial.case)
     if trial.peak_in_flight > limit:
-        hint = "A forward thread must wait while all F + B + slack views are in use."
+        hint = (
+            "Each batch counts from the start of its forward pass, so that pass must wait while the limit is reached."
+        )
         if not trial.case.slack:
             hint += " Note that Queue(maxsize=0) is unbounded."
         raise Problem(f"{trial.peak_in_flight} batches were in flight at once, but the limit is {limit}", hint)
@@ -229,7 +277,7 @@ def _require_bound(trial: Trial) -> None:
         raise Problem(
             f"with slow backward passes, the forward threads stopped at {trial.paused_in_flight} of {limit} batches "
             "in flight",
-            "Create F + B + slack views, and let a forward thread continue for as long as one is free.",
+            "A forward thread may wait only while F + B + slack batches are in flight.",
         )
 
 
@@ -239,64 +287,59 @@ def _require_shutdown(trial: Trial) -> None:
     if trial.finished_at_return is not None and trial.finished_at_return < len(trial.finished):
         raise Problem(
             "the function returned while batches were still in flight",
-            "Join the forward and the backward threads before you return, without a timeout.",
+            "It may return only after the last backward pass has finished, however long that takes.",
         )
-    if done < BATCHES and trial.stuck:
-        raise Problem(
-            f"deadlock after {done} of {BATCHES} batches" + _describe_stuck(trial),
-            "Return each view to the pool after its backward pass, and keep the backward threads running until "
-            "all forward threads have ended.",
-        )
+    if trial.stuck:
+        outcome = f"deadlock after {done} of {BATCHES} batches"
+        if trial.finished_at_return is not None:
+            outcome = "threads were left running"
+        hint = "Each of these lines waits for a view, a batch, a loss or a thread that never comes."
+        if done == BATCHES and trial.has_outdated_size:
+            hint += " Note that another thread can take the last item between empty() or qsize() and get()."
+        elif done == BATCHES:
+            hint = "All batches were trained, but not every thread learned that. A sentinel stops only one thread."
+        raise Problem(outcome + _describe_stuck(trial), hint)
     if len(trial.started) < BATCHES:
         raise Problem(
             f"only {len(trial.started)} of {BATCHES} batches had a forward pass",
-            "Each batch must reach exactly one forward thread, including the first and the last.",
+            "Every batch must reach a forward thread, also if the batches do not divide evenly among the threads.",
         )
     if done < BATCHES:
         raise Problem(
             f"only {done} of {BATCHES} batches had a backward pass",
-            "The backward threads stopped too early. Send the sentinels only after all forward threads have ended.",
+            f"The backward threads stopped too early. {_STOP_HINT}",
         )
-    if trial.stuck:
-        outcome = "deadlock after the last batch" if trial.finished_at_return is None else "threads were left running"
-        hint = "Each backward thread needs a sentinel of its own, such as None, that tells it to stop."
-        if trial.has_stuck_forward:  # The backward threads may only be waiting for it.
-            hint = (
-                "A forward thread never learns that the batches have run out. Between empty() and get(), another one "
-                "can take the last batch. Give each forward thread a sentinel, or use get_nowait()."
-            )
-        raise Problem(outcome + _describe_stuck(trial), hint)
+    if trial.has_outlived_call:
+        raise Problem(
+            "the function returned while a backward thread was still running",
+            "A thread does not end at the moment when it is told to stop. join() waits for one thread to end.",
+        )
 
 
 def _require_updates(trial: Trial) -> None:
     """Raise `Problem` unless each gradient was applied to the shared model once, during its backward pass."""
-    steps = torch.stack(list(trial.model.parameters())).detach() / -LR  # [layer, batch]. Each should be 1.
-    if not steps.any():
-        raise Problem(
-            "the weights of the model never changed",
-            "Register the update hook on each view's parameters, and make those share the model's storage. "
-            "A deepcopy alone has separate weights and no hooks.",
-        )
-    if not torch.allclose(steps, torch.ones_like(steps)):
-        description = "the updates differ from −lr × gradient"
-        hint = "Check the sign and the learning rate, and register exactly one hook per parameter."
-        if not steps.all():
-            description = "some updates did not reach the model"
-            hint = "Every parameter of every view needs a hook, and must share its storage with the model."
-        elif torch.allclose(steps[:, -1], torch.ones(LAYERS)):
-            description = "the gradients of earlier batches were applied again"
-            hint = "Set .grad to None after the update. Otherwise, the view's next backward() adds to it."
-        raise Problem(description, hint)
+    steps = torch.stack(list(trial.model.parameters())).detach() / (-LR * _GRADIENT)  # [layer, batch]. Should be 1.
+    applied = steps[steps != 0]
+    if not len(applied):
+        raise Problem("the weights of the model never changed", _SHARING_HINT)
+    if not torch.allclose(applied, torch.ones_like(applied)):
+        factor = applied[(applied - 1).abs().argmax()]
+        hint = "Each gradient must be applied once, as a step of −lr × gradient."
+        if factor > applied.min() > 0:
+            hint += " Some were applied more than others. Note that backward() adds to what is left in a view's .grad."
+        raise Problem(f"a weight changed by {float(-factor):.6g} × lr × gradient", hint)
+
+    if trial.case.backward > 1:  # Lock-free updates may overwrite each other, so some can be missing.
+        return
+    if not steps.all():
+        raise Problem("some updates did not reach the model", _SHARING_HINT)
     if trial.has_late_update:
         raise Problem(
             "a layer was not yet updated when the backward pass reached the layer before it",
-            "This is a whole-model update. Update each parameter in its own hook, during backward().",
+            "Unlike a whole-model update, a layer-wise update happens as soon as the parameter's gradient is ready.",
         )
     if not trial.has_seen_update:
-        raise Problem(
-            "the forward passes always used the initial weights",
-            "A view must share the model's storage, so that it sees the updates.",
-        )
+        raise Problem("the forward passes missed updates that had long been applied to the model", _SHARING_HINT)
 
 
 def _describe_stuck(trial: Trial) -> str:
@@ -336,6 +379,5 @@ def check_pd_asgd(answer: Any) -> str | Verdict:
         with in_case(f"with {trial.case}"):
             _require_bound(trial)
             _require_shutdown(trial)
-            if trial.case.backward == 1:  # With more backward threads, lock-free updates may overwrite each other.
-                _require_updates(trial)
+            _require_updates(trial)
     return f"all of this holds with {'; '.join(map(str, CASES))}"

@@ -44,7 +44,7 @@ def _diagnose_error(error: BaseException | None) -> None:
     if isinstance(error, Deadlock):
         raise Problem(
             "deadlock: every remaining thread is waiting on a queue",
-            "Close `ready` after the last batch, and return each view to `free` after its backward pass.",
+            "A loop over `ready` waits until the queue is closed, and free.get() waits until a view is returned.",
         )
     if isinstance(error, EOFError):
         raise Problem("a thread called get() on a closed, empty queue", "Use `for … in ready`, which ends by itself.")
@@ -61,8 +61,9 @@ def _diagnose_error(error: BaseException | None) -> None:
 def check_queues(answer: Any) -> str:
     """Check exercise 07.4, in which the student implements the forward and backward threads of PD-ASGD.
 
-    The answer is a function that takes a `Run` and returns the thread functions (forward, backward). It passes if all
-    batches are trained, at most `MAX_IN_FLIGHT` are in flight, and three threads have 2.4 times the throughput of one.
+    The answer is a function that takes a `Run` and returns the thread functions (forward, backward). It passes if each
+    thread runs only its kind of pass, each batch is trained once, at most `MAX_IN_FLIGHT` are in flight, and three
+    threads have 2.4 times the throughput of one.
     """
     require_function(answer)
 
@@ -83,21 +84,23 @@ def check_queues(answer: Any) -> str:
         _diagnose_error(error.__cause__)
         raise
 
-    completed = len({event.batch for event in result.trace.events("write")})
-    if completed == 0:
-        hint = "The forward thread must queue a view with its loss, and a backward thread must call view.backward."
-        raise Problem("no batch was trained", hint)
-    if completed < BATCHES:
-        hint = "Every loss must reach a backward thread."
-        raise Problem(f"{completed} of {BATCHES} batches were trained", hint)
+    kinds = {(event.kind, event.program == 0) for event in result.trace.events()}
+    if kinds & {("forward", False), ("backward", True)}:
+        hint = "Only the forward thread may call view.forward, and only the backward threads view.backward."
+        raise Problem("a pass ran in the wrong kind of thread", hint)
+
+    trained = [event.batch for event in result.trace.events("write") if event.layer == 0]
+    if sorted(trained) != list(range(BATCHES)):
+        hint = "Each batch needs exactly one call of view.forward and one of view.backward."
+        raise Problem(f"{len(set(trained))} of {BATCHES} batches were trained, in {len(trained)} backward passes", hint)
 
     peak = max(in_flight(result.trace, 0.0, result.seconds))
     if peak > MAX_IN_FLIGHT:
-        hint = "Take each view from `free`, so that the forward thread waits when all of them are in use."
+        hint = "Each batch in flight has a view, so the four views that start in `free` must be the only ones."
         raise Problem(f"{peak} batches were in flight at once", hint)
 
     gain = BATCHES * (1 + BETA) / result.seconds
     if gain < 2.4:
-        hint = "All three threads can compute at once. Leave the backward passes to the backward threads."
+        hint = "The threads wait too often. With four views, all three can compute at the same time."
         raise Problem(f"three threads have {gain:.1f} times the throughput of one", hint)
     return f"at most {peak} batches in flight; three threads have {gain:.1f} times the throughput of one"

@@ -14,7 +14,7 @@ import queue
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import ExitStack
 from dataclasses import dataclass
 from types import FrameType
@@ -83,18 +83,23 @@ class ThreadMonitor:
     Attributes:
         error: The first exception that a thread did not handle or that was passed to `fail`.
         has_timed_out: Whether `settle` has expired a timeout.
-        running: The threads that have not ended, in the order of their start.
+        started: All supervised threads, in the order of their start.
+        running: The threads that have not ended, in the same order.
+        lingering: The threads that are slow to end. Each keeps running after its function has returned, until it is
+            joined or no longer in this collection. Call `notify` after changing it.
     """
 
     def __init__(self, freeze_timeouts: bool = False) -> None:
         self.error: BaseException | None = None
         self.has_timed_out = False
+        self.started: list[threading.Thread] = []
         self.running: list[threading.Thread] = []
+        self.lingering: Container[threading.Thread] = ()
         self._freeze_timeouts = freeze_timeouts
         self._stall_polls = STALL_POLLS
         self._changed = threading.Condition()
         self._changes = 0
-        self._started: list[threading.Thread] = []
+        self._joined: set[threading.Thread] = set()
         self._waits: dict[threading.Thread, _Wait] = {}
         self._skipped_seconds: dict[threading.Thread, float] = {}  # The sum of each thread's expired timeouts.
         self._is_aborted = False
@@ -116,9 +121,11 @@ class ThreadMonitor:
                 _start(thread)
 
         def join(thread: threading.Thread, timeout: float | None = None) -> None:
-            if not self._is_student_call() or thread not in self._started:
-                _join(thread, timeout)
-            elif self.block(lambda: thread not in self.running, timeout):
+            if not self._is_student_call() or thread not in self.started:
+                return _join(thread, timeout)
+            self._joined.add(thread)
+            self.notify()
+            if self.block(lambda: thread not in self.running, timeout):
                 _join(thread)
 
         def create_lock() -> Any:
@@ -142,13 +149,13 @@ class ThreadMonitor:
     def __exit__(self, *exception: object) -> None:
         with self._patches:
             self._abort()
-            for thread in self._started:
+            for thread in self.started:
                 _join(thread, 4 * POLL_SECONDS)
                 with self._changed:
                     if thread in self.running and thread not in self._waits:  # Its loop never blocks.
                         identifier = ctypes.c_ulong(thread.ident or 0)
                         ctypes.pythonapi.PyThreadState_SetAsyncExc(identifier, ctypes.py_object(Aborted))
-            for thread in self._started:
+            for thread in self.started:
                 _join(thread, JOIN_SECONDS)
 
     # -- For the check ------------------------------------------------------------------------------------------------
@@ -216,8 +223,9 @@ class ThreadMonitor:
             timed = {thread: wait for thread, wait in self._waits.items() if wait.timeout is not None}
             for thread, wait in timed.items():
                 wait.has_expired = True
-                # Queue.get reads the clock to tell whether its timeout has expired.
-                self._skipped_seconds[thread] = self._skipped_seconds.get(thread, 0.0) + (wait.timeout or 0.0)
+                # Queue.get reads the clock to tell whether its timeout has expired. A coarse clock may not have ticked,
+                # so the extra microsecond keeps a rounding error from leaving some of the timeout.
+                self._skipped_seconds[thread] = self._skipped_seconds.get(thread, 0.0) + (wait.timeout or 0.0) + 1e-6
             if timed:
                 self.has_timed_out = True
                 self.notify()
@@ -233,6 +241,7 @@ class ThreadMonitor:
             try:
                 try:
                     run()
+                    self.block(lambda: thread in self._joined or thread not in self.lingering)
                 except (Aborted, SystemExit):
                     pass
                 except BaseException as error:
@@ -251,7 +260,7 @@ class ThreadMonitor:
                 raise Aborted
             self.running.append(thread)
             _start(thread)
-            self._started.append(thread)
+            self.started.append(thread)
 
     def _abort(self) -> None:
         """Raise `Aborted` in each thread at its current or next blocking call."""

@@ -44,14 +44,14 @@ FINDINGS = [
 RIGHT = {"a": "holds", "b": "holds", "c": "not shown", "d": "not shown", "e": "holds"}
 
 
-def queues(close=True, pooled=True, release_early=False, serial=False, keep_all=True):
+def queues(close=True, pooled=True, release_early=False, serial=False, keep_all=True, views=4):
     """Return an answer to exercise 07.4 with the selected bugs."""
 
     def programs(run):
         weights = run.replica()
         free = run.clock.queue()
         ready = run.clock.queue()
-        for _ in range(4):
+        for _ in range(views):
             free.put(run.view(weights, run.write))
 
         def forward():
@@ -79,6 +79,18 @@ def queues(close=True, pooled=True, release_early=False, serial=False, keep_all=
         return forward, backward
 
     return programs
+
+
+def hogwild_threads(run):
+    """Answer exercise 07.4 with threads that each run both passes."""
+    replica = run.replica()
+
+    def both():
+        view = run.view(replica, run.write)
+        for batch in run.batches(0):
+            view.backward(view.forward(batch))
+
+    return both, both
 
 
 def make_context(model, lr, bug=""):
@@ -176,26 +188,26 @@ def plain_pd_asgd(bug):
 
 BUGS = {
     "coupled passes": "both a forward and a backward pass",
-    "threads run one by one": "start all threads before",
+    "threads run one by one": "1 of 2 threads had been started",
     "one backward thread": "is 1 instead of 3",
-    "a lock around the passes": "hold no lock",
-    "a lock that a backward thread wins": "hold no lock",
+    "a lock around the passes": "any lock that is held",
+    "a lock that a backward thread wins": "any lock that is held",
     "one module for all batches": "share .grad",
     "context returned early": "share .grad",
-    "context never returned": "deadlock after 3 of 24",
-    "no pool": "24 batches were in flight",
+    "context never returned": "deadlock after 3 of 23",
+    "no pool": "23 batches were in flight",
     "maxsize=slack": "maxsize=0",
     "slack ignored": "stopped at 2 of 3",
     "every thread trains all batches": "two forward passes",
-    "last batch dropped": "23 of 24 batches had a forward pass",
+    "last batch dropped": "22 of 23 batches had a forward pass",
     "early sentinels": "stopped too early",
-    "forward thread waits for more batches": "A forward thread never learns",
-    "one sentinel": "sentinel of its own",
-    "timeout instead of a sentinel": "longer than any timeout",
+    "forward thread waits for more batches": "of forward: for batch in iter(todo.get, None)",
+    "one sentinel": "stops only one thread",
+    "timeout instead of a sentinel": "ended too early",
     "backward threads not joined": "returned while",
     "separate weights": "never changed",
-    "gradient not cleared": "applied again",
-    "gradient ascent": "check the sign",
+    "gradient not cleared": "left in a view's .grad",
+    "gradient ascent": "changed by 1 × lr",
     "whole-model update": "whole-model update",
     "shared version counter": "parameter.data instead",
     "typo in a hook": "of update: parameter.data.add_(parameter.gradient)",
@@ -207,32 +219,35 @@ MUTANTS = {
         "against one thread": (16 / 3, "one thread"),
         "three times faster because it decouples": (3.0, "at most"),
         "only backward threads work": (4 / 6, "forward threads work"),
-        "the forward threads decide": (0.5, "slower one"),
+        "the forward threads decide": (0.5, "50% as many batches"),
     },
     "07.2": {
         "all claims hold": (dict.fromkeys("abcde", "holds"), "Claim c"),
         "judged by staleness": (RIGHT | {"e": "does not hold"}, "Claim e"),
-        "overlapping spreads show nothing": (RIGHT | {"a": "not shown"}, "per-seed"),
-        "the means alone": (RIGHT | {"c": "holds"}, "seed by seed"),
+        "overlapping spreads show nothing": (RIGHT | {"a": "not shown"}, "Claim a"),
+        "the means alone": (RIGHT | {"c": "holds"}, "mean difference is 0.0015"),
         "layer-wise updates always help": (RIGHT | {"d": "holds"}, "Claim d"),
         "yes and no": (dict.fromkeys("abcde", "yes"), "not an option"),
     },
     "07.3": {
-        "the most samples": ((lu.Hogwild(6), 0.03), "whole-model"),
+        "the most samples": ((lu.Hogwild(6), 0.03), "when each layer is updated"),
         "backward threads starve": ((lu.PDASGD(4, 2, slack=0), 0.03), "F:B ratio"),
-        "safe and slow": ((lu.PDASGD(2, 4, slack=0), 0.005), "slow"),
+        "safe and slow": ((lu.PDASGD(2, 4, slack=0), 0.005), "only the score"),
         "seven threads": ((lu.PDASGD(3, 4), 0.06), "count"),
         "far above the stability threshold": ((lu.Hogwild(6), 5.0), "diverged"),
-        "fewer threads": ((lu.Hogwild(4), 0.01), "allowed"),
-        "a long queue": ((lu.PDASGD(2, 4, slack=3), 0.02), "reduce the slack"),
-        "a barrier": ((lu.SyncSGD(6), 0.2), "avoid synchronization"),
-        "near the stability limit": ((lu.Hogwild(6, "layer"), 0.12), "lower"),
+        "fewer threads": ((lu.Hogwild(4), 0.01), "too few samples"),
+        "a long queue": ((lu.PDASGD(2, 4, slack=3), 0.02), "in a queue"),
+        "a barrier": ((lu.SyncSGD(6), 0.2), "at a barrier"),
+        "near the stability limit": ((lu.Hogwild(6, "layer"), 0.1), "only the score"),
     },
     "07.4": {
-        "the queue is never closed": (queues(close=False), "close `ready`"),
+        "the queue is never closed": (queues(close=False), "until the queue is closed"),
         "a new view for each batch": (queues(pooled=False), "in flight at once"),
         "a view is free when it is taken": (queues(release_early=True), "still in flight"),
-        "the forward thread does it all": (queues(serial=True), "the throughput of one"),
+        "the forward thread does it all": (queues(serial=True), "wrong kind of thread"),
+        "three Hogwild! threads": (hogwild_threads, "wrong kind of thread"),
+        "one view": (queues(views=1), "the throughput of one"),
+        "five views": (queues(views=5), "5 batches were in flight"),
         "some batches are lost": (queues(keep_all=False), "54 of 60"),
     },
     "07.5": {bug: (plain_pd_asgd(bug), phrase) for bug, phrase in BUGS.items()},
