@@ -82,7 +82,6 @@ class ThreadMonitor:
 
     Attributes:
         error: The first exception that a thread did not handle or that was passed to `fail`.
-        has_timed_out: Whether `settle` has expired a timeout.
         started: All supervised threads, in the order of their start.
         running: The threads that have not ended, in the same order.
         lingering: The threads that are slow to end. Each keeps running after its function has returned, until it is
@@ -91,7 +90,6 @@ class ThreadMonitor:
 
     def __init__(self, freeze_timeouts: bool = False) -> None:
         self.error: BaseException | None = None
-        self.has_timed_out = False
         self.started: list[threading.Thread] = []
         self.running: list[threading.Thread] = []
         self.lingering: Container[threading.Thread] = ()
@@ -227,7 +225,6 @@ class ThreadMonitor:
                 # so the extra microsecond keeps a rounding error from leaving some of the timeout.
                 self._skipped_seconds[thread] = self._skipped_seconds.get(thread, 0.0) + (wait.timeout or 0.0) + 1e-6
             if timed:
-                self.has_timed_out = True
                 self.notify()
                 self.wait_until()
             return bool(timed)
