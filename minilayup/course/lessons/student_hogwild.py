@@ -24,7 +24,9 @@ from .thread_stepper import ThreadStepper
 
 SIGNATURE = "hogwild(model, loss_fn, batches, lr, num_threads)"
 EXPECTED = "concurrent threads with private gradients that apply each batch's update to the shared weights, lock-free"
-CASES = ((3, 10, 0.05), (2, 5, 0.125))  # (threads, batches, learning rate). The batches do not divide evenly.
+# (threads, batches, learning rate, favor_joined). The batches do not divide evenly. If threads take turns, the one with
+# the most batches ends last, so only the last case exposes an answer that joins no other.
+CASES = ((3, 10, 0.05, False), (2, 5, 0.125, False), (3, 14, 0.02, True))
 
 SHARED_GRAD = Problem(
     "several threads call backward() on the same parameters, so they share .grad",
@@ -50,9 +52,9 @@ ACCUMULATED_GRAD = Problem(
     "batch. zero_grad() clears only the parameters of its own module or optimizer.",
 )
 MISSING_UPDATE = Problem(
-    "a thread starts its next batch, but its previous step has not changed the model's weights",
-    "Every batch needs its own update, between its backward pass and the next batch. Print whether your update runs "
-    "there, and the .grad of the parameters that it changes.",
+    "a thread starts its next batch, but its previous step has not changed the shared storage",
+    "Every batch needs its own update in place, between its backward pass and the next batch. Print whether your "
+    "update runs there, and the .grad of the parameters that it changes. Only the thread's own parameters have one.",
 )
 WRONG_LOSS_ARGUMENTS = Problem(
     "the arguments of loss_fn are not the model's outputs and the batch's targets, in this order",
@@ -73,8 +75,8 @@ def check_hogwild(answer: Any) -> Verdict:
     # The first optimizer of a process imports modules for seconds, which must not count against the time limit.
     torch.optim.SGD([torch.zeros(1)])
 
-    for num_threads, num_batches, lr in CASES:
-        trial = _Trial(num_threads, num_batches, lr)
+    for case in CASES:
+        trial = _Trial(*case)
         failure = trial.run(answer)
         if failure is None:
             continue
@@ -143,9 +145,9 @@ class _Step:
 class _Trial:
     """One call of the student's function on an instrumented model."""
 
-    def __init__(self, num_threads: int, num_batches: int, lr: float) -> None:
+    def __init__(self, num_threads: int, num_batches: int, lr: float, favor_joined: bool) -> None:
         generator = torch.Generator().manual_seed(0)
-        self.stepper = ThreadStepper(num_threads, on_progress=self._on_progress)
+        self.stepper = ThreadStepper(num_threads, self._on_progress, favor_joined)
         self._num_threads = num_threads
         self._lr = lr
         self._model = _Network(generator, self._on_forward)
@@ -172,6 +174,9 @@ class _Trial:
     # -- Callbacks, in the student's threads ---------------------------------------------------------------------------
 
     def _on_forward(self, module: nn.Module, inputs: Tensor) -> _Step:
+        if not torch.is_grad_enabled():  # An evaluation, for example to print the loss, is not a training step.
+            return _Step(batch=-1)
+
         thread = threading.current_thread()
         previous = self._current.pop(thread, None)
         lacks_update = previous and previous.weights == self._snapshot()
@@ -211,7 +216,8 @@ class _Trial:
         return step
 
     def _loss_fn(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        step = self._current.get(threading.current_thread())
+        is_training = outputs.requires_grad or targets.requires_grad
+        step = self._current.get(threading.current_thread()) if is_training else None
         if step and (outputs.tolist() != step.outputs or not torch.equal(targets, self._batches[step.batch][1])):
             self.stepper.fail(WRONG_LOSS_ARGUMENTS)
         loss = nn.functional.mse_loss(outputs, targets)

@@ -32,13 +32,15 @@ class ThreadStepper(ThreadMonitor):
     Args:
         num_threads: The number of threads that must call `pause`.
         on_progress: Callback that a thread runs between instructions of the student's code. It may call `pause`.
+        favor_joined: Whether a thread that is being joined gets every turn, so that it ends before the others.
     """
 
-    def __init__(self, num_threads: int, on_progress: Callable[[], None]) -> None:
+    def __init__(self, num_threads: int, on_progress: Callable[[], None], favor_joined: bool = False) -> None:
         super().__init__()
         self._stall_polls = BLOCKED_POLLS
         self._num_threads = num_threads
         self._on_progress = on_progress
+        self._favored = self._joined if favor_joined else set()
         self._workers: set[threading.Thread] = set()  # The threads that have called `pause`.
         self._paused: list[threading.Thread] = []  # In the order of their next turn.
         self._skipped: set[threading.Thread] = set()  # Blocked threads, which must queue up again when they wake.
@@ -146,7 +148,8 @@ class ThreadStepper(ThreadMonitor):
 
     def _resume_next(self) -> threading.Thread:
         """Let the next thread run until it pauses, ends or blocks, and return it."""
-        thread = self._paused.pop(0)
+        thread = max(self._paused, key=self._favored.__contains__)  # The first one, if none is favored.
+        self._paused.remove(thread)
         self.notify()
         if not self._wait_for(lambda: thread in self._paused or not thread.is_alive()):
             # This is no problem yet: a thread that has no batches left may wait for the others.

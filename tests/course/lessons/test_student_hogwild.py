@@ -120,11 +120,32 @@ def join_with_timeout(threads):
         thread.join(timeout=3600)
 
 
+def join_if_alive(threads):
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        if thread.is_alive():
+            thread.join()
+
+
+def with_evaluations(model, loss_fn, batches, lr, num_threads):
+    @torch.no_grad()
+    def evaluate(module):
+        return loss_fn(module(batches[0][0]), batches[0][1])
+
+    evaluate(model)
+    update = lambda view, lr: (update_in_place(view, lr), evaluate(view))  # noqa: E731
+    make_hogwild(update=update)(model, loss_fn, batches, lr, num_threads)
+    evaluate(model)
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "answer",
     [
         make_hogwild(),
+        make_hogwild(launch=join_if_alive),
+        with_evaluations,
         make_hogwild(launch=join_with_timeout),
         make_hogwild(compute_loss=compute_loss_twice),
         with_shared_memory,
@@ -139,6 +160,20 @@ def join_with_timeout(threads):
 def test_correct_styles_pass(answer):
     verdict = grade(answer)
     assert verdict.passed, str(verdict)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("joined", [0, -1])
+def test_joining_only_the_thread_with_the_most_batches_fails(joined):
+    def launch(threads):
+        for thread in threads:
+            thread.start()
+        threads[joined].join()
+
+    def shard(batches, k, n):
+        return batches[k::n] if joined == 0 else batches[k * len(batches) // n : (k + 1) * len(batches) // n]
+
+    assert grade(make_hogwild(launch=launch, shard=shard)).hint == thread_stepper.NOT_JOINED
 
 
 def test_reading_the_progress_leaves_no_reference_cycle():
