@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import cache, partial
 from typing import Any, NamedTuple
 
@@ -261,7 +260,8 @@ CASES = [
         sizes=[(4, 4, 4)],
         delays=NO_DELAYS,
         name="three workers, equal batch sizes, one step",
-        hint="What coefficient does each sample's gradient have in your update, and what in the mean over 12 samples?",
+        hint="Follow the values from board to each worker's update, which needs the mean over all 12 samples. Note "
+        "that the other workers see an operation in place on a tensor in board.",
     ),
     _Case(
         sizes=[(2, 4, 7)],
@@ -306,13 +306,16 @@ def _check_worker(answer: Any) -> str:
     """
     require_function(answer)
 
+    # The exercise names no precision, and a product of matrices fails if an answer assumes the other one.
+    dtype = torch.float64
+    try:
+        _train(answer, CASES[1], dtype)
+    except ProgramError:
+        dtype = torch.float32
+
     for case in CASES:
-        # The exercise names no precision, and a product of matrices fails if an answer assumes the other one.
-        with suppress(Problem):
-            _diagnose_worker(answer, case, torch.float64)
-            continue
         with in_case(case.name):
-            _diagnose_worker(answer, case, torch.float32)
+            _diagnose_worker(answer, case, dtype)
     return f"the same weights as with the global batch in all {len(CASES)} test cases"
 
 

@@ -164,7 +164,7 @@ MUTANTS = {
         "reads before the barrier": (reads_too_early, "first = board[0][0]"),
         "the sizes of the first step": (first_sizes_only, "change from step to step"),
         "exactly three workers": (worker(lambda sizes: by_batch_size(sizes[:3])), "four workers"),
-        "shares rounded to percent": (worker(lambda sizes: [round(s, 2) for s in by_batch_size(sizes)]), "coefficient"),
+        "shares rounded to percent": (worker(lambda sizes: [round(s, 2) for s in by_batch_size(sizes)]), "are equal"),
         "nothing is written": (worker(lambda sizes: [0.0] * len(sizes)), "do not change"),
         "a string": ("answer", "not a function"),
     },

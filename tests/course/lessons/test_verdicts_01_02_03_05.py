@@ -28,7 +28,7 @@ def logs_the_loss(model, loss, batches, *settings):
     lesson_01.short_sgd()(model, lambda *args: (loss(*args).item(), loss(*args))[1], batches, *settings)
 
 
-def stacking_worker(dtype):
+def stacking_worker(dtype, meets_twice=True):
     """Return a worker that multiplies the stacked gradients by shares in ``dtype``, which must match the model's."""
 
     def worker(i, model, batches, board, meet, lr):
@@ -38,7 +38,8 @@ def stacking_worker(dtype):
             sizes = torch.tensor([size for size, _ in board], dtype=dtype)
             for k, p in enumerate(model.parameters()):
                 p.data -= lr * torch.tensordot(sizes / sizes.sum(), torch.stack([g[k] for _, g in board]), 1)
-            meet()
+            if meets_twice:
+                meet()
 
     return worker
 
@@ -102,6 +103,11 @@ def test_design_check_agrees_with_measurements(width, hidden):
     beta = count_flops(task, task.model(), batch).beta
     peak = live_activations(task, task.model(), batch).peak
     assert f"{beta:.3f} and {peak:,} bytes" in grade("01.3", (width, hidden)).yours
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_race_is_reported_in_the_precision_that_the_answer_assumes(dtype):
+    assert grade("02.2", stacking_worker(dtype, meets_twice=False)).yours.endswith("differ from each other")
 
 
 def test_exception_gets_no_advice_about_the_barrier():
