@@ -149,9 +149,11 @@ def _simulate_exchanges(
             y, size_x, size_y = values[j], SHARD_SIZES[i], SHARD_SIZES[j]
             before = size_x * x + size_y * y
             after = size_x * new_x + size_y * new_y
-            if not abs(after - before) <= 0.01:  # This allows for float32.
-                yours = f"x = {x:.3g} and y = {y:.3g} become {new_x:.3g} and {new_y:.3g}, so {size_x}·x + {size_y}·y "
-                yours += f"changes from {before:.2f} to {after:.2f}"
+            if not abs(after - before) <= 1e-4 * (size_x + size_y):  # This allows for rounding.
+                yours = (
+                    f"x = {values[i]:.3g} is sent to y = {y:.3g}, and x is {x:.3g} when the reply arrives. They become "
+                    f"{new_x:.3g} and {new_y:.3g}, so {size_x}·x + {size_y}·y changes from {before:.2f} to {after:.2f}"
+                )
                 if abs(new_y - before / (size_x + size_y)) < 1e-4:
                     raise Problem(yours, hint or "The new y is right, but the new x is not. What does the reply do?")
                 raise Problem(yours, hint or "The new y is not the mean of x and y, weighted by these shard sizes.")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, NamedTuple
 
-from ..exercise import Asked, Exercise, has_length, is_number
+from ..exercise import Asked, Exercise, has_length, is_number, to_builtin
 from .checking import Problem, expects, format_near, is_within, require_function, require_numbers
 from .student_prefetch import check_prefetch
 
@@ -110,7 +110,7 @@ class _Workload(NamedTuple):
 
 # With so little host time, a correct timer is exact for any number of steps. A wrong divisor therefore stands out, and
 # so do the first step and the queued work, even in a mean over 100,000 steps.
-GPU_BOUND = _Workload(cpu_ms=0.1, gpu_ms=20_000.0, warmup_ms=300_000.0, queued_ms=200_000.0, tolerance=1e-5)
+GPU_BOUND = _Workload(cpu_ms=0.002, gpu_ms=100.0, warmup_ms=3000.0, queued_ms=2000.0, tolerance=5e-5)
 WORKLOADS = [
     GPU_BOUND,
     _Workload(cpu_ms=1.0, gpu_ms=4.0, warmup_ms=300.0, queued_ms=50.0),
@@ -159,7 +159,7 @@ def _check_timing(answer: Any) -> str:
     timings = []
     for workload in WORKLOADS:
         gpu = _RecordingGPU(workload)
-        measured = answer(gpu, gpu.step)
+        measured = to_builtin(answer(gpu, gpu.step))
         if not is_number(measured):
             raise Problem(f"{measured!r} instead of a number", "Return the milliseconds per step.")
         if not is_within(measured, max(workload.cpu_ms, workload.gpu_ms), workload.tolerance):

@@ -170,6 +170,16 @@ def until_time_is_up(gpu, step):
     return (gpu.now() - start) / steps
 
 
+def within_a_time_budget(gpu, step):
+    step()
+    steps = int(2000 / time_window(gpu, step, 1))
+    return time_window(gpu, step, steps) / steps
+
+
+def as_a_tensor(gpu, step):
+    return torch.tensor(buggy_timer()(gpu, step))
+
+
 def with_float32_clock(gpu, step):
     return buggy_timer()(SimpleNamespace(now=lambda: torch.tensor(gpu.now()), synchronize=gpu.synchronize), step).item()
 
@@ -181,6 +191,8 @@ def with_float32_clock(gpu, step):
         median_without_warmup,
         difference_of_two_windows,
         until_time_is_up,
+        within_a_time_budget,
+        as_a_tensor,
         with_float32_clock,
         lambda gpu, step: round(buggy_timer()(gpu, step), 1),
     ],
