@@ -23,7 +23,7 @@ from .sandbox import TAG_VARIABLE, Sandbox, iter_processes, kill_processes
 
 GRACE_SECONDS = 5.0  # Time for an interrupted cell to stop before its kernel is killed.
 POLL_SECONDS = 0.25
-MAX_BYTES = 4e9  # The memory for all processes of a notebook. Lesson 02 needs the most, 1.15 GB.
+MAX_BYTES = 4e9  # The memory for all processes of a notebook. No lesson needs more than 1.2 GB.
 OUT_OF_MEMORY = f"the code exceeded the grader's memory limit of {MAX_BYTES / 1e9:g} GB"
 
 # nbclient's log would only repeat the grader's notes.

@@ -159,7 +159,7 @@ def _check_perplexity(answer: Any) -> str:
         else:
             hint += "In that case, the exercise's original function gives the right result."
     elif not is_within(by_size[10], correct, 1e-3):
-        hint = "One batch works, but five equal batches do not. A mean of exponentials is not exp of the mean."
+        hint = "One batch works, but five equal batches do not. Follow each batch's loss into the result."
     else:
         hint = "Equal batches work. With batch size 7, the last batch has a single sequence. What is its weight?"
     raise Problem(yours, hint)

@@ -112,7 +112,6 @@ class Trial:
         self.finished_at_return: int | None = None
         self.has_outlived_call = False  # Whether a backward thread was running when the function returned.
         self.watched: Container[threading.Thread] = ()  # The threads of which `_read_size` may delay one.
-        self.has_outdated_size = False
 
         self.has_early_end = False  # Whether a thread ended before any loss existed.
         self.paused_forward = 0  # The forward passes that ran at once.
@@ -174,7 +173,6 @@ class Trial:
             if not size or threading.current_thread() not in self.watched:
                 return size
             self.watched = ()
-        self.has_outdated_size = True
         self.monitor.block(lambda: False, timeout=0)  # The timeout expires once all other threads are blocked.
         return size
 
@@ -294,10 +292,12 @@ def _require_shutdown(trial: Trial) -> None:
         if trial.finished_at_return is not None:
             outcome = "threads were left running"
         hint = "Each of these lines waits for a view, a batch, a loss or a thread that never comes."
-        if done == BATCHES and trial.has_outdated_size:
-            hint += " Note that another thread can take the last item between empty() or qsize() and get()."
-        elif done == BATCHES:
-            hint = "All batches were trained, but not every thread learned that. A sentinel stops only one thread."
+        if done == BATCHES:
+            hint = (
+                "All batches were trained, but these lines still wait. What would end each wait? Note that a sentinel "
+                "stops only one thread, and that another thread can take the last item between empty() or qsize() "
+                "and get()."
+            )
         raise Problem(outcome + _describe_stuck(trial), hint)
     if len(trial.started) < BATCHES:
         raise Problem(

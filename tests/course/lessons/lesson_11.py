@@ -91,7 +91,7 @@ MUTANTS = {
     },
     "11.2": {
         "unrepaired": (averaged(weigh=False), "five equal batches"),
-        "weighted mean of perplexities": (averaged(weigh=True), "mean of exponentials"),
+        "weighted mean of perplexities": (averaged(weigh=True), "five equal batches do not"),
         "the last batch counts like the others": (averaged(False, identity, math.exp), "single sequence"),
         "the loss": (averaged(True, identity), "loss itself"),
         "bits": (averaged(True, identity, lambda mean: 2**mean), "nats"),
