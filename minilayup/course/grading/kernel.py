@@ -64,10 +64,9 @@ class Kernel:
     def __init__(self, client: NotebookClient, sandbox: Sandbox) -> None:
         self._client = client
         self._tag = sandbox.environment[TAG_VARIABLE]
-        self._process = psutil.Process(client.km.provisioner.pid)  # type: ignore[union-attr]
         self.failure = ""
         self.growth: Counter[str] = Counter()
-        self.meter = CpuMeter(self._process.pid)
+        self.meter = CpuMeter(client.km.provisioner.pid)  # type: ignore[union-attr]
 
     def run(self, code: str, seconds: float) -> CellError | None:
         """Run a cell for at most ``seconds`` and return its error, or None if it succeeded.
@@ -118,12 +117,9 @@ class Kernel:
 
     def _measure_memory(self) -> int:
         """Return the bytes that the notebook's processes use."""
-        processes = {self._process, *iter_processes(self._tag)}
-        with suppress(psutil.Error):  # Here and below, a process may have just ended.
-            processes.update(self._process.children(recursive=True))  # A child with its own environment has no tag.
         used = 0
-        for process in processes:
-            with suppress(psutil.Error):
+        for process in set(iter_processes(self._tag)):
+            with suppress(psutil.Error):  # The process has just ended.
                 # Only Linux reports the proportional set size, which counts memory that ranks share once.
                 used += process.memory_full_info().pss if psutil.LINUX else process.memory_info().rss
         return used

@@ -44,7 +44,7 @@ class Sandbox:
 
 
 def iter_processes(tag: str) -> Iterator[psutil.Process]:
-    """Yield all processes started in a sandbox, including those that moved to a new session.
+    """Yield all processes started in a sandbox, including those that moved to a new session. Some may repeat.
 
     Args:
         tag: A sandbox's value of the environment variable ``MINILAYUP_GRADES``, or a prefix of it.
@@ -53,7 +53,7 @@ def iter_processes(tag: str) -> Iterator[psutil.Process]:
     for process in psutil.process_iter():
         with suppress(psutil.Error):
             if process.environ().get(TAG_VARIABLE, "").startswith(tag):
-                yield process
+                yield from (process, *process.children(recursive=True))  # A child may have its own environment.
 
 
 def kill_processes(tag: str) -> None:

@@ -1,7 +1,9 @@
 """Tests that a notebook that uses too much memory loses only the cell or the answer that is at fault."""
 
+import os
 import sys
 
+import psutil
 import pytest
 
 from minilayup.course.grading import kernel
@@ -10,11 +12,11 @@ from tests.course.grading.test_judge import list_passed, read_solutions
 
 pytestmark = pytest.mark.grading
 
-HEADROOM = 600_000_000
+HEADROOM = 1_200_000_000  # A kernel's share of PyTorch's libraries varies by 200 MB with the other tests.
 ANSWER = "answer_00_1 = 90.625"
-# It stops at twice the headroom and waits, so that a missing limit fails the test instead of the machine.
-RUNAWAY = f"import threading; kept = b'x' * {2 * HEADROOM}; threading.Event().wait()"
-COMMAND = [sys.executable, "-c", RUNAWAY]
+# It stops above the headroom and waits, so that a missing limit fails the test instead of the machine.
+RUNAWAY = f"import threading; kept = b'x' * {HEADROOM * 3 // 2}; threading.Event().wait()"
+COMMAND = [sys.executable, "-c", RUNAWAY, str(os.getpid())]
 
 
 @pytest.fixture(autouse=True)
@@ -44,6 +46,7 @@ def test_runaway_cell_is_skipped(cell):
     assert list_passed(result) == ["00.1"]
     (note,) = result.notes
     assert note.endswith("was skipped because the code exceeded the grader's memory limit of 4 GB")
+    assert COMMAND not in [process.info["cmdline"] for process in psutil.process_iter(["cmdline"])]
 
 
 @pytest.mark.exhaustive
@@ -57,13 +60,13 @@ def test_runaway_answer_fails_only_its_exercise():
 @pytest.mark.ci_cases("cell")
 @pytest.mark.parametrize("place", ["cell", "check"])
 def test_cell_that_leaves_too_little_memory_is_skipped_instead_of_a_later_answer(place):
-    modest = f"globals().update(mine=b'x' * {HEADROOM // 2})"
+    modest = f"'mine' not in globals() and globals().update(mine=b'x' * {HEADROOM // 2})"
     answer = {
         "cell": modest,
-        "check": f"solution = answer_00_2\nanswer_00_2 = lambda: {modest} or solution()",
+        "check": f"solution = answer_10_2\nanswer_10_2 = lambda *args: {modest} or solution(*args)",
     }[place]
-    result = judge("00", [f"hoard = b'x' * {HEADROOM * 2 // 3}", f"{read_solutions('00')}\n{answer}"])
-    assert list_passed(result) == ["00.1", "00.2", "00.3"]
+    result = judge("10", [f"hoard = b'x' * {HEADROOM * 3 // 4}", f"{read_solutions('10')}\n{answer}"])
+    assert list_passed(result) == ["10.1", "10.2", "10.3", "10.4"]
     (note,) = result.notes
     assert "“hoard = " in note
 
