@@ -95,7 +95,9 @@ class ThreadMonitor:
         self.lingering: Container[threading.Thread] = ()
         self._freeze_timeouts = freeze_timeouts
         self._stall_polls = STALL_POLLS
-        self._changed = threading.Condition()
+        # `with self._changed` runs Python code after acquiring the lock. `Aborted` could arrive there and leak it.
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
         self._changes = 0
         self._joined: set[threading.Thread] = set()
         self._waits: dict[threading.Thread, _Wait] = {}
@@ -149,7 +151,7 @@ class ThreadMonitor:
             self._abort()
             for thread in self.started:
                 _join(thread, 4 * POLL_SECONDS)
-                with self._changed:
+                with self._lock:
                     if thread in self.running and thread not in self._waits:  # Its loop never blocks.
                         identifier = ctypes.c_ulong(thread.ident or 0)
                         ctypes.pythonapi.PyThreadState_SetAsyncExc(identifier, ctypes.py_object(Aborted))
@@ -175,7 +177,7 @@ class ThreadMonitor:
         """
         thread = threading.current_thread()
         wait = _Wait(is_over, timeout)
-        with self._changed:
+        with self._lock:
             if timeout is None or self._freeze_timeouts:  # Otherwise the thread continues by itself, as after a sleep.
                 timeout = None
                 self._waits[thread] = wait
@@ -190,13 +192,13 @@ class ThreadMonitor:
 
     def notify(self) -> None:
         """Record progress, and make the blocked threads test their conditions again."""
-        with self._changed:
+        with self._lock:
             self._changes += 1
             self._changed.notify_all()
 
     def fail(self, error: BaseException) -> None:
         """Record an error unless the threads have been aborted already, and abort them."""
-        with self._changed:
+        with self._lock:
             if not self._is_aborted:
                 self.error = error
             self._abort()
@@ -204,7 +206,7 @@ class ThreadMonitor:
     def wait_until(self, is_done: Callable[[], bool] = lambda: False) -> None:
         """Wait until ``is_done()`` is true, or until every thread is blocked or has ended."""
         polls = 0
-        with self._changed:
+        with self._lock:
             while polls < self._stall_polls and not (self._is_aborted or self._is_idle() or is_done()):
                 progress = self._get_progress()
                 _wait(self._changed, POLL_SECONDS)
@@ -216,7 +218,7 @@ class ThreadMonitor:
         Returns:
             Whether a timeout was pending.
         """
-        with self._changed:
+        with self._lock:
             self.wait_until()
             timed = {thread: wait for thread, wait in self._waits.items() if wait.timeout is not None}
             for thread, wait in timed.items():
@@ -244,7 +246,7 @@ class ThreadMonitor:
                 except BaseException as error:
                     self.fail(error)
                 finally:
-                    with self._changed:
+                    with self._lock:
                         self.running.remove(thread)
                         self.notify()
             except Aborted:  # __exit__ may raise it while the thread is already ending.
@@ -252,7 +254,7 @@ class ThreadMonitor:
 
         vars(thread)["run"] = run_supervised
         thread.daemon = True  # A thread that cannot be aborted must not keep Python from exiting.
-        with self._changed:
+        with self._lock:
             if self._is_aborted:
                 raise Aborted
             self.running.append(thread)

@@ -1,5 +1,6 @@
 """Tests for `ThreadMonitor`, which supervises the threads of exercises 04.4, 07.5 and 09.5."""
 
+import ctypes
 import queue
 import threading
 from functools import partial
@@ -7,6 +8,7 @@ from functools import partial
 import pytest
 
 from minilayup.course.lessons.thread_monitor import Aborted, ThreadMonitor, describe_place
+from minilayup.runtime.threads import get_thread_frame
 
 pytestmark = pytest.mark.usefixtures("no_leaked_threads")
 
@@ -71,3 +73,27 @@ def test_frozen_timeout_expires_only_in_settle(timeout):
         assert monitor.running
         assert monitor.settle()
         assert not monitor.running
+
+
+def test_aborting_a_thread_that_waits_for_the_monitors_lock_leaves_it_free(monkeypatch):
+    monitor = ThreadMonitor()
+    is_locked = []
+    c_ulong = ctypes.c_ulong
+
+    def busy():
+        while not is_locked:
+            pass
+        monitor.notify()
+
+    def delay_abort(identifier):
+        """Let the thread reach the lock, which the monitor holds while it aborts the thread."""
+        is_locked.append(True)
+        while get_thread_frame(identifier).f_code.co_name == "busy":
+            pass
+        return c_ulong(identifier)
+
+    monkeypatch.setattr(ctypes, "c_ulong", delay_abort)
+    with monitor:
+        monitor.call(busy)
+    assert is_locked
+    assert monitor._changed.acquire(blocking=False)
