@@ -220,6 +220,8 @@ class ThreadMonitor:
         """
         with self._lock:
             self.wait_until()
+            for thread in set(self.started).difference(self.running):
+                _join(thread, JOIN_SECONDS)  # Until then, a loop that polls is_alive() would use up its timeouts.
             timed = {thread: wait for thread, wait in self._waits.items() if wait.timeout is not None}
             for thread, wait in timed.items():
                 wait.has_expired = True
