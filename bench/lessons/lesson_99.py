@@ -111,7 +111,7 @@ def main(quick: bool) -> None:
         fresh[key] = {**evaluate_claim(ratios, 1.32), "first_seed": seeds[0], "ratios": list(ratios)}
         print(key, fresh[key], flush=True)
 
-    settings = {"samples": SAMPLES, "target": TARGET, "clock": "virtual"}
+    settings = {"samples": SAMPLES, "target": TARGET, "fresh_seeds": list(FRESH_RUNS["equal"][1]), "clock": "virtual"}
     output = {
         "settings": settings,
         "machine": machine_info(),
