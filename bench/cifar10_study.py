@@ -277,11 +277,15 @@ def run_final(train: cifar10.Images, test: cifar10.Images) -> None:
 
 
 def run_timing(train: cifar10.Images, test: cifar10.Images) -> None:
-    """Store DDP's time with the straggler. Its updates are the same as without one, so it need not train again."""
-    if "timing" not in read():
-        options = {"seed": 0, "slow": STRAGGLER}
-        seconds = simulate_seconds(lu.DDP(cifar10.WORKERS), len(train[0]), **options)
-        store("timing", "ddp with a straggler", {**options, "seconds": seconds})
+    """Store DDP's time with the straggler, which changes no update, and its time on the fast workers alone."""
+    runs = {
+        "ddp with a straggler": (cifar10.WORKERS, {"seed": 0, "slow": STRAGGLER}),
+        "ddp without the straggler": (cifar10.WORKERS - len(STRAGGLER), {"seed": 0}),
+    }
+    for name, (workers, options) in runs.items():
+        if name not in read().get("timing", {}):
+            seconds = simulate_seconds(lu.DDP(workers), len(train[0]), **options)
+            store("timing", name, {**options, "seconds": seconds})
 
 
 STAGES = {"tuning": run_tuning, "controls": run_controls, "final": run_final, "timing": run_timing}

@@ -280,16 +280,18 @@ def format_speedup(runs: list[guide_runs.Run], baseline: list[guide_runs.Run]) -
 
 
 def render_own_loop_time() -> str:
-    """Tabulate the speedups to DDP's final loss, with the settings and mean losses of DDP and the ported loop."""
+    """Tabulate the ported loop's settings, the mean losses of all rivals, and the port's speedup over each."""
     get = guide_runs.read().__getitem__
     runs, rows = from_ddp_time.time_rivals(get), []
     for ddp, port, *control in from_ddp_time.list_rivals(get):
-        title = f"{ddp.workload}, {'equal ranks' if ddp.slowdown == 1 else 'straggler'}"
-        cells = [f"{each.lr:.2g}, {each.steps}, {fmean(run['loss'] for run in runs[each]):.3f}" for each in (ddp, port)]
-        alone = format_speedup(runs[control[0]], runs[ddp]) if control else "–"
-        rows.append([title, *cells, format_speedup(runs[port], runs[ddp]), alone])
-    columns = ["DDP: rate, steps, loss", "Port: rate, steps, loss", "Port's speedup", "Fast rank alone"]
-    return render_markdown(["", *columns], rows)
+        if ddp.turn in from_ddp_time.OTHER_TURNS:
+            continue
+        straggler = "moving" if ddp.turn else "permanent" if control else "none"
+        losses = ", ".join(f"{fmean(run['loss'] for run in runs[each]):.3f}" for each in (ddp, port, *control))
+        speedups = [format_speedup(runs[port], runs[rival]) for rival in (ddp, *control)] + ["–"] * (not control)
+        rows.append([f"{ddp.workload}, {straggler}", f"{port.lr:.2g}, {port.steps}", losses, *speedups])
+    columns = ["Port: rate, steps", "Loss: DDP, port, one rank", "Speedup over DDP", "Over one rank"]
+    return render_markdown(["Model, straggler", *columns], rows)
 
 
 def render_own_loop_adam() -> str:

@@ -4,6 +4,7 @@
     python bench/from_ddp_adam.py steps          # The steps that the port needs for the loss of a tuned DDP
     python bench/from_ddp_adam.py decay          # Keeping the weight decay, against dividing it by the rule's factor
     python bench/from_ddp_adam.py fine_tuning    # A pretrained encoder
+    python bench/from_ddp_adam.py large_batches  # An MLP in lu.train, with 16 workers and batches of 128
 
 The rule multiplies DDP's rate by the square root of the number of ranks, and divides its weight decay by that factor.
 The global batch does not depend on the number of ranks, so neither does DDP's result, and DDP runs with two ranks only.
@@ -26,6 +27,7 @@ RANKS = (2, 4, 8)
 STEP_FACTORS = (1.2, 1.4, 1.6, 1.8, 2.0)
 WEIGHT_DECAYS = (0.1, 1.0)  # In so short a run, only the larger one shrinks the weights much.
 ENCODER = Setting("encoder", "DDP", ranks=2, lr=5e-5, weight_decay=0.01, steps=80)
+MLP = Setting("MLP", "virtual DDP", ranks=2, lr=0.005, weight_decay=0.01, steps=100)
 
 Losses = dict[str, float]
 
@@ -84,7 +86,25 @@ def compare_fine_tuning(get: GetRun, ranks: int = 4) -> dict[Setting, Losses]:
     return rows
 
 
-STAGES = {"rates": compare_rates, "steps": count_steps, "decay": compare_decays, "fine_tuning": compare_fine_tuning}
+def compare_large_batches(get: GetRun, ranks: int = 16) -> dict[Setting, list[float]]:
+    """Return the accuracies of DDP, and of LayUp without and with the rule, at five rates.
+
+    The workers are simulated, because so many real ranks on two cores skip most of their sends.
+    """
+    rows = {}
+    for ddp in (MLP.scale(lr=2**power) for power in range(5)):
+        layup = [port(ddp, ranks, has_rule, "virtual LayUp") for has_rule in (False, True)]
+        rows[ddp] = [get_mean(get, setting, "accuracy") for setting in (ddp, *layup)]
+    return rows
+
+
+STAGES = {
+    "rates": compare_rates,
+    "steps": count_steps,
+    "decay": compare_decays,
+    "fine_tuning": compare_fine_tuning,
+    "large_batches": compare_large_batches,
+}
 
 if __name__ == "__main__":
     main(STAGES, __doc__)

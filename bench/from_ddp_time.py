@@ -19,7 +19,9 @@ BASELINES = {
     "GPT": Setting("GPT", "DDP", ranks=2, lr=0.008, weight_decay=0.1, steps=400),
 }
 EXTRA_STEPS = {"CNN": 40, "GPT": 20}  # The resolution of the search for the port's steps.
-SLOWDOWNS = (1, 4)
+SLOWDOWN = 4
+TURN = 1  # The seconds after which a moving straggler changes its rank.
+OTHER_TURNS = (0.1, 10)  # These start from the settings for TURN, and get more steps if they need them.
 TIMING_SEEDS = (3, 4, 5, 6, 7)
 
 
@@ -28,26 +30,42 @@ def tune_rate(get: GetRun, middle: Setting) -> Setting:
     return min((middle.scale(lr=2 ** (power / 2)) for power in range(-2, 3)), key=partial(get_mean, get))
 
 
-def tune_pair(get: GetRun, workload: str, slowdown: int) -> tuple[Setting, Setting]:
-    """Return the settings of DDP and of the port, which gets more steps until its mean loss is at most DDP's."""
-    ddp = tune_rate(get, BASELINES[workload])  # A straggler only delays DDP, so it needs no tuning of its own.
-    port = tune_rate(get, BASELINES[workload]._replace(method="port", slowdown=slowdown))
-    for steps in range(ddp.steps, 2 * ddp.steps + 1, EXTRA_STEPS[workload]):
-        if get_mean(get, port._replace(steps=steps)) <= get_mean(get, ddp):
-            return ddp._replace(slowdown=slowdown), port._replace(steps=steps)
+def add_steps(get: GetRun, ddp: Setting, port: Setting) -> tuple[Setting, Setting]:
+    """Return DDP with the port's straggler, and the port with more steps until its mean loss is at most DDP's."""
+    for steps in range(port.steps, 2 * ddp.steps + 1, EXTRA_STEPS[port.workload]):
+        if get_mean(get, port._replace(steps=steps)) <= get_mean(get, ddp._replace(slowdown=1, turn=0)):
+            return ddp._replace(slowdown=port.slowdown, turn=port.turn), port._replace(steps=steps)
     raise RuntimeError(f"{port} does not reach DDP's loss with twice the steps.")
 
 
+def tune_pair(get: GetRun, workload: str, slowdown: int, turn: float = 0) -> tuple[Setting, Setting]:
+    """Return the settings of DDP and of the port, which has its own rate and enough steps to reach DDP's loss."""
+    ddp = tune_rate(get, BASELINES[workload])  # A straggler only delays DDP, so it needs no tuning of its own.
+    port = tune_rate(get, BASELINES[workload]._replace(method="port", slowdown=slowdown, turn=turn))
+    return add_steps(get, ddp, port)
+
+
 def tune(get: GetRun) -> list[tuple[Setting, Setting]]:
-    return [tune_pair(get, workload, slowdown) for workload, slowdown in product(BASELINES, SLOWDOWNS)]
+    """Return the settings for equal ranks, a permanent straggler and each moving straggler, for each workload."""
+    pairs = []
+    for workload in BASELINES:
+        ddp, port = tune_pair(get, workload, SLOWDOWN, TURN)
+        pairs += [tune_pair(get, workload, slowdown) for slowdown in (1, SLOWDOWN)]
+        pairs += [add_steps(get, ddp, port._replace(turn=turn)) for turn in sorted([TURN, *OTHER_TURNS])]
+    return pairs
 
 
-def list_rivals(get: GetRun) -> list[list[Setting]]:
-    """Return DDP's and the port's settings. With a straggler, a control trains on the fast rank alone.
+def drop_rank(ddp: Setting) -> Setting:
+    """Return the control, in which one rank trains alone. It is slow during its turns, if the straggler moves.
 
     The control's batch is DDP's global batch, so it makes DDP's updates and has DDP's rate.
     """
-    return [[ddp, port] + [ddp._replace(ranks=1, slowdown=1)] * (ddp.slowdown > 1) for ddp, port in tune(get)]
+    return ddp._replace(ranks=1, slowdown=ddp.slowdown if ddp.turn else 1)
+
+
+def list_rivals(get: GetRun) -> list[list[Setting]]:
+    """Return the settings of DDP, of the port and, with a straggler, of the control."""
+    return [[ddp, port] + [drop_rank(ddp)] * (ddp.slowdown > 1) for ddp, port in tune(get)]
 
 
 def time_rivals(get: GetRun) -> dict[Setting, list[Run]]:

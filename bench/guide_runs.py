@@ -1,7 +1,8 @@
 """Run the scripts of ``docs/from-ddp.md`` with real ranks, and store each run in ``data/results/from_ddp.json``.
 
 A run changes only the scripts' seeds, batch size and optimizer, adds a warm-up over a tenth of the steps, and evaluates
-once, after the clock has stopped. The scripts still clip, and save a checkpoint after each epoch.
+once, after the clock has stopped. The scripts still clip, and save a checkpoint after each epoch. The same settings
+can also run in ``lu.train``, on the virtual clock and without clipping.
 """
 
 from __future__ import annotations
@@ -40,11 +41,13 @@ ROOT = Path(__file__).resolve().parents[1]
 GUIDE = ROOT / "docs" / "from-ddp.md"
 RESULTS = ROOT / "data" / "results" / "from_ddp.json"
 TUNING_SEEDS = (0, 1, 2)
+WARM_UP = 0.1  # The share of a run.
 ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
+SIMULATED = {"virtual DDP": lu.DDP, "virtual LayUp": partial(lu.LayUp, probability=1.0)}
 
 
 class Setting(NamedTuple):
-    """One run. The ``method`` is "DDP", "port", or "exact", which averages all replicas after every step."""
+    """One run. The ``method`` is "DDP", "port", "exact" (which averages after every step) or a key of `SIMULATED`."""
 
     workload: str
     method: str
@@ -52,8 +55,9 @@ class Setting(NamedTuple):
     lr: float
     weight_decay: float
     steps: int  # Per rank. With a straggler, the mean over the ranks.
-    slowdown: int = 1  # The forward and backward passes that the last rank computes for each batch.
+    slowdown: int = 1  # The forward and backward passes that the straggler computes for each batch.
     seed: int = 0
+    turn: float = 0  # The seconds after which the other rank becomes the straggler. With 0, it is always the last rank.
 
     def scale(self, lr: float = 1, weight_decay: float = 1, steps: float = 1) -> Setting:
         """Return the setting with multiplied values. The rounding makes equal settings find the same stored run."""
@@ -84,6 +88,12 @@ def load_cnn() -> Workload:
 
     sgd = partial(torch.optim.SGD, momentum=0.9)
     return Workload(lu.models.cnn, sgd, predict, *load_fashion_mnist(), global_batch=256)
+
+
+def load_mlp() -> Workload:
+    """Classify the bundled images with large batches, whose gradients have little noise."""
+    task = lu.tasks.fashion_mnist("small-mlp")
+    return Workload(task.model, torch.optim.AdamW, nn.Module.__call__, *load_fashion_mnist(), global_batch=2048)
 
 
 def load_gpt() -> Workload:
@@ -126,7 +136,7 @@ def load_encoder() -> Workload:
 
 @cache
 def load_workload(name: str) -> Workload:
-    return {"CNN": load_cnn, "GPT": load_gpt, "encoder": load_encoder}[name]()
+    return {"CNN": load_cnn, "MLP": load_mlp, "GPT": load_gpt, "encoder": load_encoder}[name]()
 
 
 def read_guide() -> dict[str, str]:
@@ -152,7 +162,7 @@ def cross_entropy(logits: Tensor, targets: Tensor) -> Tensor:
 
 
 def make_scheduler(optimizer: torch.optim.Optimizer, steps: int) -> torch.optim.lr_scheduler.LambdaLR:
-    return torch.optim.lr_scheduler.LambdaLR(optimizer, make_schedule(steps, warm_up=0.1))
+    return torch.optim.lr_scheduler.LambdaLR(optimizer, make_schedule(steps, WARM_UP))
 
 
 def average_after_steps(model: nn.Module, optimizer: torch.optim.Optimizer) -> nn.Module:
@@ -178,16 +188,32 @@ def select_data(workload: Workload, steps: int) -> tuple[TensorDataset, int]:
     return TensorDataset(inputs, targets), epochs
 
 
-def train(setting: Setting, folder: str) -> Run:
+def is_straggler(setting: Setting, rank: int, seconds: float) -> bool:
+    """Return whether a rank is slow, ``seconds`` after the launch. A rank that trains alone has the turns of rank 0."""
+    if not setting.turn:
+        return rank == setting.ranks - 1
+    # Five consecutive seeds start evenly spread over a cycle of two turns, so that no rival gains from a lucky start.
+    return int(seconds / setting.turn + 2 * setting.seed / 5) % 2 == rank
+
+
+@torch.no_grad()
+def score(workload: Workload, model: nn.Module) -> Run:
+    inputs, targets = workload.test
+    logits = torch.cat([workload.predict(model.eval(), batch) for batch in inputs.split(250)])
+    accuracy = (logits.argmax(dim=-1) == targets).float().mean()
+    return {"loss": round(cross_entropy(logits, targets).item(), 4), "accuracy": round(accuracy.item(), 4)}
+
+
+def train(setting: Setting, folder: str, launched: float) -> Run:
     """Train one rank, and return its seconds. Rank 0 also returns the test loss and accuracy of the final model."""
     os.chdir(folder)  # The scripts save checkpoints.
     workload, rank = load_workload(setting.workload), int(os.environ["RANK"])
     spare = workload.make_model()
-    extra_passes = setting.slowdown - 1 if rank == setting.ranks - 1 else 0
 
     def compute_loss(model: nn.Module, batch: list[Tensor]) -> Tensor:
-        for _ in range(extra_passes):
-            cross_entropy(workload.predict(spare, batch[0]), batch[1]).backward()
+        if is_straggler(setting, rank, time.time() - launched):
+            for _ in range(setting.slowdown - 1):
+                cross_entropy(workload.predict(spare, batch[0]), batch[1]).backward()
         return cross_entropy(workload.predict(model, batch[0]), batch[1])
 
     replacements = {
@@ -211,29 +237,53 @@ def train(setting: Setting, folder: str) -> Run:
     start = time.perf_counter()
     model = script["train"](*data)
     run = {"seconds": round(time.perf_counter() - start, 2)}
-    if rank == 0:
-        inputs, targets = workload.test
-        with torch.no_grad():
-            logits = torch.cat([workload.predict(model.eval(), batch) for batch in inputs.split(250)])
-        run["loss"] = round(cross_entropy(logits, targets).item(), 4)
-        run["accuracy"] = round((logits.argmax(dim=-1) == targets).float().mean().item(), 4)
-    return run
+    return run | score(workload, model) if rank == 0 else run
+
+
+def launch(setting: Setting) -> Run:
+    """Train with real ranks, and return the scores and the seconds of the slowest rank."""
+    # Forked ranks inherit the data, and the module that the first optimizer would otherwise import on the clock.
+    load_workload(setting.workload)
+    import_module("torch._dynamo")
+    with TemporaryDirectory() as folder:
+        ranks = lu.launch(train, setting.ranks, setting, folder, time.time(), start="fork")
+    return ranks[0] | {"seconds": max(rank["seconds"] for rank in ranks)}
+
+
+def simulate(setting: Setting) -> Run:
+    """Train equal workers with `lu.train` on the virtual clock, and return the scores."""
+    workload = load_workload(setting.workload)
+    samples = setting.steps * workload.global_batch
+
+    def compute_loss(model: nn.Module, batch: list[Tensor]) -> Tensor:
+        return cross_entropy(workload.predict(model, batch[0]), batch[1])
+
+    result = lu.train(
+        lu.Task(workload.make_model, workload.train, workload.test, compute_loss),
+        SIMULATED[setting.method](setting.ranks),
+        samples=samples,
+        batch_size=workload.global_batch // setting.ranks,
+        optimizer=lambda model: workload.make_optimizer(
+            model.parameters(), lr=setting.lr, weight_decay=setting.weight_decay
+        ),
+        schedule=make_schedule(samples, WARM_UP),
+        engine="virtual",
+        seed=setting.seed,
+        evaluate_every=samples,
+        progress=False,
+    )
+    return score(workload, result.model)
 
 
 def read() -> dict[Setting, Run]:
     rows = json.loads(RESULTS.read_text("utf-8")) if RESULTS.exists() else []
-    return {Setting(*(row.pop(field) for field in Setting._fields)): row for row in rows}
+    return {Setting(**{field: row.pop(field) for field in Setting._fields if field in row}): row for row in rows}
 
 
 def measure(setting: Setting) -> Run:
     """Return a stored run, after training and storing it if it is missing."""
     if setting not in read():
-        # Forked ranks inherit the data, and the module that the first optimizer would otherwise import on the clock.
-        load_workload(setting.workload)
-        import_module("torch._dynamo")
-        with TemporaryDirectory() as folder:
-            ranks = lu.launch(train, setting.ranks, setting, folder, start="fork")
-        run = ranks[0] | {"seconds": max(rank["seconds"] for rank in ranks)}
+        run = simulate(setting) if setting.method in SIMULATED else launch(setting)
         print(*setting, run, flush=True)
         rows = [json.dumps(key._asdict() | value) for key, value in sorted((read() | {setting: run}).items())]
         temporary = RESULTS.with_name(f".{RESULTS.name}")
@@ -242,8 +292,8 @@ def measure(setting: Setting) -> Run:
     return read()[setting]
 
 
-def get_mean(get: GetRun, setting: Setting, score: str = "loss") -> float:
-    return fmean(get(setting._replace(seed=seed))[score] for seed in TUNING_SEEDS)
+def get_mean(get: GetRun, setting: Setting, key: str = "loss") -> float:
+    return fmean(get(setting._replace(seed=seed))[key] for seed in TUNING_SEEDS)
 
 
 def main(stages: Mapping[str, Callable[[GetRun], Any]], description: str | None) -> None:

@@ -124,7 +124,7 @@ def test_stages_store_each_run_once_and_only_the_long_runs_read_the_test_set(dat
     scaling.run_small_final(train, test)
     scaling.run_small_control(train, test)
     results = study.read()
-    counts = {"tuning": 12, "controls": 9, "final": 9, "timing": 1, "eight_tuning": 6, "stability": 1, "eight_final": 2}
+    counts = {"tuning": 12, "controls": 9, "final": 9, "timing": 2, "eight_tuning": 6, "stability": 1, "eight_final": 2}
     counts |= {"small_tuning": 4, "small_final": 1, "small_control": 1}
     assert {stage: len(runs) for stage, runs in results.items()} == counts
 

@@ -3,6 +3,7 @@
 import subprocess
 import sys
 from copy import deepcopy
+from types import SimpleNamespace
 
 import cifar10
 import cifar10_study as study
@@ -72,6 +73,59 @@ def test_runs_match_plain_pytorch_and_are_stored_once(tmp_path, monkeypatch):
     assert [runs[setting]["loss"] for setting in same] == pytest.approx(3 * [expected], abs=2e-4)
     assert runs[exact]["loss"] == pytest.approx(train_in_plain_pytorch(ddp, replicas=4), abs=2e-4)
     assert runs[exact]["loss"] != pytest.approx(expected, abs=1e-3)  # Each rank's AdamW has its own moments.
+
+
+@pytest.mark.parametrize("turn", [timing.TURN, *timing.OTHER_TURNS])
+def test_ranks_take_turns_and_the_seeds_start_at_different_times(turn):
+    def list_slow(rank, seed, ranks=2):
+        setting = DDP._replace(ranks=ranks, turn=turn, seed=seed)
+        return [guide_runs.is_straggler(setting, rank, (tenth + 0.5) * turn / 10) for tenth in range(40)]
+
+    assert list_slow(0, seed=0) == 2 * (10 * [True] + 10 * [False])
+    for seed in timing.TIMING_SEEDS:
+        assert list_slow(1, seed) == [not is_slow for is_slow in list_slow(0, seed)]
+        assert list_slow(0, seed, ranks=1) == list_slow(0, seed)
+    at_each_time = zip(*(list_slow(0, seed) for seed in timing.TIMING_SEEDS))
+    assert {sum(seeds) for seeds in at_each_time} == {2, 3}
+
+
+def count_passes(setting, folder):
+    """Train on a clock that advances by one second per forward pass, and return this rank's passes."""
+    workload, passes = guide_runs.load_workload(setting.workload), []
+
+    def predict(model, inputs):
+        passes.append(model.training)
+        return workload.predict(model, inputs)
+
+    guide_runs.load_workload = lambda _: workload._replace(predict=predict)
+    guide_runs.time = SimpleNamespace(time=lambda: sum(passes), perf_counter=lambda: 0)
+    guide_runs.train(setting, folder, launched=0)
+    return sum(passes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("ranks", "turn", "expected"),
+    [(2, 0, [10, 40]), (2, 8, [16, 16]), (1, 8, [16])],  # A turn of 8 passes has 2 slow batches or 8 fast ones.
+)
+def test_rank_computes_the_extra_passes_only_during_its_turns(tmp_path, ranks, turn, expected):
+    assert lu.launch(count_passes, ranks, DDP._replace(ranks=ranks, slowdown=4, turn=turn), tmp_path) == expected
+
+
+def test_rivals_meet_the_same_moving_straggler_and_only_a_permanent_one_is_dropped():
+    for ddp, port, *control in timing.list_rivals(guide_runs.read().__getitem__):
+        assert (port.slowdown, port.turn) == (ddp.slowdown, ddp.turn)
+        expected = {(1, 0): [], (4, 0): [ddp._replace(ranks=1, slowdown=1)]}
+        assert control == expected.get((ddp.slowdown, ddp.turn), [ddp._replace(ranks=1)])
+
+
+@pytest.mark.slow
+def test_simulated_run_loses_accuracy_with_the_rule_as_the_stored_one_does():
+    ddp = adam.MLP.scale(lr=8)
+    kept, raised = (adam.port(ddp, 16, has_rule, "virtual LayUp") for has_rule in (False, True))
+    accuracy = guide_runs.simulate(kept)["accuracy"]
+    assert accuracy == pytest.approx(guide_runs.read()[kept]["accuracy"], abs=0.015)  # Processors round differently.
+    assert guide_runs.simulate(raised)["accuracy"] < accuracy - 0.015
 
 
 def test_benchmark_notices_if_the_guide_changes():
