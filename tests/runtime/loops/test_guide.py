@@ -146,6 +146,28 @@ def test_one_rank_enumerates_the_loader_even_if_every_step_is_skipped(enumerate_
     assert list(enumerate_epoch(loader, context, len(loader))) == list(enumerate(loader))
 
 
+def pace(durations, last_step=math.inf):
+    """Return `lu.layup` for ranks whose steps take at least these times. No rank waits once ``last_step`` has begun."""
+
+    class Paced(lu.layup):
+        def is_due(self):
+            """Return whether the others have made their share of the steps before this rank's next one."""
+            share = self.steps * sum(durations[self.rank] / duration for duration in durations)
+            is_ending = self.global_steps >= self.ranks * last_step or bool(self._group.transport._finished_peers)
+            return durations[self.rank] == 1 or self.global_steps >= share or is_ending
+
+        def _on_step_end(self):
+            super()._on_step_end()
+            assert self._group.mesh.wait(self.is_due, TIMEOUT)
+
+    return Paced
+
+
+def read_interval_loop():
+    [code] = re.findall(r"```py\n(def repeat_epochs.*?)```", GUIDE.read_text("utf-8"), flags=re.DOTALL)
+    return code
+
+
 def run_intervals(folder, first_step, max_steps, mode="step 2", durations=None):
     """Run the loop that counts steps, on epochs of 7 steps and with a save every 5. Return its steps and its saves."""
 
@@ -157,18 +179,7 @@ def run_intervals(folder, first_step, max_steps, mode="step 2", durations=None):
         if mode != "step 2":
             scheduler.step()
 
-    class Paced(lu.layup):
-        def is_due(self):
-            """Return whether the others have made their share of the steps before this rank's next one."""
-            share = self.steps * sum(durations[self.rank] / duration for duration in durations)
-            has_peer_finished = bool(self._group.transport._finished_peers)
-            return durations[self.rank] == 1 or self.global_steps >= share or has_peer_finished
-
-        def _on_step_end(self):
-            super()._on_step_end()
-            assert self._group.mesh.wait(self.is_due, TIMEOUT)
-
-    [code] = re.findall(r"```py\n(def repeat_epochs.*?)```", GUIDE.read_text("utf-8"), flags=re.DOTALL)
+    code = read_interval_loop()
     if mode == "step 1":
         [loop] = re.findall(r"For step 1, write `(.+?)`", GUIDE.read_text("utf-8"))
         code = re.sub("for index, _ in .*", f"{loop}:", code)
@@ -198,7 +209,7 @@ def run_intervals(folder, first_step, max_steps, mode="step 2", durations=None):
                     save(step)
     else:
         names = runpy.run_path(folder / "shared_epoch.py") | {"itertools": itertools, "sampler": sampler}
-        names |= {"lu": SimpleNamespace(layup=Paced) if durations else lu, "loader": loader, "model": model}
+        names |= {"lu": SimpleNamespace(layup=pace(durations)) if durations else lu, "loader": loader, "model": model}
         names |= {"optimizer": optimizer, "scheduler": scheduler, "train_step": train_step, "save": save}
         exec(code, names | {"first_epoch": 0, "first_step": first_step, "max_steps": max_steps, "save_every": 5})
     return steps, saves, model.weight.tolist()
