@@ -1,6 +1,7 @@
 """The results in the README's prose, and those of the manual that no table shows, follow from the stored data."""
 
 import re
+from functools import partial
 from statistics import fmean, median, stdev
 
 import cifar10
@@ -45,9 +46,14 @@ def get_controls(name):
     return runs, sum("diverged" in run or run["largest_weight"] > 10 for run in runs)
 
 
+def get_lead_over_dropping():
+    """Return LayUp's speedup with a straggler over DDP without that worker."""
+    _, slow, *_ = group_final_runs().values()
+    return load("cifar10")["timing"]["ddp without the straggler"]["seconds"] / get_mean(slow["layup"], "seconds")
+
+
 def make_readme_phrases():
     three, slow, eight, small, shared = group_final_runs().values()
-    alone = get_final_runs("layup without gossip")[0]
     two_way, exploded = get_controls("layup")
     control, long_run = two_way[0], three["layup"][0]
 
@@ -65,8 +71,7 @@ def make_readme_phrases():
         f"{WORDS[forward]} forward and {WORDS[backward]} backward threads ({forward}F:{backward}B)",
         f"With {WORDS[count_workers(three['layup'])]} workers, LayUp matches",
         f"takes {FRACTIONS[speedup]} of its time if one worker is {WORDS[int(slowdown)]} times slower",
-        f"one replica alone scores {alone['accuracy_of_worker_0']:.1%}",
-        f"at the same rate, against {long_run['accuracy']:.1%}",
+        f"Dropping that worker would cut LayUp's lead to a factor of {get_lead_over_dropping():.1f}",
         f"{WORDS[count_workers(eight['layup'])].title()} workers lose {WORDS[min(losses)]} to {WORDS[max(losses)]}",
         f"the same batches of {cifar10.BATCH_SIZE}",
         f"Batches of {small['layup'][0]['batch_size']} restore",
@@ -85,28 +90,93 @@ def test_every_number_among_the_results_of_the_readme_comes_from_the_data():
     assert not NUMBER.search(NAMES.sub("", text)), "Add the new number to make_readme_phrases."
 
 
-def test_readme_and_guide_quote_the_time_to_the_loss_of_ddp():
-    runs, rivals = timing.time_rivals(GET_RUN), timing.list_rivals(GET_RUN)
-    equal, slow = [], {}
-    for ddp, *others in rivals:
-        port, *alone = (median(timing.get_speedups(runs[each], runs[ddp])) for each in others)
-        losses = [[run["loss"] for run in runs[each]] for each in (ddp, others[0])]
-        assert fmean(losses[1]) < fmean(losses[0]) + stdev(losses[0])  # "reached DDP's final loss"
-        if alone:
-            slow[ddp.workload] = port
-            assert alone[0] > 0.95 * port  # "Training on the fast rank alone was about as fast or faster"
-        else:
-            equal.append(port)
-            assert others[0].steps > ddp.steps  # "needs more steps and more time"
-    (speedup,) = {f"{each:.1f}" for each in equal}
-    ranks, slowdown, seeds = WORDS[ddp.ranks], ddp.slowdown, WORDS[len(runs[ddp])]
+def get_speedups(slowdown, turn):
+    """Return the port's median speedups by model: over DDP and, with a straggler, over one rank."""
+    runs = timing.time_rivals(GET_RUN)
+    return {
+        ddp.workload: [median(timing.get_speedups(runs[port], runs[rival])) for rival in (ddp, *control)]
+        for ddp, port, *control in timing.list_rivals(GET_RUN)
+        if (ddp.slowdown, ddp.turn) == (slowdown, turn)
+    }
 
-    readme, guide = read_prose("README.md"), read_prose("docs/from-ddp.md")
-    assert "a small CNN and a small GPT reached DDP's final loss {CNN:.1f} and {GPT:.1f} times".format(**slow) in readme
-    assert f"one of {ranks} ranks was {WORDS[slowdown]} times slower (medians of {seeds} seeds)" in readme
-    assert f"With equal ranks, gossip had only {speedup} times DDP's speed" in readme
-    assert f"{min(slow.values()):.1f} to {max(slow.values()):.1f} times as fast with a {slowdown}× straggler" in guide
-    assert f"only {speedup} times as fast without one" in guide
+
+def quote_speedups(turn):
+    """Return the speedups of both models over DDP, and those over one rank."""
+    speedups = get_speedups(timing.SLOWDOWN, turn)
+    return [f"{cnn:.1f} and {gpt:.1f}" for cnn, gpt in zip(speedups["CNN"], speedups["GPT"], strict=True)]
+
+
+def test_timed_ports_reach_the_loss_of_their_rivals():
+    runs = timing.time_rivals(GET_RUN)
+    for ddp, port, *control in timing.list_rivals(GET_RUN):
+        for rival in ddp, *control:
+            losses = [run["loss"] for run in runs[rival]]
+            assert fmean(run["loss"] for run in runs[port]) < fmean(losses) + stdev(losses)
+        assert control or port.steps > ddp.steps  # With equal ranks, it "needs more steps and more time".
+
+
+def test_readme_quotes_the_time_to_the_loss_of_ddp():
+    over_ddp, over_one_rank = quote_speedups(timing.TURN)
+    (equal,) = {f"{speedup:.1f}" for (speedup,) in get_speedups(1, 0).values()}
+    ranks, slowdown, seeds = WORDS[timing.BASELINES["CNN"].ranks], WORDS[timing.SLOWDOWN], len(timing.TIMING_SEEDS)
+
+    text = read_prose("README.md")
+    assert f"{ranks} CPU ranks took turns of {WORDS[timing.TURN]} second at being {slowdown} times slower" in text
+    assert f"a small CNN and a small GPT reached DDP's final loss {over_ddp} times as fast as with DDP" in text
+    assert f"{over_one_rank} times as fast as on one rank alone (medians of {WORDS[seeds]} seeds)" in text
+    assert f"with equal ranks, gossip had only {equal} times DDP's speed" in text
+
+
+def test_port_beats_one_rank_only_if_the_straggler_moves():
+    short, long = timing.OTHER_TURNS
+    speedups = {turn: get_speedups(timing.SLOWDOWN, turn) for turn in (0, short, timing.TURN, long)}
+    for model in timing.BASELINES:
+        assert speedups[0][model][1] < 1.05  # "A permanent straggler is better dropped"
+        assert all(min(speedups[turn][model]) > 1.05 for turn in (short, timing.TURN, long))
+    lowest = min(min(each) for turn in (short, long) for each in speedups[turn].values())
+    assert f"the lead fell as low as {lowest:.1f}" in read_prose("README.md")
+
+
+def test_benchmarks_quote_the_settings_and_the_other_turns():
+    short, long = timing.OTHER_TURNS
+    pairs = {(ddp.workload, ddp.turn): (ddp, port) for ddp, port in timing.tune(GET_RUN)}
+    (cnn, _), (gpt, port) = pairs["CNN", short], pairs["GPT", short]
+    assert cnn.steps == gpt.steps
+
+    text = read_prose("docs/benchmarks.md")
+    assert f"turns of {WORDS[timing.TURN]} second" in text
+    assert f"DDP takes {cnn.steps} steps, at a rate of {cnn.lr:.2g} for the CNN and {gpt.lr:g} for the GPT" in text
+    assert f"With turns of {short} seconds and the same rates, the GPT needs {port.steps} steps" in text
+    assert "the GPT fall to {} over DDP, and to {} over one rank".format(*quote_speedups(short)) in text
+    assert "With {} seconds, they are {} over DDP, and {} over one rank".format(long, *quote_speedups(long)) in text
+
+    runs = timing.time_rivals(GET_RUN)
+    speedups = []
+    for ddp, port in pairs["CNN", short], pairs["CNN", long]:
+        speedups += timing.get_speedups(runs[port], runs[timing.drop_rank(ddp)])
+    lost = WORDS[sum(speedup < 1 for speedup in speedups)].title()
+    assert f"{lost} of these {WORDS[len(speedups)]} CNN runs lost to one rank" in text
+
+
+def test_benchmarks_quote_the_accuracies_with_large_batches():
+    rows = adam.compare_large_batches(GET_RUN)
+    tuned = min(rows, key=partial(guide_runs.get_mean, GET_RUN))
+    low, best, high = (rows[tuned.scale(lr=factor)] for factor in (1 / 4, 1, 2))
+    (workers,) = {setting.ranks for setting in guide_runs.read() if setting.method == "virtual LayUp"}
+    batch_size = guide_runs.load_workload(tuned.workload).global_batch // workers
+
+    text = read_prose("docs/benchmarks.md")
+    assert f"{workers} simulated workers train the small MLP for {tuned.steps} steps" in text
+    assert f"steps with batches of {batch_size}." in text
+    assert "a quarter of DDP's tuned rate, the rule raises the accuracy from {1:.1%} to {2:.1%}".format(*low) in text
+    assert "lowers it from {1:.1%} to {2:.1%} at the tuned rate".format(*best) in text
+    assert "from {1:.1%} to {2:.1%} at twice that rate, where DDP has {0:.1%}".format(*high) in text
+
+
+def test_comparisons_quote_the_time_of_ddp_without_its_straggler():
+    seconds = load("cifar10")["timing"]["ddp without the straggler"]["seconds"]
+    phrase = f"{get_lead_over_dropping():.1f} times as fast as DDP on the two fast workers, which needs {seconds:,.0f}"
+    assert phrase in read_prose("docs/comparisons.md")
 
 
 def test_data_support_the_rule_for_adamw():
@@ -118,6 +188,8 @@ def test_data_support_the_rule_for_adamw():
         assert gaps["exact"] == pytest.approx(gaps["port"], abs=0.01)  # "gossip is not its cause"
         assert steps[ranks]["best loss"] > rates[tuned, ranks]["DDP"] + 0.04  # "no rate that we tried closes the gap"
         assert rates[tuned, ranks]["exact with the rule"] < rates[tuned, ranks]["port with the rule"]  # "gossip adds"
+        # The guide: "At DDP's tuned rate, it gained little or nothing"
+        assert rates[tuned, ranks]["port with the rule"] > rates[tuned, ranks]["port"] - 0.02
     two, four, eight = (f"{steps[ranks]['steps'] - 1:.0%}" for ranks in adam.RANKS)
     strong = [row for ddp, row in adam.compare_decays(GET_RUN).items() if ddp.weight_decay == 1]
     (gain,) = {f"{row['kept'] - row['divided']:.1f}" for row in strong}
@@ -127,7 +199,6 @@ def test_data_support_the_rule_for_adamw():
     assert two == four
     assert f"two or four ranks reach DDP's loss with {two} more steps, and eight with {eight} more" in text
     assert f"lowers the loss by about {gain}" in text
-    assert f"needed {two} to {eight} more steps" in read_prose("docs/from-ddp.md")
 
 
 def test_ported_loop_matches_ddp_on_cifar10_with_its_rate_and_steps():
