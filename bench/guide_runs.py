@@ -252,6 +252,8 @@ def launch(setting: Setting) -> Run:
 
 def simulate(setting: Setting) -> Run:
     """Train equal workers with `lu.train` on the virtual clock, and return the scores."""
+    if setting.slowdown != 1 or setting.turn:
+        raise ValueError(f"{setting} has a straggler, which is not simulated. Use the method 'DDP' or 'port'.")
     workload = load_workload(setting.workload)
     samples = setting.steps * workload.global_batch
 
@@ -277,7 +279,7 @@ def simulate(setting: Setting) -> Run:
 
 def read() -> dict[Setting, Run]:
     rows = json.loads(RESULTS.read_text("utf-8")) if RESULTS.exists() else []
-    return {Setting(**{field: row.pop(field) for field in Setting._fields if field in row}): row for row in rows}
+    return {Setting(*(row.pop(field) for field in Setting._fields)): row for row in rows}
 
 
 def measure(setting: Setting) -> Run:

@@ -128,6 +128,12 @@ def test_simulated_run_loses_accuracy_with_the_rule_as_the_stored_one_does():
     assert guide_runs.simulate(raised)["accuracy"] < accuracy - 0.015
 
 
+@pytest.mark.parametrize("straggler", [{"slowdown": 4}, {"turn": 1}])
+def test_simulated_run_rejects_a_straggler(straggler):
+    with pytest.raises(ValueError, match="has a straggler"):
+        guide_runs.simulate(adam.MLP._replace(**straggler))
+
+
 def test_benchmark_notices_if_the_guide_changes():
     with pytest.raises(ValueError, match="no longer contains 'batch_size=33'"):
         guide_runs.read_script(True, {"batch_size=33": "batch_size=64"})

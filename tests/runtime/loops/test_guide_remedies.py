@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 import torch.distributed as dist
+from guide_runs import read_guide
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
@@ -41,7 +42,7 @@ class Script:
         self.sampler = DistributedSampler(range(RANKS * STEPS))
         self.loader = DataLoader(range(RANKS * STEPS), sampler=self.sampler)
         names = {}
-        exec(re.search(r"# shared_epoch.py\n(.*?)```", TEXT, flags=re.DOTALL)[1], names)
+        exec(read_guide()["shared_epoch"], names)
         self.enumerate_epoch = names["enumerate_epoch"]
 
     def open_context(self):
