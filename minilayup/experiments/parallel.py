@@ -7,7 +7,7 @@ import os
 import signal
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor
-from multiprocessing import active_children, get_all_start_methods
+from multiprocessing import get_all_start_methods
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from threading import Thread
@@ -44,7 +44,6 @@ def map_in_processes(work: Callable[[Any], Any], jobs: Sequence[Any]) -> Iterato
     for core in pool_cores:
         free_cores.put(core)
 
-    unrelated_processes = set(active_children())
     pool = ProcessPoolExecutor(len(pool_cores), mp_context=context, initializer=init_process, initargs=(free_cores,))
     try:
         with hide_main_module(True):
@@ -52,7 +51,8 @@ def map_in_processes(work: Callable[[Any], Any], jobs: Sequence[Any]) -> Iterato
         for future in iter_completed(indices):
             yield indices[future], future.result()
     finally:
-        for process in set(active_children()) - unrelated_processes:  # `shutdown` would wait for running jobs.
+        # `shutdown` would wait for running jobs, and `terminate_workers` needs Python 3.14.
+        for process in list(pool._processes.values()):
             process.terminate()
         pool.shutdown(cancel_futures=True)
 

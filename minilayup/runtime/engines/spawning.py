@@ -34,7 +34,9 @@ PRELOAD = ["minilayup.runtime.engines.preload"]
 # PyTorch's initial seed in the process engine's workers, which import the script again after each checkpoint. This
 # process's own seed would make them repeat the numbers that it has drawn.
 CHILD_SEED = secrets.randbits(63)
-_MAIN_LOCK = threading.RLock()  # While one thread hides the script, no other may pickle code or start a process.
+# While one thread hides the script, no other may pickle code or start a process. Starting one also polls all children,
+# so a thread that needs an exit code holds this lock too: a second reader of the same code would get a wrong one.
+START_LOCK = threading.RLock()
 
 IMPORT_HINT = "Move it to a separate file and import it from there (in a notebook, use %%writefile my_task.py)."
 UNPICKLABLE_HINT = (
@@ -118,7 +120,7 @@ def check_sendable(plan: Plan) -> bool:
     if plan.task.train.is_dataset:
         parts["the dataset"] = plan.task.train
 
-    with _MAIN_LOCK:
+    with START_LOCK:
         pickles = [_try_pickling(name, part) for name, part in parts.items()]
         if not any("__main__" in pickled.copied_from for pickled in pickles) and is_script_importable():
             return any(pickled.uses_main for pickled in pickles)
@@ -144,7 +146,7 @@ def check_importable(name: str, part: Any) -> bool:
         ArgumentError: If the object cannot be pickled, or is defined in a notebook or inside a function.
     """
     subject = name.capitalize()
-    with _MAIN_LOCK:
+    with START_LOCK:
         pickled = _try_pickling(name, part)
         is_importable = is_script_importable()
     if pickled.uses_main and not is_importable:
@@ -200,7 +202,7 @@ def explain_shared_memory_errors(instead: str) -> Iterator[None]:
 @contextmanager
 def hide_main_module(hidden: bool) -> Iterator[None]:
     """Keep new processes from importing the running script if ``hidden``, so that it needs no ``__main__`` guard."""
-    with _MAIN_LOCK:
+    with START_LOCK:
         main = sys.modules["__main__"]
         try:
             if hidden:

@@ -239,7 +239,7 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection) -> Finished:
 
 
 def _exit_with_parent(folder: Path) -> NoReturn:
-    """Wait until the parent has died or closed this process, then delete the run's temporary directory and exit."""
+    """Wait until the parent has died or freed this process, then delete the run's temporary directory and exit."""
     wait_for_parent_exit()
     shutil.rmtree(folder, ignore_errors=True)
     os._exit(1)

@@ -153,8 +153,9 @@ class WorkerPool:
             if process.exitcode is None:
                 process.kill()
                 process.join()
-            # If the fork server has died, a running worker has an exit code too. It exits when it is closed.
-            process.close()
+        # If the fork server has died, a running worker has an exit code too. It exits once its `Process` is freed.
+        # `Process.close` would break another thread that is starting a process, which polls all children.
+        self._processes.clear()
         for pipe in self._pipes.values():
             pipe.close()
 

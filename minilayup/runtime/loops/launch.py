@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
+from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,7 @@ from ..engines.process_state import LOOPBACK, LOOPBACK_INTERFACES, reset_start_m
 from ..engines.shared_payload import SharedPayload
 from ..engines.signals import DeferredSignals
 from ..engines.spawning import (
+    START_LOCK,
     StartArgument,
     check_importable,
     check_system,
@@ -103,8 +105,10 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
             processes = context.processes
             if not is_pickled:  # Forked ranks continue this RNG stream, which the next call must not repeat.
                 torch.default_generator.manual_seed(int(torch.randint(2**62, (), device="cpu")))
-            while not signals.received and not context.join(POLL_SECONDS):
-                pass
+            while not signals.received and context.sentinels:
+                wait(context.sentinels, POLL_SECONDS)
+                with START_LOCK:
+                    context.join(0)
         except ProcessExitedException as error:
             if not signals.received:
                 raise WorkerLost(f"{error}{suggest_startup_fixes(needs_main)}") from None

@@ -1,12 +1,15 @@
-"""Runs in several threads leave the state of the process as they found it."""
+"""Runs in several threads do not disturb each other, and leave the state of the process as they found it."""
 
+import multiprocessing
+import os
 import subprocess
 import sys
 import threading
 import warnings
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
+from multiprocessing import forkserver
 from types import SimpleNamespace
 
 import pytest
@@ -17,8 +20,11 @@ from torch._dynamo import eval_frame
 
 import minilayup as lu
 from minilayup.experiments.options import expect_skipped_sends, show_warnings_once
+from minilayup.experiments.parallel import map_in_processes
 from minilayup.experiments.trials import compute_entry, expect_divergence
 from minilayup.runtime.engines.preflight import isolate_trial
+from minilayup.runtime.engines.spawning import START_LOCK, get_context, hide_main_module
+from minilayup.runtime.engines.worker_pool import WorkerPool
 
 TRIAL = partial(isolate_trial, SimpleNamespace(devices=[torch.device("cpu")]))
 
@@ -94,6 +100,50 @@ def test_concurrent_cached_trials_record_only_their_own_warnings():
         entries = pool.map(compute_entry, [SimpleNamespace(run=partial(run, name), describe=dict) for name in names])
     assert [list(entry["warnings"]) for entry in entries] == [[name] for name in names]
     assert get_state() == before
+
+
+def test_workers_of_an_ended_run_can_still_be_polled(monkeypatch):
+    """`Process.start` lists all children and then polls each, and another thread's run may end in between."""
+    before, listed = set(multiprocessing.active_children()), set()
+    start_training = WorkerPool.start_training
+
+    def list_and_start(pool, seconds):
+        listed.update(multiprocessing.active_children())
+        start_training(pool, seconds)
+
+    monkeypatch.setattr(WorkerPool, "start_training", list_and_start)
+    train(method=lu.LayUp(2), engine="processes")
+    assert [process.exitcode for process in listed - before] == [0, 0]
+
+
+def test_start_in_another_thread_does_not_consume_the_exit_code_of_a_rank(monkeypatch):
+    """The fork server sends an exit code once. A second reader finds the pipe empty and reports a failure."""
+    read_signed = forkserver.read_signed
+
+    def poll_unless_excluded():
+        if START_LOCK.acquire(blocking=False):
+            multiprocessing.active_children()
+            START_LOCK.release()
+
+    def read_after_other_thread(descriptor):
+        if threading.current_thread() is caller:
+            other.submit(poll_unless_excluded).result()
+        return read_signed(descriptor)
+
+    caller = threading.current_thread()
+    monkeypatch.setattr(forkserver, "read_signed", read_after_other_thread)
+    with ThreadPoolExecutor(1) as other:
+        assert lu.launch(abs, 2, -3) == [3, 3]
+
+
+def test_pool_terminates_only_its_own_processes():
+    results = map_in_processes(abs, [-3])
+    assert next(results) == (0, 3)
+    with ProcessPoolExecutor(1, get_context("forkserver")) as other:
+        with hide_main_module(True):
+            pid = other.submit(os.getpid).result()
+        results.close()
+        assert other.submit(os.getpid).result() == pid
 
 
 SEARCH = """
