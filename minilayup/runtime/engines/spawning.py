@@ -35,7 +35,7 @@ PRELOAD = ["minilayup.runtime.engines.preload"]
 # process's own seed would make them repeat the numbers that it has drawn.
 CHILD_SEED = secrets.randbits(63)
 # While one thread hides the script, no other may pickle code or start a process. Starting one also polls all children,
-# so a thread that needs an exit code holds this lock too: a second reader of the same code would get a wrong one.
+# so hold this lock to read an exit code that is reported: the second of two concurrent readers gets a wrong one.
 START_LOCK = threading.RLock()
 
 IMPORT_HINT = "Move it to a separate file and import it from there (in a notebook, use %%writefile my_task.py)."

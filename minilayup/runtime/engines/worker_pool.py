@@ -20,7 +20,7 @@ from .attributes import Attributes
 from .process_state import get_worker_environment
 from .segments import Segment
 from .shared_payload import SharedPayload
-from .spawning import StartArgument, hide_main_module, suggest_nccl_fix, suggest_startup_fixes
+from .spawning import START_LOCK, StartArgument, hide_main_module, suggest_nccl_fix, suggest_startup_fixes
 
 STARTUP_TIMEOUT = 120.0  # minimum seconds to wait for workers; importing PyTorch from a cold disk is slow
 EXIT_TIMEOUT = 2.0  # seconds that a worker gets to exit before it is killed
@@ -154,7 +154,7 @@ class WorkerPool:
                 process.kill()
                 process.join()
         # If the fork server has died, a running worker has an exit code too. It exits once its `Process` is freed.
-        # `Process.close` would break another thread that is starting a process, which polls all children.
+        # In Python 3.10 and early 3.11, `Process.close` would break a concurrent `start`, which polls all children.
         self._processes.clear()
         for pipe in self._pipes.values():
             pipe.close()
@@ -173,7 +173,8 @@ class WorkerPool:
         try:
             message = self._pipes[rank].recv()
         except (EOFError, OSError):
-            self._processes[rank].join(EXIT_TIMEOUT)
+            with START_LOCK:
+                self._processes[rank].join(EXIT_TIMEOUT)
             self._mark_lost(rank, _describe_exit(self._processes[rank].exitcode))
             return
 
@@ -209,7 +210,8 @@ class WorkerPool:
             deadline = time.perf_counter() + PEER_FAILURE_TIMEOUT
             while time.perf_counter() < deadline:
                 for peer in self.active - {rank}:
-                    exit_code = self._processes[peer].exitcode
+                    with START_LOCK:
+                        exit_code = self._processes[peer].exitcode
                     if exit_code:  # a worker that reports its outcome, even an exception, exits with 0
                         self._mark_lost(peer, _describe_exit(exit_code))
                 time.sleep(0.02)

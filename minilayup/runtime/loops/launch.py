@@ -105,10 +105,10 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
             processes = context.processes
             if not is_pickled:  # Forked ranks continue this RNG stream, which the next call must not repeat.
                 torch.default_generator.manual_seed(int(torch.randint(2**62, (), device="cpu")))
-            while not signals.received and context.sentinels:
-                wait(context.sentinels, POLL_SECONDS)
-                with START_LOCK:
-                    context.join(0)
+            while not signals.received:
+                # After a failure, `join` waits for the other ranks for up to 30 s, so it must not hold `START_LOCK`.
+                if _poll_ranks(processes) and context.join(POLL_SECONDS):
+                    break
         except ProcessExitedException as error:
             if not signals.received:
                 raise WorkerLost(f"{error}{suggest_startup_fixes(needs_main)}") from None
@@ -122,6 +122,16 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
             # Only this user can write to the folder, so its files are as trusted as the function itself.
             return [torch.load(path, weights_only=False, map_location="cpu") for path in result_paths]
     raise WorkerLost("A rank ended without returning a result, because of a signal or a call of sys.exit().")
+
+
+def _poll_ranks(processes: Sequence[BaseProcess]) -> bool:
+    """Return whether all ranks have exited or one has failed. If not, wait briefly for a rank to exit."""
+    with START_LOCK:
+        exit_codes = [process.exitcode for process in processes]
+    if None not in exit_codes or any(exit_codes):
+        return True
+    wait([process.sentinel for process, code in zip(processes, exit_codes) if code is None], POLL_SECONDS)
+    return False
 
 
 def _stop_ranks(processes: Sequence[BaseProcess], number: int) -> str:

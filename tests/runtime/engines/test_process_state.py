@@ -8,15 +8,18 @@ import threading
 import warnings
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from multiprocessing import forkserver
 from types import SimpleNamespace
 
+import fault_task
 import pytest
 import torch
 from ranks import TIMEOUT
 from recipes import make_task, mlp, train
 from torch._dynamo import eval_frame
+from torch.multiprocessing.spawn import ProcessContext
 
 import minilayup as lu
 from minilayup.experiments.options import expect_skipped_sends, show_warnings_once
@@ -116,24 +119,57 @@ def test_workers_of_an_ended_run_can_still_be_polled(monkeypatch):
     assert [process.exitcode for process in listed - before] == [0, 0]
 
 
-def test_start_in_another_thread_does_not_consume_the_exit_code_of_a_rank(monkeypatch):
-    """The fork server sends an exit code once. A second reader finds the pipe empty and reports a failure."""
-    read_signed = forkserver.read_signed
+def poll_as_concurrent_start():
+    """Poll all children as a start in another thread would, and return False if that start would have to wait."""
 
-    def poll_unless_excluded():
-        if START_LOCK.acquire(blocking=False):
+    def poll():
+        if is_free := START_LOCK.acquire(blocking=False):
             multiprocessing.active_children()
             START_LOCK.release()
+        return is_free
 
-    def read_after_other_thread(descriptor):
+    with ThreadPoolExecutor(1) as other:
+        return other.submit(poll).result()
+
+
+@pytest.fixture
+def concurrent_starts(monkeypatch):
+    """Poll before each read of an exit code. The fork server sends it once, so a second reader reports code 255."""
+    read_signed, caller = forkserver.read_signed, threading.current_thread()
+
+    def poll_and_read(descriptor):
         if threading.current_thread() is caller:
-            other.submit(poll_unless_excluded).result()
+            poll_as_concurrent_start()
         return read_signed(descriptor)
 
-    caller = threading.current_thread()
-    monkeypatch.setattr(forkserver, "read_signed", read_after_other_thread)
-    with ThreadPoolExecutor(1) as other:
-        assert lu.launch(abs, 2, -3) == [3, 3]
+    monkeypatch.setattr(forkserver, "read_signed", poll_and_read)
+
+
+def test_concurrent_start_does_not_change_the_exit_code_of_a_rank(concurrent_starts):
+    assert lu.launch(abs, 2, -3) == [3, 3]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "error", "message"), [("exit", lu.WorkerLost, "exit code 3"), ("exception", lu.ProgramError, "KeyError")]
+)
+def test_concurrent_start_does_not_change_the_cause_of_a_failed_run(fault, error, message, concurrent_starts):
+    task = replace(fault_task.task(), loss=partial(fault_task.fail_in_worker, fault, 1))
+    with pytest.raises(error, match=message):
+        train(task, lu.SyncSGD(2), engine="processes")
+
+
+def test_launch_lets_other_threads_start_processes_while_it_stops_its_ranks(monkeypatch):
+    join, could_start = ProcessContext.join, []
+
+    def poll_and_join(context, timeout):
+        could_start.append(poll_as_concurrent_start())
+        return join(context, timeout)
+
+    monkeypatch.setattr(ProcessContext, "join", poll_and_join)
+    with pytest.raises(lu.WorkerLost, match="exit code 3"):
+        lu.launch(os._exit, 2, 3)
+    assert set(could_start) == {True}
 
 
 def test_pool_terminates_only_its_own_processes():
