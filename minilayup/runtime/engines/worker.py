@@ -14,6 +14,7 @@ import signal
 import threading
 import traceback
 import warnings
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from multiprocessing.connection import Connection
@@ -241,7 +242,10 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection) -> Finished:
 def _exit_with_parent(folder: Path) -> NoReturn:
     """Wait until the parent has died or freed this process, then delete the run's temporary directory and exit."""
     wait_for_parent_exit()
-    shutil.rmtree(folder, ignore_errors=True)
+    orphaned = folder.with_name(f"{folder.name}-orphaned")  # so that a starting worker cannot add a file meanwhile
+    with suppress(OSError):  # another worker was first
+        folder.rename(orphaned)
+    shutil.rmtree(orphaned, ignore_errors=True)
     os._exit(1)
 
 

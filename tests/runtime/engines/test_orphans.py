@@ -2,6 +2,7 @@
 
 import os
 import signal
+import sys
 import tempfile
 import threading
 from contextlib import suppress
@@ -14,6 +15,7 @@ import pytest
 from forked import Forked
 
 import minilayup as lu
+from minilayup.runtime.engines import worker
 
 TIMEOUT = 60
 
@@ -69,3 +71,21 @@ def test_waiting_worker_exits_when_its_peer_and_another_process_are_killed(victi
             parent.wait()
     assert has_exited
     assert victim != "parent" or not list(tmp_path.glob("minilayup-*"))
+
+
+def test_orphan_removes_the_folder_although_another_thread_recreates_the_store(tmp_path, monkeypatch):
+    folder = tmp_path / "run"
+    folder.mkdir()
+    rmdir = os.rmdir
+
+    def write_and_remove(*arguments, **options):
+        with suppress(FileNotFoundError):
+            (folder / "store").touch()  # A FileStore creates its file on every write.
+        rmdir(*arguments, **options)
+
+    monkeypatch.setattr(worker, "wait_for_parent_exit", lambda: None)
+    monkeypatch.setattr(os, "_exit", sys.exit)
+    monkeypatch.setattr(os, "rmdir", write_and_remove)
+    with pytest.raises(SystemExit):
+        worker._exit_with_parent(folder)
+    assert not list(tmp_path.iterdir())
