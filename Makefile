@@ -56,7 +56,7 @@ test-browser: $(VENV)/.browser ## test the notebooks in JupyterLab; needs Chromi
 	@$(PY) -m pytest --numprocesses 2 --dist loadgroup $(call marked,browser) -rs tests/course/browser $(ARGS)
 
 test-grading: $(VENV)/.dev ## test the grader on submissions for every lesson
-	@$(PY) -m pytest $(PARALLEL) --maxprocesses 2 $(call marked,grading) -rs tests/course/grading $(ARGS)
+	@$(PY) -m pytest $(PARALLEL) --maxprocesses 2 $(call marked,grading) -rs tests/course/grading tests/compat $(ARGS)
 
 test-hosts: $(VENV)/.dev ## test torchrun on three hosts; needs Linux, root and ip (Debian: apt install iproute2)
 	@$(PY) -m pytest $(call marked,hosts) -rs tests/runtime/multinode $(ARGS)

@@ -24,12 +24,12 @@ dependencies:
   - mdit-py-plugins >=0.4.2
   - nh3 >=0.2.18
   - pygments >=2.17
+  - psutil >=5.9
+  - packaging
   - jupyterlab >=4
   - ipywidgets >=7.7
-  - anywidget >=0.9.18
   - ipykernel !=7.0.0,!=7.0.1
   - nbclient >=0.10
-  - psutil >=5.9
   - xlsxwriter >=3.2
   - pip:
       - -e .

@@ -20,12 +20,13 @@ from pathlib import Path
 from node import node
 from outputs import Answer, reduce_colors, store_outputs
 from PIL import Image, PngImagePlugin
+from quoted_numbers import refresh
 
 from minilayup.course.figures import LIVING
 from minilayup.course.figures.browser import PREVIEW_WIDTH, PREVIEWS
 from minilayup.course.hosted import is_generated, make_install_cell
 from minilayup.course.lesson import LESSONS
-from minilayup.course.notebook import refresh, serialize
+from minilayup.course.notebook import serialize
 from minilayup.course.origin import Origin
 from minilayup.errors import choose
 

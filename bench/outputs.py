@@ -24,9 +24,11 @@ from minilayup.course.chart import format_image
 from minilayup.course.figures import TrainingLab
 from minilayup.course.figures.browser import PREVIEW_WIDTH
 from minilayup.course.figures.saved import take_snapshot
-from minilayup.course.notebook import EMPTY_PREFIXES, HARDWARE_PREFIX, WIDGET_ID, serialize, source
+from minilayup.course.notebook import HARDWARE_PREFIX, WIDGET_ID, serialize, source
 from minilayup.course.site.outputs import run_notebook
 
+# Cells with these prefixes store no output, because it depends on the reader's machine or answers.
+EMPTY_PREFIXES = ("install", "setup", "try", "stub-", "check-", "race-", HARDWARE_PREFIX)
 Json = dict[str, Any]
 
 UNREPEATABLE = "unrepeatable"  # The tag of a cell whose output depends on the timing of real threads.

@@ -5,16 +5,9 @@
 >>> print(result.summary())
 """
 
-# ruff: noqa: E402
-from ._compat import importer as _importer
-
-_importer.install()  # The hook adds the names of earlier releases to each module as it is imported.
-
-from . import core, methods, models, rules, tasks
-from ._compat import adapters as _adapters
+from . import core, methods, models, rules, tasks, theory
 from ._version import __version__ as __version__
 from .errors import ArgumentError, WorkerLost
-from .experiments import theory
 from .experiments.calibration import calibrate as _calibrate
 from .experiments.compare import compare
 from .experiments.comparison import Comparison
@@ -82,5 +75,3 @@ __all__ = [
 ]
 
 Virtual.calibrated = staticmethod(_calibrate)
-_adapters.install()
-_importer.register_loaded_modules()

@@ -13,20 +13,6 @@ from contextlib import contextmanager
 from functools import wraps
 from typing import Any, ParamSpec, TypeVar
 
-__all__ = [
-    "ArgumentError",
-    "DataError",
-    "Diverged",
-    "SetupError",
-    "WorkerLost",
-    "answering",
-    "check_type",
-    "choose",
-    "number",
-    "positive_int",
-    "warn",
-]
-
 P = ParamSpec("P")
 R = TypeVar("R")
 

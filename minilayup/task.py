@@ -21,12 +21,12 @@ from .runtime.copying import copy_model, keep_on_gpu
 from .runtime.modes import call_train, enter_training_mode
 
 TENSOR_WARNING = (
-    "collate_fn= {} applied to the test tensor, which earlier releases have handled differently. To be explicit, pass "
+    "collate_fn= {} applied to the test tensor, judging by the training data. To be explicit, pass "
     "test=DataLoader(tensor, batch_size, collate_fn=collate_fn) to apply it, or the same without collate_fn to use the "
     "tensor as it is."
 )
 TUPLE_WARNING = (
-    "With collate_fn=, each entry of the tuple is read as one sample, whereas an earlier release read it as a field. "
+    "With collate_fn=, each entry of the tuple is read as one sample, judging by the training data. "
     "To be explicit, pass list(samples) or TensorDataset(*fields)."
 )
 
@@ -195,7 +195,7 @@ def _read_test(test: Any, train: Rows, collate_fn: Callable[[list[Any]], Any] | 
     """Read test data with the ``collate_fn``, unless they have the form of a training batch only without it.
 
     Returns:
-        The test set, and a warning if the releases disagree about these data, or else an empty string.
+        The test set, and a warning if the choice is a guess, or else an empty string.
     """
     if collate_fn is None or not is_tensor_data(test):
         return _read_split("test", test, collate_fn), ""

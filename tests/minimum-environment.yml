@@ -14,7 +14,6 @@ dependencies:
       - traitlets==5.7.1
       - jupyter_client==7.4.9
       - notebook==6.5.7
-      - anywidget
       - cloudpickle
       - markdown-it-py
       - matplotlib

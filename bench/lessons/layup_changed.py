@@ -7,12 +7,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+import ballot
+from influence import tug_of_war
 from store import round_floats
 
 import minilayup as lu
 from minilayup.course import small_task
 from minilayup.course.figures.verdict import half_width, interval
-from minilayup.course.lessons import ballot, lesson_08
 from minilayup.runtime.hooks import Grads
 from minilayup.runtime.replica import Layer
 from minilayup.runtime.results.serialization import replace_non_finite
@@ -167,7 +168,7 @@ def measure_influence(seeds: Sequence[int], factor: float = 4.0) -> Record:
 
 def measure_equilibrium(seeds: Sequence[int]) -> Record:
     """Measure where a weight converges if its optimum is 1 for a 10x straggler and 0 for the other three workers."""
-    task = lesson_08.tug_of_war(4)
+    task = tug_of_war(4)
     results = {}
     for name, method in RULES.items():
         final_weights = []

@@ -10,14 +10,19 @@ from __future__ import annotations
 
 import statistics
 import sys
+from dataclasses import replace
 from functools import partial
 
+import torch
 from store import sample_std, write
 
 import minilayup as lu
 from minilayup import course
-from minilayup._compat.figures.race_in_small import BATCH, METHODS, SECONDS, race_task
 from minilayup.runtime.results.serialization import machine_info
+
+METHODS = [lu.SyncSGD(4), lu.Hogwild(4), lu.LayUp(4)]
+SECONDS = 60.0  # Virtual seconds: 20 batches per worker at 1 s forward and 2 s backward.
+BATCH = 50
 
 
 def tune_overview(quick: bool) -> dict[str, float]:
@@ -40,7 +45,8 @@ def tune_overview(quick: bool) -> dict[str, float]:
 
 
 def main(quick: bool) -> None:
-    task = race_task()
+    task = course.small_task()
+    task = replace(task, test=task.test.batch(torch.arange(1000)), name="Fashion-MNIST subset, small mlp")
     seeds = range(1 if quick else 3)
     results: dict[str, dict[str, dict[str, float]]] = {}
     for factor in (1, 4, 10):

@@ -15,11 +15,11 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
+from measured_step import measure_step
 from store import write
 from torch import nn
 
 from minilayup import models, tasks
-from minilayup._compat.figures.measured_step import measure_step
 from minilayup.experiments.footprint import live_activations
 from minilayup.runtime.results.serialization import machine_info
 

@@ -6,15 +6,11 @@ Writes data/results/lesson04.json in about 10 minutes on one core.
 ``--quick`` writes a reduced run to the current directory (one minute).
 
 ``--keep`` reuses the stored critical learning rates, which rates.py computes, and takes about 6 minutes. This script
-adds more worker counts, crashes caused by a shared parameter, the effect of the batch size, Hogwild on a quadratic,
-and the runs of exercise 04.2.
+adds more worker counts, the effect of the batch size, Hogwild on a quadratic, and the runs of exercise 04.2.
 """
 
 import argparse
-import re
-import signal
 import statistics
-import subprocess
 from collections.abc import Sequence
 from typing import Any
 
@@ -33,59 +29,6 @@ WORKERS = 8
 Record = dict[str, Any]
 
 
-def count_outcomes(program: Any, runs: int) -> Record:
-    """Run ``program`` in ``runs`` processes and count how many crash, hang, raise in a thread or succeed."""
-    codes: list[int] = []
-    logs: list[str] = []
-    hung = 0
-    raised = 0
-    succeeded = 0
-    for _ in range(runs):
-        try:
-            code, log = lesson_04.in_a_process(program, seconds=120)
-        except subprocess.TimeoutExpired:
-            hung += 1
-            continue
-        codes.append(code)
-        logs.append(log)
-        raised += code == 0 and "Error" in log
-        succeeded += code == 0 and "Error" not in log
-
-    killed = sorted((code, k) for k, code in enumerate(codes) if code != 0)  # Segmentation faults (-11) first.
-    example_code = 0
-    example_log = ""
-    for code, index in killed:
-        traceback = extract_traceback(logs[index])
-        if traceback.count("File") > 2:
-            example_code = code
-            example_log = traceback
-            break
-
-    return {
-        "runs": runs,
-        "killed": len(killed),
-        "faults": sum(code == -signal.SIGSEGV for code, _ in killed),
-        "hung": hung,
-        "raised": raised,
-        "whole": succeeded,
-        "code": example_code,
-        "log": example_log,
-    }
-
-
-def extract_traceback(log: str) -> str:
-    """Extract the crashing thread's traceback from a log, without machine-specific directories.
-
-    Return an empty string if output from other threads is interleaved with it.
-    """
-    fatal = re.search(r"Fatal Python error: [A-Za-z ]+", log)
-    current = re.search(r"Current thread 0x\w+ \(most recent call first\):\n((?:  File \"[^\"\n]+\", line .*\n)+)", log)
-    if fatal is None or current is None:
-        return ""
-    frames = re.sub(r'File "[^"]*/([^"/]+/[^"/]+)"', r'File "…/\1"', current[1]).rstrip()
-    return f"{fatal[0]}\n\nCurrent thread (most recent call first):\n{frames}"
-
-
 def sweep_batch_sizes(sizes: Sequence[int], seeds: Sequence[int], steps: int) -> Record:
     """Measure the critical learning rates of one and of eight workers per batch size, at equal numbers of updates."""
     results: Record = {}
@@ -95,7 +38,7 @@ def sweep_batch_sizes(sizes: Sequence[int], seeds: Sequence[int], steps: int) ->
             critical_rate(
                 small_task(),
                 lu.Hogwild(n),
-                target=lesson_04.TARGET,
+                target=rates.TARGET,
                 low=rates.LOW,
                 high=rates.HIGH,
                 seeds=seeds,
@@ -135,7 +78,7 @@ def sweep_batch_sizes(sizes: Sequence[int], seeds: Sequence[int], steps: int) ->
         "border_relative": round_floats(threshold),
         "updates": updates,
         "seeds": list(seeds),
-        "target": lesson_04.TARGET,
+        "target": rates.TARGET,
         "resolution": round_floats((rates.HIGH / rates.LOW) ** (1 / 2**steps) - 1),
         **results,
     }
@@ -147,7 +90,7 @@ def sweep_workers(workers: Sequence[int], seeds: Sequence[int], steps: int) -> R
         critical_rate(
             small_task(),
             lu.Hogwild(n),
-            target=lesson_04.TARGET,
+            target=rates.TARGET,
             low=rates.LOW,
             high=rates.HIGH,
             seeds=seeds,
@@ -284,12 +227,6 @@ def main() -> None:
         output = rates.measure_hogwild_scaling(small_task(), seeds, steps)
     output["between"] = sweep_workers((6,) if args.quick else (3, 6, 12), seeds[:3], min(steps, 6))
     output["limit"] = compare_with_limit(output["critical"] | output["between"])
-    runs = 3 if args.quick else 20
-    output["crash"] = {
-        "shared": count_outcomes(lesson_04.one_parameter, runs),
-        "views": count_outcomes(lesson_04.one_storage, runs),
-    }
-    print({name: {**row, "log": "…"} for name, row in output["crash"].items()}, flush=True)
     output["batches"] = sweep_batch_sizes([32] if args.quick else [32, 64, 128], seeds[:3], min(steps, 6))
     output["bowl"] = measure_quadratic(seeds[:3])
     output["design"] = measure_exercise()

@@ -13,9 +13,11 @@ import argparse
 import statistics
 import time
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
+from rates import count_saved
 from store import round_floats, write
 
 import minilayup as lu
@@ -66,7 +68,7 @@ def measure_passes(task: lu.Task, rounds: int) -> dict[str, Any]:
 
     forward, backward = ([1000 * sum(times[direction]) for times in results] for direction in ("forward", "backward"))
     saved = Saved()
-    loss = saved.counting(task.loss)(model, data)
+    loss = count_saved(saved, task.loss, model, data)
     mb = saved.live / 1e6
     del loss
     return {
@@ -234,7 +236,7 @@ def measure_virtual(task: lu.Task, beta: float, batch_mb: float, batches: int, s
         runs = []
         for seed in seeds:
             saved = Saved()
-            counted = replace(task, loss=saved.counting(task.loss))
+            counted = replace(task, loss=partial(count_saved, saved, task.loss))
             result = lu.train(
                 counted,
                 make_method(*cell),

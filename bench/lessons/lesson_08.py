@@ -16,18 +16,17 @@ from functools import partial
 from typing import Any
 
 import torch
+from influence import OneSidedLayUp, one_sided_influence, tug_of_war
 from store import round_floats, summarize_seeds, write
 
 import minilayup as lu
-from minilayup._compat.figures.gossip_graph import WORKERS as WORKERS_DRAWN
-from minilayup._compat.figures.gossip_graph import final_shares
 from minilayup.course import small_task
-from minilayup.course.figures.gossip_steps import OneSidedLayUp, exchanges_to_agree, one_sided_influence
-from minilayup.course.lessons import lesson_08
+from minilayup.course.figures.gossip_steps import Gossip, exchanges_to_agree
 from minilayup.experiments.compare import TUNING_SEEDS
 from minilayup.runtime.results.serialization import machine_info
 
 WORKERS = 5
+FIGURE_WORKERS = 8
 SAMPLES = 19_200
 BATCH = 32
 RATES = (0.05, 0.1, 0.2, 0.4)
@@ -94,7 +93,7 @@ def make_methods(graph: str) -> dict[str, lu.Method]:
 
 def measure_influence(graph: str, seeds: list[int], samples: int) -> Record:
     """Measure worker 0's influence on the averaged model if a weight's optimum is 1 for it and 0 for its peers."""
-    task = lesson_08.tug_of_war(WORKERS)
+    task = tug_of_war(WORKERS)
     results = {}
     for name, method in make_methods(graph).items():
         runs = [
@@ -118,9 +117,14 @@ def measure_influence(graph: str, seeds: list[int], samples: int) -> Record:
 
 def summarize_figure() -> Record:
     """Compute the quoted limits of one-sided pushes, and the bounds on the time to consensus on rings."""
-    shares = [percent / 100 for percent in final_shares("one-sided push", "complete")]
+    shares = []
+    for seed in range(1, 11):
+        gossip = Gossip("one-sided push", "complete", FIGURE_WORKERS, seed)
+        for _ in range(100):
+            gossip.step()
+        shares.append(gossip.state().mean)
     return {
-        "star": round_floats(one_sided_influence("star", WORKERS_DRAWN)[0]),
+        "star": round_floats(one_sided_influence("star", FIGURE_WORKERS)[0]),
         "complete_lowest": round_floats(min(shares)),
         "complete_highest": round_floats(max(shares)),
         "ring16": round_floats(exchanges_to_agree("ring", 16)),

@@ -16,13 +16,13 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import ballot
 import layup_changed
 import numpy as np
 from store import round_floats, write
 
 import minilayup as lu
 from minilayup.course import small_task
-from minilayup.course.lessons import ballot
 from minilayup.experiments.compare import best_rate, tune
 from minilayup.runtime.results.serialization import machine_info
 

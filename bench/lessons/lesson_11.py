@@ -20,11 +20,23 @@ import torch
 from store import round_floats, sample_std, write
 
 import minilayup as lu
-from minilayup.course.lessons.lesson_11 import BATCHES, METHODS, SIZES, WORKERS
 from minilayup.experiments.flops import count_flops, measured_peak, utilisation
 from minilayup.experiments.trials import Trial, run_all
 from minilayup.runtime.results.serialization import machine_info
 
+WORKERS = 4
+BATCHES = {"gpt": 200, "cnn": 200, "cnn_early": 40}  # Batches per worker.
+SIZES = {"gpt": 8, "cnn": 16, "cnn_early": 16}  # Samples per batch.
+METHODS: dict[str, lu.Method] = {
+    "sync": lu.SyncSGD(WORKERS),
+    "local5": lu.LocalSGD(WORKERS, steps=5),
+    "local20": lu.LocalSGD(WORKERS, steps=20),
+    "diloco20": lu.DiLoCo(WORKERS, steps=20),
+    "layup": lu.LayUp(WORKERS),
+    "layup_push": lu.LayUp(WORKERS, exchange="push-sum"),
+    "layup_rare": lu.LayUp(WORKERS, probability=0.05),
+    "alone": lu.LayUp(WORKERS, probability=0),
+}
 RATES = (0.001, 0.002, 0.004, 0.008)  # Learning rate grid for all methods and models.
 TUNING_SEED = 100  # Tuning selects the lowest final test loss or error on this seed.
 ENGINE = lu.Virtual(cost="flops")

@@ -15,11 +15,11 @@ import statistics
 from collections.abc import Sequence
 from typing import Any
 
+from schedules import METHODS as FIGURE_METHODS
+from schedules import MICRO_BATCHES, schedule
 from store import round_floats, sample_std, write
 
 import minilayup as lu
-from minilayup.course.figures.schedules import METHODS as FIGURE_METHODS
-from minilayup.course.figures.schedules import MICRO_BATCHES, schedule
 from minilayup.course.resources import stored
 from minilayup.experiments.compare import best_rate, tune
 from minilayup.experiments.footprint import footprint

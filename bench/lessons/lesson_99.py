@@ -33,7 +33,7 @@ CONDITIONS = ("equal", "x4", "x10", "skewed", "skewed_x4", "skewed_x10")  # In t
 FRESH_RUNS = {  # {key: (condition, seeds)}
     # The lesson shows these, so exercise 99.2 rejects them. They are far from any seeds that a student would choose.
     "no_straggler": ("IID, equal", range(73_100, 73_164)),
-    "equal": ("IID, equal", range(8, 72)),  # The handouts of earlier releases read these.
+    "equal": ("IID, equal", range(8, 72)),  # Handouts of 0.12.0 read these.
     "slow": ("IID, one 4x slower", range(8, 13)),
 }
 MAX_SEEDS = 20  # Seed limit of a simulated experimenter who retests after every seed.

@@ -187,10 +187,16 @@ def measure_costs(task: lu.Task, method: lu.Method, seeds: Iterable[int]) -> Rec
     }
 
 
+def count_saved(saved: Saved, loss: Any, module: torch.nn.Module, batch: Any) -> torch.Tensor:
+    """Compute a loss while ``saved`` counts the tensors that it saves, including the batch but not the weights."""
+    with saved.outside((*module.parameters(), *module.buffers())):
+        return loss(module, batch)
+
+
 def count_activation_bytes(task: lu.Task) -> int:
     """Count the bytes that autograd saves for one batch's backward pass, excluding the weights."""
     saved = Saved()
-    loss = saved.counting(task.loss)(task.model(), task.train.batch(torch.arange(BATCH)))  # Keeps the graph alive.
+    loss = count_saved(saved, task.loss, task.model(), task.train.batch(torch.arange(BATCH)))  # Keeps the graph alive.
     assert loss.requires_grad
     return saved.live
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import importlib.metadata
 import os
 import platform
-import re
 import shutil
 import sys
 import sysconfig
@@ -21,15 +20,13 @@ from dataclasses import dataclass
 from typing import Literal
 
 import torch
+from packaging.version import Version
 
 from .._version import __version__
 from ..experiments.comparison import format_count as pluralize
 from ..runtime.engines.devices import describe_cpu_build, gpus
 from ..runtime.gpu.simulated import is_simulated
 from ..runtime.limits import count_usable_cores, read_available_memory
-from ..runtime.limits import read_cgroup_files as read_cgroup_files  # Earlier releases defined it here.
-
-__all__ = ["Finding", "findings", "report"]
 
 # Version requirements from pyproject.toml. tests/commands/test_doctor.py checks that they match.
 OLDEST_TORCH = "2.10"
@@ -124,10 +121,6 @@ def check_cores() -> Finding:
 def check_memory() -> Finding:
     """Check how much memory is available for weights and activations."""
     usable = read_available_memory()
-    if usable is None:
-        text = "The amount of available memory cannot be read on this system."
-        return Finding("memory", "note", text, "Each worker needs memory for a copy of the weights.")
-
     text = f"{usable / 2**30:.1f} GiB of memory available."
     if usable < LOW_MEMORY:
         return Finding("memory", "note", text, "Memory is low. Close other programs or use fewer workers.")
@@ -139,7 +132,7 @@ def check_memory() -> Finding:
 def check_pytorch() -> Finding:
     """Check that the installed PyTorch version is supported."""
     text = f"PyTorch {torch.__version__}, {pluralize(torch.get_num_threads(), 'intra-op thread')}."
-    if parse_version(torch.__version__) < parse_version(OLDEST_TORCH):
+    if Version(torch.__version__).release < Version(OLDEST_TORCH).release:  # A nightly build counts as its release.
         return Finding("PyTorch", "problem", text, f"minilayup is tested with {OLDEST_TORCH} and newer. Upgrade torch.")
 
     advice = "Each training thread uses one intra-op thread. The setting is restored after training."
@@ -243,7 +236,7 @@ def check_notebooks() -> Finding:
         advice = "This ipykernel version drops output from threads, which freezes live figures. Upgrade ipykernel."
         return Finding("notebooks", "problem", text, advice)
 
-    outdated = [name for name, oldest in OLDEST_LAB.items() if parse_version(installed[name]) < parse_version(oldest)]
+    outdated = [name for name, oldest in OLDEST_LAB.items() if Version(installed[name]) < Version(oldest)]
     if outdated:
         return Finding("notebooks", "problem", text, f"Upgrade {' and '.join(outdated)} to display the figures.")
 
@@ -275,8 +268,3 @@ def read_variables(*names: str) -> dict[str, str]:
     """Return the values of the named environment variables, omitting those that are unset, empty or "false"."""
     values = {name: os.environ.get(name, "") for name in names}
     return {name: value for name, value in values.items() if value.lower() not in ("", "false")}
-
-
-def parse_version(version: str) -> tuple[int, ...]:
-    """Return the major and minor version, such as (2, 13) for "2.13.0+cpu"."""
-    return tuple(int(number) for number in re.findall(r"\d+", version)[:2])

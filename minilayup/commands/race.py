@@ -135,12 +135,11 @@ def render_preview(preview_race: Sweep) -> str:
     return "\n".join(parts)
 
 
-def print_results(sweep: Sweep | None = None, *others: Sweep) -> None:
-    """Print the summary table and the findings of each `minilayup race` comparison that has finished runs."""
-    for each in (sweep, *others):
-        if each is not None and each.finished:
-            print_table(tabulate_race(each))
-            _print_findings(each)
+def print_results(sweep: Sweep) -> None:
+    """Print the summary table and the findings of `minilayup race`, if any run has finished."""
+    if sweep.finished:
+        print_table(tabulate_race(sweep))
+        _print_findings(sweep)
 
 
 def _print_findings(sweep: Sweep) -> None:

@@ -1,7 +1,5 @@
 """Access to the notebooks that come with a checkout or an installed package, and to a student's copy of them."""
 
-# ruff: noqa: T201
-
 from __future__ import annotations
 
 import json
@@ -14,7 +12,6 @@ from hashlib import sha256
 from pathlib import Path
 
 from ..errors import ArgumentError
-from .checkout import Checkout, has_conflict
 from .lesson import LESSONS
 from .notebook import serialize, source
 from .writing import explain_write_errors, write_file
@@ -27,17 +24,10 @@ COPIED_SUFFIXES = (".ipynb", ".md", ".svg", ".png", ".py", ".ini")
 SKIPPED_FOLDERS = {"solutions", ".ipynb_checkpoints", "site-packages", DEFAULT_FOLDER.name}
 RECORD = ".versions.json"  # In a student's folder: which version of each file was copied.
 EXECUTED = re.compile(rb'"execution_count": *\d')  # No lesson is shipped with one, so a student has run the notebook.
-PULL_NOTE = """\
-Changes in notebooks/ can block `git pull`. The commands below undo them there. Your edits to other files stay, but may
-become uncommitted. Run this in {root}:
-
-    {commands}
-"""
 
 # For each name, the hash of the latest version that was offered. Its `_fingerprint` follows if the copy was written
-# without any of the student's work. Each version of that work has a key with `WORK_PREFIX`, which lists its copy.
+# without any of the student's work.
 Record = dict[str, list[str]]
-WORK_PREFIX = "work: "
 
 
 def locate(path: str) -> Path:
@@ -73,14 +63,13 @@ def list_project_files() -> list[str]:
 def lesson_folder(chosen: Path | None = None, on_note: Callable[[str], object] = print) -> Path:
     """Create or update the folder in which a student works on the notebooks, and return it.
 
-    It gets the lessons, the project, the files that they link to and the student's work from the checkout, but no
-    solutions. A file that the student has changed is never overwritten. The function prints what to do before
-    ``git pull``.
+    It gets the lessons, the project and the files that they link to, but no solutions. A file that the student has
+    changed is never overwritten.
 
     Args:
         chosen: The folder to use. Defaults to the nearest existing one, or else to a new `DEFAULT_FOLDER`. For
             authors, the checkout's ``notebooks/`` is returned as it is.
-        on_note: Receiver of each message about kept or copied work.
+        on_note: Receiver of each message about kept work.
 
     Raises:
         ArgumentError: If the folder is not writable.
@@ -90,43 +79,19 @@ def lesson_folder(chosen: Path | None = None, on_note: Callable[[str], object] =
     if folder == shipped.resolve():
         return shipped
 
-    checkout = Checkout(PACKAGE.parent)
-    work = checkout.find_work()
     files = [file for file in shipped.rglob("*") if file.suffix in COPIED_SUFFIXES]
-    found = {*work, *(f"notebooks/{file.relative_to(shipped).as_posix()}" for file in files)}
+    found = (f"notebooks/{file.relative_to(shipped).as_posix()}" for file in files)
     paths = sorted(path for path in found if SKIPPED_FOLDERS.isdisjoint(path.split("/")))
-    commands = checkout.advise_cleanup(paths)
     record: Record = {}
-    with suppress(OSError, ValueError):  # Without a record, every file that differs counts as the student's work.
+    with suppress(OSError, ValueError):  # Without a record, every existing file counts as the student's work.
         record = json.loads((folder / RECORD).read_bytes())
-    for key, copies in record.items():
-        if key.startswith(WORK_PREFIX):
-            record[key] = [name for name in copies if (folder / name).exists()]
 
     with explain_write_errors(folder):
         for path in paths:  # The list grows by the files that these link to.
-            name = _place(path)
-            current = locate(path).read_bytes() if locate(path).is_file() else None
-            is_work = path in work and (current in work[path] or has_conflict(current or b""))
-            for content in work.get(path, []):
-                key = f"{WORK_PREFIX}{name} {sha256(content).hexdigest()}"
-                # A stash or a branch lasts, so its deleted copy returns only while there is something to discard.
-                if key not in record or (not record[key] and (is_work or commands)):
-                    copy = _copy_work(folder, name, _redirect_links(path, content, paths), record)
-                    record[key] = [copy]
-                    if copy != name:
-                        on_note(
-                            f"You have several versions of {name}. Another one, from notebooks/ or Git, is now {copy}."
-                        )
-            if current is not None:
-                redirected = _redirect_links(path, current, paths)  # In any case, to update the linked files.
-                if not is_work:
-                    _update_copy(folder, name, redirected, record, on_note)
+            if locate(path).is_file():
+                content = _redirect_links(path, locate(path).read_bytes(), paths)
+                _update_copy(folder, _place(path), content, record, on_note)
         write_file(folder / RECORD, json.dumps(record).encode())
-
-    if commands:
-        on_note(f"Your work from notebooks/ has been copied to {folder}. Work there from now on.")
-        print(PULL_NOTE.format(root=PACKAGE.parent, commands="\n    ".join(commands)))
     return folder
 
 
@@ -142,17 +107,6 @@ def _find_folder() -> Path:
     return DEFAULT_FOLDER
 
 
-def _copy_work(folder: Path, name: str, content: bytes, record: Record) -> str:
-    """Write a student's version of a file, beside any other work under that name, and return the name that it got."""
-    copy = folder / name
-    untouched = record.pop(name, [])[1:]
-    if copy.exists() and _fingerprint(copy.read_bytes()) not in untouched:
-        while copy.exists() and copy.read_bytes() != content:
-            copy = copy.with_stem(f"{copy.stem}_{sha256(content).hexdigest()[:6]}")
-    write_file(copy, content)
-    return copy.relative_to(folder).as_posix()
-
-
 def _update_copy(folder: Path, name: str, content: bytes, record: Record, on_note: Callable[[str], object]) -> None:
     """Write a file's current version into a student's folder and its record, unless the student has changed it."""
     copy = folder / name
@@ -163,12 +117,13 @@ def _update_copy(folder: Path, name: str, content: bytes, record: Record, on_not
     if copy.exists() and version in known[:1] and not is_reference:
         return
 
-    if copy.exists() and (edited := _fingerprint(copy.read_bytes())) not in [*known[1:], fingerprint]:
+    if copy.exists() and (edited := _fingerprint(copy.read_bytes())) not in known[1:]:
         if not is_reference:
-            on_note(f"Kept your edited {name}. If you want its current version too, rename it and run this again.")
+            if edited != fingerprint:
+                on_note(f"Kept your edited {name}. If you want its current version too, rename it and run this again.")
             record[name] = [version]  # Say so once per version.
             return
-        if known:
+        if known and edited != fingerprint:
             moved = copy.replace(copy.with_stem(f"{copy.stem}_{edited[:6]}"))
             on_note(f"{name} is only a copy for reading, so it was reset. Your edited version is now {moved.name}.")
 

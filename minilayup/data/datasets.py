@@ -15,16 +15,6 @@ from torch import Tensor
 
 from ..errors import DataError, choose
 
-__all__ = [
-    "Pictures",
-    "data_folder",
-    "load_fashion_mnist",
-    "load_python_source",
-    "load_shakespeare",
-    "load_torchvision",
-    "windows",
-]
-
 Pictures = tuple[Tensor, Tensor]
 """Images, float32 [N, C, H, W], and their class labels, int64 [N]."""
 

@@ -24,8 +24,7 @@ from ..runtime.results.serialization import machine_info
 from ..runtime.threads import preserve_torch_state
 from ..task import Task
 
-# minilayup._compat provides stated_peak.
-__all__ = ["Flops", "Peak", "Utilisation", "count_flops", "measured_peak", "stated_peak", "utilisation"]  # noqa: F822
+__all__ = ["Flops", "Peak", "Utilisation", "count_flops", "measured_peak", "utilisation"]
 
 GPU_MATRIX_SIZE = 4096  # Enough to fill a large GPU, in 64 MB per matrix.
 

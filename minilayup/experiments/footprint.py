@@ -1,7 +1,6 @@
 """The memory that training needs beyond the weights: activations saved for the backward pass, and gradients.
 
-Bytes are counted tensor by tensor, so the numbers are the same on every machine. Only `allocated` queries PyTorch's GPU
-allocator instead.
+Bytes are counted tensor by tensor, so the numbers are the same on every machine.
 """
 
 from __future__ import annotations
@@ -19,11 +18,10 @@ from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 
 from ..data.batches import get_nbytes, tensors
-from ..errors import ArgumentError, check_type
+from ..errors import check_type
 from ..methods.base import Method
 from ..runtime.copying import address, copy_model
 from ..runtime.engines.in_process import Virtual
-from ..runtime.gpu.streams import get_device_module, is_gpu
 from ..runtime.hooks import Gradients, Grads
 from ..runtime.replica import Layer, trainable
 from ..runtime.run import Run
@@ -91,15 +89,6 @@ class Saved:
             return packed.tensor if isinstance(packed, _Held) else packed
 
         return saved_tensors_hooks(pack, unpack)
-
-    def counting(self, loss: Callable[[nn.Module, Any], Tensor]) -> Callable[[nn.Module, Any], Tensor]:
-        """Wrap a loss function to count the tensors it saves, including the batch but not weights or buffers."""
-
-        def counted(module: nn.Module, batch: Any) -> Tensor:
-            with self.outside((*module.parameters(), *module.buffers())):
-                return loss(module, batch)
-
-        return counted
 
     def add(self, tensor: Tensor, holders: int) -> None:
         """Change the reference count of a tensor's storage by ``holders`` (1 or -1) and update the byte count."""
@@ -271,25 +260,3 @@ def footprint(task: Task, method: Method, *, engine: Virtual | None = None, **op
         together=max(saved.peak, combined_peak),
         kept=sum(sizes.values()),
     )
-
-
-def allocated(task: Task, method: Method, devices: list[str], **options: Any) -> dict[str, int]:
-    """Train on GPUs and return the peak bytes that PyTorch allocated on each.
-
-    The peak includes weights, momentum, the dataset, the averaged model during evaluation, activations and gradients.
-
-    Args:
-        task: The model, data and loss.
-        method: The training method.
-        devices: The GPUs to train on.
-        **options: Arguments for `minilayup.train`.
-    """
-    first = torch.device(devices[0])
-    if not is_gpu(first):
-        raise ArgumentError(f"devices={devices} has no peak memory statistics. Pass CUDA devices, or use footprint().")
-    gpu = get_device_module(first)
-    gpu.init()  # `reset_peak_memory_stats` rejects devices until the backend is initialized.
-    for device in set(devices):
-        gpu.reset_peak_memory_stats(device)
-    train(task, method, devices=devices, progress=False, **options)
-    return {device: gpu.max_memory_allocated(device) for device in devices}

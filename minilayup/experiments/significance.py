@@ -26,11 +26,6 @@ class Verdict:
     p_value: float | None = None
 
     @property
-    def is_best(self) -> bool:
-        """Whether the method has the best mean in its comparison."""
-        return self.p_value is None
-
-    @property
     def is_behind(self) -> bool:
         """Whether the method is significantly slower or worse than the best method."""
         return self.p_value is not None and self.p_value < SIGNIFICANCE_LEVEL

@@ -25,8 +25,7 @@ import torch
 
 from ..errors import DataError, choose, ignore_warnings, warn
 from ..methods.base import Method
-from ..resume import parse_engine
-from ..runtime.checkpoint.config import deserialize, make_task, serialize
+from ..runtime.checkpoint.config import serialize
 from ..runtime.engines.in_process import Virtual
 from ..runtime.engines.process_state import seeded
 from ..runtime.results.result import Result
@@ -154,23 +153,6 @@ def _hash_task(task: Task) -> str:
     attributes = {name: value for name, value in vars(task).items() if name not in ("model", "recipe")}
     digest.update(fingerprint((type(task), attributes), "task").encode())
     return digest.hexdigest()
-
-
-def rebuild_trial(plain: dict[str, Any]) -> Trial:
-    """Recreate a trial from the output of `Trial.describe`."""
-    options = {
-        name: deserialize(value, name) for name, value in plain.items() if name not in ("task", "engine", "slow")
-    }
-    options["engine"] = parse_engine(plain["engine"])
-    options["slow"] = deserialize(plain["slow"], "slow") if isinstance(plain["slow"], dict) else dict(plain["slow"])
-    method = options.pop("method")
-    return Trial(load_task(json.dumps(plain["task"])), method, options)
-
-
-@lru_cache(maxsize=1)  # Loading a dataset takes longer than a short run.
-def load_task(recipe: str) -> Task:
-    """Create a built-in task from its name and arguments, encoded as JSON."""
-    return make_task(json.loads(recipe), "")
 
 
 @contextmanager
@@ -337,11 +319,6 @@ def compute_entry(trial: Trial) -> dict[str, Any]:
         return {**entry, "diverged": str(outcome)}
     release_state(outcome)
     return {**entry, "result": outcome.to_dict()}
-
-
-def run_described(plain: dict[str, Any]) -> dict[str, Any]:
-    """Run a trial from the output of `Trial.describe` and return its cache entry."""
-    return compute_entry(rebuild_trial(plain))
 
 
 def write(path: Path, kept: dict[str, Any]) -> None:

@@ -6,6 +6,8 @@ import os
 import re
 from pathlib import Path
 
+import psutil
+
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 
 
@@ -27,21 +29,10 @@ def count_usable_cores() -> int:
     return max(1, min(limits))
 
 
-def read_available_memory() -> int | None:
-    """Return the available memory in bytes, capped by any container limit, or None if it is unknown.
-
-    Systems that do not report available memory fall back to the total.
-    """
+def read_available_memory() -> int:
+    """Return the available memory in bytes, capped by any container limit."""
     limits = [int(limit) for limit in read_cgroup_files("memory.max") if limit != "max"]
-    try:
-        free = re.search(r"^MemAvailable: +(\d+) kB", Path("/proc/meminfo").read_text(), re.MULTILINE)
-        if free:
-            limits.append(int(free[1]) * 1024)
-    except OSError:  # Not Linux.
-        names = getattr(os, "sysconf_names", {})
-        if "SC_PHYS_PAGES" in names:
-            limits.append(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
-    return min(limits, default=None)
+    return min([int(psutil.virtual_memory().available), *limits])
 
 
 def read_cgroup_files(name: str) -> list[str]:

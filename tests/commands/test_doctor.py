@@ -147,13 +147,6 @@ def test_cgroup_limit_caps_memory(machine: pytest.MonkeyPatch) -> None:
     assert "fewer workers" in limited.what_follows
 
 
-def test_unknown_memory_is_a_note(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor, "read_available_memory", lambda: None)
-    finding = doctor.check_memory()
-    assert finding.state == "note"
-    assert "cannot be read" in finding.text
-
-
 def test_gil_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "_is_gil_enabled", lambda: True, raising=False)
     monkeypatch.setattr(sysconfig, "get_config_var", {"Py_GIL_DISABLED": 0}.get)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
 import shutil
 import signal
 import subprocess
@@ -70,11 +69,9 @@ def test_installed_package_copies_only_missing_notebooks(installed: Path) -> Non
     assert bundled.lesson_folder() == installed / "minilayup-lessons"
 
 
-def git(folder, *arguments, check=True):
+def git(folder, *arguments):
     identity = ["-c", "user.name=Test", "-c", "user.email=test@example.org"]
-    return subprocess.run(
-        ["git", *identity, *arguments], cwd=folder, check=check, capture_output=True, text=True
-    ).stdout
+    return subprocess.run(["git", *identity, *arguments], cwd=folder, check=True, capture_output=True, text=True).stdout
 
 
 def replace_text(file, old, new):
@@ -112,12 +109,6 @@ class Course:
 
     def read(self, name):
         return (self.own / name).read_text("utf-8")
-
-    def follow_advice(self, output):
-        commands = re.findall(r"(?m)^ +git (.*)", output)
-        assert commands
-        for command in commands:
-            git(self.clone, *shlex.split(command))
 
 
 @pytest.fixture
@@ -179,143 +170,6 @@ def test_upgrade_keeps_any_work(course, change, capsys):
     assert file.name in capsys.readouterr().out
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("has_pulled", [False, True], ids=["before the pull", "after a conflict"])
-def test_answers_in_the_checkout_come_along(course, has_pulled, capsys):
-    course.answer(course.tracked)
-    (course.tracked / course.PROJECT).write_text("my code")
-    (course.tracked / "project/REPORT.md").write_bytes("Résumé".encode("cp1252"))
-    (course.tracked / "project/mylayup/extra.py").write_text("my module")
-    course.release()
-    if has_pulled:
-        git(course.clone, "pull", "--autostash")
-        assert "<<<<<<<" in (course.tracked / course.FIRST).read_text("utf-8")
-
-    bundled.lesson_folder()
-    replace_text(course.own / course.FIRST, "answer_00_3 = ...", "answer_00_3 = (30, 6)")
-    capsys.readouterr()
-    bundled.lesson_folder()  # The advice is repeated until the student follows it.
-    course.follow_advice(capsys.readouterr().out)
-    git(course.clone, "pull")
-    bundled.lesson_folder()
-
-    assert "git " not in capsys.readouterr().out
-    assert sorted(file.name for file in course.own.glob("*.ipynb")) == [course.FIRST, course.SECOND]
-    lesson = str(json.loads(course.read(course.FIRST)))
-    assert "90.625" in lesson
-    assert "(30, 6)" in lesson
-    assert "New release." in course.read(course.SECOND)
-    assert course.read(course.PROJECT) == "my code"
-    assert course.read("project/mylayup/extra.py") == "my module"
-    assert (course.own / "project/REPORT.md").read_bytes() == "Résumé".encode("cp1252")
-
-
-UPGRADES = [
-    "add .",
-    "pull --autostash",
-    "pull --autostash; add .",
-    "stash -u; pull; stash pop",
-    "commit -am Answers",
-    "commit -am Answers; pull --no-rebase",
-    "commit -am Answers; pull --no-rebase ../upstream",
-    "commit -am Answers; pull --no-rebase --no-edit -X ours",
-    "commit -am Answers; pull --no-rebase; commit -a --no-edit",
-    "commit -am Answers; pull --no-rebase; checkout --theirs notebooks; commit -a --no-edit",
-    "commit -am Answers; pull --rebase",
-    "commit -m First notebooks/00_start_here.ipynb; commit -am Second; pull --rebase",
-    "commit -m First notebooks/00_start_here.ipynb; pull --no-rebase --autostash",
-    "commit -m First notebooks/00_start_here.ipynb; pull --rebase --autostash",
-    "mv notebooks/00_start_here.ipynb 'notebooks/my lösung.ipynb'; pull --autostash",
-]
-
-
-@pytest.mark.sampled
-@pytest.mark.ci_cases("pull --autostash", "stash*", "commit -am Answers", "*--theirs*", "*--rebase --autostash", "mv *")
-@pytest.mark.parametrize("steps", UPGRADES)
-def test_work_arrives_from_any_state_and_survives_two_upgrades(course, steps, capsys):
-    course.answer(course.tracked)
-    (course.tracked / course.PROJECT).write_text("replicas[i](x)")
-    (course.tracked / course.SECOND).rename(course.tracked / "submitted.ipynb")
-    course.release()
-    for step in steps.split(";"):
-        git(course.clone, *shlex.split(step), check=False)
-    bundled.lesson_folder()
-    course.follow_advice(capsys.readouterr().out)
-
-    for release in ("Second release.", "Third release."):
-        for name in (course.FIRST, course.SECOND, course.PROJECT):
-            replace_text(course.upstream / "notebooks" / name, "New release.", f"New release. {release}")
-        git(course.upstream, "commit", "-am", release)
-        git(course.clone, "pull", "--ff-only")
-        bundled.lesson_folder()
-        assert "git " not in capsys.readouterr().out
-        assert "90.625" in str(json.loads(course.read("my lösung.ipynb" if "mv" in steps else course.FIRST)))
-        assert course.read(course.PROJECT) == "replicas[i](x)"
-        assert release in course.read(course.SECOND)
-        assert (course.own / "submitted.ipynb").exists()
-
-
-def test_every_version_that_the_advice_discards_arrives_and_other_changes_stay(course, capsys):
-    library = course.clone / "minilayup/core/methods.py"
-    for step in ("commit -am Answers", "stash", "add .", "status"):
-        library.write_text("my method")
-        (course.tracked / course.PROJECT).write_text(step)
-        git(course.clone, *step.split())
-    bundled.lesson_folder()
-    course.follow_advice(capsys.readouterr().out)
-    assert course.read(course.PROJECT) == "status"
-    assert {file.read_text() for file in course.own.rglob("sync_*.py")} == {"commit -am Answers", "stash", "add ."}
-    assert library.read_text() == "my method"
-    assert "Answers" in git(course.clone, "log", "--branches")
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize("strategy", ["patience", "ours"], ids=["conflict", "clean merge"])
-def test_work_that_was_pushed_to_a_fork_arrives_and_its_history_stays(course, strategy, capsys):
-    git(course.clone, "clone", "--bare", ".", "../fork")
-    git(course.clone, "remote", "add", "fork", "../fork")
-    (course.tracked / course.PROJECT).write_text("my code")
-    git(course.clone, "commit", "-am", "Project")
-    git(course.clone, "push", "fork", "HEAD")
-    course.answer(course.tracked)
-    git(course.clone, "commit", "-am", "Answers")
-    course.release()
-    git(course.clone, "pull", "--no-rebase", "--no-edit", "-X", strategy, check=False)
-    bundled.lesson_folder()
-    if strategy != "ours":
-        course.follow_advice(capsys.readouterr().out)
-    git(course.clone, "pull")
-    git(course.clone, "push", "fork", "HEAD")
-    bundled.lesson_folder()
-    assert "git " not in capsys.readouterr().out
-    assert course.read(course.PROJECT) == "my code"
-    assert "90.625" in course.read(course.FIRST)
-
-
-def test_edit_inside_a_conflict_is_kept(course):
-    (course.tracked / course.PROJECT).write_text("my code\n")
-    course.release()
-    git(course.clone, "pull", "--autostash")
-    replace_text(course.tracked / course.PROJECT, "my code", "my better code")
-    bundled.lesson_folder()
-    (other,) = course.own.rglob("sync_*.py")
-    assert course.read(course.PROJECT) == "my code\n"
-    assert "my better code" in other.read_text("utf-8")
-
-
-def test_deleted_copy_returns_only_before_its_original_is_discarded(course):
-    course.answer(course.tracked)
-    git(course.clone, "stash")
-    bundled.lesson_folder()
-    assert "90.625" in course.read(course.FIRST)
-    (course.own / course.FIRST).unlink()
-    bundled.lesson_folder()
-    assert "90.625" not in course.read(course.FIRST)
-    git(course.clone, "stash", "pop")
-    bundled.lesson_folder()
-    assert "90.625" in course.read(course.FIRST)
-
-
 def test_only_real_links_to_the_repository_change(course):
     link = "[i](../minilayup/core/methods.py)"
     text = (
@@ -368,22 +222,16 @@ def test_lab_leaves_ctrl_c_to_jupyterlab_and_keeps_its_notes_visible(course, mon
     assert signal.getsignal(signal.SIGINT) == handler
 
 
-def test_answers_in_both_folders_are_kept(course, capsys):
+def test_file_that_the_student_has_copied_from_the_checkout_is_never_replaced(course):
+    (course.tracked / course.PROJECT).write_text("my code")
+    shutil.copytree(course.tracked / "project", course.own / "project")
     bundled.lesson_folder()
-    course.answer(course.own, "11.5")
-    course.answer(course.tracked, "22.5")
+    git(course.clone, "restore", "notebooks")
     bundled.lesson_folder()
-    output = capsys.readouterr().out
-    course.follow_advice(output)
-    bundled.lesson_folder()
-    (other,) = course.own.glob("00_start_here_*.ipynb")
-    assert other.name in output
-    assert "11.5" in course.read(course.FIRST)
-    assert "22.5" in course.read(other.name)
+    assert course.read(course.PROJECT) == "my code"
 
 
-def test_answers_survive_an_upgrade_without_git(course, monkeypatch):
-    monkeypatch.setenv("PATH", "")
+def test_copy_of_a_notebook_that_was_run_in_the_checkout_is_never_replaced(course):
     course.answer(course.tracked)
     replace_text(course.tracked / course.FIRST, '"execution_count": null', '"execution_count": 1')
     bundled.lesson_folder()

@@ -1,26 +1,24 @@
-"""Record the API of the checked-out release: ``PYTHONPATH=bench python tests/compat/api_snapshot.py COMMIT``.
+"""Record the documented API in ``api.json``: ``PYTHONPATH=bench python tests/compat/api_snapshot.py``.
 
-The snapshot is written to ``api/COMMIT.json`` and never changed:
-
-* ``public``: every name of the API index, with its signature and members.
+* ``public``: every name that the API index lists or an example of the manual imports, with its signature, and with the
+  members that a docstring or the manual describes.
 * ``commands``: every command with its arguments and flags.
-
-Releases up to 0.4 had no index, so their snapshots cover more. ``public`` has every name that they exported or that a
-document, docstring or notebook referred to, and the classes in the annotations of these names. ``referenced_members``
-has the class members that those texts referred to, and ``modules`` has the functions and classes of every module.
 """
 
 import ast
 import inspect
 import json
+import re
 import sys
-from functools import cache
+from functools import cache, cached_property
 from importlib import import_module
 from pathlib import Path
+from types import FunctionType
 
 import api_index
 
-SNAPSHOTS = Path(__file__).parent / "api"
+SNAPSHOT = Path(__file__).with_name("api.json")
+MANUAL = "".join(page.read_text("utf-8") for page in [api_index.ROOT / "README.md", *api_index.ROOT.glob("docs/*.md")])
 PROTOCOL_METHODS = {"__call__", "__enter__", "__exit__", "__getitem__", "__iter__", "__len__"}
 
 
@@ -94,13 +92,38 @@ def commands(command=None, name="minilayup"):
     return found
 
 
+def is_documented(cls, name):
+    """Return whether a member has a docstring, or its class's docstring or the manual names it."""
+    if name in PROTOCOL_METHODS:
+        return True
+    member = inspect.getattr_static(cls, name, None)
+    if isinstance(member, (FunctionType, property, cached_property, classmethod, staticmethod)):
+        if inspect.getdoc(getattr(cls, name)):
+            return True
+    docstrings = "".join(base.__doc__ or "" for base in filter(is_ours, cls.__mro__))
+    return bool(re.search(rf"(?m)^ +{name}:|[`.]{name}\b", docstrings) or re.search(rf"[`.]{name}\b", MANUAL))
+
+
 def take_snapshot():
-    """Describe the names of the API index and the commands."""
+    """Describe the documented names and the commands."""
+    names = [(api_index.MODULES[entry.module], entry.name) for entry in api_index.find_entries()]
+    for path, imported in re.findall(r"(?m)^from (minilayup[\w.]*) import (.+)", MANUAL):
+        names += [(path, name) for name in imported.split(", ")]
+
     public = {}
-    for entry in api_index.find_entries():
-        path = api_index.MODULES[entry.module]
-        public[f"{path}:{entry.name}"] = describe(getattr(import_module(path), entry.name))
+    for path, name in names:
+        value = resolve(path, name)
+        public[f"{path}:{name}"] = described = describe(value)
+        if "members" in described:
+            described["members"] = {
+                key: each for key, each in described["members"].items() if is_documented(value, key)
+            }
     return {"public": public, "commands": commands()}
+
+
+def resolve(path, name):
+    """Return the result of ``from path import name``."""
+    return getattr(__import__(path, fromlist=[name]), name)
 
 
 def format_snapshot(snapshot):
@@ -113,6 +136,4 @@ def format_snapshot(snapshot):
 
 
 if __name__ == "__main__":
-    text = format_snapshot(take_snapshot())
-    with open(SNAPSHOTS / f"{sys.argv[1]}.json", "x", encoding="utf-8") as file:
-        file.write(text)
+    SNAPSHOT.write_text(format_snapshot(take_snapshot()), encoding="utf-8")

@@ -1,5 +1,6 @@
 """Checkpoints of each release give the model, and resume to the result, that the release itself computed."""
 
+import re
 from collections import Counter
 from pathlib import Path
 
@@ -10,7 +11,6 @@ import minilayup as lu
 from minilayup import gossip
 from minilayup.core.gossip import merge_weights
 from tests.compat import make_jobs
-from tests.compat.api_snapshot import SNAPSHOTS
 from tests.compat.make_checkpoints import resume_copy
 
 CHECKPOINTS = sorted(path for path in Path(__file__).parent.glob("checkpoints/*/*.pt") if path.stem != "expected")
@@ -18,7 +18,8 @@ CHECKPOINTS = sorted(path for path in Path(__file__).parent.glob("checkpoints/*/
 
 def test_every_release_has_checkpoints():
     counts = Counter(path.parent.name for path in CHECKPOINTS)
-    assert counts == {path.stem: 16 for path in SNAPSHOTS.glob("*.json")} | {"9e1a84e": 9, "ce1e980": 11}
+    commits = re.findall(r"(?m)^## .*`(\w+)`", (Path(__file__).parents[2] / "CHANGELOG.md").read_text("utf-8"))
+    assert counts == dict.fromkeys(commits, 16) | {"9e1a84e": 9, "ce1e980": 11}
 
 
 @pytest.mark.sampled

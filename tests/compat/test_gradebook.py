@@ -43,6 +43,7 @@ def test_grade_book_of_format_2_keeps_its_points_without_a_kernel(release, lesso
         ("7263785", "06", ["2", "1", "0"]),
         ("ce40a4b", "10", ["3", "1", "0"]),
         ("7ddd3ff", "08", ["2", "1", "0"]),
+        ("c9b27ae9", "04", ["3", "1", "0"]),
     ],
 )
 def test_grade_book_of_a_zip_file_without_a_key_keeps_its_points(release, lesson, totals, tmp_path, monkeypatch):
@@ -54,3 +55,12 @@ def test_grade_book_of_a_zip_file_without_a_key_keeps_its_points(release, lesson
     assert "0 graded" in course.grade("submissions.zip", "--roster", tmp_path / "class.csv", "--lesson", lesson)
     assert course.read("canvas.csv") == expected
     assert [points for _, points in course.points()] == totals
+
+
+@pytest.mark.grading
+def test_right_answers_in_handouts_of_0_12_earn_their_points_again(tmp_path, forked_kernels):
+    shutil.copytree(GRADEBOOKS / "c9b27ae9", tmp_path, dirs_exist_ok=True)
+    course = Course(tmp_path)
+    expected = course.read("points.csv")
+    assert "2 graded" in course.grade("submissions.zip", "--again")
+    assert course.read("points.csv") == expected

@@ -12,7 +12,6 @@ from matplotlib.figure import Figure as Canvas
 import minilayup as lu
 import minilayup.commands.doctor
 from minilayup.course import figures, timeline
-from minilayup.course.figures.browser import parse_state
 from minilayup.course.hardware import WORKLOADS, Hardware, StepTime, create_workload, predict
 from minilayup.course.resources import small_task
 
@@ -105,18 +104,6 @@ def test_report_is_an_image_that_states_its_values(hardware, runs):
     assert "limits the predicted throughput of: Hogwild(workers=4)" in repr(report)
 
 
-def test_lab_runs_with_the_settings_of_the_state_line(runs):
-    received = []
-
-    def measure(settings):
-        received.append(settings)
-        return runs[:1]
-
-    lab = figures.HardwareLab(figures.DelayMap("DelayMap workers=4"), measure)
-    assert len(lab.run("DelayMap workers=6 rate=0.25 show='the law'").runs) == 2
-    assert received == [{"workers": 4}, {"workers": 6, "rate": 0.25, "show": "the law"}]
-
-
 @pytest.mark.parametrize(
     "call, phrase",
     [
@@ -125,7 +112,6 @@ def test_lab_runs_with_the_settings_of_the_state_line(runs):
         (lambda hardware, runs: hardware.run(lu.SGD(), workload="visoin"), "vision"),
         (lambda hardware, runs: hardware.report([]), "no run"),
         (lambda hardware, runs: hardware.report(runs, "speed"), "throughput"),
-        (lambda hardware, runs: parse_state("DelayMap"), "incomplete"),
         (lambda hardware, runs: figures.Chart(Canvas(), " "), "description"),
     ],
 )

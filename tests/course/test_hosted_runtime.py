@@ -45,11 +45,10 @@ CHECK_WIDGETS = """
 import warnings
 with warnings.catch_warnings():
     warnings.filterwarnings("error", message="Passing unrecognized arguments")
-    for figure in (figures.ControlSampler(), figures.Scheduler()):
-        _, form, body = figure.widget().children
-        form.children[1].children[1].click()
-        assert "<svg" in body.children[1].value
-    figures.LiveRun(course.small_task(), minilayup.SGD())
+    from ipywidgets import IntSlider
+    lab = figures.TrainingLab(minilayup.Hogwild, lr=0.1, samples=64, workers=IntSlider(2))
+    lab._ipython_display_()
+    assert "accuracy" in lab.runs[0][0]
 
 from minilayup.course.grading.handout import export
 assert "data:image/png" in export("again", ["00"])[0].read_text("utf-8"), "The wheel lacks the previews."

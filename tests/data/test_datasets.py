@@ -257,5 +257,4 @@ def test_failed_shakespeare_download_reports_the_cause(tmp_path: Path, monkeypat
 
 
 def test_exported_names_have_docstrings() -> None:
-    for module in (data, datasets):
-        assert all(name == "Pictures" or getattr(module, name).__doc__ for name in module.__all__)
+    assert all(getattr(data, name).__doc__ for name in data.__all__)

@@ -1,6 +1,5 @@
 """Tests for the plain-language summaries of comparisons and races."""
 
-import math
 import random
 import re
 from dataclasses import replace
@@ -14,9 +13,8 @@ from minilayup.experiments.findings import (
     describe_race,
     list_findings,
     tabulate_race,
-    time_ratio,
 )
-from minilayup.experiments.race import report, runner
+from minilayup.experiments.race import report
 from minilayup.experiments.significance import Verdict
 from tests.experiments.helpers import race_with_times, runs_with_scores, runs_with_times
 
@@ -71,17 +69,6 @@ def test_table_shows_diverged_and_missing_runs() -> None:
 def test_other_methods_are_compared_with_the_first() -> None:
     race = race_with_times(A=([4.0, 9.0], [16.0, 36.1]), B=([9.0, 4.0], [4.0, 9.0]))
     assert "B is 4.01 times as fast as A" in list_findings(race)[1]
-    equal, slowed = race.comparisons.values()
-    assert time_ratio(slowed, "A", equal, "A") == pytest.approx(4.0, rel=0.01)
-    assert math.isnan(time_ratio(slowed, "B", equal, "B"))
-    assert math.isnan(time_ratio(slowed, "C", equal, "B"))
-
-
-@pytest.mark.parametrize("workers", [2, 3, 4, 8])
-def test_straggler_of_pd_asgd_is_one_of_several_backward_threads(workers) -> None:
-    (method,) = (each for each in runner.contestants(workers).values() if isinstance(each, lu.PDASGD))
-    assert method.backward > method.forward
-    assert method.forward <= workers - 1 < method.threads
 
 
 def test_curves_emphasize_layup_and_leave_out_the_untrained_model(monkeypatch: pytest.MonkeyPatch) -> None:

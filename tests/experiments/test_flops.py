@@ -9,7 +9,7 @@ import torch
 
 import minilayup as lu
 from minilayup.errors import ArgumentError
-from minilayup.experiments.flops import Flops, Peak, count_flops, measured_peak, stated_peak, utilisation
+from minilayup.experiments.flops import Flops, Peak, count_flops, measured_peak, utilisation
 from tests.experiments.small_mlp import BATCH, CLASSES, INPUTS, WIDTH, make_task, train
 
 
@@ -36,25 +36,12 @@ def test_utilization_is_achieved_rate_over_peak() -> None:
         utilisation(train(lu.SGD()), task)
 
 
-def test_peaks_are_measured_or_matched_to_the_exact_gpu() -> None:
+def test_peak_is_measured_without_changing_the_thread_count() -> None:
     threads = torch.get_num_threads()
     peak = measured_peak(threads=1, size=64, repeats=2)
     assert math.isfinite(peak.rate)
     assert "64 x 64" in peak.source
     assert torch.get_num_threads() == threads
-    assert stated_peak("NVIDIA A100-SXM4-80GB", "bfloat16").rate == 312e12
-    assert stated_peak("NVIDIA A100-SXM4-80GB", "float16").rate == 312e12
-    assert stated_peak("Tesla T4", "float16").rate == 65e12
-    assert stated_peak("NVIDIA H100 PCIe").rate < stated_peak("NVIDIA H100 80GB HBM3").rate
-    for card in ("NVIDIA H100 NVL", "NVIDIA H200 NVL"):
-        assert stated_peak(card, "bfloat16").rate < stated_peak(card.removesuffix(" NVL"), "bfloat16").rate
-    for card in ("NVIDIA RTX 5000 Ada Generation", "NVIDIA GeForce RTX 3090 Ti", "NVIDIA GeForce RTX 4090 Laptop GPU"):
-        with pytest.raises(ArgumentError, match=f"'{card}' is not known"):
-            stated_peak(card)
-    with pytest.raises(ArgumentError, match=r"MIG 1g.5gb' is a GPU partition.*peak="):
-        stated_peak("NVIDIA A100-SXM4-40GB MIG 1g.5gb")
-    with pytest.raises(ArgumentError, match="numbers='bfloat16'"):
-        stated_peak("Tesla T4", "bfloat16")
 
 
 @pytest.fixture
@@ -116,9 +103,3 @@ def test_flops_are_counted_without_computing_unless_the_model_needs_values() -> 
 def test_unknown_number_format_is_rejected() -> None:
     with pytest.raises(ArgumentError, match="float16"):
         measured_peak(size=8, numbers="fp16")
-
-
-def test_star_import_still_provides_stated_peak() -> None:
-    namespace: dict[str, object] = {}
-    exec("from minilayup.experiments.flops import *", namespace)
-    assert namespace["stated_peak"] is stated_peak

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import minilayup as lu
-from minilayup.experiments.footprint import allocated, footprint, gradient_memory
+from minilayup.experiments.footprint import footprint, gradient_memory
 from tests.experiments.small_mlp import BATCH, CLASSES, INPUTS, LAYER_SIZES, NO_JITTER, WIDTH, make_task
 
 # The batch, two ReLU outputs, the log-probabilities and the loss's total weight, in float32.
@@ -48,17 +48,3 @@ def test_layer_wise_updates_hold_the_gradients_of_one_layer() -> None:
     model = make_task().model()
     loss = lu.tasks.classification_loss(model, make_task().train.batch(torch.arange(BATCH)))
     assert gradient_memory(model, loss, "layer")[0] == 4 * max(LAYER_SIZES)
-
-
-def test_allocated_initializes_the_gpu_before_resetting_statistics(monkeypatch: pytest.MonkeyPatch) -> None:
-    called: list[str] = []
-    for name in ("init", "reset_peak_memory_stats", "max_memory_allocated"):
-        monkeypatch.setattr(torch.cuda, name, lambda *device, name=name: called.append(name) or 5)
-    monkeypatch.setattr("minilayup.experiments.footprint.train", lambda *task, **options: called.append("train"))
-    assert allocated(make_task(), lu.SGD(), ["cuda:0"]) == {"cuda:0": 5}
-    assert called == ["init", "reset_peak_memory_stats", "train", "max_memory_allocated"]
-
-
-def test_allocator_statistics_need_a_gpu():
-    with pytest.raises(lu.ArgumentError, match="no peak memory statistics"):
-        allocated(lu.tasks.fashion_mnist("small-mlp"), lu.SGD(), ["cpu"], samples=64)

@@ -40,7 +40,6 @@ def test_cache_entries_load_without_loss(release: Path) -> None:
         outcome = trials.read(path)
         outcome_types.add(type(outcome))
 
-        assert_contains(trials.rebuild_trial(entry["run"]).describe(), entry["run"])
         if "diverged" in entry:
             assert str(outcome) == entry["diverged"]
         else:

@@ -147,6 +147,6 @@ def test_dependencies_cover_every_file_that_a_run_executes(name: str) -> None:
         threading.settrace(previous_for_threads)
 
     package = source_hash.PACKAGE
-    executed = {path for path in map(Path, filenames) if path.is_relative_to(package) and "_compat" not in path.parts}
+    executed = {path for path in map(Path, filenames) if path.is_relative_to(package)}
     assert package / "runtime/run.py" in executed
     assert executed <= source_hash.find_dependencies(Path(getfile(method_class)))

@@ -7,7 +7,8 @@ import pytest
 from gpus import DEVICE_TYPE, simulated_only
 
 from minilayup.course.bundled import notebook
-from minilayup.course.notebook import HARDWARE_PREFIX, METHOD_LESSONS, code_cells
+from minilayup.course.notebook import HARDWARE_PREFIX, code_cells
+from tests.course.lessons.lint import METHOD_LESSONS
 
 nbformat = pytest.importorskip("nbformat")
 nbclient = pytest.importorskip("nbclient")

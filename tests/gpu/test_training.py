@@ -11,7 +11,6 @@ from torch import nn
 import minilayup as lu
 from minilayup.data.augment import flip_and_crop
 from minilayup.experiments.flops import Peak, utilisation
-from minilayup.experiments.footprint import allocated
 
 LEARNING_STEPS = 200 if IS_SIMULATED else 400  # enough batches to exceed MIN_ACCURACY
 MIN_ACCURACY = 0.5  # chance is 0.1; a run reaches 0.6 even if machine load stalls one of its two workers
@@ -186,11 +185,12 @@ def test_memory_use_is_constant_after_warm_up(device, note):
 def test_peak_memory_and_mfu_are_plausible(device, note):
     task = make_wide_task()
     options = {"samples": 40 * 64, "batch_size": 64, "evaluate_every": 10**6}
-    peak_bytes = allocated(task, lu.SGD(), [device], **options)[device]
+    before = reset_peak()
+    result = train(task, lu.SGD(), devices=[device], **options)
+    peak_bytes = gpu.max_memory_allocated() - before
     weights = sum(p.nbytes for p in task.model().parameters())
     assert 2 * weights < peak_bytes < 3 * weights  # the weights, and either the gradients or the evaluated copy
 
-    result = train(task, lu.SGD(), devices=[device], **options)
     usage = utilisation(result, task, Peak(1e15, "more than any GPU here"))
     note("MB allocated by SGD on a wide MLP; FLOP/s", f"{peak_bytes / 1e6:,.0f}; {usage.achieved:.3g}")
     assert 0 < usage.mfu < 1

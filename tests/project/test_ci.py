@@ -91,4 +91,4 @@ def test_pattern_without_a_case_is_an_error(tmp_path):
 def test_ci_runs_all_tests_of_the_core_and_of_stored_data():
     files = [*ROOT.glob("tests/core/*.py"), *ROOT.glob("tests/compat/*.py")]
     reduced = [path.name for path in files if re.search("exhaustive|ci_cases|is_subset", path.read_text("utf-8"))]
-    assert reduced == ["test_notebooks.py"]
+    assert reduced == []

@@ -13,11 +13,11 @@ from typer.testing import CliRunner
 import minilayup as lu
 from minilayup.cli import app
 from minilayup.gossip import EXCHANGES
-from tests.compat.api_snapshot import SNAPSHOTS, commands
+from tests.compat.api_snapshot import commands
 
 ROOT = Path(__file__).parents[2]
 MANUAL = [f"docs/{path.name}" for path in sorted(ROOT.glob("docs/*.md"))]
-PAGES = ["README.md", "CONTRIBUTING.md", "data/README.md", *MANUAL]
+PAGES = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "data/README.md", *MANUAL]
 EXPECTED_OUTPUT = {
     "README.md": "Accuracy: ",
     "docs/training.md": "Hogwild() on my task: test accuracy",
@@ -124,9 +124,16 @@ def test_readme_links_every_page():
     assert [page for page in PAGES[1:] if f"]({page})" not in read("README.md")] == []
 
 
-@pytest.mark.parametrize("commit", sorted(path.stem for path in SNAPSHOTS.glob("*.json")))
-def test_only_the_table_of_releases_names_commits(commit):
-    assert [page for page in PAGES for _ in re.findall(commit, read(page))] == ["docs/compatibility.md"]
+@pytest.mark.parametrize("page", sorted(set(PAGES) - {"CHANGELOG.md", "docs/compatibility.md"}))
+def test_page_mentions_no_earlier_release(page):
+    commits = re.findall(r"(?m)^## .*`(\w+)`", read("CHANGELOG.md"))
+    phrases = [r"(earlier|older|previous) releases?", r"([Rr]elease|before|since) 0\.\d+\b(?! ?[s%])"]
+    assert len(commits) >= 12
+    assert [found[0] for found in re.finditer("|".join([*commits, *phrases]), read(page))] == []
+
+
+def test_changelog_starts_with_the_current_release():
+    assert re.search(r"(?m)^## (\S+)", read("CHANGELOG.md"))[1] == lu.__version__.rpartition(".")[0]
 
 
 def test_contributing_selects_the_quick_suite_as_make_does():

@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from minilayup._compat.modules import MOVED_MODULES
-
 PACKAGE = Path(__file__).parents[2] / "minilayup"
 FILES = {
     ".".join(path.relative_to(PACKAGE).with_suffix("").parts).removesuffix(".__init__"): path
@@ -19,8 +17,8 @@ FILES = {
 
 # At run time, a module imports only from its own entry and from earlier ones. The longest matching entry applies.
 DEPENDENCY_ORDER = """
-    core _version
-    errors runtime.limits runtime.copying runtime.modes runtime.traits runtime.schedules runtime.memory runtime.queues
+    core _version errors theory
+    runtime.limits runtime.copying runtime.modes runtime.traits runtime.schedules runtime.memory runtime.queues
     data models task tasks
     runtime.threads runtime.clocks runtime.budget runtime.hooks runtime.gradients runtime.replica
     rules optimizers topology gossip runtime.links runtime.transport runtime.stragglers runtime.view runtime.run
@@ -28,7 +26,7 @@ DEPENDENCY_ORDER = """
     runtime.engines.process_state runtime.checkpoint runtime.results runtime.engines runtime.multinode
     runtime.from_core runtime.validation train resume runtime
     experiments course course.grading experiments.benchmarks commands cli
-    _compat one_page one_page_pd_asgd one_page_pd_asgd_gpus one_page_bll __init__ __main__
+    one_page one_page_pd_asgd one_page_pd_asgd_gpus one_page_bll __init__ __main__
 """.split()
 
 
@@ -49,8 +47,6 @@ def imports(name, include_types):
 
 
 def position(name):
-    if name.startswith("_compat.figures"):  # The retired figures build on the course.
-        name = "course"
     entries = [entry for entry in DEPENDENCY_ORDER if f"{name}.".startswith(f"{entry}.")]
     assert entries, f"Add {name} to DEPENDENCY_ORDER."
     return DEPENDENCY_ORDER.index(max(entries, key=len))
@@ -79,15 +75,9 @@ def test_no_import_by_name_hides_a_cycle():
     assert by_name == []
 
 
-def test_no_module_is_shadowed_by_an_old_path():
-    assert not set(MOVED_MODULES) & set(FILES)
-
-
 @pytest.mark.slow
-def test_course_zeromq_and_retired_figures_load_only_on_request():
-    code = "import sys, minilayup; print(*sys.modules); from minilayup import course, figures; print(*sys.modules)"
-    library, lesson = map(str.split, subprocess.check_output([sys.executable, "-c", code], text=True).splitlines())
+def test_course_and_zeromq_load_only_on_request():
+    code = "import sys, minilayup; print(*sys.modules)"
+    library = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert "minilayup.runtime.run" in library
     assert [name for name in library if name.startswith(("zmq", "minilayup.course"))] == []
-    assert "minilayup.course.figures" in lesson
-    assert [name for name in lesson if name.startswith("minilayup._compat.figures")] == []

@@ -3,7 +3,7 @@
 import pytest
 
 import minilayup as lu
-from minilayup.experiments.trials import Trial, rebuild_trial
+from minilayup.experiments.trials import Trial
 from tests.experiments.tiny_task import make_tiny_task
 
 OPTIONS = {"batch_size": 4, "engine": lu.Virtual(jitter=0), "evaluate_every": 10**9, "progress": False}
@@ -48,8 +48,11 @@ def test_compared_methods_share_one_cycle():
 
 
 def test_trial_description_keeps_the_straggler():
-    slow = lu.MovingStraggler(4, seconds=12)
-    assert rebuild_trial(Trial(lu.tasks.quadratic(), lu.SGD(), {"slow": slow}).describe()).options["slow"] == slow
+    first, same, other = (
+        Trial(lu.tasks.quadratic(), lu.SGD(), {"slow": lu.MovingStraggler(4, seconds)}).describe()
+        for seconds in (12, 12, 13)
+    )
+    assert first == same != other
 
 
 @pytest.mark.parametrize("arguments", [(0.5, 1), (2, 0), (2, float("nan")), (2, 1, 0), ("2", 1)])

@@ -21,7 +21,8 @@ from minilayup.data import Rows
 from minilayup.data.datasets import FASHION_MNIST_FILE
 from minilayup.errors import ArgumentError, DataError
 from minilayup.experiments.exchange_rules import compare_exchanges
-from minilayup.experiments.race.runner import contestants, tuned_rates
+from minilayup.experiments.race.runner import contestants
+from minilayup.experiments.race.tuned import read_tuned
 from minilayup.models import mlp
 
 X = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
@@ -338,10 +339,9 @@ def test_cifar10_is_not_downloaded_by_default(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_missing_tuned_learning_rates_raise_data_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("minilayup.experiments.race.runner.shipped_folder", lambda: tmp_path)
+def test_missing_tuned_learning_rates_raise_data_error(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"learning rates.*bench/tune_race\.py"):
-        tuned_rates(2, "equal")
+        read_tuned(tmp_path / "race_rates.json", contestants(2), 2, "equal")
 
 
 def test_exception_in_the_loss_propagates_unwrapped() -> None:

@@ -16,6 +16,6 @@ def test_only_live_view_sees_updates_after_forward(weights):
     view.forward(Batch(index=0, samples=0, data=torch.ones(2)))
     replica.layers[0].flat.add_(1.0)
 
-    assert view.weights == weights
+    assert view.stashed == (weights == "stashed")
     assert view.module.weight is not replica.module.weight
     assert torch.equal(view.module.weight, replica.module.weight) == (weights == "live")

@@ -30,7 +30,6 @@ START_METHOD = "spawn"  # The caller may have initialized CUDA, which does not s
 EXIT_TIMEOUT = 5.0  # Seconds. A process that is stuck in the driver may never exit.
 MAX_LOG_LINES = 400
 
-LOOPBACK = LOOPBACK_INTERFACES["GLOO_SOCKET_IFNAME"]
 LOOPBACK_ONLY = {
     **LOOPBACK_INTERFACES,
     "NCCL_NET": "Socket",

@@ -1,8 +1,6 @@
 """Interactive figures for the lessons. ``figures.DelayMap()`` in a notebook cell displays one.
 
-A `Living` figure is drawn by JavaScript in the browser and needs no kernel. A `Chart` is a static Matplotlib plot. The
-names that this file does not import, such as `Figure` and its subclasses, are for notebooks of earlier releases. They
-are in `minilayup._compat.figures`, and load when they are first used.
+A `Living` figure is drawn by JavaScript in the browser and needs no kernel. A `Chart` is a static Matplotlib plot.
 """
 
 from ..chart import Chart
@@ -40,40 +38,20 @@ LIVING: dict[str, type[Living]] = {
 }
 
 __all__ = [
-    "FIGURES",
     "LIVING",
-    "Ablation",
-    "ClaimCard",
-    "BytesAndPerplexity",
-    "ControlSampler",
     "DelayMap",
-    "Figure",
-    "GossipGraph",
     "Ink",
-    "LaneView",
     "Lanes",
-    "LiveRun",
     "Living",
     "Locks",
     "Machine",
     "Pool",
-    "Prediction",
     "Race",
-    "RaceInSmall",
-    "RatioMachine",
-    "Scheduler",
-    "StalenessLab",
-    "StepDissector",
-    "StragglerBench",
-    "StragglerBoard",
-    "measure_step",
-    "UpdateWaterfall",
     "Vote",
     "WriteAtOnce",
     "Chart",
     "Curves",
     "TrainingLab",
-    "HardwareLab",
     "StepProfile",
     "Interleaving",
     "LayUpTimeline",

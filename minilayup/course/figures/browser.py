@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
 from functools import cache
 from pathlib import Path
 from typing import Any, ClassVar
@@ -18,7 +17,7 @@ from uuid import uuid4
 
 from ...errors import ArgumentError
 from ..bundled import shipped_notebooks
-from .saved import SavedDisplay, Snapshot
+from .saved import Snapshot
 
 FOLDER = Path(__file__).parent
 IMPORT = re.compile(r'^import (\{[^}]*\}|\w+) from "\./(\w+)\.js";$', re.MULTILINE)
@@ -50,7 +49,7 @@ PREVIEW_NOTE = "This is a static preview. The interactive figure needs JavaScrip
 def bundle(name: str) -> str:
     """Combine ``<name>.js``, ``page.js`` and their imports into one script.
 
-    Notebook outputs and widgets accept a single script, not files that import each other. The bundler uses regular
+    A notebook output accepts a single script, not files that import each other. The bundler uses regular
     expressions and supports only these forms, each at the start of a line::
 
         import { a, b } from "./module.js";
@@ -88,11 +87,6 @@ def _read_source(module: str) -> str:
     return (FOLDER / f"{module}.js").read_text(encoding="utf-8")
 
 
-def to_classic_script(module: str) -> str:
-    """Return the source of an ES module that has no imports as a classic script, with ``export`` removed."""
-    return re.sub(r"^export ", "", _read_source(module), flags=re.MULTILINE)
-
-
 def _to_function_body(module: str) -> str:
     """Convert an ES module into the body of a function that returns the module's exports."""
     text = IMPORT.sub(r"const \1 = \2Module;", _read_source(module))
@@ -109,22 +103,6 @@ def _read_preview(module: str) -> bytes | None:
         return (shipped_notebooks() / "figures" / f"{PREVIEWS[module]}.png").read_bytes()
     except (KeyError, OSError, ArgumentError):
         return None
-
-
-def parse_state(line: str) -> dict[str, Any]:
-    """Return the control values of a State line by name, with numbers as ints or floats."""
-    _, *pairs = shlex.split(line) or [""]
-    if not pairs or not all("=" in pair for pair in pairs):
-        raise ArgumentError(f"The State line {line!r} is incomplete. Pass one such as 'DelayMap workers=4'.")
-    return {name: _parse_value(value) for name, _, value in (pair.partition("=") for pair in pairs)}
-
-
-def _parse_value(text: str) -> int | float | str:
-    try:
-        number = float(text)
-    except ValueError:
-        return text
-    return int(number) if number.is_integer() else number
 
 
 class Living:
@@ -173,27 +151,6 @@ class Living:
 
     def _repr_png_(self) -> bytes | None:
         return _read_preview(self.module)  # For exports without HTML, such as PDF.
-
-    def widget(self) -> Any:
-        """Return the figure as an ipywidget whose ``state`` attribute tracks the current control values as text."""
-        import anywidget
-        import traitlets
-
-        snapshot = self.snapshot()
-
-        class Widget(anywidget.AnyWidget):
-            _esm = f"""{bundle(self.module)}
-export default {{ render({{ model, el }}) {{
-  const changed = (line) => {{ model.set("state", line); model.save_changes(); }};
-  return show(figure, el, {{ state: model.get("state"), data: model.get("data"), changed }});
-}} }};"""
-            state = traitlets.Unicode(self.state).tag(sync=True)
-            data = traitlets.Any(self.data).tag(sync=True)
-
-            def _ipython_display_(self) -> None:
-                SavedDisplay(self, snapshot)
-
-        return Widget()
 
 
 class Race(Living):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ...experiments.theory import delay_border
 from ...runtime.results.table import Table
+from ...theory import delay_border
 from ..resources import stored
 from .browser import Living
 

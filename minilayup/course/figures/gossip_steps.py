@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 import random
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -16,7 +15,6 @@ from torch import nn
 
 from ...errors import choose
 from ...gossip import Average, Exchange, Message, PushSum
-from ...methods import LayUp
 from ...runtime.memory import Memory
 from ...runtime.replica import Layer
 from ...topology import choose_peer, peers_of
@@ -38,14 +36,6 @@ class OneSided(Exchange):
     def receive(self, i: int, j: int, theirs: Layer, message: Message) -> Message | None:
         theirs.flat.lerp_(message.flat, 0.5)
         return None
-
-
-@dataclass(frozen=True)
-class OneSidedLayUp(LayUp):
-    """LayUp with the `OneSided` exchange rule, which shows how a rule that conserves nothing affects training."""
-
-    def exchange_rule(self) -> Exchange:
-        return OneSided()
 
 
 RULES: dict[str, type[Exchange]] = {"pair average": Average, "one-sided push": OneSided, "push-sum": PushSum}
@@ -176,16 +166,6 @@ class Gossip:
         return State(values, weights, list(self.letters), total / mass, self._turn)
 
 
-def history(rule: str, graph: str, workers: int, steps: int, seed: int = 0, lost: int = 0) -> list[State]:
-    """Run a `Gossip` simulation and return its initial state and the state after each step."""
-    gossip = Gossip(rule, graph, workers, seed, lost=lost)
-    states = [gossip.state()]
-    for _ in range(steps):
-        gossip.step()
-        states.append(gossip.state())
-    return states
-
-
 def contraction(graph: str | networkx.Graph, workers: int) -> float:
     """Return a bound on the expected factor by which one random pairwise average shrinks the replicas' variance.
 
@@ -206,17 +186,3 @@ def exchanges_to_agree(graph: str | networkx.Graph, workers: int, left: float = 
     values. A typical run takes about half as many exchanges, or fewer.
     """
     return 2 * math.log(left) / math.log(contraction(graph, workers)) / workers
-
-
-def one_sided_influence(graph: str, workers: int) -> list[float]:
-    """Return the expected share of each worker's initial value in the consensus reached by one-sided pushes.
-
-    The shares p are invariant in expectation: worker i loses ``p_i`` at the rate at which it receives pushes, and gains
-    ``p_j`` at the rate at which it pushes to worker j.
-    """
-    gains = np.zeros((workers, workers))  # [i, j] is the probability that a push from i goes to j.
-    for i, peers in enumerate(peers_of(graph, workers)):
-        gains[i, peers] = 1 / len(peers)
-    balance = np.vstack([gains - np.diag(gains.sum(0)), np.ones(workers)])
-    shares = np.linalg.lstsq(balance, np.eye(workers + 1)[-1], rcond=None)[0]
-    return [float(share) for share in shares]

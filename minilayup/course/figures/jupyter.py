@@ -6,18 +6,12 @@ import html
 from collections.abc import Callable
 from typing import Any
 
-from .browser import to_classic_script
-from .saved import SavedDisplay, Snapshot
-
 # This script runs whenever the page changes and adds what ipywidgets and JupyterLab lack:
 # - A slider gets its label, or that of its text box, as its accessible name.
 # - A dropdown keeps the arrow keys, which JupyterLab would use to change cells.
 # - The description becomes an ARIA live region. The element must outlive its text, or screen readers stay silent.
-# - Once a plot is visible, the prediction has been submitted, so the lesson's collapsed explanation opens.
 # Every figure brings its own copy, because Colab displays each cell's output in a separate iframe.
-PAGE_SCRIPT = (
-    f"{to_classic_script('meaning')}\n"
-    + """
+PAGE_SCRIPT = """
 if (!window.minilayupNames) {
   const name = () => {
     document.querySelectorAll('.minilayup-slider').forEach(slider => {
@@ -34,18 +28,12 @@ if (!window.minilayupNames) {
       words.setAttribute('role', 'status');
       words.setAttribute('aria-live', 'polite');
     });
-    document.querySelectorAll('.minilayup-figure:not([data-told])').forEach(figure => {
-      if (!figure.querySelector('svg')) return;
-      figure.dataset.told = 'yes';
-      openMeaning(figure);
-    });
   };
   name();
   window.minilayupNames = new MutationObserver(name);
   window.minilayupNames.observe(document.body, {childList: true, subtree: true});
 }
 """
-)
 
 # Wrap labels and controls so that nothing is clipped in a narrow window or at 400% zoom.
 WRAP = {"display": "flex", "flex_flow": "row wrap", "align_items": "center", "grid_gap": "0 1.5rem"}
@@ -59,17 +47,6 @@ NARROW_STYLE = """<style>
 .minilayup-figure .widget-html-content { overflow-wrap: anywhere; }
 .minilayup-figure img { max-width: 100%; }
 </style>"""
-
-
-def show(widget: Any, script: str = "", snapshot: Snapshot | None = None) -> SavedDisplay:
-    """Display a widget together with the script that makes it accessible.
-
-    Args:
-        widget: The widget.
-        script: Additional JavaScript, which must be safe to run repeatedly.
-        snapshot: What a saved, untrusted or exported notebook shows instead of the widget.
-    """
-    return SavedDisplay(widget, snapshot, PAGE_SCRIPT + script)
 
 
 def create_status() -> Any:

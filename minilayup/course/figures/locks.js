@@ -1,6 +1,6 @@
 // Lesson 12: the schedule of a network in four stages, one per core, as the reader removes its dependencies.
 //
-// The library computes the schedules: see schedules.py.
+// The library computes the schedules: see bench/lessons/schedules.py.
 
 import { BLUE, GREY, range, tag, text } from "./living.js";
 

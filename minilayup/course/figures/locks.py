@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from ..resources import stored
 from .browser import Living
-from .schedules import MICRO_BATCHED, MICRO_BATCHES
+
+MICRO_BATCHES = 8
+MICRO_BATCHED = ("in_parts", "zero_bubble")  # The schedules that split each batch into `MICRO_BATCHES`.
 
 
 class Locks(Living):
@@ -18,7 +20,7 @@ class Locks(Living):
         # The zero-bubble pipeline is drawn with micro-batches, but was measured without them.
         measured = {name: row for name, row in results["methods"].items() if name != "zero_bubble"}
         data = {
-            "schedules": results["schedules"],  # See `schedules.schedule` for the format.
+            "schedules": results["schedules"],  # bench/lessons/schedules.py has the format.
             "microBatches": dict.fromkeys(MICRO_BATCHED, MICRO_BATCHES),
             "measured": measured,
         }

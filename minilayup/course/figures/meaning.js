@@ -7,7 +7,7 @@
  * search stays within the figure's notebook.
  */
 export function openMeaning(figure) {
-  const parts = ".minilayup-living, .minilayup-figure, .chart, details.meaning";
+  const parts = ".minilayup-living, details.meaning";
   const follows = (part) => figure.compareDocumentPosition(part) === Node.DOCUMENT_POSITION_FOLLOWING;
   const next = [...(figure.closest(".jp-Notebook") ?? document).querySelectorAll(parts)].find(follows);
   if (next?.matches("details.meaning")) next.open = true;

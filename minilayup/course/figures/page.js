@@ -41,13 +41,12 @@ function field(control) {
 }
 
 /**
- * Display a figure in the element `root` and return a function that stops it.
+ * Display a figure in the element `root`.
  *
  * state: A State line with the initial settings.
  * data: Input for the figure's model.
- * changed: Callback that receives each new State line.
  */
-export function show(figure, root, { state = "", data = null, changed = () => {} } = {}) {
+export function show(figure, root, { state = "", data = null } = {}) {
   const view = { settings: openingOf(figure), data,
     guess: figure.bet?.value ?? null, bet: null, told: !figure.bet, outcome: null, narrow: false };
   const calm = matchMedia("(prefers-reduced-motion: reduce)");
@@ -100,7 +99,6 @@ export function show(figure, root, { state = "", data = null, changed = () => {}
     if (guess) guess.nextElementSibling.value = worded(figure.bet, guess.value);
     play.textContent = playing ? "Pause" : over() ? "Replay" : "Play";
     stated.value = line(figure, view.settings, view.bet);
-    changed(stated.value);
   };
   const over = () => figure.ends !== undefined && model.time >= figure.ends - 1e-9;
   const begin = () => {
@@ -276,9 +274,4 @@ export function show(figure, root, { state = "", data = null, changed = () => {}
       say(error.message);
     }
   }
-  return () => {
-    playing = false;
-    watch.disconnect();
-    resize.disconnect();
-  };
 }

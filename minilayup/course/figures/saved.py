@@ -33,27 +33,22 @@ class Snapshot(NamedTuple):
         png: The image, or None to show only the description.
         description: The image's alt text.
         width: The image's width in CSS pixels.
-        question: A prediction question that the image may give away. If it is set, the image starts collapsed.
     """
 
     png: bytes | None
     description: str
     width: int
-    question: str = ""
 
     def to_html(self, note: str) -> str:
         """Return the image followed by a note, as HTML that Jupyter's sanitizer keeps."""
         if self.png is None:
             return f"<p>{html.escape(self.description)}</p>"
-        image = format_image(self.png, self.description, self.width)
-        if self.question:
-            image = f"<p>{html.escape(self.question)}</p><details><summary>Show the plot</summary>{image}</details>"
-        return f"{image}<p>{html.escape(note)}</p>"
+        return f"{format_image(self.png, self.description, self.width)}<p>{html.escape(note)}</p>"
 
 
-def take_snapshot(canvas: Canvas, description: str, question: str = "") -> Snapshot:
+def take_snapshot(canvas: Canvas, description: str) -> Snapshot:
     """Render a Matplotlib figure as a `Snapshot`."""
-    return Snapshot(render_png(canvas), description, get_pixel_width(canvas), question)
+    return Snapshot(render_png(canvas), description, get_pixel_width(canvas))
 
 
 class SavedDisplay:
@@ -61,31 +56,29 @@ class SavedDisplay:
 
     Args:
         widget: An ipywidgets 7 or 8 widget.
-        snapshot: What to show where the widget does not work, or None to show only the note to run the cell.
         script: JavaScript to run next to the widget. It runs again after each `update`.
     """
 
-    def __init__(self, widget: Any, snapshot: Snapshot | None, script: str = "") -> None:
+    def __init__(self, widget: Any, script: str) -> None:
         from IPython.display import display
 
         if colab := sys.modules.get("google.colab.output"):
             colab.enable_custom_widget_manager()  # The one that these widgets have been tried with.
         self._name = f"minilayup-widget-{widget.model_id}"
-        self._script = f"<script>{{\n{script}\n}}</script>" if script else ""
+        self._script = f"<script>{{\n{script}\n}}</script>"
         widget.add_class(self._name)
 
         # The empty representations keep exports from printing "VBox(children=...".
         view = {"version_major": 2, "version_minor": 0, "model_id": widget.model_id}
         display({WIDGET_TYPE: view, "text/html": "", "text/plain": ""}, raw=True)
-        self._handle = display(self._create_bundle(snapshot), raw=True, display_id=True)
+        placeholder = Snapshot(None, "Run the cell to display this interactive figure.", width=0)
+        self._handle = display(self._create_bundle(placeholder), raw=True, display_id=True)
 
     def update(self, snapshot: Snapshot) -> None:
         """Replace the snapshot that the notebook saves."""
         self._handle.update(self._create_bundle(snapshot), raw=True)
 
-    def _create_bundle(self, snapshot: Snapshot | None) -> dict[str, str]:
-        if snapshot is None:
-            snapshot = Snapshot(None, "Run the cell to display this interactive figure.", width=0)
+    def _create_bundle(self, snapshot: Snapshot) -> dict[str, str]:
         content = f'<div class="{self._name}-snapshot">{snapshot.to_html(WIDGET_NOTE)}</div>'
         bundle = {
             "text/html": STYLE.format(name=self._name) + content + self._script,

@@ -9,7 +9,7 @@ const ENDS = 3; // Model time is in multiples of the forward pass's duration, co
 
 const latest = (spans) => Math.max(...spans.map(([, end]) => end));
 
-/** Select a result of `measure_step`, and express its times in multiples of its forward pass. */
+/** Select a step that bench/lessons/measured_step.py has measured, and express its times in multiples of its forward pass. */
 function start({ model, batch }, data) {
   const step = data.find((entry) => entry.model === MODELS[model] && entry.batch === Number(batch));
   const forwardMs = latest(step.forward), scale = (spans) => spans.map((span) => span.map((ms) => ms / forwardMs));

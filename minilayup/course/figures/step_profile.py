@@ -13,4 +13,4 @@ class StepProfile(Living):
     module = "step_profile"
 
     def __init__(self, state: str = "") -> None:
-        super().__init__(state, stored("lesson01")["steps"])  # See `measure_step` for the format.
+        super().__init__(state, stored("lesson01")["steps"])  # bench/lessons/measured_step.py has the format.

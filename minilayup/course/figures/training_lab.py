@@ -1,4 +1,4 @@
-"""Sliders that train a real network, and a live plot of its loss. It needs only ipywidgets, not anywidget."""
+"""Sliders that train a real network, and a live plot of its loss."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ...train import train
 from ..resources import small_task
 from ..timeline import Timeline
 from . import jupyter
-from .saved import take_snapshot
+from .saved import SavedDisplay, take_snapshot
 
 RATES = (0.005, 0.01, 0.02, 0.03, 0.05, 0.1, 0.2, 0.3, 0.5)
 MAX_LOSS = 3.0  # Guessing among ten classes has a loss of 2.3.
@@ -112,5 +112,5 @@ class TrainingLab:
         controls = w.Box([*self.controls.values(), button], layout=jupyter.WRAP)
         box = w.VBox([controls, status, self._plot, self._timeline, w.HTML(jupyter.NARROW_STYLE)])
         box.add_class("minilayup-figure")
-        saved = jupyter.show(box)
+        saved = SavedDisplay(box, jupyter.PAGE_SCRIPT)
         on_click(button)

@@ -8,14 +8,13 @@ from collections.abc import Sequence
 from ...experiments.significance import estimate_mean
 from ...experiments.significance import half_width as half_width
 
-# Stored results and students' answers contain the keys. Readers see the values instead, because a
-# measurement in one setting cannot refute an "up to" claim.
+# Stored results contain the keys. Readers see the values instead, because a measurement in
+# one setting cannot refute an "up to" claim.
 VERDICT_TEXT = {
     "holds": "reached in this setting",
     "does not hold": "not reached in this setting",
     "cannot be told": "inconclusive",
 }
-VERDICTS = tuple(VERDICT_TEXT)
 
 
 def interval(ratios: Sequence[float]) -> tuple[float, float, float]:

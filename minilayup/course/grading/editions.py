@@ -1,22 +1,23 @@
-"""Editions of a lesson. A later edition adds exercises, which must not change the totals of earlier handouts."""
+"""The edition and the release that a submitted notebook belongs to.
+
+A later edition of a lesson adds exercises, which must not change the totals of earlier handouts.
+"""
 
 from __future__ import annotations
 
-import json
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 
+from ..._version import __version__
 from ..bundled import notebook
 from ..exercise import Exercise
 from ..notebook import code_cells
 from .records import GradedNotebook, StudentRecord, get_exercises
 
-# The code cells of the handouts of each release since ce1e980, as {lesson: {cell ID: source}}.
-EARLIER_CELLS = Path(__file__).parents[2] / "_compat" / "handout_cells.json"
-RELEASED_CELLS = tuple(sorted(EARLIER_CELLS.parent.glob("handout_cells*.json")))
+STATED_RELEASE = re.compile(r"This notebook needs minilayup (\d+)\.(\d+)")  # From `handout.VERSION_CHECK`.
+LAST_FOR_ALL_HANDOUTS = (0, 12, 3)  # This release also grades the handouts of all earlier ones.
 
 
 def find_exercises(lesson: str, cells: Sequence[str]) -> dict[str, Exercise]:
@@ -31,18 +32,17 @@ def find_exercises(lesson: str, cells: Sequence[str]) -> dict[str, Exercise]:
     return {id: exercise for id, exercise in exercises.items() if exercise.edition <= max(editions, default=1)}
 
 
-def find_original_cells(lesson: str, cells: Sequence[str]) -> dict[str, str]:
-    """Return the code cells, by ID, of the handout that a submitted notebook has most cells in common with."""
-    current = dict(code_cells(notebook(lesson)))
-    earlier: list[dict[str, str]] = [json.loads(file.read_text("utf-8")).get(lesson, {}) for file in RELEASED_CELLS]
-    submitted = {cell.strip() for cell in cells}
-
-    def match(handout: dict[str, str]) -> tuple[int, bool]:
-        missing = [id for id, text in handout.items() if text.strip() not in submitted]
-        # A later handout may only add cells, so one that differs only in the answers wins a tie.
-        return len(handout) - len(missing), bool(handout) and all(id.startswith("stub") for id in missing)
-
-    return max(current, *earlier, key=match)
+def find_other_release(lesson: str, cells: Sequence[str]) -> str | None:
+    """Return the release that grades a notebook, such as "0.12.3", or None if the notebook is from this release."""
+    code = "\n".join(cells)
+    stated = STATED_RELEASE.search(code)
+    if stated is None:  # A student's copy of the lessons states no release.
+        setup = dict(code_cells(notebook(lesson)))["setup"]
+        is_current = set(setup.splitlines()) <= set(code.splitlines())
+    else:
+        is_current = list(stated.groups()) == __version__.split(".")[:2]
+    release = max(tuple(map(int, stated.groups() if stated else ())), LAST_FOR_ALL_HANDOUTS)
+    return None if is_current else ".".join(map(str, release))
 
 
 def choose_editions(records: Iterable[StudentRecord]) -> dict[str, int]:

@@ -90,7 +90,6 @@ class Enrollment:
     """
 
     def __init__(self, entries: Sequence[Entry] = ()) -> None:
-        self.entries = entries
         self.students: dict[str, Student] = {}
         self.accounts: dict[str, dict[str, str]] = {CANVAS: {}}
         self.assignment: str | None = None

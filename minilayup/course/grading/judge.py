@@ -3,7 +3,8 @@
 The notebook runs from top to bottom in a new kernel, after the lesson's setup cell. If a cell kills the kernel or
 exhausts the notebook's memory, the notebook restarts without that cell. If a name from the original lesson is
 undefined, it restarts with the original cells in front, because students often delete cells after running them.
-Unchanged cells that train on the learner's hardware are skipped, because no answer depends on them.
+The cells that train on the learner's hardware are skipped, because no answer should depend on them. If they differ from
+the lesson's and a point is missing, the notebook runs again with them.
 
 A failure that the student did not cause raises `EnvironmentFailed` instead of costing points. A timeout or a
 killed kernel can have either cause, so `Judgment` reports it, and the caller decides.
@@ -13,24 +14,32 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from threading import Event
 
 from ...runtime.checkpoint.file import DISK_FULL_ERRNOS
+from ..bundled import notebook
 from ..exercise import CHECK_FAILED_HINT, TIMEOUT_HINT, Verdict
 from ..hosted import INSTALL_ID
 from ..lesson import Numbers
-from ..notebook import HARDWARE_PREFIX, WIDGET_ID, first_line
-from .editions import find_exercises, find_original_cells
+from ..notebook import HARDWARE_PREFIX, WIDGET_ID, code_cells, first_line
+from .editions import find_exercises, find_other_release
 from .kernel import OUT_OF_MEMORY, CellError, Kernel, KernelDied, start_kernel
+from .records import list_graded_exercises
 from .sandbox import Sandbox, copy_files, create_sandbox
 
 CELL_TIMEOUT = 120.0  # Seconds for each of the lesson's original cells.
 CHECK_TIMEOUT = 120.0  # Seconds for each check.
 MAX_TEXT_LENGTH = 2_000  # Characters of a note or of a verdict's field, which can quote any amount of output.
 DISK_FULL = re.compile("|".join(rf"OSError: \[Errno {number}\]" for number in DISK_FULL_ERRNOS))
+# Python's messages for a name that cannot be imported, a missing attribute of a module, and a missing module.
+MISSING_NAME = re.compile(
+    r"cannot import name '\w+' from 'minilayup[\w.]*'"
+    r"|module 'minilayup[\w.]*' has no attribute '\w+'"
+    r"|No module named 'minilayup\.[\w.]+'"
+)
 IN_KERNEL = f"__import__('{__package__}.in_kernel', fromlist=[''])"  # Binds no name in the student's namespace.
 
 
@@ -62,6 +71,10 @@ class Judgment:
     is_cut_short: bool = False
     is_starved: bool = False
 
+    def count_lost_points(self, lesson: str) -> int:
+        """Return the number of the notebook's graded exercises that did not pass."""
+        return sum(not self.verdicts[id].passed for id in list_graded_exercises(lesson) if id in self.verdicts)
+
 
 def judge(
     lesson: str,
@@ -70,6 +83,7 @@ def judge(
     seconds: float = CELL_TIMEOUT,
     numbers: Numbers | None = None,
     stop: Event | None = None,
+    ids: Sequence[str] = (),
 ) -> Judgment:
     """Run a notebook and check its answers.
 
@@ -80,12 +94,31 @@ def judge(
         seconds: Time limit for each cell that the student wrote or changed.
         numbers: The assigned exercise parameters. Defaults to the values in the notebook's setup cell.
         stop: An event that cancels grading. Once it is set, `Stopped` is raised instead of running the next cell.
+        ids: The ID of each code cell, unless an editor has dropped them.
 
     Raises:
-        EnvironmentFailed: If the lesson's setup or a check itself fails, or the disk is full.
+        EnvironmentFailed: If the lesson's setup or a check itself fails, the disk is full, or the notebook needs
+            another release.
     """
-    runner = _NotebookRunner(lesson, list(cells), seconds=seconds, numbers=numbers, stop=stop or Event())
-    return runner.run(source_folder)
+
+    def run(selected: Iterable[str]) -> Judgment:
+        return _NotebookRunner(lesson, list(selected), seconds, numbers, stop or Event()).run(source_folder)
+
+    original = _select_hardware(code_cells(notebook(lesson)))
+    skipped = {cell.strip() for cell in cells} & original | _select_hardware(zip(ids, cells))
+    judgment = run(cell for cell in cells if cell.strip() not in skipped)
+    if skipped and skipped != original and judgment.count_lost_points(lesson):
+        judgment = min(run(cells), judgment, key=lambda each: each.count_lost_points(lesson))
+
+    if judgment.count_lost_points(lesson):
+        errors = [*judgment.notes, *(verdict.yours for verdict in judgment.verdicts.values())]
+        _raise_if_other_release(lesson, cells, " ".join(errors))
+    return judgment
+
+
+def _select_hardware(cells: Iterable[tuple[str, str]]) -> set[str]:
+    """Return the sources of those (ID, source) pairs that train on the learner's hardware."""
+    return {text.strip() for id, text in cells if id.startswith((HARDWARE_PREFIX, WIDGET_ID))}
 
 
 class _NotebookRunner:
@@ -93,16 +126,12 @@ class _NotebookRunner:
 
     def __init__(self, lesson: str, cells: list[str], seconds: float, numbers: Numbers | None, stop: Event) -> None:
         self.lesson = lesson
+        self.cells = cells
         self.seconds = seconds
         self.numbers = numbers
         self.stop = stop
 
-        handout = find_original_cells(lesson, cells)
-        hardware = {text.strip() for id, text in handout.items() if id.startswith((HARDWARE_PREFIX, WIDGET_ID))}
-        self.cells = cells
-        if hardware <= {cell.strip() for cell in cells}:  # An edited one may need names from the others.
-            self.cells = [cell for cell in cells if cell.strip() not in hardware]
-
+        handout = dict(code_cells(notebook(lesson)))
         excluded = (INSTALL_ID, HARDWARE_PREFIX, WIDGET_ID, "stub", "check", "race-")
         originals = [text for id, text in handout.items() if not id.startswith(excluded)]
         self.originals = {text.strip() for id, text in handout.items() if text in originals or id.startswith("check")}
@@ -168,6 +197,8 @@ class _NotebookRunner:
             if error is None:
                 continue
             _raise_if_disk_full(str(error))
+            if "course.open(" in cell:  # Without its setup cell, a handout does not run at all.
+                _raise_if_other_release(self.lesson, self.cells, str(error))
             if self._is_name_in_fallback(error):
                 self.preamble += self.fallback
                 self.fallback = []
@@ -242,6 +273,15 @@ def _raise_if_disk_full(error: str) -> None:
     # The Jupyter protocol carries the error number only as part of Python's message.
     if DISK_FULL.match(error):
         raise EnvironmentFailed(f"the notebook could not write a file: {error[:MAX_TEXT_LENGTH]}")
+
+
+def _raise_if_other_release(lesson: str, cells: Sequence[str], errors: str) -> None:
+    """Raise `EnvironmentFailed` if a notebook of another release has failed for a name that this release lacks."""
+    if (missing := MISSING_NAME.search(errors)) and (release := find_other_release(lesson, cells)):
+        raise EnvironmentFailed(
+            f"the notebook is from another release and does not run on this one: {missing[0][:MAX_TEXT_LENGTH]}. "
+            f"Grade it with minilayup {release}"
+        )
 
 
 def _describe_cell(cell: str) -> str:

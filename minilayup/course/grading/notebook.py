@@ -1,20 +1,17 @@
-"""Parsing of submitted notebooks, regardless of file name, text encoding or the program that saved them."""
+"""Parsing of submitted notebooks, regardless of file name or the program that saved them."""
 
 from __future__ import annotations
 
 import json
 import re
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import nbformat
-
 from ..lesson import LESSONS, Numbers
 from .records import get_exercises
-from .text import decode
 
 MAX_NOTEBOOK_BYTES = 200 * 10**6  # More than the plots of a hundred lessons.
 ANSWER_ASSIGNMENT = re.compile(r"^answer_\d\d_\d(?= *= *[^=\s])", re.MULTILINE)
@@ -42,6 +39,7 @@ class Notebook:
         seed_version: 2 if its handout was exported with `Entry.seed`, and 1 if it may use an earlier release's seed.
         origin: The name of the submitted file that it is or was unpacked from.
         python_version: The major and minor version of the Python that ran it, or () if it records none.
+        ids: The ID of each code cell.
     """
 
     file: Path
@@ -52,6 +50,7 @@ class Notebook:
     seed_version: int = 1
     origin: str = ""
     python_version: tuple[int, ...] = ()
+    ids: Sequence[str] = ()
 
 
 def read_notebook(file: Path) -> Notebook:
@@ -63,24 +62,19 @@ def read_notebook(file: Path) -> Notebook:
     if file.stat().st_size > MAX_NOTEBOOK_BYTES:
         raise Unreadable(f"the file exceeds {MAX_NOTEBOOK_BYTES // 10**6} MB. Clear its outputs and save it again")
 
-    text, is_lossy = decode(file.read_bytes())
     try:
-        document = json.loads(text)
-        if "cells" not in document:  # The current format needs no nbformat, which rejects harmless omissions.
-            document = nbformat.reads(text, as_version=4)
+        document = json.loads(file.read_bytes())  # nbformat would reject harmless omissions.
         is_current_seed = document.get("metadata", {}).get(SEED_VERSION_KEY) == SEED_VERSION
         cells = [(cell["cell_type"], "".join(cell["source"]).replace("\r\n", "\n")) for cell in document["cells"]]
-    except Exception as error:  # nbformat raises many exception types for corrupt files.
-        raise Unreadable(_explain_parse_error(text, error)) from None
+        ids = [str(cell.get("id")) for cell in document["cells"] if cell["cell_type"] == "code"]
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
+        raise Unreadable(_explain_parse_error(error)) from None
 
     lesson = detect_lesson(source for _, source in cells)
     if lesson is None:
         raise Unreadable("the notebook is not part of this course, since no cell mentions an exercise's answer")
 
     notes = []
-    if is_lossy:
-        notes.append("the file was saved in a Windows code page, so some characters may be lost")
-
     code = [source for cell_type, source in cells if cell_type == "code"]
     assignments = Counter(name for source in code for name in set(NON_STUB_ASSIGNMENT.findall(source)))
     for name, count in assignments.items():
@@ -97,7 +91,9 @@ def read_notebook(file: Path) -> Notebook:
                 notes.append(f"{name} is in a text cell, which does not run. Change it to a code cell")
     seed_version = SEED_VERSION if is_current_seed else 1
     python_version = _find_python_version(document.get("metadata", {}).get("language_info"))
-    return Notebook(file, lesson, code, notes, _find_parameters(code), seed_version, python_version=python_version)
+    return Notebook(
+        file, lesson, code, notes, _find_parameters(code), seed_version, python_version=python_version, ids=ids
+    )
 
 
 def _find_python_version(language_info: object) -> tuple[int, ...]:
@@ -122,15 +118,19 @@ def detect_lesson(cells: Iterable[str]) -> str | None:
     return max(counts, key=lambda lesson: counts[lesson], default=None)
 
 
-def _explain_parse_error(text: str, error: Exception) -> str:
+def _explain_parse_error(error: Exception) -> str:
     """Explain to a student why a file could not be parsed as a notebook."""
+    if isinstance(error, UnicodeDecodeError):
+        return "the file is not UTF-8 text. Save it with Jupyter, or with the encoding UTF-8 in a text editor"
+    if not isinstance(error, json.JSONDecodeError):
+        return f"the file is not a notebook of Jupyter 4 or later ({type(error).__name__}: {error})"[:300]
+
+    text = error.doc
     if not text.strip():
         return "the file is empty"
     if marker := re.search(r"^<{7} ", text, re.MULTILINE):
         line = text.count("\n", 0, marker.start()) + 1
         return f"line {line} has a Git conflict marker (<<<<<<<). Resolve the merge conflict"
-    if isinstance(error, json.JSONDecodeError):
-        if text[error.pos :].strip() == "" or error.msg.startswith("Unterminated"):
-            return "the file is truncated. Save and upload it again"
-        return f"the file is corrupt at line {error.lineno} ({error.msg})"
-    return f"the file is not a notebook ({type(error).__name__}: {error})"[:300]
+    if text[error.pos :].strip() == "" or error.msg.startswith("Unterminated"):
+        return "the file is truncated. Save and upload it again"
+    return f"the file is corrupt at line {error.lineno} ({error.msg})"

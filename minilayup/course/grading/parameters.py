@@ -14,7 +14,7 @@ from pathlib import Path
 from ...errors import ArgumentError, choose, number
 from ..exercise import Asked, Exercise
 from ..lesson import LESSONS, Lesson, Numbers
-from .text import read_text
+from .text import read_bytes
 
 EXAMPLE = '{"04.1": {"lr": 0.04}}'
 
@@ -38,7 +38,9 @@ def read_parameters(file: str | Path) -> Numbers:
             message suggests the closest match.
     """
     try:
-        parameters = json.loads(read_text(Path(file)))
+        parameters = json.loads(read_bytes(Path(file)))
+    except UnicodeDecodeError:
+        raise ArgumentError(f"{str(file)!r} is not a UTF-8 text file. Save it with the encoding UTF-8.") from None
     except json.JSONDecodeError as error:
         raise ArgumentError(
             f"{str(file)!r} is not valid JSON (line {error.lineno}, column {error.colno}: {error.msg}). "

@@ -9,7 +9,6 @@ from pathlib import Path
 
 from ..lesson import LESSONS
 from . import tables
-from .enrollment import Enrollment
 from .feedback import format_feedback, format_feedback_notebook
 from .gradebook import Gradebook
 from .labels import CANVAS
@@ -20,19 +19,9 @@ from .statistics import render_page
 from .text import to_printable
 
 
-def write_reports(book: Gradebook, enrollment: Enrollment | None = None) -> list[Path]:
-    """Write all reports into the grade book's folder. See `write_results`.
-
-    Args:
-        book: The grade book.
-        enrollment: A class whose roster entries replace the stored ones in these reports.
-    """
-    return write_results(book.folder, load_results(book, enrollment.entries if enrollment else ()))
-
-
-def write_tables(book: Gradebook, enrollment: Enrollment | None = None) -> list[Path]:
+def write_tables(book: Gradebook) -> list[Path]:
     """Write only the grade tables, and return the spreadsheet followed by the import files."""
-    return _write_tables(book.folder, load_results(book, enrollment.entries if enrollment else ()))
+    return _write_tables(book.folder, load_results(book))
 
 
 def write_results(folder: Path, results: ClassResults) -> list[Path]:

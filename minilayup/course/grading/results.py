@@ -14,8 +14,6 @@ from .labels import CANVAS, MOODLE, format_label
 from .migration import open_enrollment
 from .records import NO_SUBMISSION_NOTE, Status, StudentRecord, split_assignment
 from .resolutions import Resolutions
-from .roster import Entry
-from .roster_update import update_roster
 
 UNMATCHED_NOTE = "a submission that may be this student's has not been assigned yet"
 MAX_MOODLE_NAME_LENGTH = 45  # Leaves space in a file name for the participant number and Moodle's suffix.
@@ -60,12 +58,9 @@ class ClassResults:
                 yield f"{record.name}, lesson {' and '.join(lessons)}"
 
 
-def load_results(book: Gradebook, entries: Sequence[Entry] = ()) -> ClassResults:
-    """Return the results of a stored class, or those that it would have with the roster ``entries``."""
-    enrollment, adopted = open_enrollment(book)
-    if entries:
-        update_roster(enrollment, entries)
-    return collect_results(book, enrollment, adopted)
+def load_results(book: Gradebook) -> ClassResults:
+    """Return the results of a stored class."""
+    return collect_results(book, *open_enrollment(book))
 
 
 def collect_results(book: Gradebook, enrollment: Enrollment, adopted: Iterable[StudentRecord] = ()) -> ClassResults:

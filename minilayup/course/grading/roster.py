@@ -13,7 +13,7 @@ from ...experiments.comparison import format_count
 from .columns import NAME_ROLES, find_columns, parse_participant, score_header
 from .file_names import make_unique, to_file_name
 from .names import split_plain_words, split_words
-from .text import Row, decode, parse_table, read_bytes, to_printable
+from .text import Row, parse_table, read_text, to_printable
 
 MAX_STUDENTS = 20_000
 MAX_NAME_LENGTH = 200
@@ -28,8 +28,6 @@ SUMMARY_WORDS = """
     teilnehmerliste gruppe totale totaal moyenne promedio razem suma celkem
 """.split()
 TOTAL = re.compile(r"(grand |sub)?total\b|gesamt|summe\b", re.IGNORECASE)
-# What the letters of other code pages become in Windows-1252: symbols, undefined bytes or runs of accented letters.
-MISDECODED = re.compile("[\xa1-\xac\xae-\xb3\xb5-\xbf×÷ƒ†‡ˆ‰‹›˜™Ÿ\ufffd]|[^\\x00-\\x7f]{4}")
 
 
 @dataclass(frozen=True)
@@ -73,18 +71,13 @@ class Roster:
     summary: list[str]
 
 
-def read_roster(file: str | Path) -> list[Entry]:
-    """Return the students of a roster. See `load_roster`."""
-    return load_roster(Path(file)).entries
-
-
 def load_roster(file: Path) -> Roster:
     """Read a roster: either a CSV table with a name or ID column, or a list with one name per line.
 
     Raises:
         ArgumentError: If the file cannot be read, contains no students, or has a line that would be misread.
     """
-    text, is_legacy_encoding = decode(read_bytes(file))
+    text = read_text(file)
     table = parse_table(file, text, score_header) or _parse_name_list(file, text)
     if len(table) > MAX_STUDENTS + 1:
         raise ArgumentError(f"The roster {str(file)!r} exceeds the limit of {MAX_STUDENTS:,} students. Split it.")
@@ -92,8 +85,6 @@ def load_roster(file: Path) -> Roster:
     roster = parse_roster(str(file), table)
     if not roster.entries:
         raise ArgumentError(f"The roster {str(file)!r} contains no students. Add one line per student.")
-    if is_legacy_encoding:
-        roster.summary.extend(_check_encoding(file, roster.entries))
     return roster
 
 
@@ -257,18 +248,6 @@ def _check_unnamed(source: str, entries: Sequence[Entry], header: Sequence[str])
             raise ArgumentError(
                 f"The roster {source!r} has no 'name' column. If {column!r} contains the names, rename it to 'name'."
             )
-
-
-def _check_encoding(file: Path, entries: Sequence[Entry]) -> list[str]:
-    """Return a warning about the names that depend on the code page, or raise an error if one is clearly misread."""
-    fix = "Save it as 'CSV UTF-8'"
-    names = [entry.name for entry in entries if not entry.name.isascii()]
-    for name in names:
-        if MISDECODED.search(name):
-            raise ArgumentError(f"The roster {str(file)!r} has an unknown encoding, in which {name!r} is wrong. {fix}.")
-    examples = ", ".join(map(repr, names[:5]))
-    warning = f"The encoding is not UTF-8, so Windows-1252 is assumed. {fix} if a name is wrong: {examples}"
-    return [warning] if names else []
 
 
 def _describe_columns(header: Sequence[str], columns: dict[str, list[int]]) -> str:

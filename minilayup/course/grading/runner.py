@@ -20,7 +20,7 @@ from ...runtime.limits import count_usable_cores, read_available_memory
 from ..exercise import EXPECTED_NO_ERROR
 from ..lesson import LESSONS, Numbers
 from .contents import open_submission, open_working_folder
-from .download import Download, match_download
+from .download import Download
 from .gradebook import Gradebook
 from .judge import CELL_TIMEOUT, EnvironmentFailed, Judgment, SetupFailed, Stopped, judge
 from .migration import iter_legacy_digests
@@ -78,22 +78,6 @@ class Settings:
         return "--numbers" if self.numbers else "--key" if self.key else ""
 
 
-def grade(
-    received: Path,
-    book: Gradebook,
-    seconds: float = CELL_TIMEOUT,
-    jobs: int | None = None,
-    again: bool = False,
-    numbers: ParameterLookup | None = None,
-    lessons: Sequence[str] = (),
-    finished: OnGraded = lambda record, remaining: None,
-) -> list[StudentRecord]:
-    """Match the submissions in a folder or zip archive and grade them. See `Settings` and `grade_download`."""
-    settings = Settings(seconds, jobs, again, numbers, lessons)
-    with match_download(received, book, lessons=lessons, again=again) as download:
-        return grade_download(download, book, settings, finished)
-
-
 def grade_download(download: Download, book: Gradebook, settings: Settings, on_graded: OnGraded) -> list[StudentRecord]:
     """Grade every matched submission that is new, has changed or failed last time, and add it to the grade book.
 
@@ -141,9 +125,7 @@ def _note_newer_python(notebook: Notebook, judgment: Judgment) -> list[str]:
 
 
 def _count_default_jobs() -> int:
-    cores = count_usable_cores()
-    memory = read_available_memory()
-    return cores if memory is None else max(1, min(cores, int(memory / JOB_BYTES)))
+    return max(1, min(count_usable_cores(), int(read_available_memory() / JOB_BYTES)))
 
 
 @dataclass(frozen=True)
@@ -320,9 +302,9 @@ class _Grader:
                     seconds=self.settings.seconds,
                     numbers=numbers,
                     stop=self.stop,
+                    ids=notebook.ids,
                 )
-            failed = {id for id, verdict in judgment.verdicts.items() if not verdict.passed}
-            if not judgment.is_cut_short or failed.isdisjoint(list_graded_exercises(notebook.lesson)):
+            if not judgment.is_cut_short or not judgment.count_lost_points(notebook.lesson):
                 return judgment
         if judgment.is_starved:
             raise EnvironmentFailed("the notebook timed out twice while it got little CPU time. Use an idle machine")

@@ -69,12 +69,8 @@ def get_tag_prefix() -> str:
 
 
 @contextmanager
-def create_sandbox(source_folder: Path | None = None) -> Iterator[Sandbox]:
-    """Create a `Sandbox`. On exit, kill its processes and delete its files.
-
-    Args:
-        source_folder: A folder whose files are copied into the working directory.
-    """
+def create_sandbox() -> Iterator[Sandbox]:
+    """Create a `Sandbox`. On exit, kill its processes and delete its files."""
     parent = None if len(os.fsencode(tempfile.gettempdir())) <= MAX_TMPDIR_BYTES else "/tmp"
     with tempfile.TemporaryDirectory(prefix="graded-", dir=parent, ignore_cleanup_errors=True) as name:
         folder = Path(name)
@@ -86,8 +82,6 @@ def create_sandbox(source_folder: Path | None = None) -> Iterator[Sandbox]:
         temporary.mkdir()
         shutil.copytree(matplotlib.get_cachedir(), home / "matplotlib")  # Rebuilding the font cache takes seconds.
         work.mkdir()
-        if source_folder is not None:
-            copy_files(source_folder, work)
 
         python_path = [str(_create_venv(venv))]
         if inherited := os.environ.get("PYTHONPATH"):

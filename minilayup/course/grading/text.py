@@ -1,25 +1,17 @@
-"""Reading of text files and tables whose encoding and delimiter are unknown, and cleaning of text for output."""
+"""Reading of text files and of tables whose delimiter is unknown, and cleaning of text for output."""
 
 from __future__ import annotations
 
-import codecs
 import csv
 import io
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from ...errors import ArgumentError
 
-# UTF-32 must come first, because its byte order mark starts with that of UTF-16.
-BOM_ENCODINGS = {
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
-EXCEL_SIGNATURES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 MAX_FILE_BYTES = 20 * 10**6
 DELIMITERS = ",;\t|"
 HEADER_SEARCH_ROWS = 20  # Title rows may precede the header.
@@ -45,45 +37,29 @@ def to_printable(text: str) -> str:
     return UNPRINTABLE.sub("\ufffd", text)
 
 
-def decode(raw: bytes) -> tuple[str, bool]:
-    """Decode bytes as UTF-8, UTF-16 or UTF-32, falling back to Windows-1252.
-
-    Returns:
-        The text, and whether the fallback was used, in which case some characters may be lost.
-    """
-    for bom, encoding in BOM_ENCODINGS.items():
-        if raw.startswith(bom):
-            return raw.decode(encoding, "replace"), False
-    if 0 in raw[:2]:  # UTF-16 without a byte order mark.
-        return raw.decode("utf-16-be" if raw[0] == 0 else "utf-16-le", "replace"), False
-
-    try:
-        return raw.decode("utf-8-sig"), False
-    except UnicodeDecodeError:
-        return raw.decode("cp1252", "replace"), True
-
-
 def read_text(file: Path) -> str:
-    """Read a text file supplied by an instructor, detecting its encoding.
+    """Read a UTF-8 text file supplied by an instructor.
 
     Raises:
-        ArgumentError: If the file cannot be read, is too large, or is an Excel workbook or a zip archive.
+        ArgumentError: If the file cannot be read, is too large, or is not UTF-8 text.
     """
-    text, _ = decode(read_bytes(file))
-    return text
+    raw = read_bytes(file)
+    with suppress(UnicodeDecodeError):
+        if b"\0" not in raw:  # English text in UTF-16 is also valid UTF-8, with a null byte after each letter.
+            return raw.decode("utf-8-sig")
+    raise ArgumentError(
+        f"{str(file)!r} is not a UTF-8 text file. Save it as 'CSV UTF-8' in a spreadsheet application, or with the "
+        "encoding UTF-8 in a text editor."
+    )
 
 
 def read_bytes(file: Path) -> bytes:
-    """Read a text file supplied by an instructor without decoding it. See `read_text` for the errors."""
+    """Read a file supplied by an instructor. Raise `ArgumentError` if that fails or the file is too large."""
     try:
         with open(file, "rb") as stream:
             raw = stream.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         raise ArgumentError(f"{str(file)!r} cannot be read ({error.strerror}). Check the path.") from None
-    if raw.startswith(EXCEL_SIGNATURES):
-        raise ArgumentError(
-            f"{str(file)!r} is a workbook or an archive. Open it in a spreadsheet application and save it as CSV."
-        )
     if len(raw) > MAX_FILE_BYTES:
         raise ArgumentError(f"{str(file)!r} exceeds the limit of {MAX_FILE_BYTES // 10**6} MB. Check the path.")
     return raw

@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
-from ...experiments import theory
+from ... import theory
 from ...methods import Hogwild
 from ...runtime.clocks import VirtualClock
 from ...runtime.engines.process_state import seeded

@@ -1,20 +1,14 @@
-"""Experiments and exercise checks for lesson 04: Hogwild! and the stability limit."""
+"""Exercise checks for lesson 04: Hogwild! and the stability limit."""
 
 from __future__ import annotations
 
 import itertools
-import subprocess
-import sys
-import threading
-from collections.abc import Callable
 from typing import Any
 
 import numpy as np
-import torch
-from torch import nn
 
+from ... import theory
 from ...errors import ArgumentError
-from ...experiments import theory
 from ...methods import Hogwild
 from ...runtime.engines.in_process import Virtual
 from ...runtime.results.score import is_target_met
@@ -27,91 +21,7 @@ from .student_hogwild import check_hogwild
 CLOCK = Virtual(jitter=0.3)  # Workers start in phase. This jitter desynchronizes them within about ten batches.
 BATCH = 32
 SAMPLES = 12_800
-TARGET = 0.5  # The accuracy that defines the critical learning rate. Unstable runs stay below it.
 ONE_WORKER = 0.2  # A good learning rate for a single worker.
-
-
-# -- Experiments -------------------------------------------------------------------------------------------------------
-
-
-def one_parameter(threads: int = 4, batches: int = 5_000) -> None:
-    """Backpropagate from several threads into one shared parameter, which a hook updates.
-
-    The threads race on ``.grad`` and can crash the interpreter, so run this with `in_a_process`.
-    """
-    weight = nn.Parameter(torch.zeros(64))
-    updates = itertools.count()
-
-    def on_gradient(parameter: Any) -> None:
-        parameter.data.add_(parameter.grad, alpha=-0.1)
-        parameter.grad = None
-        next(updates)
-
-    weight.register_post_accumulate_grad_hook(on_gradient)
-
-    def worker() -> None:
-        for _ in range(batches):
-            (weight * torch.randn(64)).sum().backward()
-
-    _run_threads(worker, threads)
-    sys.stdout.write(f"{next(updates):,} of {threads * batches:,} gradients were applied\n")
-
-
-def one_storage(threads: int = 4, batches: int = 5_000) -> None:
-    """Backpropagate from several threads into per-thread parameters that share one storage.
-
-    Unlike in `one_parameter`, each thread has a private ``.grad``.
-    """
-    weight = torch.zeros(64)
-    updates = itertools.count()
-
-    def on_gradient(parameter: Any) -> None:
-        parameter.data.add_(parameter.grad, alpha=-0.1)
-        parameter.grad = None
-        next(updates)
-
-    def worker() -> None:
-        leaf = nn.Parameter(weight.data)  # Shares the storage without copying.
-        leaf.register_post_accumulate_grad_hook(on_gradient)
-        for _ in range(batches):
-            (leaf * torch.randn(64)).sum().backward()
-
-    _run_threads(worker, threads)
-    sys.stdout.write(f"{next(updates):,} of {threads * batches:,} gradients were applied\n")
-
-
-def _run_threads(worker: Callable[[], None], threads: int) -> None:
-    workers = [threading.Thread(target=worker) for _ in range(threads)]
-    for thread in workers:
-        thread.start()
-    for thread in workers:
-        thread.join()
-
-
-def in_a_process(program: Callable[[], None], seconds: float = 60.0) -> tuple[int, str]:
-    """Run a function of this module in a separate Python process.
-
-    Args:
-        program: The function, which is called without arguments.
-        seconds: The timeout.
-
-    Returns:
-        The exit code and the combined stdout and stderr. A negative code is the signal that ended the process: -11 is a
-        segmentation fault (an invalid memory access), and -6 is an abort, for example after heap corruption.
-
-    Raises:
-        subprocess.TimeoutExpired: If the timeout expires. The process is killed first.
-    """
-    code = f"from {program.__module__} import {program.__name__}; {program.__name__}()"
-    process = subprocess.run(
-        [sys.executable, "-X", "faulthandler", "-c", code],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        timeout=seconds,
-        check=False,
-    )
-    return process.returncode, process.stdout
 
 
 def scores(lr: float, batch_size: int = BATCH, workers: int = 8) -> list[float]:

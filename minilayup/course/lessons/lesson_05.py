@@ -13,7 +13,6 @@ from ...runtime.engines.process_state import seeded
 from ...runtime.memory import count_bytes
 from ...runtime.replica import trainable
 from ..exercise import Asked, Exercise, Mistake
-from ..figures.browser import parse_state
 from .checking import Problem, expects, require_numbers
 from .student_hook import check_momentum_hook, check_repaired_hook
 from .update_timeline import compute_timeline
@@ -107,29 +106,21 @@ def _check_peak_memory(answer: Any, width: float) -> str:
 
 
 # -- 05.3 --------------------------------------------------------------------------------------------------------------
-DEFAULT_TIMELINE = {"offset": 70, "layers": 6, "beta": 2}  # What a State line means if it omits a setting.
 
 
 @expects("settings with 8 layers in which at least three layers gain, but neither layer 1 nor layer 8")
 def _check_middle_layers(answer: Any) -> str:
     """Check exercise 05.3, in which the student finds a case where only middle layers gain from layer-wise updates.
 
-    The answer is a dict with "offset" and "beta". Earlier handouts ask for a State line of their `UpdateWaterfall`
-    figure instead. It passes if a second thread reads the updates of at least three of eight layers sooner, but not
-    those of the first or last layer.
+    The answer is a dict with "offset" and "beta". It passes if a second thread reads the updates of at least three of
+    eight layers sooner, but not those of the first or last layer.
     """
-    settings: dict[str, Any]
-    if isinstance(answer, str) and answer.split()[:1] == ["UpdateWaterfall"]:
-        settings = DEFAULT_TIMELINE | parse_state(answer)
-    elif isinstance(answer, dict) and {"offset", "beta"} <= answer.keys():
-        settings = {"layers": 8} | answer
-    else:
+    if not isinstance(answer, dict) or not {"offset", "beta"} <= answer.keys():
         raise Problem(f"{answer!r}", "Give a dict such as {'offset': 50, 'beta': 1}.")
+    if answer.get("layers", 8) != 8:
+        raise Problem(f"{answer['layers']} layers", "Set the number of layers to 8.")
 
-    if settings["layers"] != 8:
-        raise Problem(f"{settings['layers']} layers", "Set the number of layers to 8.")
-
-    timeline = compute_timeline(settings["offset"], settings["beta"], layers=8)
+    timeline = compute_timeline(answer["offset"], answer["beta"], layers=8)
     gaining = [layer for layer, times in enumerate(timeline, start=1) if times.is_fresher]
     if not gaining:
         is_early = timeline[-1].other_read < timeline[-1].ready

@@ -205,7 +205,7 @@ class Site:
 
     def __init__(self) -> None:
         self.clock = VirtualClock()
-        self.queue = self.clock.queue  # As in the core's `Run`. Earlier handouts call ``clock.queue``.
+        self.queue = self.clock.queue  # As in the core's `Run`.
         self.done: list[int] = []
         self.flying = 0  # Number of batches in flight.
         self.peak = 0

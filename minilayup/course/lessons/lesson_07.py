@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ...experiments import theory
+from ... import theory
 from ...methods import Method
 from ...runtime.engines.in_process import Virtual
 from ...runtime.run import Diverged
@@ -19,7 +19,6 @@ from .student_queues import check_queues
 
 ANSWERS = ("holds", "does not hold", "not shown")
 T_LIMIT = 2.36  # The two-sided 5% critical value of Student's t for eight pairs.
-LEGACY_T_LIMIT = 2.0  # Earlier handouts state this threshold, so answers based on it are accepted too.
 
 CLAIMS = {  # Keys of the stored results: (thread count, method whose rates are claimed to be larger, other method).
     "a": ("t12", "hogwild_layer", "hogwild_block"),
@@ -65,15 +64,15 @@ def _check_relative_throughput(answer: Any, forward: float, backward: float, bet
     raise Problem(f"{answer:g}", hint)
 
 
-def _paired_test(larger: list[float], smaller: list[float], limit: float = T_LIMIT) -> str:
+def _paired_test(larger: list[float], smaller: list[float]) -> str:
     """Test the claim that ``larger`` exceeds ``smaller``, paired by seed, and return one of `ANSWERS`.
 
-    The mean difference is significant if it is more than ``limit`` standard errors away from zero.
+    The mean difference is significant if it is more than `T_LIMIT` standard errors away from zero.
     """
     differences = [first - second for first, second in zip(larger, smaller, strict=True)]
     mean = statistics.fmean(differences)
     error = statistics.stdev(differences) / len(differences) ** 0.5
-    if abs(mean) <= limit * error:
+    if abs(mean) <= T_LIMIT * error:
         return "not shown"
     return "holds" if mean > 0 else "does not hold"
 
@@ -95,18 +94,12 @@ def _check_claims(answer: Any) -> str:
         raise Problem(f"{unknown[0]!r}, which is not an option", "Use one of the three strings.")
 
     results = stored("lesson07")["threads"]
-    correct = {}
-    legacy = {}
-    for claim, (threads, *methods) in CLAIMS.items():
-        larger, smaller = (results[threads][method]["rates"] for method in methods)
-        correct[claim] = _paired_test(larger, smaller)
-        legacy[claim] = _paired_test(larger, smaller, LEGACY_T_LIMIT)
-    wrong = [claim for claim in CLAIMS if answer[claim] not in (correct[claim], legacy[claim])]
+    wrong = [
+        claim
+        for claim, (threads, *methods) in CLAIMS.items()
+        if answer[claim] != _paired_test(*(results[threads][method]["rates"] for method in methods))
+    ]
     yours = f"{len(CLAIMS) - len(wrong)} of {len(CLAIMS)} are correct"
-    for claim in CLAIMS:
-        if claim not in wrong and answer[claim] != correct[claim]:
-            yours += f" ({claim} with a threshold of two standard errors; with {T_LIMIT}, it is not shown)"
-
     if not wrong:
         return yours
 

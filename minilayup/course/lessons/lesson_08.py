@@ -1,4 +1,4 @@
-"""A toy task and exercise checks for lesson 08: gossip."""
+"""Exercise checks for lesson 08: gossip."""
 
 from __future__ import annotations
 
@@ -6,39 +6,10 @@ import random
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-import torch
-from torch import Tensor, nn
-
-from ...task import Task
 from ...topology import peers_of
 from ..exercise import Asked, Exercise, has_length
 from ..figures.gossip_steps import Gossip, exchanges_to_agree
 from .checking import Problem, expects, format_near, require_number
-
-# -- Experiments -------------------------------------------------------------------------------------------------------
-
-
-def _zero_model() -> nn.Module:
-    model = nn.Linear(1, 1, bias=False)
-    nn.init.zeros_(model.weight)
-    return model
-
-
-def _quadratic_loss(module: nn.Module, batch: tuple[Tensor, Tensor]) -> Tensor:
-    """Return half the mean squared distance between the model's single weight and the batch's targets."""
-    targets = batch[0]
-    weight: Tensor = module(torch.ones_like(targets))
-    return (weight - targets).square().mean() / 2
-
-
-def tug_of_war(workers: int) -> Task:
-    """Return a task whose single weight converges to worker 0's share of the averaged model.
-
-    The weight starts at 0. The samples of worker 0 pull it toward 1, and those of all other workers toward 0.
-    """
-    owner = torch.arange(workers).repeat_interleave(100)  # Serves as the label, by which shards are sorted.
-    samples = (owner == 0).float()[:, None], owner
-    return Task(_zero_model, samples, samples, _quadratic_loss, name="tug of war", skew=1.0)
 
 
 # -- 08.1 --------------------------------------------------------------------------------------------------------------

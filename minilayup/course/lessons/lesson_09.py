@@ -6,7 +6,7 @@ import random
 from statistics import fmean
 from typing import Any
 
-from ...experiments import theory
+from ... import theory
 from ...experiments.comparison import format_count
 from ...methods import Method
 from ...runtime.run import Diverged

@@ -1,4 +1,4 @@
-"""Benchmark settings and exercise checks for lesson 11: a language model."""
+"""Exercise checks for lesson 11: a language model."""
 
 from __future__ import annotations
 
@@ -9,26 +9,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from ...methods import DiLoCo, LayUp, LocalSGD, Method, SyncSGD
 from ...runtime.transport import Link
 from ...tasks import language_model_loss
 from ..exercise import Asked, Exercise, is_number
 from .checking import Problem, expects, is_within, require_function, require_numbers
-
-# -- Benchmark settings ------------------------------------------------------------------------------------------------
-WORKERS = 4
-BATCHES = {"gpt": 200, "cnn": 200, "cnn_early": 40}  # Batches per worker.
-SIZES = {"gpt": 8, "cnn": 16, "cnn_early": 16}  # Samples per batch.
-METHODS: dict[str, Method] = {
-    "sync": SyncSGD(WORKERS),
-    "local5": LocalSGD(WORKERS, steps=5),
-    "local20": LocalSGD(WORKERS, steps=20),
-    "diloco20": DiLoCo(WORKERS, steps=20),
-    "layup": LayUp(WORKERS),
-    "layup_push": LayUp(WORKERS, exchange="push-sum"),
-    "layup_rare": LayUp(WORKERS, probability=0.05),
-    "alone": LayUp(WORKERS, probability=0),
-}
 
 
 # -- 11.1 --------------------------------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from ...experiments import theory
+from ... import theory
 from ..exercise import Asked, Exercise, Mistake, Verdict, explain_error, is_number, to_builtin
 from .checking import Problem, expects, flatten, in_case, is_within, require_function
 

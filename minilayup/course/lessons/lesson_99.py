@@ -56,8 +56,7 @@ def _check_seed_count(answer: Any, claimed: float, true: float, deviation: float
 MIN_SEEDS = 3
 MAX_SEEDS = 8
 FIRST_SEED = 1000  # The check uses its own seeds, so cherry-picking seeds does not help.
-# {key in the answer: verdict}. Earlier handouts use the verdicts themselves as keys.
-OUTCOMES = {"reached": "holds", "not reached": "does not hold"}
+OUTCOMES = {"reached": "holds", "not reached": "does not hold"}  # {key in the answer: verdict}
 
 
 @expects("one claim whose threshold is reached under one condition and not reached under another")
@@ -67,12 +66,12 @@ def _check_two_conditions(answer: Any) -> str:
     The answer is a dict that maps "reached" and "not reached" to two `Claim` objects, which may differ only in
     condition and seeds. It passes if runs with unseen seeds give both predicted outcomes.
     """
-    if not isinstance(answer, dict) or set(answer) not in (set(OUTCOMES), set(OUTCOMES.values())):
+    if not isinstance(answer, dict) or set(answer) != set(OUTCOMES):
         raise Problem(f"{answer!r}", 'Give {"reached": Claim(…), "not reached": Claim(…)}.')
     if not all(isinstance(claim, Claim) for claim in answer.values()):
         raise Problem(f"{answer!r}", "Both values must be claims. Create them with claims.Claim(…).")
 
-    by_verdict = {str(OUTCOMES.get(key, key)): claim for key, claim in answer.items()}
+    by_verdict = {OUTCOMES[key]: claim for key, claim in answer.items()}
     first, second = by_verdict.values()
     if replace(first, condition=second.condition, seeds=second.seeds) != second:
         hint = "Only the condition and the seeds may differ. Another threshold, metric or method makes another claim."

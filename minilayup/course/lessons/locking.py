@@ -57,10 +57,6 @@ class Lock:
         if error_type is None:  # An exception ends the trial, and a release would hide who waits in a deadlock.
             self.release()
 
-    # Earlier handouts use these names.
-    take = acquire
-    give = release
-
 
 Update = Callable[..., Any]  # (i, j, w, locks, compute)
 MAX_LINES = 20_000  # Lines a worker may execute in one schedule. A correct answer needs a few hundred.

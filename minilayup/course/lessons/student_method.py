@@ -1,4 +1,4 @@
-"""A training method defined by a student's function, and its comparison with synchronous SGD on the virtual clock."""
+"""A training method defined by a student's function, and its run with a straggler on the virtual clock."""
 
 from __future__ import annotations
 
@@ -7,13 +7,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from ...methods import Method, SyncSGD
+from ...methods import Method
 from ...methods.base import create_programs, create_replicas
 from ...runtime.replica import Replica
 from ...runtime.results.result import Result
 from ...runtime.run import Run
 from ...runtime.threads import Program, ProgramError
-from ..curves import Curves
 from ..resources import small_task
 from .checking import simulate
 
@@ -74,22 +73,3 @@ def train_with_straggler(
         raise error.__cause__ or error from None  # The original exception points to the student's line.
     finally:
         random.setstate(rng_state)
-
-
-class AgainstSync(Curves):
-    """A chart of test accuracy against virtual time, for a student's method and for synchronous SGD.
-
-    Args:
-        work: The student's training loop. See `StudentMethod`.
-        slow: The slowdown factor of worker 3.
-        seconds: The duration of each run in virtual seconds.
-    """
-
-    def __init__(self, work: Work, slow: float = SLOW, seconds: float = SECONDS) -> None:
-        self.slow = slow
-        self.runs = {
-            "your LayUp": train_with_straggler(StudentMethod(work), seconds, slow=slow),
-            "synchronous SGD": train_with_straggler(SyncSGD(WORKERS), seconds, slow=slow),
-        }
-        curves = {name: result.curve("seconds") for name, result in self.runs.items()}
-        super().__init__(curves, "virtual s", f"Worker 3 is {slow:g} times slower.")

@@ -19,7 +19,6 @@ from urllib.parse import quote, unquote, urlsplit
 
 from markdown_it.token import Token
 
-from ..._compat.figures.figure import Figure
 from ...errors import ArgumentError
 from .. import figures
 from ..bundled import locate, shipped_notebooks
@@ -32,7 +31,7 @@ from .downloads import find_previous_downloads, prepare_downloads, render_links
 from .markdown import extract_text, render_code, render_markdown
 from .outputs import Output, render_outputs, run_notebook
 from .sanitizer import LinkResolver
-from .templates import GENERATOR_TAG, LessonPage, render_chart, render_figure, render_index, render_lesson
+from .templates import GENERATOR_TAG, LessonPage, render_figure, render_index, render_lesson
 
 FOLDER = Path(__file__).parent
 GLOSSARY_PAGE = "glossary.html"
@@ -155,7 +154,7 @@ def _find_previous_pages(folder: Path) -> set[Path]:
     if not folder.is_dir():
         raise ArgumentError(f"folder={str(folder)!r} is a file. Choose another name.")
 
-    pages = {path for path in folder.glob("*.html") if GENERATOR_TAG in path.read_text("utf-8", errors="replace")}
+    pages = {path for path in folder.glob("*.html") if GENERATOR_TAG.encode() in path.read_bytes()}
     if any(folder.iterdir()) and folder / "index.html" not in pages:
         raise ArgumentError(f"folder={str(folder)!r} is not empty and is not a previous site. Choose another folder.")
     return pages
@@ -163,14 +162,17 @@ def _find_previous_pages(folder: Path) -> set[Path]:
 
 def _read_questions(readme: Path) -> dict[str, str]:
     """Map notebook file names to their lead questions, using the lesson table in the README if there is one."""
-    text = readme.read_text(encoding="utf-8", errors="replace") if readme.is_file() else ""
+    try:
+        text = readme.read_text(encoding="utf-8") if readme.is_file() else ""
+    except UnicodeDecodeError:
+        raise ArgumentError(f"{str(readme)!r} is not a UTF-8 text file. Save it with the encoding UTF-8.") from None
     return {unquote(name): question.strip() for name, question in README_ROW.findall(text)}
 
 
 def _convert_notebook(file: Path, origin: Origin, on_run: Callable[[Path], None] | None) -> LessonPage:
     """Convert a notebook to a lesson page, running it first if ``on_run`` is given."""
     try:
-        raw_cells = json.loads(file.read_text(encoding="utf-8"))["cells"]
+        raw_cells = json.loads(file.read_bytes())["cells"]
         # Emptied instead of removed, so that error messages count cells as the notebook does.
         raw_cells = [{**cell, "source": ""} if is_generated(cell) else cell for cell in raw_cells]
         cells = [_Cell(cell["cell_type"], source(cell), str(cell.get("id", ""))) for cell in raw_cells]
@@ -206,7 +208,6 @@ def _render_cells(
     cell_figures = [_create_figure(cell.text) if cell.type == "code" else None for cell in cells]
     first_figure = next(filter(None, cell_figures), None)
     lesson.has_timeline = any(isinstance(figure, LayUpTimeline) for figure in cell_figures)
-    preview = ""
     deferred_setup = ""  # The setup cell moves below the first figure, so that readers reach the figure sooner.
     needs_exercise_notice = True
     needs_hardware_notice = True
@@ -220,11 +221,8 @@ def _render_cells(
         is_after_figure = any(cell_figures[:index])
 
         if cell.type == "markdown":
-            # The preview image moves into the first chart. A browser figure makes it redundant.
-            if index == 0 and first_figure and (image := PREVIEW_IMAGE.search(text)):
-                if isinstance(first_figure, Figure):
-                    preview, _ = render_markdown(image[0], resolve)
-                text = text.replace(image[0], "")
+            if index == 0 and first_figure:  # The figure makes its preview image redundant.
+                text = PREVIEW_IMAGE.sub("", text, count=1)
 
             markup, tokens = render_markdown(text, resolve)
             if index == 0:
@@ -235,11 +233,8 @@ def _render_cells(
             yield markup
         elif cell.type != "code" or not text.strip():
             continue
-        elif isinstance(figure, Living):
-            yield render_figure(figure, f"figure-{index}")
         elif figure is not None:
-            yield render_chart(figure, preview)
-            preview = ""
+            yield render_figure(figure, f"figure-{index}")
         elif first_figure and not (is_after_figure or deferred_setup) and cell.is_setup:
             deferred_setup = COLLAPSED_SETUP.format(render_code(text))
         elif CHECK_CALL.match(text):
@@ -299,7 +294,7 @@ def _has_output(code: str) -> bool:
     return any(isinstance(node, ast.Call) and ast.unparse(node.func) == "print" for node in ast.walk(tree))
 
 
-def _create_figure(code: str) -> Living | Figure | None:
+def _create_figure(code: str) -> Living | None:
     """Create the figure that a cell displays, or return None unless it displays one with only literal arguments."""
     try:
         *statements, last = ast.parse(code).body
@@ -307,7 +302,7 @@ def _create_figure(code: str) -> Living | Figure | None:
         return None
 
     expression = last.value if isinstance(last, ast.Expr) else None
-    if isinstance(expression, ast.Name):  # For example, `lab = figures.StalenessLab()` followed by `lab`.
+    if isinstance(expression, ast.Name):  # For example, `race = figures.Race()` followed by `race`.
         variables = {ast.unparse(node.targets[0]): node.value for node in statements if isinstance(node, ast.Assign)}
         expression = variables.get(expression.id)
     if not isinstance(expression, ast.Call):
@@ -315,7 +310,7 @@ def _create_figure(code: str) -> Living | Figure | None:
 
     module, _, name = ast.unparse(expression.func).partition(".")
     figure_class = getattr(figures, name, None) if module == "figures" else None
-    if not (isinstance(figure_class, type) and issubclass(figure_class, (Living, Figure))):
+    if not (isinstance(figure_class, type) and issubclass(figure_class, Living)):
         return None
 
     try:
@@ -323,8 +318,7 @@ def _create_figure(code: str) -> Living | Figure | None:
         kwargs = {str(keyword.arg): ast.literal_eval(keyword.value) for keyword in expression.keywords}
     except ValueError:  # An argument exists only in a running kernel.
         return None
-    figure: Living | Figure = figure_class(*args, **kwargs)
-    return figure
+    return figure_class(*args, **kwargs)
 
 
 def _resolve_link(target: str, file: Path, origin: Origin, images: dict[str, Path]) -> str | None:

@@ -20,7 +20,7 @@ def prepare_downloads(files: Sequence[Path], origin: Origin, is_original: bool) 
     names = [file.name for file in files]
     downloads = dict(origin.files)
     for file in files:
-        document = json.loads(file.read_text("utf-8"))
+        document = json.loads(file.read_bytes())
         make_standalone(document, file, origin, names, is_original)
         document["metadata"][MARKER] = True
         document["metadata"].pop("widgets", None)

@@ -16,7 +16,6 @@ from pygments.lexers import PythonLexer
 
 from ..notebook import COMMENT
 from .sanitizer import LinkResolver, sanitize
-from .sanitizer import sanitize_html as sanitize_html  # Earlier releases had it in this module.
 
 FORMULA_START = '<span class="math '
 FORMULA_MODES = {"math_inline": "inline", "math_inline_double": "display", "math_block": "display"}  # By token type.

@@ -1,4 +1,4 @@
-"""HTML templates for lesson pages, the lesson index and static charts."""
+"""HTML templates for lesson pages and the lesson index."""
 
 from __future__ import annotations
 
@@ -8,10 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ..._compat.figures.controls import Number
-from ..._compat.figures.figure import Figure
 from ..figures import LayUpTimeline, Living
-from ..figures.browser import to_classic_script
 from .markdown import FORMULA_START, protect_units
 
 GENERATOR_TAG = '<meta name="generator" content="minilayup">'  # Identifies pages that a rebuild may replace.
@@ -73,31 +70,6 @@ HOSTED_NOTICE = """<p>To work in a browser instead, use the Colab and Kaggle lin
 cell installs minilayup. On Kaggle, turn on <em>Internet</em> in the notebook’s settings before you run it.</p>
 """
 
-PREDICTION_SCRIPT = (
-    f"<script>\n{to_classic_script('meaning')}"
-    + """
-for (const chart of document.querySelectorAll(".chart")) {
-  const form = chart.querySelector("form");
-  const details = chart.querySelector("details");
-  const prediction = form.elements.prediction;
-  const formatPrediction = () => prediction.value + form.dataset.unit;
-  const updateLabel = () => { if (form.elements.shown) form.elements.shown.value = formatPrediction(); };
-  form.hidden = false;
-  form.addEventListener("input", updateLabel);
-  form.addEventListener("submit", (event) => {
-    event.preventDefault();
-    chart.querySelector(".verdict").textContent = `You predicted ${formatPrediction()}; the answer`;
-    details.open = true;
-  });
-  details.addEventListener("toggle", () => { // Expand the lesson's explanation together with the answer.
-    if (details.open) openMeaning(chart);
-  });
-  updateLabel();
-}
-</script>
-"""
-)
-
 
 @dataclass
 class LessonPage:
@@ -130,10 +102,6 @@ class LessonPage:
 def render_lesson(lesson: LessonPage, previous: LessonPage | None, following: LessonPage | None) -> str:
     """Render a complete lesson page with links to the previous and next lessons."""
     links = _render_link(previous, "prev", "Previous") + _render_link(following, "next", "Next")
-    body = lesson.body
-    if 'class="chart"' in body:
-        body += PREDICTION_SCRIPT
-
     return PAGE.format(
         icon=ICON,
         title=_escape(f"{lesson.title} · minilayup"),
@@ -141,7 +109,7 @@ def render_lesson(lesson: LessonPage, previous: LessonPage | None, following: Le
         generator=GENERATOR_TAG,
         head=MATH_HEAD if lesson.has_formulas else "",
         header=f'<header><a href="index.html">All lessons</a>{lesson.links}</header>\n',
-        body=body,
+        body=lesson.body,
         footer=f'<footer><nav aria-label="Lessons">\n{links}</nav></footer>\n',
     )
 
@@ -179,44 +147,6 @@ def render_index(lessons: Sequence[LessonPage], home: str) -> str:
 def render_figure(figure: Living, element_id: str) -> str:
     """Render a browser figure with a fixed element ID, which keeps builds reproducible."""
     return RANDOM_FIGURE_ID.sub(element_id, figure.page()) + "\n"
-
-
-def render_chart(figure: Figure, preview: str = "") -> str:
-    """Render a Matplotlib chart statically, as a prediction form followed by the collapsed answer and plot.
-
-    Args:
-        figure: The chart. Its controls are set to the case that its question asks about.
-        preview: HTML for an image that does not reveal the answer, shown until the answer is expanded.
-    """
-    prediction = figure.prediction
-    control = prediction.answer
-    figure.set(**prediction.settings)
-    figure.told = True
-
-    if isinstance(control, Number):
-        widget = (
-            f'<input type="range" name="prediction" min="{control.low}" max="{control.high}" step="{control.step}" '
-            f'value="{control.value}"> <output name="shown"></output>'
-        )
-        unit = f" {control.unit}" if control.unit else ""
-    else:
-        options = ""
-        for option in control.options:
-            selected = " selected" if option == control.value else ""
-            options += f"<option{selected}>{_escape(option)}</option>"
-        widget = f'<select name="prediction">{options}</select>'
-        unit = ""
-
-    label = f"<label>{_escape(control.label)} {widget}</label>"
-    return f"""<section class="chart" aria-label="{_escape(figure.title)}">
-<p>{_escape(prediction.question)}</p>
-<form data-unit="{_escape(unit)}" hidden>{label} <button>Submit prediction</button></form>
-<details><summary>The answer</summary>
-<p><span class="verdict">The answer</span> is {_escape(figure.answer())}.</p>
-<figure>{figure.svg()}<figcaption>{_escape(figure.text())}</figcaption></figure>
-</details>
-{preview}</section>
-"""
 
 
 def _render_link(lesson: LessonPage | None, rel: str, label: str) -> str:

@@ -77,10 +77,6 @@ class Network:
         for end, device in ((self.hosts[host], "eth0"), (self._switch, f"port{host}")):
             _configure(end, f"tc qdisc replace dev {device} root {limit}")
 
-    def unplug(self, host: int) -> None:
-        """Silently drop all further traffic to and from a simulated host."""
-        _configure(self._switch, f"ip link set port{host} down")
-
     def close(self) -> None:
         """Kill the processes of all simulated hosts."""
         for process in (*self.hosts, self._switch):

@@ -12,16 +12,13 @@ import json
 import math
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
 from itertools import product
-from typing import Any
 
 import torch
 
-from ...course.lesson import LESSONS
 from ...errors import choose, positive_int
 from ...methods import SGD, LayUp, Method
 from ...runtime.budget import Batch
@@ -59,7 +56,6 @@ BATCHES = {"mlp": 40, "cnn": 25, "gpt": 4}  # Per timing of a training loop.
 STEP_BOUNDS = {"mlp": 1.00, "cnn": 1.02, "gpt": 1.02}
 GOSSIP_BOUNDS = {"mlp": 0.90, "cnn": 0.95, "gpt": 0.95}
 CALLS = list(product(("memory", "cpu"), CALL_METHODS))
-CHART_LESSONS = [lesson for lesson in LESSONS if lesson not in ("12", "13")]  # These never had a Matplotlib figure.
 
 
 def make_layerwise_loop(task: Task, batches: list[Batch], clock: Clock, trace: bool) -> Timed:
@@ -163,28 +159,6 @@ def measure_import(pairs: int, tiny: bool = False) -> BenchmarkResult:
     return BenchmarkResult.of("import", "CPU time: import minilayup / import torch", values, 1.10)
 
 
-def measure_redraw(lesson: str, pairs: int, tiny: bool = False) -> BenchmarkResult:
-    """Measure the CPU milliseconds to redraw a retired chart after a control changes, with an empty cache."""
-    from ..._compat.figures.by_lesson import FIGURES  # Only this benchmark needs matplotlib.
-
-    make_chart: Callable[[], Any] = FIGURES[lesson]  # The constructors differ, but all their arguments are optional.
-    chart = make_chart()
-    name, control = next(iter(chart.controls.items()))
-    values = control.samples[:1] if tiny else control.samples * max(1, pairs // 5)
-
-    milliseconds = []
-    for value in values:
-        chart.forget()
-        start = time.process_time()
-        chart.set(**{name: value})
-        chart.svg()
-        milliseconds.append(1e3 * (time.process_time() - start))
-
-    training = ", including training on the virtual clock" if chart.trains else ""
-    description = f"ms to redraw {type(chart).__name__} after a control changes{training} (absolute)"
-    return BenchmarkResult.of(f"picture-{lesson}", description, milliseconds, 500.0 if chart.trains else 60.0)
-
-
 BENCHMARKS: dict[str, Callable[[int, bool], BenchmarkResult]] = {
     **{f"step-{model}": partial(measure_step, model) for model in MODELS},
     **{f"layup-{model}": partial(measure_gossip, model) for model in MODELS},
@@ -212,7 +186,6 @@ BENCHMARKS: dict[str, Callable[[int, bool], BenchmarkResult]] = {
     "virtual-rate": measure_virtual_rate,
     "virtual-scale": measure_virtual_scaling,
     "import": measure_import,
-    **{f"picture-{lesson}": partial(measure_redraw, lesson) for lesson in CHART_LESSONS},
 }
 
 
@@ -224,8 +197,7 @@ def run_all(
     Args:
         pairs: Number of paired timings per benchmark. Slow benchmarks use fewer.
         only: Run only the benchmarks whose name contains this text. Those with a 1 GB model need about 8 GB of
-            memory, and run only if the text starts with "1gb". Without a text, the "picture-" benchmarks of retired
-            figures are also left out.
+            memory, and run only if the text starts with "1gb".
         progress: Called with each benchmark's name before it runs.
         tiny: Use minimal workloads as a smoke test. The timings are then meaningless.
 
@@ -233,10 +205,7 @@ def run_all(
         ArgumentError: If ``pairs`` is not a positive integer or no name contains ``only``.
     """
     positive_int("pairs", pairs)
-    if only:
-        names = [name for name in BENCHMARKS if only in name]
-    else:
-        names = [name for name in BENCHMARKS if not name.startswith("picture-")]
+    names = [name for name in BENCHMARKS if not only or only in name]
     if only is None or not only.startswith("1gb"):
         names = [name for name in names if not name.startswith("1gb")]
     if not names:

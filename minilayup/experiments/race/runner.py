@@ -18,7 +18,7 @@ from ...data.datasets import shipped_folder
 from ...errors import ArgumentError, choose, positive_int
 from ...methods import PDASGD, SGD, Hogwild, LayUp, Method, SyncSGD
 from ...rules import SGD as SGDRule
-from ...rules import Cosine, Rule, WarmUp
+from ...rules import Cosine, WarmUp
 from ...runtime.engines.devices import check_devices
 from ...runtime.engines.in_process import Threads, Virtual
 from ...runtime.results.serialization import machine_info
@@ -75,12 +75,6 @@ def contestants(workers: int) -> dict[str, Method]:
 def make_schedule(samples: int) -> WarmUp:
     """Return the schedule of a race of ``samples`` samples. Its decay shortens the time at an unstable rate."""
     return WarmUp(WARM_UP, then=Cosine(max(1, samples - WARM_UP)))
-
-
-def tuned_rates(workers: int, condition: str) -> tuple[dict[str, Rule], str]:
-    """Return the tuned optimizer of each method, and a table note. See `read_tuned` for the arguments."""
-    tuned, note = read_tuned(shipped_folder() / RATES, contestants(workers), workers, condition)
-    return {name: rule for name, (_, rule) in tuned.items()}, note
 
 
 def run_race(

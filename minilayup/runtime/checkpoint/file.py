@@ -25,8 +25,6 @@ from torch import Tensor, nn
 
 from ...errors import ArgumentError, DataError
 
-__all__ = ["FORMAT", "random_state", "read", "set_random_state", "write"]
-
 FORMAT = 2
 FORMAT_1_MAGIC = b"minilayup-run\r\n\x1a"
 FORMAT_1_HEADER_BYTES = 60

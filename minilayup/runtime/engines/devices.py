@@ -22,21 +22,13 @@ UNINSTALL = "pip uninstall -y torch torchvision"  # Otherwise pip keeps another 
 WHEELS = "https://download.pytorch.org/whl"
 
 
-def check_devices(
-    devices: Sequence[str] | None,
-    virtual: bool,
-    threads: int = 1,
-    workers: int | None = None,
-    replicas: int | None = None,
-) -> list[torch.device]:
+def check_devices(devices: Sequence[str] | None, virtual: bool, threads: int = 1) -> list[torch.device]:
     """Resolve device names and check that one run can use the devices together.
 
     Args:
         devices: Device names, or None for the CPU. A name may be repeated.
         virtual: Whether the run uses the virtual clock, which supports only the CPU.
         threads: Number of training threads on this node.
-        workers: Number of workers, if known. Every device needs at least one.
-        replicas: Number of replicas, if known. A replica that workers share cannot span devices.
 
     Returns:
         The devices. Worker ``w`` uses the one at index ``w % len(devices)``.
@@ -47,10 +39,7 @@ def check_devices(
     resolved = _parse_devices(devices)
     if threads > 1:
         reject_mps(resolved[0], f"{threads} threads")
-    resolved = [_resolve_device(device, virtual) for device in resolved]
-    if problem := _describe_extra_devices(resolved, workers, replicas):
-        raise ArgumentError(f"{problem} Remove the extra devices.")
-    return resolved
+    return [_resolve_device(device, virtual) for device in resolved]
 
 
 def select_devices(
@@ -147,7 +136,7 @@ def _describe_unused_devices(devices: list[torch.device], method: Method) -> str
     return _describe_extra_devices(devices, max(method.workers, method.max_devices), shared_replicas)
 
 
-def _describe_extra_devices(devices: list[torch.device], workers: int | None, replicas: int | None) -> str | None:
+def _describe_extra_devices(devices: list[torch.device], workers: int, replicas: int | None) -> str | None:
     """Explain why there are more devices than workers or replicas, or return None if there are not."""
     names = [str(device) for device in devices]
     if replicas is not None and len(set(devices)) > replicas:
@@ -155,7 +144,7 @@ def _describe_extra_devices(devices: list[torch.device], workers: int | None, re
             f"devices={names} lists too many devices. The threads of this method share {replicas} replica(s), and a "
             "replica cannot span devices."
         )
-    if workers is not None and len(devices) > workers:
+    if len(devices) > workers:
         return f"devices={names} lists {len(devices)} devices for {workers} worker(s)."
     return None
 

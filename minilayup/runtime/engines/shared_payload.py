@@ -135,13 +135,6 @@ def _as_bytes(storage: UntypedStorage) -> Tensor:
     return torch.empty(0, dtype=torch.uint8).set_(storage)
 
 
-def pickle_without_tensors(obj: Any) -> bytes:
-    """Pickle an object as `SharedPayload` does, but discard the tensor data. Pickle's exceptions propagate."""
-    file = io.BytesIO()
-    PayloadPickler(file).dump(obj)
-    return file.getvalue()
-
-
 class PayloadPickler(CodePickler):
     """A pickler that collects CPU storages and GPU tensors instead of serializing them.
 

@@ -15,9 +15,7 @@ from torch import Tensor
 from ...core import gpu as core
 from ..budget import Batch
 from ..view import View
-from .streams import SideStreams, Streams, get_device_module, record_completion, synchronize
-
-__all__ = ["GPU", "GPUView", "Launches", "SideStreams", "synchronize"]
+from .streams import SideStreams, Streams, get_device_module, record_completion
 
 
 class Launches:
@@ -128,6 +126,3 @@ class GPUView(core.GPUView, View):
             return sum(copy.item() for copy in copies) / len(copies)
 
         return read_loss
-
-
-GPU = GPUView  # the name that notebooks of earlier releases use

@@ -18,7 +18,7 @@ from ..results.result import Point, Result
 from ..run import Run
 from .evaluation import RankEvaluator
 from .mesh import Mesh
-from .serialization import list_weights, pack, unpack  # noqa: F401  Releases 0.1 and 0.2 defined the last two here.
+from .serialization import list_weights
 
 LOCAL_RESULT_FIELDS = ("model", "trace", "state", "settings")  # Each rank fills in these fields itself.
 

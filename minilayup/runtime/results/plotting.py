@@ -14,7 +14,6 @@ from typing import Any
 import matplotlib
 from matplotlib.axes import Axes
 from matplotlib.collections import PolyCollection
-from matplotlib.colors import to_rgb
 from matplotlib.figure import Figure as Canvas
 from matplotlib.lines import Line2D
 
@@ -29,13 +28,12 @@ COLORS = ["#0072B2", "#D55E00", "#009E73", "#CC79A7", "#7F7F7F"]
 MARKERS = ["o", "s", "^", "D", "v"]
 DASHES: list[Any] = ["-", "--", "-.", ":", (0, (5, 1))]
 STYLES = list(zip(COLORS, MARKERS, DASHES))
-HATCHES = ["///", "", "|||", "\\\\\\", "xxx"]
 
 # Matplotlib's settings are global, and a live figure draws from a background thread.
 DRAW_LOCK = threading.RLock()
 
 PIXELS_PER_INCH = 96  # In CSS.
-BACKGROUNDS = {"light": "#ffffff", "dark": "#111111"}  # Output backgrounds of JupyterLab's two themes.
+BACKGROUND = "#ffffff"  # Of images that cannot follow the page's theme.
 
 # Jupyter's sanitizer removes SVG tags from untrusted notebooks, but keeps their text and all HTML tags. A browser never
 # draws the image in <desc>, and ignores the style of <a> in SVG. Once sanitized, the image appears and the text hides.
@@ -79,9 +77,9 @@ def canvas(width: float = 7.2, height: float = 3.6) -> Canvas:
     return Canvas(figsize=(width, height))
 
 
-def render(figure: Canvas, label: str, prefix: str = "m", upper: float = 1.0) -> str:
+def render(figure: Canvas, label: str, prefix: str = "m") -> str:
     """Render a figure like `render_svg`. In a Jupyter kernel, embed an image that untrusted notebooks show instead."""
-    svg = render_svg(figure, label, prefix, upper)
+    svg = render_svg(figure, label, prefix)
     if not is_in_kernel():
         return svg
 
@@ -99,7 +97,7 @@ def render_png(figure: Canvas) -> bytes:
     """Render a figure as a PNG with a white background, with one pixel per CSS pixel."""
     buffer = io.BytesIO()
     with use_style():
-        figure.savefig(buffer, format="png", dpi=PIXELS_PER_INCH, facecolor=BACKGROUNDS["light"])
+        figure.savefig(buffer, format="png", dpi=PIXELS_PER_INCH, facecolor=BACKGROUND)
     return buffer.getvalue()
 
 
@@ -108,20 +106,14 @@ def get_pixel_width(figure: Canvas) -> int:
     return round(figure.get_figwidth() * PIXELS_PER_INCH)
 
 
-def render_svg(figure: Canvas, label: str, prefix: str = "m", upper: float = 1.0) -> str:
+def render_svg(figure: Canvas, label: str, prefix: str = "m") -> str:
     """Render a figure as inline SVG that inherits the page's text color.
 
     Args:
         figure: The Matplotlib figure.
         label: Description for screen readers.
         prefix: Prefix for all element IDs, so that the clip paths of two plots on one page do not collide.
-        upper: Fraction of the figure's height to show, measured from the top.
     """
-
-    def crop(view_box: re.Match[str]) -> str:
-        width, height = view_box.groups()
-        return f'viewBox="0 0 {width} {float(height) * upper:g}"'
-
     buffer = io.StringIO()
     with use_style():
         figure.savefig(buffer, format="svg", metadata={"Date": None, "Creator": None})
@@ -130,7 +122,6 @@ def render_svg(figure: Canvas, label: str, prefix: str = "m", upper: float = 1.0
     svg = re.sub(r"<metadata>.*?</metadata>", "", text[text.index("<svg") :], flags=re.DOTALL)
     svg = re.sub(r'(\bid="|url\(#|href="#)', rf"\1{prefix}-", svg)
     svg = svg.replace(INK, "currentColor")
-    svg = re.sub(r'viewBox="0 0 ([\d.]+) ([\d.]+)"', crop, svg, count=1)
 
     # Replace the fixed size with CSS, so that the plot shrinks on narrow pages.
     svg = re.sub(r'(<svg [^>]*?)width="[\d.]+pt" height="[\d.]+pt"', r"\1", svg, count=1)
@@ -145,7 +136,7 @@ def to_standalone(svg: str) -> str:
         raise ValueError("The SVG has no viewBox attribute. Pass the output of plotting.render().")
 
     _, _, width, height = view_box[1].split()
-    background = f'<rect width="{width}" height="{height}" fill="{BACKGROUNDS["light"]}"/>'
+    background = f'<rect width="{width}" height="{height}" fill="{BACKGROUND}"/>'
     svg = svg.replace("currentColor", "#1b1b1b")
     content_start = svg.index(">") + 1
     return svg[:content_start] + background + svg[content_start:] + "\n"
@@ -177,14 +168,3 @@ def to_rectangles(spans: Spans, height: float) -> list[list[Position]]:
         top = row + height / 2
         rectangles.append([(start, bottom), (start, top), (end, top), (end, bottom)])
     return rectangles
-
-
-def contrast(color: str, background: str) -> float:
-    """Return the WCAG 2 contrast ratio, from 1 to 21, of two colors given as "#rrggbb"."""
-
-    def luminance(text: str) -> float:
-        r, g, b = (c / 12.92 if c <= 0.04045 else ((c + 0.055) / 1.055) ** 2.4 for c in to_rgb(text))
-        return 0.2126 * r + 0.7152 * g + 0.0722 * b
-
-    lighter, darker = sorted((luminance(color), luminance(background)), reverse=True)
-    return (lighter + 0.05) / (darker + 0.05)

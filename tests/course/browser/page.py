@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -21,29 +20,14 @@ from tests.course.browser.scripts import (
     NOT_RUN,
     OPENED,
     OUTPUTS,
-    REDRAW_COUNTS,
-    RELEASED,
     RUN,
-    STATE,
-    STATUS,
     TEXT_COLORS,
     TRACEBACKS,
-    WATCH_REDRAWS,
 )
 
 SCREENSHOT_DIR = os.environ.get("MINILAYUP_SCREENSHOTS")
 WINDOW = {"width": 1280, "height": 900}
 POLL_MS = 100  # By default, Playwright makes the browser draw every frame while it waits.
-KEYS = {
-    "spinbutton": ("ArrowUp", "ArrowDown"),
-    "slider": ("ArrowRight", "ArrowLeft"),
-    "combobox": ("ArrowDown", "ArrowUp"),
-    "button": ("Enter", "Enter"),
-    "textbox": ("a", "b"),
-    "checkbox": ("Space", "Space"),
-    "radio": ("ArrowDown", "ArrowUp"),
-}
-"""The keys that move a control forward and back, by ARIA role."""
 
 
 class Notebook:
@@ -127,81 +111,13 @@ class Notebook:
 
     @property
     def figures(self) -> list[Any]:
-        """Locators of the matplotlib figures."""
+        """Locators of the widgets."""
         return self.page.locator(".minilayup-figure").all()
 
     @property
     def browser_figures(self) -> list[Any]:
         """Locators of the browser figures."""
         return self.page.locator(BROWSER_FIGURE).all()
-
-    def submit_predictions(self) -> None:
-        """Submit each matplotlib figure's prediction with the keyboard, and record its initial state."""
-        for figure in self.figures:
-            figure.get_by_role("button", name="Submit prediction", exact=True).press("Enter")
-            figure.locator(STATUS).wait_for(state="attached")
-            self.wait_until_idle()
-            figure.get_by_role("button", name="Reset", exact=True).press("Enter")  # Undo the question's settings.
-            self.wait_until_idle()
-            figure.evaluate("(figure, state) => { figure.dataset.start = figure.querySelector(state).value; }", STATE)
-
-    def reset(self, figure: Any) -> None:
-        """Press a figure's Reset button and check that it returns to its initial state."""
-        figure.get_by_role("button", name="Reset", exact=True).press("Enter")
-        self.wait_until_idle()
-        state = self._read_value(figure, STATE)
-        initial = figure.get_attribute("data-start")
-        assert state == initial, f"{self.name}: Reset leads to {state!r} instead of {initial!r}"
-
-    def get_controls(self, figure: Any) -> list[list[Any]]:
-        """Return the focusable elements of each visible control: a box and a slider, a dropdown, or buttons."""
-        rows = figure.locator(":scope > :last-child > :first-child > :visible")
-        groups = [row.locator("input, select, button, [role=slider]").all() for row in rows.all()]
-        return [[part for part in group if part.is_visible()] for group in groups if group]
-
-    def get_role(self, part: Any) -> str:
-        """Return an element's role in the accessibility tree."""
-        return str(self._query_accessibility(part)[0]["role"]["value"])
-
-    def press(self, figure: Any, part: Any, watched: str) -> None:
-        """Move a control by one key press and check that the element selected by ``watched`` changes."""
-        before = self._read_value(figure, watched)
-        key, back = KEYS[self.get_role(part)]
-        if part.evaluate("part => String(part.ariaValueNow ?? part.value) === (part.ariaValueMax ?? part.max)") or (
-            part.evaluate("part => part.localName === 'select' && part.selectedIndex === part.options.length - 1")
-        ):
-            key = back  # The control is at its maximum.
-
-        part.press(key)
-        self.wait_until_idle()
-        if self._read_value(figure, watched) == before:
-            pytest.fail(f"{self.name}: {key} on {self.describe(part)} does not change the figure's {watched}: {before}")
-
-    def hold(self, figure: Any, part: Any) -> tuple[int, int]:
-        """Hold a control's keys for two seconds, alternating direction. Count all redraws and those after release."""
-        self.reset(figure)
-        self.page.evaluate(WATCH_REDRAWS, figure.element_handle())
-        part.focus()
-
-        keys = KEYS[self.get_role(part)]
-        held = ""
-        n = 0
-        end = time.monotonic() + 2
-        while time.monotonic() < end:
-            key = keys[n // 5 % 2]
-            if held not in ("", key):
-                self.page.keyboard.up(held)
-            self.page.keyboard.down(key)  # Repeated presses without a release simulate key repeat.
-            held = key
-            n = n + 1
-            self.page.wait_for_timeout(30)
-
-        self.page.keyboard.up(held)
-        self.page.evaluate(RELEASED)
-        self.wait_until_idle()
-        images, late = self.page.evaluate(REDRAW_COUNTS)
-        assert images, f"{self.name}: holding {keys} on {self.describe(part)} changes nothing"
-        return images, late
 
     def set_theme(self, name: str) -> None:
         """Switch to JupyterLab's "Light" or "Dark" theme."""
@@ -221,14 +137,6 @@ class Notebook:
     def _wait_for_paint(self) -> None:
         """Wait until the browser has laid the page out and drawn it."""
         self.page.evaluate("() => new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))")
-
-    def _read_value(self, figure: Any, selector: str) -> str:
-        return str(figure.locator(selector).first.evaluate("e => e.value ?? e.textContent"))
-
-    def describe(self, part: Any) -> str:
-        """Describe an element by its accessible role and name."""
-        node = self._query_accessibility(part)[0]
-        return f"the {node['role']['value']} “{node.get('name', {}).get('value', '')}”"
 
     def find_unexecuted_cells(self) -> list[str]:
         """Return a message for each code cell that was not executed."""

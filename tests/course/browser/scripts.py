@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 OUTPUTS = ":is(.jp-OutputArea-output, .jp-RenderedMarkdown)"
-STATUS = ".minilayup-words .widget-html-content"  # A figure's description.
-STATE = ":scope > :last-child > :last-child input"  # The State line, relative to a figure.
 NO_NAME = "Image"  # The name that JupyterLab 4.6 gives an <img> without alt text.
-ANY_FIGURE = ":is(.minilayup-figure, .minilayup-live, .minilayup-living)"
+ANY_FIGURE = ":is(.minilayup-figure, .minilayup-living)"
 BROWSER_FIGURE = ".minilayup-living"
 
 
@@ -51,24 +49,6 @@ TRACEBACKS = """() => [
     text => /Traceback .most recent call last|Javascript Error/.test(text)),
 ]"""
 
-WATCH_REDRAWS = """figure => {
-  const seen = {released: false, redraws: 0, late: 0};
-  seen.observer = new MutationObserver(records => {
-    const drawn = records.flatMap(record => [...record.addedNodes]).filter(
-      node => node instanceof Element && (node.matches('svg') || node.querySelector('svg'))).length;
-    seen.redraws += drawn;
-    if (seen.released) seen.late += drawn;
-  });
-  seen.observer.observe(figure, {childList: true, characterData: true, subtree: true});
-  minilayupTest.seen = seen;
-}"""
-
-RELEASED = "() => { minilayupTest.seen.released = true; }"
-
-REDRAW_COUNTS = """() => {
-  minilayupTest.seen.observer.disconnect();
-  return [minilayupTest.seen.redraws, minilayupTest.seen.late];
-}"""
 
 CLIPPED = """figure => {
   const area = figure.closest('.jp-OutputArea-output').getBoundingClientRect(), faults = [];

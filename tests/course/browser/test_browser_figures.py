@@ -6,12 +6,11 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from colors import contrast
 
 from minilayup.course.figures import LIVING
-from minilayup.runtime.results.plotting import contrast
 from tests.course.browser.lab import Lab
 from tests.course.browser.page import Notebook
-from tests.course.browser.scripts import ANY_FIGURE
 
 pytestmark = [pytest.mark.browser, pytest.mark.timeout(900), pytest.mark.xdist_group("browser_figures")]
 FIGURES = sorted(figure.__name__ for figure in LIVING.values())
@@ -22,35 +21,14 @@ STATE_LINE = ".state input"
 @pytest.fixture(scope="module")
 def gallery(context: Any, lab: Lab) -> Iterator[Notebook]:
     """Run a notebook that displays every browser figure, each still asking for its prediction."""
-    lab.write_notebook("gallery.ipynb", "from minilayup import figures", *(f"figures.{name}()" for name in FIGURES))
+    lab.write_notebook(
+        "gallery.ipynb", "from minilayup.course import figures", *(f"figures.{name}()" for name in FIGURES)
+    )
     with Notebook(context, lab, "gallery.ipynb") as opened:
         opened.page.emulate_media(reduced_motion="reduce")  # Skip animations. test_saved.py plays one.
         opened.run()
         for figure in opened.browser_figures:
             figure.locator("summary").press("Enter")  # Expand the State line.
-        yield opened
-
-
-@pytest.fixture(scope="module")
-def lesson(context: Any, lab: Lab) -> Iterator[Notebook]:
-    """Run a notebook with a browser figure and a chart, each followed by an explanation, and then a widget."""
-    nbformat = pytest.importorskip("nbformat")
-    explanation = (
-        '<details class="meaning"><summary>After your prediction: what it means</summary>\n\nThis.\n\n</details>'
-    )
-    lab.write_notebook(
-        "lesson.ipynb",
-        "from minilayup import figures\nfigures.Race()",
-        nbformat.v4.new_markdown_cell(explanation),
-        "figures.StragglerBench()",
-        nbformat.v4.new_markdown_cell(explanation),
-        "w = figures.Race().widget()\nw",
-        "print(w.state)",
-    )
-    with Notebook(context, lab, "lesson.ipynb") as opened:
-        opened.page.emulate_media(reduced_motion="reduce")
-        opened.run()
-        assert opened.page.locator("details[open]").count() == 0
         yield opened
 
 
@@ -116,20 +94,16 @@ def test_nothing_is_clipped_at_400_percent_zoom(gallery: Notebook) -> None:
         gallery.resize(1280, 900)
 
 
-@pytest.mark.parametrize("index", [0, 1], ids=["browser", "chart"])
-def test_explanation_opens_after_prediction(lesson: Notebook, index: int) -> None:
-    opened = lesson.page.locator("details.meaning").nth(index).and_(lesson.page.locator("[open]"))
-    assert opened.count() == 0
-    figure = lesson.page.locator(ANY_FIGURE).nth(index)
-    figure.get_by_role("button", name="Submit prediction").press("Enter")
-    opened.wait_for()
-
-
-def test_widget_reports_state_to_python(lesson: Notebook) -> None:
-    submit_prediction(lesson.browser_figures[-1])
-    lesson.wait_until_idle()
-    for command in ("move-cursor-down", "run-cell"):
-        lesson.page.evaluate("command => jupyterapp.commands.execute(command)", f"notebook:{command}")
-    lesson.page.get_by_text("Race slow=4 predicted=50", exact=True).wait_for()
-    assert lesson.console_errors == []
-    assert lesson.external_requests == []
+def test_explanation_opens_after_prediction(context: Any, lab: Lab) -> None:
+    explanation = '<details class="meaning"><summary>What it means</summary>\n\nThis.\n\n</details>'
+    markdown = pytest.importorskip("nbformat").v4.new_markdown_cell(explanation)
+    lab.write_notebook("lesson.ipynb", "from minilayup.course import figures\nfigures.Race()", markdown)
+    with Notebook(context, lab, "lesson.ipynb") as lesson:
+        lesson.page.emulate_media(reduced_motion="reduce")
+        lesson.run()
+        opened = lesson.page.locator("details.meaning[open]")
+        assert opened.count() == 0
+        lesson.page.get_by_role("button", name="Submit prediction").press("Enter")
+        opened.wait_for()
+        assert lesson.console_errors == []
+        assert lesson.external_requests == []

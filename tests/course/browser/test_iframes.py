@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import html
+from types import SimpleNamespace
 
 import pytest
 
-from minilayup.course.figures import LIVING, ControlSampler
+from minilayup import SGD
+from minilayup.course.figures import LIVING, TrainingLab
 
 pytestmark = [pytest.mark.browser, pytest.mark.xdist_group("site")]
 
@@ -39,11 +41,16 @@ def test_browser_figure_works_alone_and_follows_theme(show, lesson):
     assert verdict.evaluate("element => getComputedStyle(element).color") == "rgb(213, 213, 213)"
 
 
-def test_every_chart_brings_its_own_script(show, monkeypatch):
+def test_every_widget_brings_its_own_script(show, monkeypatch):
     outputs = []
-    monkeypatch.setattr("IPython.display.display", lambda bundle, **_: outputs.append(bundle["text/html"]))
+
+    def record(bundle, **_):
+        outputs.append(bundle["text/html"])
+        return SimpleNamespace(update=record)
+
+    monkeypatch.setattr("IPython.display.display", record)
     for _ in range(2):
-        ControlSampler()._ipython_display_()
+        TrainingLab(SGD, lr=0.1, samples=64)._ipython_display_()
     chart = '<div class="minilayup-figure minilayup-words"><svg></svg><p class="widget-html-content">Text</p></div>'
     frame = show(chart + outputs[-1])
     assert frame.get_by_role("status").inner_text() == "Text"

@@ -59,9 +59,9 @@ $\unknown <img src=injected.png onerror=alert(1)>$ <span class="math inline">\hr
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Build a site that starts with a lesson with a browser figure and one with a chart."""
+    """Build a site that starts with two lessons that have a figure."""
     folder = tmp_path_factory.mktemp("lessons")
-    for name, figure in (("00_alive", "Race"), ("01_chart", "ControlSampler")):
+    for name, figure in (("00_alive", "Race"), ("01_lanes", "Lanes")):
         cells = [
             {"cell_type": "markdown", "source": f"# {name}\n\nWho waits?"},
             {"cell_type": "code", "source": f"figures.{figure}()"},

@@ -17,32 +17,20 @@ pytestmark = [pytest.mark.browser, pytest.mark.exhaustive, pytest.mark.timeout(9
 SETUP = """
 from IPython.display import HTML
 import minilayup as lu
-from minilayup import course, figures
+from ipywidgets import IntSlider
+from minilayup.course import figures
 from minilayup.runtime.results import plotting
-
-hardware = course.open("00").hardware
-
-def measure(settings):
-    return [hardware.run(lu.SyncSGD(2), f"slowdown {settings['slow']}", slow={0: float(settings["slow"])})]
 """
 PLOT = """
 canvas = plotting.canvas(4, 1.5)
 canvas.subplots().set_title("Text inside the plot")
 HTML(plotting.render(canvas, "An empty plot"))
 """
-CELLS = [
-    SETUP,
-    "figures.Race()",
-    "figures.LaneView()",
-    "figures.LiveRun(lu.tasks.quadratic(), lu.SGD(), seconds=1)",
-    'figures.HardwareLab(figures.Race("Race slow=2"), measure)',
-    PLOT,
-    "figures.Lanes().widget()",
-]
+LAB = 'figures.TrainingLab(lu.Hogwild, lr=0.1, samples=640, workers=IntSlider(1, description="Workers"))'
+CELLS = [SETUP, "figures.Race()", LAB, PLOT]
 WINDOW = {"width": 1280, "height": 4200}  # Tall enough that JupyterLab renders every cell.
 
-# The alt text of the images that replace the widgets, and of the chart after the second run on the hardware.
-IMAGES = ["You predicted", r"live run of SGD\(\)\. SGD", "Lesson 00", "slowdown 2.*slowdown 3", "Lesson 02"]
+IMAGE = "workers 2, lr 0.1: accuracy"  # The alt text of the image that replaces the widget, after its second run.
 
 
 def list_images(page: Any) -> list[str]:
@@ -72,18 +60,13 @@ def saved(context: Any, lab: Lab) -> Path:
         page = notebook.page
         notebook.resize(**WINDOW)
         notebook.run()
-        notebook.submit_predictions()
-
-        live = page.locator(".minilayup-live")
-        live.get_by_role("button", name="Start").click()
-        page.get_by_alt_text(re.compile(IMAGES[1])).wait_for(state="attached")
-
-        hardware = page.locator(".minilayup-hardware")
-        hardware.locator("form.controls input").press("ArrowRight")
-        hardware.get_by_role("button", name="Run on this machine").click()
+        page.get_by_role("slider", name="Workers").press("ArrowRight")
+        notebook.wait_until_idle()
+        page.get_by_role("button", name="Train").click()
+        page.get_by_alt_text(re.compile(IMAGE)).wait_for(state="attached")
         notebook.wait_until_idle()
 
-        check_outputs(page, "live", [IMAGES[3]])  # The images of working widgets are hidden.
+        assert list_images(page) == []  # The image of a working widget is hidden.
         assert page.get_by_role("img", name="An empty plot").get_by_text("Text inside").bounding_box()["height"] > 0
         assert notebook.console_errors == []
         assert notebook.find_kernel_errors() == []
@@ -95,7 +78,7 @@ def test_reopened_notebook_shows_images_and_working_browser_figure(context: Any,
     with Notebook(context, lab, saved.name) as notebook:
         notebook.resize(**WINDOW)
         notebook.page.get_by_text("Error displaying widget").first.wait_for(state="attached")
-        check_outputs(notebook.page, "reopened", IMAGES)
+        check_outputs(notebook.page, "reopened", [IMAGE])
 
         [figure] = notebook.browser_figures
         figure.get_by_role("button", name="Submit prediction").press("Enter")
@@ -111,7 +94,7 @@ def test_untrusted_notebook_shows_images(context: Any, lab: Lab, saved: Path) ->
 
     with Notebook(context, lab, "untrusted.ipynb") as notebook:
         notebook.resize(**WINDOW)
-        check_outputs(notebook.page, "untrusted", ["Lesson 00", *IMAGES[:4], "An empty plot", IMAGES[4]])
+        check_outputs(notebook.page, "untrusted", ["Lesson 00", IMAGE, "An empty plot"])
         label = notebook.page.locator(".jp-OutputArea-output").get_by_text("Text inside the plot")
         assert label.bounding_box()["height"] == 0
         assert notebook.console_errors == []
@@ -124,6 +107,6 @@ def test_exported_notebook_shows_images(chromium: Any, saved: Path) -> None:
         page.route("**/*", lambda route: route.abort())  # nbconvert's template refers to scripts on CDNs.
         page.set_content(markup)
         page.get_by_role("button", name="Submit prediction").wait_for()
-        check_outputs(page, "exported", IMAGES)
+        check_outputs(page, "exported", [IMAGE])
     finally:
         page.close()

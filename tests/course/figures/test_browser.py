@@ -10,7 +10,6 @@ import pytest
 from figures import NOTEBOOKS, has_current_png, teaser
 
 import minilayup as lu
-from minilayup._compat.figures import straggler_bench
 from minilayup.course.figures import LIVING
 from minilayup.course.figures.browser import PREVIEWS
 
@@ -18,15 +17,15 @@ pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not install
 MODULES = sorted(figure.module for figure in LIVING.values())
 
 
-def trace_virtual_run(method, seconds, **options):
-    """Train on the virtual clock without jitter and return the trace events."""
+def trace_virtual_run(method, seconds, jitter=0, **options):
+    """Train on the virtual clock and return the trace events."""
     task = lu.tasks.quadratic()
     run = lu.train(
         task,
         method,
         seconds=seconds,
         batch_size=4,
-        engine=lu.Virtual(jitter=0),
+        engine=lu.Virtual(jitter=jitter),
         progress=False,
         evaluate_every=10**9,
         **options,
@@ -158,6 +157,17 @@ def test_previewed_map_has_no_trial_near_the_answer():
     assert not [trial for trial in trials if trial["workers"] > 3 and bet["low"] <= trial["rate"] <= bet["high"]]
 
 
+@pytest.mark.parametrize(
+    "module, line, settings",
+    [
+        ("race", "RaceInSmall factor=7 predicted=100", {"slow": 7}),
+        ("lanes", "StragglerBench factor=3 workers=5 jitter=0.3", {"factor": 3, "workers": 5, "jitter": 0.3}),
+    ],
+)
+def test_accepts_stored_state_line(module, line, settings):
+    assert node.node(module, f"livingModule.read(figure, {line!r}).settings").items() >= settings.items()
+
+
 def get_batch_spans(events, worker):
     """Return the start and end time of each batch that a worker finishes within 36 seconds."""
     first_layer = [event for event in events if event.worker == worker and event.layer == 0]
@@ -195,7 +205,7 @@ def test_waiting_under_jitter_matches_virtual_clock():
     short, long = (
         node.node("lanes", f"lanesModule.waiting(figure.advance(figure.start({settings}), {s}))") for s in (36, 36e3)
     )
-    work = straggler_bench.schedule(8, 1, 0.3, seconds=36e3)
-    busy = sum(end - begin for lane in work for begin, end in lane)
-    assert long == pytest.approx(1 - busy / (8 * work[0][-1][1]), abs=0.01)
+    events = trace_virtual_run(lu.SyncSGD(8), 2000, jitter=0.3)
+    busy = sum(event.end - event.start for event in events if event.kind in ("forward", "backward"))
+    assert long == pytest.approx(1 - busy / (8 * max(event.end for event in events)), abs=0.01)
     assert short == pytest.approx(long, abs=0.01), "The displayed run must be representative."

@@ -9,8 +9,6 @@ import pytest
 
 import minilayup as lu
 from minilayup import ArgumentError, course
-from minilayup._compat.figures.claim_card import PUBLISHED
-from minilayup.course.figures import claims
 from minilayup.course.figures.claims import Card, Claim, Register, interval, verdict
 from minilayup.course.figures.verdict import VERDICT_TEXT
 
@@ -150,12 +148,8 @@ def test_invalid_claim_is_rejected(changed, pattern):
         replace(CLAIM, **changed)
 
 
-def test_published_claims_name_known_methods():
-    assert {name for claim in PUBLISHED.values() for name in (claim.better, claim.than)} <= set(claims.methods())
-
-
-@pytest.mark.parametrize("keys", [("reached", "not reached"), ("holds", "does not hold")])
-def test_exercise_accepts_current_and_earlier_keys(keys, monkeypatch):
+def test_exercise_compares_each_outcome_with_its_key(monkeypatch):
+    keys = ("reached", "not reached")
     ratios = {"IID, one 10x slower": (8.0, 8.2, 8.4), "IID, equal": (1.0, 1.1, 1.2)}
     monkeypatch.setattr("minilayup.course.lessons.lesson_99.measure", lambda claim: ratios[claim.condition])
     pair = [Claim("LayUp", "SyncSGD", 3, condition, range(20, 23)) for condition in ratios]

@@ -1,14 +1,51 @@
 """Tests that the model of lesson 10's figure agrees with the virtual clock."""
 
 import json
+from dataclasses import dataclass
 
 import node
 import pytest
 
 import minilayup as lu
-from minilayup.course.figures.gpu_sharing import Sharing
+from minilayup import Hogwild, Program, Run
+from minilayup.methods.base import create_programs
+from minilayup.runtime.queues import Queue
 
 pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
+
+
+@dataclass(frozen=True)
+class Sharing(Hogwild):
+    """A Hogwild! variant that simulates workers competing for devices, each of which runs one batch at a time.
+
+    It is meant for the virtual clock, on which threads otherwise never compete for hardware.
+
+    Args:
+        devices: Number of devices. Worker w uses device ``w % devices``.
+        away: Seconds that a worker spends off the device before each batch.
+    """
+
+    devices: int = 1
+    away: float = 0.0
+
+    def programs(self, run: Run) -> list[Program]:
+        replica = run.replica()
+        free: list[Queue[None]] = [run.clock.queue() for _ in range(self.devices)]
+        for device in free:
+            device.put(None)
+
+        def worker(i: int) -> None:
+            view = run.view(replica, run.write)
+            device = free[i % self.devices]
+            for batch in run.batches(i):
+                start = run.clock.now()
+                run.clock.sleep(self.away)
+                run.trace.record((i, i, "slowed", -1, batch.index, 0, 0, start, run.clock.now()))
+                device.get()
+                view.backward(view.forward(batch))
+                device.put(None)
+
+        return create_programs(worker, self.workers)
 
 
 @pytest.mark.sampled

@@ -7,9 +7,9 @@ import random
 
 import node
 import pytest
+from influence import one_sided_influence
 
-from minilayup._compat.figures import gossip_graph
-from minilayup.course.figures.gossip_steps import RULES, Gossip, one_sided_influence
+from minilayup.course.figures.gossip_steps import RULES, Gossip
 from minilayup.topology import TOPOLOGIES, peers_of
 
 pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
@@ -92,8 +92,6 @@ def test_manual_send_reaches_only_neighbors(narrow):
 
 
 def test_accepts_gossip_graph_state_line():
-    chart = gossip_graph.GossipGraph()
-    chart.set(rule="pair average", graph="ring", draw=3, step=7)
-    chart.predict(20)
-    actual = node.node("ink", f"livingModule.read(figure, {json.dumps(chart.state())})")
+    line = "GossipGraph rule='pair average' graph=ring step=7 lost=0 draw=3 predicted=20.0"
+    actual = node.node("ink", f"livingModule.read(figure, {json.dumps(line)})")
     assert actual == {"settings": {"rule": "pair average", "graph": "ring", "draw": 3}, "bet": None}

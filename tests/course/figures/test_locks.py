@@ -8,10 +8,10 @@ from itertools import pairwise, product
 import node
 import pytest
 import torch
+from schedules import METHODS, MICRO_BATCHES, schedule
 
 import minilayup as lu
 from minilayup.course.figures import Locks
-from minilayup.course.figures.schedules import METHODS, MICRO_BATCHES, schedule
 
 LOCKS = ("forward", "update", "backward", "transport")  # The control "forward" is the pipeline flush.
 needs_node = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")

@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 import minilayup as lu
-from minilayup.experiments import theory
+from minilayup import theory
 from minilayup.runtime.threads import Program
 
 pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")

@@ -60,51 +60,6 @@ def test_missing_preview_falls_back_to_text(monkeypatch, previews):
     assert figure.placeholder in figure.page()
 
 
-def test_saved_image_reveals_the_answer_only_after_the_prediction(outputs):
-    figure = figures.Scheduler()
-    settings = figure.settings
-    figure._ipython_display_()
-    widget, teaser = outputs
-    assert figure.settings == settings
-    assert "<details>" not in teaser["text/html"]
-
-    _, form, _ = get_widget(widget).children
-    form.children[1].children[1].click()
-    assert outputs[1]["image/png"] != teaser["image/png"]
-    assert "You predicted" in outputs[1]["text/plain"]
-
-
-def test_saved_image_without_teaser_starts_collapsed(outputs):
-    figures.ControlSampler()._ipython_display_()
-    assert "<details><summary>Show the plot</summary><img" in outputs[1]["text/html"]
-
-
-def test_live_run_saves_its_final_plot(outputs):
-    live = figures.LiveRun(lu.tasks.quadratic(), lu.SGD(), seconds=600)
-    live._ipython_display_()
-    assert "no result yet" in outputs[1]["text/plain"]
-    live.start()
-    live.stop()
-    assert live.result.summary() in outputs[1]["text/plain"]
-
-
-def test_hardware_lab_reports_a_failed_run_and_stays_usable(outputs, monkeypatch):
-    pytest.importorskip("anywidget")
-    monkeypatch.setattr(figures.HardwareLab, "report", lambda self: SimpleNamespace(description=str(self.runs)))
-    figures.HardwareLab(figures.Race("Race slow=2"), lambda values: [6 // (values["slow"] - 1)])._ipython_display_()
-    figure, row, status = get_widget(outputs[0]).children
-    button = row.children[0]
-
-    figure.state = "Race slow=1"
-    button.click()
-    assert "ZeroDivisionError" in status.value
-    assert not button.disabled
-
-    figure.state = "Race slow=4"
-    button.click()
-    assert status.value == outputs[2].description == "[6, 2]"
-
-
 def test_plot_in_a_kernel_embeds_an_image_and_stays_valid_svg(monkeypatch):
     monkeypatch.setattr("IPython.get_ipython", lambda: SimpleNamespace(kernel=object()))
     root = ElementTree.fromstring(plotting.render(plotting.canvas(2, 2), 'a > "b" & {c}'))
@@ -127,8 +82,7 @@ def create_lab(outputs, samples):
 
 
 @pytest.mark.exhaustive
-def test_training_lab_diverges_with_staleness_and_recovers_with_a_lower_rate(outputs, monkeypatch):
-    monkeypatch.setitem(sys.modules, "anywidget", None)
+def test_training_lab_diverges_with_staleness_and_recovers_with_a_lower_rate(outputs):
     lab, button, status = create_lab(outputs, 12_800)
     lab.controls["staleness"].value = 7
     button.click()
@@ -164,6 +118,20 @@ def test_training_lab_draws_during_a_run_and_survives_an_interrupt(outputs):
     assert not button.disabled
     button.click()
     assert ["stopped" in label for label, _ in lab.runs] == [False, True, False]
+
+
+def test_training_lab_reports_a_failed_run_and_stays_usable(outputs):
+    from ipywidgets import IntSlider
+
+    lab = figures.TrainingLab(lambda workers: lu.Hogwild(workers), 0.2, 64, workers=IntSlider(0))
+    lab._ipython_display_()
+    controls, status, *_ = get_widget(outputs[0]).children
+    assert status.value.startswith("The run failed. ArgumentError: workers=0")
+
+    lab.controls["workers"].value = 2
+    controls.children[-1].click()
+    assert status.value.startswith("workers 2, lr 0.2: accuracy")
+    assert not controls.children[-1].disabled
 
 
 def test_progress_bar_in_a_kernel_is_text_that_vanishes(outputs, monkeypatch):

@@ -7,9 +7,10 @@ import json
 import node
 import pytest
 import torch
+from measured_step import measure_step
 
 import minilayup as lu
-from minilayup.course.figures import StepProfile, measure_step
+from minilayup.course.figures import StepProfile
 from minilayup.experiments.footprint import live_activations
 
 pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")

@@ -1,16 +1,15 @@
-"""Tests that ``vote.js`` measures each worker's contribution as the library's ballot task does."""
+"""Tests that ``vote.js`` measures each worker's contribution as a run of the ballot task does."""
 
 from __future__ import annotations
 
 import json
 from dataclasses import dataclass, field
 
+import ballot
 import node
 import pytest
 
 import minilayup as lu
-from minilayup._compat.figures import straggler_board
-from minilayup.course.lessons import ballot
 
 pytestmark = pytest.mark.skipif(not node.found(), reason="Node.js is not installed. On Debian: apt install nodejs")
 RULES = {"pair average": "average", "push-sum": "push-sum", "relaxed push-sum": "relaxed"}
@@ -102,10 +101,13 @@ def test_dragging_a_quarter_turn_predicts_25_percent(narrow, x, y):
     assert node.node("vote", f"figure.touch(null, {{x: {x}, y: {y}}}, {{narrow: {narrow}}})") == {"bet": 25}
 
 
-def test_accepts_straggler_board_state_line():
-    chart = straggler_board.StragglerBoard()
-    chart.set(factor="10 times slower", exchange="push-sum", messages="half are lost")
-    read = "livingModule.read(figure, {}).settings"
-    assert node.node("vote", read.format(json.dumps(chart.state()))) == {"slow": 10, "rule": "push-sum"}
-    chart.set(factor="as fast as the others", exchange="relaxed push-sum")
-    assert node.node("vote", read.format(json.dumps(chart.state()))) == {"slow": 1, "rule": "relaxed push-sum"}
+@pytest.mark.parametrize(
+    "controls, settings",
+    [
+        ("factor='10 times slower' exchange=push-sum", {"slow": 10, "rule": "push-sum"}),
+        ("factor='as fast as the others' exchange='relaxed push-sum'", {"slow": 1, "rule": "relaxed push-sum"}),
+    ],
+)
+def test_accepts_straggler_board_state_line(controls, settings):
+    line = f"StragglerBoard {controls} messages='half are lost' shares=skewed"
+    assert node.node("vote", f"livingModule.read(figure, {json.dumps(line)}).settings") == settings

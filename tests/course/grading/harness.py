@@ -10,7 +10,11 @@ from typer.testing import CliRunner
 from minilayup.cli import app
 from minilayup.course.exercise import Verdict
 from minilayup.course.grading.judge import Judgment
+from minilayup.course.grading.migration import open_enrollment
 from minilayup.course.grading.records import MISMATCH_NOTE
+from minilayup.course.grading.report import write_results
+from minilayup.course.grading.results import collect_results
+from minilayup.course.grading.roster_update import update_roster
 from minilayup.course.lesson import LESSONS
 
 KEY = "a secret"
@@ -36,11 +40,19 @@ def solve(points, lesson="04", handout=None, has_setup=True, comment=""):
     return make_notebook(*cells, metadata=handout["metadata"])
 
 
-def judge_without_kernel(lesson, cells, source_folder=None, seconds=0, numbers=None, stop=None):
+def judge_without_kernel(lesson, cells, source_folder=None, seconds=0, numbers=None, stop=None, ids=()):
     points, parameters = json.loads(cells[-1].partition("=")[2].partition("#")[0])
     is_mismatch = numbers is not None and (parameters or {}) != numbers
     verdicts = {f"{lesson}.{k}": Verdict(points >= k and not is_mismatch, "right", "an answer") for k in (1, 2)}
     return Judgment(verdicts, [MISMATCH_NOTE.format(lesson=lesson)] * is_mismatch)
+
+
+def write_reports(book, roster=()):
+    """Write all reports of a grade book, as a run with the roster entries ``roster`` would."""
+    enrollment, adopted = open_enrollment(book)
+    if roster:
+        update_roster(enrollment, roster)
+    write_results(book.folder, collect_results(book, enrollment, adopted))
 
 
 def make_worksheet(*students):

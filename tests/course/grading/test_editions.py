@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import csv
-import json
 
 import pytest
 
 from minilayup.course import notebook
 from minilayup.course.bundled import notebook as notebook_path
 from minilayup.course.exercise import Verdict
-from minilayup.course.grading.editions import EARLIER_CELLS, find_exercises, find_original_cells
+from minilayup.course.grading.editions import find_exercises
 from minilayup.course.grading.gradebook import Gradebook
-from minilayup.course.grading.judge import judge
 from minilayup.course.grading.records import GradedNotebook, StudentRecord, count_max_points
-from minilayup.course.grading.report import write_reports
-
-EARLIER = json.loads(EARLIER_CELLS.read_text("utf-8"))
+from tests.course.grading.harness import write_reports
 
 # Lesson: the graded exercises of its earlier handout, and those of its current one.
 GRADED = {
@@ -43,15 +39,15 @@ def list_graded(lesson, cells):
     return [id for id, exercise in find_exercises(lesson, list(cells)).items() if exercise.graded]
 
 
-@pytest.mark.parametrize("lesson", EARLIER)
+@pytest.mark.parametrize("lesson", GRADED)
 def test_only_new_handouts_have_the_main_exercise(lesson):
     current = dict(notebook.code_cells(notebook_path(lesson)))
     graded_earlier, graded_now = GRADED[lesson]
-    assert list_graded(lesson, EARLIER[lesson].values()) == graded_earlier
+    added = tuple(id.replace(".", "-") for id in set(graded_now) - set(graded_earlier))
+    earlier = [text for id, text in current.items() if id.startswith(("stub", "check")) and not id.endswith(added)]
+    assert list_graded(lesson, earlier) == graded_earlier
     assert list_graded(lesson, current.values()) == graded_now
     assert count_max_points([lesson]) == 2
-    for cells in (current, EARLIER[lesson]):
-        assert find_original_cells(lesson, list(cells.values())) == cells
 
 
 def write_class(folder, editions):
@@ -85,22 +81,3 @@ def test_class_is_graded_on_the_edition_that_most_students_submitted(
     assert [int(row["minilayup 04 hogwild"]) for row in canvas] == [maximum, *points]
     assert [index for index, row in enumerate(rows) if "04.4" in row["remarks"]] == rows_with_remark
     assert f"{points[0]} of {maximum} points" in (tmp_path / "feedback" / "s0" / "feedback.txt").read_text("utf-8")
-
-
-@pytest.mark.grading
-def test_deleted_cells_are_restored_from_the_earlier_handout(forked_kernels):
-    cells = [text for id, text in EARLIER["10"].items() if id.startswith(("stub", "check"))]
-    cells.append("answer_10_1 = {'mfu': where and mine and 0.3155, 'most': 3.17}")
-    result = judge("10", [EARLIER["10"]["figure"], *cells])
-    assert result.notes == []
-    assert result.verdicts["10.1"].passed
-    assert "10.4" not in result.verdicts
-
-
-@pytest.mark.grading
-def test_hardware_cells_are_not_run(forked_kernels):
-    cells = dict(notebook.code_cells(notebook_path("04")))
-    hardware = [text for id, text in cells.items() if id.startswith((notebook.HARDWARE_PREFIX, notebook.WIDGET_ID))]
-    sabotage = "lesson.hardware.run = figures.TrainingLab = None"
-    assert hardware
-    assert judge("04", [cells["setup"], sabotage, *hardware]).notes == []

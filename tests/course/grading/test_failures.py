@@ -92,7 +92,7 @@ def test_retry_runs_alone(course, monkeypatch):
     assert others_at_retry == [set()] * 6
 
 
-@pytest.mark.parametrize(("cores", "memory", "jobs"), [(2, 64e9, 2), (32, 4e9, 2), (8, 1e9, 1), (8, None, 8)])
+@pytest.mark.parametrize(("cores", "memory", "jobs"), [(2, 64e9, 2), (32, 4e9, 2), (8, 1e9, 1)])
 def test_default_jobs_respect_cores_and_memory(monkeypatch, cores, memory, jobs):
     monkeypatch.setattr(runner, "count_usable_cores", lambda: cores)
     monkeypatch.setattr(runner, "read_available_memory", lambda: memory)

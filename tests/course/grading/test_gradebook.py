@@ -13,9 +13,10 @@ from minilayup.course.exercise import Verdict
 from minilayup.course.grading.enrollment import Enrollment
 from minilayup.course.grading.gradebook import FILE, Gradebook
 from minilayup.course.grading.records import MISMATCH_NOTE, GradedNotebook, StudentRecord
-from minilayup.course.grading.report import write_reports, write_tables
+from minilayup.course.grading.report import write_tables
 from minilayup.course.grading.roster import Entry
 from minilayup.course.grading.statistics import count_misconceptions
+from tests.course.grading.harness import write_reports
 
 NAMES = ["0042", "=1+1", "-2+3", "1-2", "@home", "Smith, John", "Ünal", '=HYPERLINK("x","Note 1")']
 
@@ -138,7 +139,7 @@ def test_import_files_have_canvas_and_moodle_columns(tmp_path):
 def test_import_file_uses_platform_ids_instead_of_roster_numbers(tmp_path):
     book = Gradebook(tmp_path)
     book.add(StudentRecord("Ann_4711_…", "Ann", "4711", "moodle", books=[make_result([True, False])]))
-    write_reports(book, Enrollment([Entry("Ann", "0042", {})]))
+    write_reports(book, [Entry("Ann", "0042", {})])
     assert [row["Identifier"] for row in read_rows(tmp_path / "moodle.csv")] == ["Participant 4711"]
     assert [row["number"] for row in read_rows(tmp_path / "points.csv")] == ["0042"]
 
@@ -147,7 +148,7 @@ def test_emailed_notebook_merges_with_platform_submission(tmp_path):
     book = Gradebook(tmp_path)
     book.add(StudentRecord("smithjohn_102", "smithjohn", "102", "canvas", books=[make_result([True, False])]))
     book.add(StudentRecord("Smith, John", "Smith, John", books=[make_result([True, True], file="by_mail.ipynb")]))
-    write_reports(book, Enrollment([Entry("Smith, John", "102", {})]))
+    write_reports(book, [Entry("Smith, John", "102", {})])
     (row,) = read_rows(tmp_path / "points.csv")
     assert row["points"] == "2"
     assert "by_mail.ipynb" in row["remarks"]

@@ -253,6 +253,12 @@ def test_lesson_02_and_instructions_send_windows_users_to_wsl(tmp_path):
         assert re.search(r"On Windows[^\n]*WSL", (tmp_path / name).read_text("utf-8")), name
 
 
+def test_parameters_in_a_code_page_are_rejected(tmp_path):
+    (tmp_path / "numbers.json").write_bytes('{"04.1": {"größe": 1}}'.encode("cp1252"))
+    with pytest.raises(ArgumentError, match="Save it with the encoding UTF-8"):
+        read_parameters(tmp_path / "numbers.json")
+
+
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
 def test_parameter_overrides_reach_text_and_check(tmp_path, encoding):
     file = tmp_path / "numbers.json"
@@ -288,7 +294,7 @@ def test_numbers_command_lists_and_writes_defaults(tmp_path):
 
 
 def test_per_student_handouts_do_not_contain_key(tmp_path, monkeypatch):
-    (tmp_path / "class.csv").write_text("Name;Number\nMüller, Jörg;0042\nAnna Berg;0043\n", encoding="cp1252")
+    (tmp_path / "class.csv").write_text("Name;Number\nMüller, Jörg;0042\nAnna Berg;0043\n", encoding="utf-8")
     monkeypatch.setenv("MINILAYUP_KEY", KEY)
     result = run_command("export", tmp_path / "out", "04", "--roster", tmp_path / "class.csv")
     assert result.exit_code == 0, result.output

@@ -10,14 +10,13 @@ import zipfile
 import psutil
 import pytest
 
-from minilayup.course.bundled import lesson_folder, notebook, shipped_notebooks
+from minilayup.course.bundled import notebook, shipped_notebooks
 from minilayup.course.grading.hints import anonymize_hint
 from minilayup.course.grading.judge import EnvironmentFailed, SetupFailed, judge
 from minilayup.course.grading.records import MISMATCH_NOTE
 from minilayup.course.grading.sandbox import TAG_VARIABLE, get_tag_prefix
 from minilayup.course.lesson import LESSONS
-from minilayup.course.notebook import code_cells, serialize, source
-from minilayup.course.writing import write_file
+from minilayup.course.notebook import source
 
 pytestmark = pytest.mark.grading
 # Tests of the kernel's environment, and of killing its processes, need a new interpreter.
@@ -234,20 +233,7 @@ def read_environment(process):
 @pytest.mark.ci_cases("01", "04", "07", "10")
 @pytest.mark.parametrize("lesson", LESSONS)
 @forked
-def test_untouched_notebook_is_unattempted_and_reference_solutions_pass(lesson, tmp_path, monkeypatch):
-    """The notebook takes the way of one that a student saved in notebooks/, and that `make lab` has copied."""
-    document = json.loads(notebook(lesson).read_bytes())
-    document["cells"] += [
-        {"cell_type": "code", "source": code} for code in (ASSERT_UNATTEMPTED, read_solutions(lesson))
-    ]
-    saved = tmp_path / "notebooks" / "solved.ipynb"
-    write_file(saved, serialize(document))
-    write_file(tmp_path / "docs" / "glossary.md", b"A file that the lessons link to.")
-    with monkeypatch.context() as patch:
-        patch.setattr("minilayup.course.bundled.PACKAGE", tmp_path / "minilayup")
-        cells = code_cells(lesson_folder(tmp_path / "mine") / saved.name)
-    assert cells == code_cells(saved)
-
-    result = judge(lesson, [code for _, code in cells])
+def test_untouched_notebook_is_unattempted_and_reference_solutions_pass(lesson):
+    result = judge(lesson, [*read_cells(lesson).values(), ASSERT_UNATTEMPTED, read_solutions(lesson)])
     assert result.notes == []
     assert set(list_passed(result)) == set(result.verdicts)

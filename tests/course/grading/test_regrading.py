@@ -136,22 +136,6 @@ def test_resubmission_clears_the_advice_and_lists_unchanged_files_once(course):
     assert [row["file"] for row in course.read("files.csv")].count("ann/a.ipynb") == 1
 
 
-def test_functions_of_release_ce1e980_grade_and_report(course):
-    from minilayup.grading import enrolled, grade, gradebook, report
-
-    handout = course.export(CANVAS_ROSTER)["Berg, Anna 101"]
-    course.put("in/berganna_101_9001_a.ipynb", solve(2, handout=handout))
-    course.out.mkdir()
-    book = gradebook.Gradebook(course.out)
-    students = enrolled.enrolled_in(course.out, course.folder / "class.csv")
-    (record,) = grade.grade(course.folder / "in", book, numbers=enrolled.asked_with(None, KEY, students))
-    report.write(book, enrolled.enrolled_in(course.out, None))
-    assert course.points() == [("Berg, Anna", "2"), ("Smith, John", "0")]
-    assert course.canvas() == {"101": "2"}
-    assert students.find(record).row["SIS Login ID"] == "aberg"
-    assert book.find("berganna", "101") == record
-
-
 def test_broken_setup_is_not_tried_for_the_whole_class(course, monkeypatch):
     calls = []
 

@@ -182,7 +182,7 @@ def test_answer_that_names_no_single_student_is_explained(course, answer, messag
     assert [row["student"] for row in course.read("matches.csv")] == [answer]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "cp1252", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_file_saved_by_a_spreadsheet_is_read_and_keeps_comments(course, encoding):
     course.put("in/Jörg Müler/a.ipynb", 1)
     course.put("in/=Zoe/a.ipynb", 2)
@@ -193,6 +193,16 @@ def test_file_saved_by_a_spreadsheet_is_read_and_keeps_comments(course, encoding
     course.grade("in", exit_code=1)
     assert list_points(course) == ["1", "0", "0", "2", ""]
     assert [row["my comment"] for row in course.read("matches.csv")] == ["asked by email", "", ""]
+
+
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-16", "utf-16-le"])
+def test_file_in_another_encoding_stops_the_run_and_changes_nothing(course, encoding):
+    course.put("in/Jörg Müler/a.ipynb", 1)
+    course.grade("in", roster=ROSTER, exit_code=1)
+    course.put("grades/matches.csv", "submission,student\nJörg Müler,42\n".encode(encoding))
+    before = {file: file.read_bytes() for file in course.out.glob("*.*")}
+    assert "matches.csv' is not a UTF-8 text file. Save it as 'CSV UTF-8'" in course.grade("in", exit_code=2)
+    assert {file: file.read_bytes() for file in course.out.glob("*.*")} == before
 
 
 @pytest.mark.parametrize(

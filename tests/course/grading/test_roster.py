@@ -7,12 +7,16 @@ import re
 import pytest
 
 from minilayup import ArgumentError
-from minilayup.course.grading.roster import Entry, load_roster, make_folder_names, read_roster
+from minilayup.course.grading.roster import Entry, load_roster, make_folder_names
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp1252"])
+def read_roster(file):
+    return load_roster(file).entries
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("delimiter", [",", ";", "\t"])
-def test_roster_encoding_and_delimiter_are_detected(tmp_path, encoding, delimiter):
+def test_roster_delimiter_and_header_are_detected(tmp_path, encoding, delimiter):
     lines = [
         ["Asynchronous SGD, 2026", ""],
         ["", ""],
@@ -85,7 +89,7 @@ def test_platform_exports_and_name_lists_are_parsed(tmp_path, text, students):
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"PK\x03\x04\0\0", "save it as CSV"),
+        (b"PK\x03\x04\0\0", "Save it as 'CSV UTF-8'"),
         (b"", "no student"),
         (b"Name,Number\n", "no student"),
         (b"Isim;Kod\nBerg;1\n", "no 'name' column"),
@@ -96,8 +100,9 @@ def test_platform_exports_and_name_lists_are_parsed(tmp_path, text, students):
         (b"name,number\nBerg,7001\nLi,7001\n", "Lines 2 and 3 .* same number"),
         (b"name,number\nBerg,1.23E+11\n", "rounded"),
         (b"Isim,ID\nAnna Berg,1\n", "If 'Isim' contains the names"),
-        ("name\nŁukasz Nowak\n".encode("cp1250"), "unknown encoding"),
-        ("name\nИван Петров\n".encode("cp1251"), "unknown encoding"),
+        ("name\nSøren Berg\n".encode("cp1252"), "Save it as 'CSV UTF-8'"),
+        ("name\nИван Петров\n".encode("cp1251"), "Save it as 'CSV UTF-8'"),
+        *(("Anna Berg\n".encode(name), "Save it as 'CSV UTF-8'") for name in ("utf-16", "utf-16-le", "utf-32-be")),
         pytest.param(b"name\n" + b"A\n" * 20_001, "limit of 20,000", id="too many students"),
         (None, "cannot be read"),
     ],
@@ -109,14 +114,12 @@ def test_unusable_roster_is_rejected(tmp_path, content, message):
         read_roster(tmp_path / "class.csv")
 
 
-def test_summary_names_columns_skipped_lines_and_an_assumed_encoding(tmp_path):
-    (tmp_path / "class.csv").write_bytes("Name;Vorname;E-Mail\nDvořák;Jan;jd@example.org\nGesamt\n".encode("cp1250"))
-    columns, skipped, encoding = load_roster(tmp_path / "class.csv").summary
+def test_summary_names_columns_and_skipped_lines(tmp_path):
+    (tmp_path / "class.csv").write_bytes("Name;Vorname;E-Mail\nDvořák;Jan;jd@example.org\nGesamt\n".encode())
+    columns, skipped = load_roster(tmp_path / "class.csv").summary
     assert "1 student " in columns
     assert "name from 'Name' and 'Vorname', email address from 'E-Mail'" in columns
     assert "line 3" in skipped
-    assert "Windows-1252 is assumed" in encoding
-    assert "Dvoøák" in encoding
 
 
 def test_folder_names_are_portable_and_unique():

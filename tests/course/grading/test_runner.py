@@ -12,8 +12,9 @@ import psutil
 import pytest
 
 from minilayup import ArgumentError
+from minilayup.course.grading.download import match_download
 from minilayup.course.grading.gradebook import Gradebook
-from minilayup.course.grading.runner import grade
+from minilayup.course.grading.runner import Settings, grade_download
 from minilayup.course.grading.sandbox import TAG_VARIABLE
 from tests.course.grading.test_judge import read_environment
 
@@ -24,6 +25,12 @@ def write_notebook(path, texts):
     path.write_text(
         json.dumps({"cells": code_cells, "metadata": {}, "nbformat": 4, "nbformat_minor": 4}), encoding="utf-8"
     )
+
+
+def grade(received, book, **options):
+    settings = Settings(**options)
+    with match_download(received, book, lessons=settings.lessons) as download:
+        return grade_download(download, book, settings, lambda record, remaining: None)
 
 
 def wait_for_kernel(grader):

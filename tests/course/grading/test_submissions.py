@@ -28,7 +28,7 @@ def make_notebook(cells=CELLS, **fields):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le-bom", "utf-32", "crlf"])
-def test_notebook_encoding_is_detected(tmp_path, encoding):
+def test_notebook_in_any_encoding_of_json_is_read(tmp_path, encoding):
     if encoding == "crlf":
         raw = make_notebook().replace("\n", "\r\n").encode("utf-8")
     elif encoding == "utf-16-le-bom":
@@ -40,35 +40,15 @@ def test_notebook_encoding_is_detected(tmp_path, encoding):
     assert (notebook.lesson, notebook.code, notebook.notes) == ("04", CELLS, [])
 
 
-@pytest.mark.parametrize(
-    "document",
-    [
-        {"cells": [{"cell_type": "code", "source": CELLS[0]}]},
-        {
-            "nbformat": 3,
-            "nbformat_minor": 0,
-            "metadata": {},
-            "worksheets": [
-                {
-                    "cells": [
-                        {"cell_type": "code", "input": CELLS[0], "language": "python", "metadata": {}, "outputs": []}
-                    ]
-                }
-            ],
-        },
-    ],
-    ids=["no metadata", "format 3"],
-)
-def test_notebook_of_another_program_is_read(tmp_path, document):
-    (tmp_path / "x.ipynb").write_text(json.dumps(document), encoding="utf-8")
+def test_notebook_without_metadata_is_read(tmp_path):
+    (tmp_path / "x.ipynb").write_text(json.dumps({"cells": [{"cell_type": "code", "source": CELLS[0]}]}))
     assert read_notebook(tmp_path / "x.ipynb").code == CELLS[:1]
 
 
-def test_windows_code_page_adds_note(tmp_path):
+def test_notebook_in_a_code_page_says_how_to_save_it(tmp_path):
     (tmp_path / "x.ipynb").write_bytes(make_notebook(["answer_04_1 = 8  # größer"]).encode("cp1252"))
-    notebook = read_notebook(tmp_path / "x.ipynb")
-    assert notebook.code == ["answer_04_1 = 8  # größer"]
-    assert "Windows code page" in notebook.notes[0]
+    with pytest.raises(Unreadable, match="with the encoding UTF-8"):
+        read_notebook(tmp_path / "x.ipynb")
 
 
 @pytest.mark.parametrize(
@@ -79,6 +59,8 @@ def test_windows_code_page_adds_note(tmp_path):
         (make_notebook().replace(' "cells"', '<<<<<<< HEAD\n "cells"'), "line 2 has a Git conflict marker"),
         (make_notebook().replace('"cells": [', '"cells": [,'), "corrupt at line 2"),
         ("[1, 2]", "not a notebook"),
+        ('{"nbformat": 3, "worksheets": []}', "not a notebook of Jupyter 4"),
+        pytest.param("[" * 100_000, "not a notebook", id="nested"),
         (make_notebook(["print('hello')"]), "not part of this course"),
     ],
 )

@@ -1,16 +1,8 @@
-"""Test data for lesson 00: the findings its figure must show and the wrong answers its checks must recognize."""
+"""Test data for lesson 00: the wrong answers that its checks must recognize."""
 
 import itertools
 
 import minilayup as lu
-
-FINDINGS = [
-    ("RaceInSmall factor=1", lambda data: max(data["samples"]) == min(data["samples"])),
-    ("RaceInSmall factor=4", lambda data: data["kept"][0] < 0.3 and min(data["kept"][1:]) > 0.78),
-    ("RaceInSmall factor=10", lambda data: data["kept"][0] < 0.12 and min(data["kept"][1:]) > 0.74),
-    # At a slowdown of 10 the gap is 23 points, and each accuracy varies by less than 5 over three seeds.
-    ("RaceInSmall factor=10", lambda data: min(data["accuracy"][1:]) > data["accuracy"][0] + 0.1),
-]
 
 seeds = itertools.count()
 task = lu.tasks.fashion_mnist("mlp")

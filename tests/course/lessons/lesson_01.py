@@ -1,69 +1,10 @@
-"""Test data for lesson 01: the findings its figure must show and the wrong answers its checks must recognize."""
+"""Test data for lesson 01: the wrong answers that its checks must recognize."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import torch
-
-Data = dict[str, Any]
-
-
-def state(model: str, batch: int = 64, moment: int = 60) -> str:
-    return f'StepDissector model="{model}" batch="{batch}" moment={moment}'
-
-
-def backward_is_the_shorter_pass(data: Data) -> bool:
-    """Check that backward is faster than forward in every round, although it has more FLOPs."""
-    return data["beta_high"] < 1 < data["counted"] and data["ms"]["backward"] < data["ms"]["forward"]
-
-
-def strided_cnn_has_larger_beta(data: Data) -> bool:
-    """Check that β differs between the two CNNs by more than the sum of their spreads."""
-    betas = dict(zip(["mlp", "pool", "cnn", "gpt"], data["all"]))
-    (pool, pool_low, pool_high, _) = betas["pool"]
-    (cnn, cnn_low, cnn_high, _) = betas["cnn"]
-    return cnn - pool > (pool_high - pool_low) + (cnn_high - cnn_low)
-
-
-def beta_differs_from_two(data: Data) -> bool:
-    """Check that β = 2 is outside the measured range of at least three of the four models."""
-    return sum(not low <= 2 <= high for _, low, high, _ in data["all"]) >= 3
-
-
-def memory_peaks_between_passes(data: Data) -> bool:
-    """Check that activation memory rises until the backward pass starts, then falls monotonically to zero."""
-    sizes = data["live_bytes"]
-    peak = sizes.index(max(sizes))
-    backward_start = min(start for start, _ in data["spans"]["backward"])
-    return (
-        sizes[: peak + 1] == sorted(sizes[: peak + 1])
-        and sizes[peak:] == sorted(sizes[peak:], reverse=True)
-        and sizes[-1] == 0
-        and abs(data["peak_ms"] - backward_start) < 0.05 * data["end"]
-    )
-
-
-def nothing_is_live_in_the_update(data: Data) -> bool:
-    return data["now_bytes"] == 0 and data["doing"][0] == "update"
-
-
-def peak_scales_with_batch_size(data: Data) -> bool:
-    """Check the exact peak: 3 · 256 + 10 floats per sample, plus one."""
-    batch_size = data["batch"]
-    return data["peak"] == 4 * batch_size * (3 * 256 + 10) + 4
-
-
-FINDINGS: list[tuple[str, Callable[[Data], bool]]] = [
-    (state("CNN, max-pool"), backward_is_the_shorter_pass),
-    (state("CNN, strided"), strided_cnn_has_larger_beta),
-    (state("MLP"), beta_differs_from_two),
-    *((state(model), memory_peaks_between_passes) for model in ("MLP", "CNN, max-pool", "CNN, strided", "GPT")),
-    (state("MLP", moment=100), nothing_is_live_in_the_update),
-    (state("MLP", batch=16), peak_scales_with_batch_size),
-    (state("MLP", batch=256), peak_scales_with_batch_size),
-]
 
 
 def buggy_sgd(clear: bool = True, sign: float = 1, late: bool = False, rate: float = 1, variant: str = "plain") -> Any:

@@ -1,67 +1,8 @@
-"""Test data for lesson 02: the findings its figure must show and the wrong answers its checks must recognize."""
+"""Test data for lesson 02: the wrong answers that its checks must recognize."""
 
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from minilayup.figures.straggler_bench import SECONDS, done, lanes, schedule
-
-import minilayup as lu
-
-SEEDS = (0, 1, 2)
-
-
-def matches_real_run(data):
-    """Check that the figure's schedule matches the trace of a run, with and without the barrier."""
-    for method, spans in ((lu.SyncSGD, data["work"]), (lu.Hogwild, data["free"])):
-        run = lu.train(
-            lu.tasks.quadratic(),
-            method(data["workers"]),
-            seconds=SECONDS,
-            batch_size=4,
-            rule=lu.rules.SGD(lr=0.01),
-            engine=lu.Virtual(jitter=data["jitter"]),
-            slow={0: data["factor"]},
-            progress=False,
-        )
-        events = lanes(run.trace)
-        assert [len(lane) for lane in events] == [len(lane) for lane in spans]
-        for lane, displayed in zip(events, spans):
-            assert torch.allclose(torch.tensor(lane), torch.tensor(displayed), atol=1e-4)
-        assert run.updates == (len(data["barriers"]) if method is lu.SyncSGD else sum(map(len, spans)))
-    return True
-
-
-def rounds(workers, factor, jitter, seed):
-    """Return the updates within the displayed time: with the barrier, and of worker 1 without it."""
-    synchronized = schedule(workers, factor, jitter, seed=seed)
-    alone = schedule(workers, factor, jitter, seed=seed, barrier=False)[1]
-    barriers = [max(ends) for ends in zip(*([end for _, end in lane] for lane in synchronized))]
-    return done(barriers), done([end for _, end in alone])
-
-
-def jitter_reduces_updates(data):
-    """Check that, with jitter, the barrier costs eight equally fast workers a fifth of their updates on every seed."""
-    return all(synchronized <= 0.8 * alone for synchronized, alone in (rounds(8, 1, 0.5, seed) for seed in SEEDS))
-
-
-FINDINGS = [
-    # N equally fast workers process N times the batches in the same number of updates.
-    ("StragglerBench factor=1 workers=8 jitter=0", lambda d: d["updates"] == d["alone"] == 12 and d["batches"] == 96),
-    ("StragglerBench factor=1 workers=8 jitter=0", lambda d: d["waiting"] == 0 and d["free_batches"] == 96),
-    # A straggler slows every worker to its speed.
-    ("StragglerBench factor=4 workers=4 jitter=0", lambda d: d["updates"] == 3 and d["batches"] == d["alone"] == 12),
-    ("StragglerBench factor=4 workers=4 jitter=0", lambda d: d["free_batches"] == 39 and 0.5 < d["waiting"] < 0.6),
-    (
-        "StragglerBench factor=4 workers=4 jitter=0",
-        lambda d: [d["batches"] / 48, d["free_batches"] / 48] == d["theory"],
-    ),
-    ("StragglerBench factor=6 workers=8 jitter=0", lambda d: d["updates"] == 2 and d["free_batches"] == 7 * 12 + 2),
-    # Jitter causes waiting even without a straggler.
-    ("StragglerBench factor=1 workers=8 jitter=0.5", jitter_reduces_updates),
-    # The figure matches a real run.
-    ("StragglerBench factor=4 workers=4 jitter=0", matches_real_run),
-    ("StragglerBench factor=3 workers=5 jitter=0.3", matches_real_run),
-]
 
 
 def worker(weigh, barriers=2, local_only=False, skips=False):

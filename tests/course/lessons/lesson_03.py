@@ -1,50 +1,10 @@
-"""Test data for lesson 03: the findings its figure must show and the wrong answers its checks must recognize."""
+"""Test data for lesson 03: the wrong answers that its checks must recognize."""
 
 from __future__ import annotations
 
 import threading
 
-from minilayup.course.resources import stored
-
 A_LOCK = threading.Lock()
-
-
-def state(write, moves):
-    return f"Scheduler write='{write}' moves='{moves}'"
-
-
-def stale_far_above_lost(_):
-    """Check that stale updates are over 1,000 times as common as lost ones, even between the most extreme runs."""
-    runs = stored("lesson03")["threads"].values()
-    return min(run["stale"]["low"] for run in runs) > 1000 * max(run["lost"]["high"] for run in runs)
-
-
-def storing_loses_what_adding_keeps(_):
-    """Check that a counter that stores copies loses far more updates than ``add_`` on a tensor of any size."""
-    results = stored("lesson03")
-    return results["counter"]["with_a_call"]["median"] > 10 * max(row["lost"]["median"] for row in results["add"])
-
-
-def stale_but_not_lost(data):
-    return data["written"] == 6 and data["stale"] == 3 and data["lost"] == 0
-
-
-def stale_and_lost(data):
-    return data["written"] == 6 and data["stale"] == 3 and data["lost"] == 3
-
-
-FINDINGS = [
-    (state("add in place", "AB" * 9), stale_but_not_lost),
-    (state("store a copy", "AB" * 9), stale_and_lost),
-    (state("store a copy", "AAABBB" * 3), lambda data: data["stale"] == 0 and data["lost"] == 0),
-    (state("add in place", "ABABAB"), stale_far_above_lost),
-    (state("store a copy", "ABABAB"), storing_loses_what_adding_keeps),
-    (state("store a copy", "ABBBBBBAABAAAAAABB"), lambda data: data["lost"] == 4 and data["written"] == 6),
-    # Every goal of the figure is reachable, the last one only by adding in place.
-    (state("store a copy", "ABBBBBBAABAAAAAABB"), lambda data: data["goals"] == [True, True, False]),
-    (state("add in place", "ABABAABBAAABBBAABB"), lambda data: data["goals"] == [False, False, True]),
-    (state("store a copy", "ABABAABBAAABBBAABB"), lambda data: data["goals"][0] and not data["goals"][2]),
-]
 
 
 def answer_with(**changes):

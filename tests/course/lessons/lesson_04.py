@@ -1,63 +1,14 @@
-"""Test data for lesson 04: the findings its figure must show and the wrong answers its checks must recognize."""
+"""Test data for lesson 04: the wrong answers that its checks must recognize."""
 
 from __future__ import annotations
 
 import copy
 import threading
-from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
 import torch
-
-from minilayup import theory
-from minilayup._compat.figures.figure import Data
-from minilayup._compat.figures.staleness_lab import analyze_delay, noisy_descent
-
-SEEDS = range(20)
-
-
-def _delay_diverges_but_noise_converges(data: Data) -> bool:
-    """Check that delayed gradients diverge, whereas noise of the same size converges on all 20 seeds."""
-    noisy = [noisy_descent(data["a"], data["tau"], 300, seed)[-1] for seed in SEEDS]
-    return abs(data["path"][-1]) > 20 and not data["stable"] and max(map(abs, noisy)) < 0.01
-
-
-def _threshold_is_sharp(data: Data) -> bool:
-    """Check that descent converges just below the stability threshold, and above it only without delay."""
-    threshold = data["border"]
-    below, above = (theory.delayed_descent(factor * threshold, data["tau"], 2000) for factor in (0.95, 1.05))
-    fresh = theory.delayed_descent(1.05 * threshold, 0, 2000)
-    return max(map(abs, below[-100:])) < 1e-2 and max(map(abs, above[-100:])) > 1e3 and abs(fresh[-1]) < 1e-9
-
-
-def _measured_rates_follow_threshold(data: Data) -> bool:
-    """Check that a network's critical learning rates fall with the threshold, below the 1/3 that noise would give."""
-    taus, rates = zip(*data["measured"])
-    for k in range(1, len(rates)):
-        upper_bound = rates[k] + 3 * data["spread"][k]
-        assert 0.8 < rates[k] / _relative_threshold(taus[k]) < 1.4
-        assert upper_bound < rates[k - 1]
-        if taus[k] > 4:
-            assert upper_bound < 1 / 3
-    return rates[0] == 1
-
-
-def _relative_threshold(tau: float) -> float:
-    """Interpolate the stability threshold at a fractional staleness, relative to the threshold without delay."""
-    below = int(tau)
-    fraction = tau % 1
-    return ((1 - fraction) * theory.delay_border(below) + fraction * theory.delay_border(below + 1)) / 2
-
-
-FINDINGS: list[tuple[str, Callable[[Data], bool]]] = [
-    ("StalenessLab tau=8 a=0.3", _delay_diverges_but_noise_converges),
-    ("StalenessLab tau=8 a=0.3", _threshold_is_sharp),
-    ("StalenessLab tau=3 a=0.3", lambda data: data["stable"] and abs(data["path"][-1]) < 0.2),
-    ("StalenessLab tau=0 a=0.3", lambda data: data["border"] == 2 and abs(analyze_delay(1.99, 0)[0] - 0.99) < 1e-9),
-    ("StalenessLab tau=8 a=0.3", _measured_rates_follow_threshold),
-]
 
 
 def _aliased(gradient: Any, theta: Any, lr: float, tau: int, steps: int) -> Any:

@@ -1,136 +1,13 @@
-"""Test data for lesson 05: the findings its figure must show and the wrong answers its checks must recognize."""
+"""Test data for lesson 05: the wrong answers that its checks must recognize."""
 
 from __future__ import annotations
 
-import statistics
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import nn
-
-import minilayup as lu
-from minilayup import models, tasks
-from minilayup._compat.figures.figure import Data
-from minilayup._compat.figures.update_waterfall import UPDATES
-from minilayup.experiments.footprint import gradient_memory
-from minilayup.experiments.measure import ages
-from minilayup.runtime.threads import Program
-
-HERE = '"at this offset"'
-MEAN = '"mean over all offsets"'
-
-
-def offset_hogwild(update: str, offset: float) -> lu.Hogwild:
-    """Return Hogwild! with two workers, the second of which starts ``offset`` virtual seconds late."""
-
-    class OffsetHogwild(lu.Hogwild):
-        def programs(self, run: Any) -> list[Program]:
-            programs = super().programs(run)
-            body = programs[1].body
-
-            def delayed_body() -> None:
-                run.clock.sleep(offset)
-                body()
-
-            programs[1].body = delayed_body
-            return programs
-
-    return OffsetHogwild(2, update)
-
-
-def trace(method: lu.Hogwild, layers: int, beta: float, batches: int, jitter: float = 0.0, seed: int = 0) -> Any:
-    """Train an MLP with ``layers`` layers on the virtual clock and return the trace."""
-    x = torch.zeros(64, 8)
-    y = torch.zeros(64, dtype=torch.long)
-    task = lu.Task(lambda: models.mlp(4, layers - 1, 8, 2), (x, y), (x, y), tasks.classification_loss)
-    run = lu.train(
-        task,
-        method,
-        samples=batches,
-        batch_size=1,
-        rule=lu.rules.SGD(lr=1e-6),
-        seed=seed,
-        progress=False,
-        engine=lu.Virtual(backward=beta, jitter=jitter),
-        evaluate_every=10**9,
-    )
-    return run.trace
-
-
-def matches_real_run(data: Data) -> bool:
-    """Check the figure's closed-form times for thread 1's first batch against a run, in both update modes."""
-    layers = len(data["ready"])
-    beta = data["step"] - 1
-    for update in UPDATES:
-        run = trace(offset_hogwild(update, data["begins"]), layers, beta, batches=8)
-        ready = {e.layer: e.end for e in run.events("backward") if e.batch == 0}
-        written = {e.layer: e.end for e in run.events("write") if e.batch == 0}
-        measured = [first for first, *_ in ages(run)]
-        for k in range(layers):
-            pairs = [
-                (ready[k], data["ready"][k]),
-                (written[k], data[f"{update}_written"][k]),
-                (measured[k], data[f"{update}_age"][k]),
-                (ready[k] + measured[k], data[f"{update}_read"][k]),
-            ]
-            if any(abs(actual - expected) > 1e-6 for actual, expected in pairs):
-                return False
-    return True
-
-
-def last_layers_gain_one_step(data: Data) -> bool:
-    """Check that the last four of six layers are one full step fresher, and the first two gain nothing."""
-    return data["saved"][:2] == [0, 0] and all(abs(s - data["step"]) < 1e-9 for s in data["saved"][2:])
-
-
-def single_worker_gains_nothing(data: Data) -> bool:
-    """Check that a single worker gains nothing: layers are updated earlier, but not read earlier."""
-    earlier = [b - w for b, w in zip(data["block_written"], data["layer_written"])]
-    alone = [trace(lu.Hogwild(1, update), len(earlier), data["step"] - 1, batches=4) for update in UPDATES]
-    ends = [max(event.end for event in run.events()) for run in alone]
-    return statistics.fmean(earlier) > 0.5 and data["saved"] == [0] * len(earlier) and ends[0] == ends[1]
-
-
-def gain_grows_with_depth(data: Data) -> bool:
-    """Check that the mean gain over all offsets grows with depth, also in runs and beyond the spread of three seeds."""
-    layers = len(data["ready"])
-    seeds = range(3)
-    measured = []
-    for seed in seeds:
-        block, layer = (
-            [statistics.fmean(a) for a in ages(trace(lu.Hogwild(2, update), layers, 2, 300, 0.3, seed), 60)]
-            for update in UPDATES
-        )
-        measured.append([b - w for b, w in zip(block, layer)])
-
-    means, spreads = ([f(column) for column in zip(*measured)] for f in (statistics.fmean, statistics.stdev))
-    rising = all(a < b for a, b in zip(data["saved"], data["saved"][1:]))
-    near = all(abs(m - s) < 0.1 + 3 * d for m, s, d in zip(means, data["saved"], spreads))
-    return rising and near and means[-1] - means[0] > 5 * max(spreads[0], spreads[-1])
-
-
-def one_gradient_at_a_time(data: Data) -> bool:
-    """Check that block updates hold the gradients of all layers at once, and layer-wise updates only one."""
-    layers = len(data["ready"])
-    for update in UPDATES:
-        model = nn.Sequential(*(nn.Linear(5, 5) for _ in range(layers)))
-        peak, _ = gradient_memory(model, model(torch.ones(2, 5)).sum(), update)
-        if peak != data[f"{update}_alive"] * 4 * 30:
-            return False
-    return data["block_alive"] == layers > 1
-
-
-FINDINGS: list[tuple[str, Callable[[Data], bool]]] = [
-    (f"UpdateWaterfall offset=70 layers=6 beta=2 ages={HERE}", last_layers_gain_one_step),
-    (f"UpdateWaterfall offset=70 layers=6 beta=2 ages={HERE}", matches_real_run),
-    (f"UpdateWaterfall offset=85 layers=7 beta=2.5 ages={HERE}", matches_real_run),
-    (f"UpdateWaterfall offset=35 layers=5 beta=1.5 ages={HERE}", matches_real_run),
-    (f"UpdateWaterfall offset=0 layers=6 beta=2 ages={HERE}", single_worker_gains_nothing),
-    (f"UpdateWaterfall offset=70 layers=8 beta=2 ages={MEAN}", gain_grows_with_depth),
-    (f"UpdateWaterfall offset=70 layers=6 beta=2 ages={HERE}", one_gradient_at_a_time),
-]
 
 
 # -- wrong answers -----------------------------------------------------------------------------------------------------
@@ -353,15 +230,12 @@ MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
         "wrong step size": (halved_learning_rate, "single step"),
     },
     "05.3": {
-        "the last layers gain at every offset": (f"UpdateWaterfall offset=50 layers=8 beta=2 ages={HERE}", "last one"),
-        "earlier writes are enough": (f"UpdateWaterfall offset=0 layers=8 beta=2 ages={HERE}", "no layer gains"),
-        "the backward pass does not matter": (
-            f"UpdateWaterfall offset=75 layers=8 beta=0.5 ages={HERE}",
-            "larger beta",
-        ),
+        "the last layers gain at every offset": ({"offset": 50, "beta": 2}, "last one"),
+        "earlier writes are enough": ({"offset": 0, "beta": 2}, "no layer gains"),
+        "the backward pass does not matter": ({"offset": 75, "beta": 0.5}, "larger beta"),
         "thread 2 starts too early": ({"offset": 10, "beta": 2}, "start it later"),
         "the offset is out of range": ({"offset": 150, "beta": 2}, "offset"),
-        "any number of layers": (f"UpdateWaterfall offset=75 layers=6 beta=2 ages={HERE}", "layers"),
+        "any number of layers": ({"offset": 75, "beta": 2, "layers": 6}, "layers"),
     },
     "05.4": {
         "the hook of the lesson": (without_momentum, "without momentum"),

@@ -1,4 +1,4 @@
-"""Test data for lesson 07: the findings its figure must show and the wrong answers its checks must recognize."""
+"""Test data for lesson 07: the wrong answers that its checks must recognize."""
 
 import copy
 import queue
@@ -8,38 +8,6 @@ from contextlib import nullcontext
 import torch
 
 import minilayup as lu
-from minilayup.course.lessons.lesson_07 import _paired_test
-
-
-def layer_wise_raises_the_rate(data):
-    """Check that layer-wise updates significantly raise the critical learning rate, coupled or decoupled."""
-    block, layer, dasgd, pdasgd = data["rates"]
-    return _paired_test(layer, block) == _paired_test(pdasgd, dasgd) == "holds"
-
-
-def decoupled_is_not_faster(data):
-    return max(data["speed_up"][2:]) < 0.95 * min(data["speed_up"][:2])
-
-
-def decoupling_does_not_raise_the_rate(data):
-    block, layer, dasgd, pdasgd = data["rates"]
-    return _paired_test(dasgd, block) != "holds" and _paired_test(pdasgd, layer) != "holds"
-
-
-LIVE = 'Ablation threads="12" weights="live" x="seconds"'
-FEW = 'Ablation threads="3" weights="live" x="samples"'
-STASHED = 'Ablation threads="12" weights="stashed" x="updates"'
-
-FINDINGS = [
-    (LIVE, layer_wise_raises_the_rate),
-    (LIVE, decoupled_is_not_faster),
-    (LIVE, decoupling_does_not_raise_the_rate),
-    (FEW, decoupled_is_not_faster),
-    (FEW, decoupling_does_not_raise_the_rate),
-    (STASHED, layer_wise_raises_the_rate),
-    # With live weights, the critical rate is at most 0.051 + 0.0028.
-    (STASHED, lambda data: min(data["rate"]) > 0.054 and max(data["memory"]) > 3000),
-]
 
 RIGHT = {"a": "holds", "b": "holds", "c": "not shown", "d": "not shown", "e": "holds"}
 

@@ -1,80 +1,8 @@
-"""Test data for lesson 08: the findings its figure must show and the wrong answers its checks must recognize."""
+"""Test data for lesson 08: the wrong answers that its checks must recognize."""
 
 import math
-import statistics
 
 import networkx as nx
-
-from minilayup import theory
-from minilayup.course import stored
-from minilayup.course.figures.gossip_steps import Gossip, contraction
-
-
-def hub_is_underweighted(data):
-    """Check that the star's hub contributes 2% on average, as computed, and never reaches its fair share."""
-    shares = []
-    for seed in range(150):
-        gossip = Gossip("one-sided push", "star", 8, seed)
-        for _ in range(60):
-            gossip.step()
-        shares.append(100 * gossip.state().mean)
-    error = statistics.stdev(shares) / len(shares) ** 0.5
-    return abs(data["say"] - 2) < 1e-9 and abs(statistics.fmean(shares) - 2) < 3 * error and max(data["ends"]) < 12.5
-
-
-def mean_is_conserved(data):
-    """Check that the mean, including messages in flight, is conserved after every step."""
-    return len(data["means"]) > 50 and all(abs(mean - 12.5) < 1e-9 for mean in [*data["means"], *data["ends"]])
-
-
-def replicas_reach_consensus(data):
-    return data["gaps"][-1] < data["gaps"][0] / 100
-
-
-def mean_varies_by_seed(data):
-    """Check that the mean is conserved only in expectation: individual runs end far below and far above it."""
-    return abs(data["say"] - 12.5) < 1e-9 and min(data["ends"]) < 3 and max(data["ends"]) > 40
-
-
-def topology_sets_convergence_rate(_):
-    """Check that variance shrinks at the `contraction` rate on the complete graph, and at least that fast on a ring."""
-    for graph, low in (("complete", 0.8), ("ring", 0.0)):
-        variances = []
-        for seed in range(200):
-            gossip = Gossip("pair average", graph, 8, seed, delay=0)
-            for _ in range(15):
-                gossip.step()
-            variances.append(statistics.pvariance(gossip.state().values) * 64 / 7)  # The initial variance is 7/64.
-        if not low < statistics.fmean(variances) / contraction(graph, 8) ** 15 < 1.2:
-            return False
-    return math.isclose(contraction("complete", 8), theory.pair_contraction(8))
-
-
-def training_confirms_findings(_):
-    """Check the stored runs: the hub's share under each exchange rule, and the accuracy without communication."""
-    results = stored("lesson08")
-    star = results["say"]["star"]
-    iid = results["rungs"]["alike"]
-    non_iid = results["rungs"]["sorted"]
-    shares = [star[rule]["mean"] for rule in ("one_sided", "average", "push_sum")]
-    return (
-        shares[0] < 0.15 < 0.19 < shares[1] < 0.21 < 0.45 < shares[2]
-        and iid["never"]["score"]["mean"] > iid["sync"]["score"]["mean"] - 0.05
-        and max(non_iid["never"]["score"]["runs"]) < min(non_iid["gossip"]["score"]["runs"]) - 0.3
-    )
-
-
-FINDINGS = [
-    ("GossipGraph rule='one-sided push' graph=star", hub_is_underweighted),
-    ("GossipGraph rule='one-sided push' graph=complete", mean_varies_by_seed),
-    ("GossipGraph rule='pair average' graph=star", mean_is_conserved),
-    ("GossipGraph rule='pair average' graph=complete", replicas_reach_consensus),
-    ("GossipGraph rule=push-sum graph=star", mean_is_conserved),
-    ("GossipGraph rule='pair average' graph=ring lost=16", mean_is_conserved),
-    ("GossipGraph rule=push-sum graph=complete lost=16", lambda data: abs(data["means"][-1] - 12.5) > 0.5),
-    ("GossipGraph", topology_sets_convergence_rate),
-    ("GossipGraph", training_confirms_findings),
-]
 
 
 def midpoint(x, y, size_x, size_y):

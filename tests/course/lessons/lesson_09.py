@@ -1,88 +1,12 @@
-"""Test data for lesson 09: the findings its figure must show and the wrong answers its checks must recognize."""
+"""Test data for lesson 09: the wrong answers that its checks must recognize."""
 
 import math
 from functools import partial
 from types import SimpleNamespace
 
-import pytest
 import torch.nn.functional as F
 
 import minilayup as lu
-from minilayup._compat.figures.straggler_board import NAMES
-from minilayup.course import stored
-from minilayup.course.lessons import ballot
-
-SYNC, LAYUP, ALONE = (NAMES.index(name) for name in ("sync SGD (DDP)", "LayUp", "never talk"))
-
-
-def straggler_cost_depends_on_method(data):
-    """Check a straggler's cost in time: under 1.5× with pairwise averaging, over 2× with push-sum, over 5× in sync."""
-    equal = stored("lesson09")["cells"]["skewed"]["x1"]["now"]
-    assert data["rules"]["pair average"]["time"] < 1.5 * equal["average"]["time"]
-    assert data["rules"]["push-sum"]["time"] > 2 * equal["push_sum"]["time"]
-    return data["time"][SYNC] > 5 * equal["sync"]["time"]
-
-
-def push_sum_is_less_accurate(data):
-    """Check that push-sum is less accurate than pairwise averaging on every seed, at the same throughput."""
-    average, push_sum = (data["rules"][rule] for rule in ("pair average", "push-sum"))
-    assert all(one > other for one, other in zip(average["scores"], push_sum["scores"]))
-    return data["lowest"] == "push-sum" and abs(average["speed"] / push_sum["speed"] - 1) < 0.01
-
-
-def step_counts_match_theory(data):
-    """Check that pairwise averaging counts every step once, and push-sum about half of them, equally per worker."""
-    run = ballot.hold(lu.LayUp(4), {3: 10.0}, samples=200)
-    assert ballot.counted(run) == pytest.approx(ballot.made(run), abs=1e-3)
-    assert sum(ballot.made(run)) == 200
-    average, push_sum = (data["rules"][rule] for rule in ("pair average", "push-sum"))
-    assert all(abs(count - made) < 1 for count, made in zip(average["counted"], average["made"]))
-    return max(push_sum["counted"]) < 1.3 * min(push_sum["counted"]) and 0.35 < push_sum["share"] < 0.6
-
-
-def throughput_does_not_imply_convergence(data):
-    """Check that isolated workers are fast but miss the target, whereas synchronous SGD is slow but reaches it."""
-    return data["speed"][ALONE] > 7 * data["speed"][SYNC] and data["time"][ALONE] is None and data["time"][SYNC]
-
-
-def gossip_barely_matters_on_iid_shards(data):
-    """Check that isolated workers on IID shards have ten times LayUp's drift, but accuracy within 5 points of it."""
-    assert all(alone > 10 * layup for alone, layup in zip(data["drift"][ALONE], data["drift"][LAYUP]))
-    return abs(data["score"][ALONE] - data["score"][LAYUP]) < 0.05
-
-
-def straggler_is_costly_on_sorted_shards(data):
-    """Check that, on shards sorted by label, a straggler multiplies the time of pairwise averaging on every seed."""
-    equal = stored("lesson09")["cells"]["sorted"]["x1"]["now"]["average"]
-    return min(data["rules"]["pair average"]["times"]) > 2.5 * max(equal["times"])
-
-
-def sync_wins_without_straggler(data):
-    """Check that synchronous SGD beats LayUp on shards sorted by label when there is no straggler."""
-    return data["time"][SYNC] < data["time"][LAYUP] and data["score"][SYNC] > data["score"][LAYUP]
-
-
-def message_loss_hurts_push_sum(data):
-    return data["rules"]["push-sum"]["score"] < data["rules"]["relaxed push-sum"]["score"] - 0.1
-
-
-SLOW = 'StragglerBoard factor="10 times slower" messages="at once"'
-FINDINGS = [
-    (f"{SLOW} shares=skewed", straggler_cost_depends_on_method),
-    (f"{SLOW} shares=skewed", push_sum_is_less_accurate),
-    (f"{SLOW} shares=skewed", step_counts_match_theory),
-    (f"{SLOW} shares=skewed", throughput_does_not_imply_convergence),
-    (f"{SLOW} shares=alike", gossip_barely_matters_on_iid_shards),
-    (f'{SLOW} shares="sorted by label"', straggler_is_costly_on_sorted_shards),
-    (
-        'StragglerBoard factor="as fast as the others" shares="sorted by label"',
-        sync_wins_without_straggler,
-    ),
-    (
-        'StragglerBoard factor="10 times slower" messages="half are lost" shares=skewed',
-        message_loss_hurts_push_sum,
-    ),
-]
 
 
 class OneMass:

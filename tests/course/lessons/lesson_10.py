@@ -1,48 +1,6 @@
-"""Test data for lesson 10: the findings its figure must show and the wrong answers its checks must recognize."""
+"""Test data for lesson 10: the wrong answers that its checks must recognize."""
 
 import torch
-
-from minilayup._compat.figures import lanes
-from minilayup.course import stored
-
-BUSY, AWAY = lanes.LOADS
-
-
-def state(workers, load, devices=1):
-    name = {0: "one core, real threads", 1: "one device, virtual clock", 2: "two devices, virtual clock"}[devices]
-    return f"LaneView workers={workers} load='{load}' device='{name}'"
-
-
-def speedup_is_limited_by_idle_time(data):
-    """Check that workers that use one device half of the time reach a speedup of 2, even with four workers."""
-    return [round(speed, 1) for speed in data["speed_ups"]] == [1, 2, 2] and data["busy"] == 1
-
-
-def matches_new_run(data):
-    """Check that a new run reproduces every stored pass."""
-    fresh = lanes.virtual(1, AWAY, 2)
-    return fresh["passes"] == data["passes"] and fresh["finished"] == data["finished"]
-
-
-def real_threads_match_simulation(data):
-    """Check that two real threads on one core gain significantly only if they leave it idle part of the time."""
-    core = stored("lesson10")["core"]
-    busy = core["busy2"]
-    away = core["away2"]
-    return data["speed_up"] < 1.1 and busy["low"] <= 1 and busy["high"] < away["low"]
-
-
-FINDINGS = [
-    (state("two", BUSY), lambda data: [round(speed, 2) for speed in data["speed_ups"]] == [1, 1, 1]),
-    (state("two", BUSY), lambda data: data["busy"] == 1 and data["both"] == 0),
-    (state("one", AWAY), lambda data: data["busy"] == 0.5),
-    (state("two", AWAY), speedup_is_limited_by_idle_time),
-    (state("two", AWAY), matches_new_run),
-    (state("two", BUSY, devices=0), real_threads_match_simulation),
-    # Only a second device gives real scaling.
-    (state("two", BUSY, devices=2), lambda data: [round(speed, 2) for speed in data["speed_ups"]] == [1, 2, 2]),
-    (state("four", AWAY, devices=2), lambda data: round(data["speed_up"], 1) == 4 and data["both"] == 1),
-]
 
 MFU = 4.2e12 * 1500 / 64 / 312e12
 

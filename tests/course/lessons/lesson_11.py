@@ -1,53 +1,10 @@
-"""Test data for lesson 11: the findings its figure must show and the wrong answers its checks must recognize."""
+"""Test data for lesson 11: the wrong answers that its checks must recognize."""
 
 import math
 
 import torch
 
 import minilayup as lu
-
-
-def scores_by_seed(data, *keys):
-    """Return the scores of the given methods, as one tuple per seed."""
-    return zip(*(data["scores"][data["keys"].index(key)] for key in keys))
-
-
-def communication_lowers_perplexity(data):
-    """Check that on every seed all methods but DiLoCo beat isolated workers, and synchronous SGD is best."""
-    communicating = [key for key in data["keys"] if key not in ("diloco20", "alone")]
-    return all(
-        max(values) < alone and min(values) == values[0]
-        for *values, alone in scores_by_seed(data, *communicating, "alone")
-    )
-
-
-def communication_has_diminishing_returns(data):
-    """Check that a fifth of synchronous SGD's traffic gives over half of its improvement, on every seed."""
-    sent = {key: sum(values) for key, values in zip(data["keys"], data["MB"])}
-    fifth = abs(sent["local5"] / sent["sync"] - 0.2) < 0.01
-    return fifth and all(
-        alone - local > 0.5 * (alone - sync) for alone, local, sync in scores_by_seed(data, "alone", "local5", "sync")
-    )
-
-
-def rare_communication_suffices(data):
-    """Check that a twentieth of synchronous SGD's traffic gives over three quarters of its improvement."""
-    mean = dict(zip(data["keys"], data["means"]))
-    return mean["alone"] - mean["local20"] > 0.75 * (mean["alone"] - mean["sync"]) > 0
-
-
-GPT, CNN, EARLY = (
-    f"BytesAndPerplexity trained='{trained} batches each' tested='mean model'"
-    for trained in ("GPT, 200", "CNN, 200", "CNN, 40")
-)
-
-FINDINGS = [
-    (GPT, communication_lowers_perplexity),
-    (GPT, communication_has_diminishing_returns),
-    (GPT, lambda data: not rare_communication_suffices(data)),
-    (CNN, rare_communication_suffices),
-    (EARLY, lambda data: not rare_communication_suffices(data)),
-]
 
 
 def averaged(weigh, exp=math.exp, last=lambda mean: mean):

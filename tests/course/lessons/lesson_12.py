@@ -1,11 +1,9 @@
-"""Test data for lesson 12: the findings its figure must show and the wrong answers its checks must recognize."""
+"""Test data for lesson 12: the wrong answers that its checks must recognize."""
 
 import torch
 import torch.nn.functional as F
 
 import minilayup as lu
-
-FINDINGS = []  # This lesson has only a browser figure.
 
 
 def buggy_learn(

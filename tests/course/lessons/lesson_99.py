@@ -1,25 +1,8 @@
-"""Test data for lesson 99: the findings its figure must show and the wrong answers its checks must recognize."""
+"""Test data for lesson 99: the wrong answers that its checks must recognize."""
 
 from dataclasses import replace
 
 from minilayup.course.figures.claims import Claim, interval
-
-SYNC = "ClaimCard claim='LayUp 1.32 × SyncSGD'"
-DELAYS = "ClaimCard claim='PD-ASGD 5.95 × SyncSGD'"
-
-FINDINGS = [
-    # The first two seeds support the claim, but all eight together are inconclusive.
-    (f"{SYNC} seeds=2", lambda data: min(data["ratios"]) > data["times"] and data["verdict"] == "cannot be told"),
-    (f"{SYNC} seeds=8", lambda data: min(data["ratios"]) < 1 and data["verdict"] == "cannot be told"),
-    (f"{SYNC} seeds=1", lambda data: data["interval"] == []),
-    # The outcome depends on the condition.
-    (f"{SYNC} condition='IID, one 4x slower' seeds=8", lambda data: data["verdict"] == "holds"),
-    (f"{DELAYS} condition='IID, one 4x slower'", lambda data: data["verdict"] == "does not hold"),
-    (f"{DELAYS} condition='IID, one 10x slower'", lambda data: data["verdict"] == "holds"),
-    # The outcome depends on the metric.
-    (f"{SYNC} condition='IID, one 4x slower' metric=samples", lambda data: data["verdict"] != "holds"),
-    (f"{SYNC} condition='skewed, equal' metric=seconds", lambda data: None in data["ratios"]),
-]
 
 WITH_STRAGGLER = Claim("LayUp", "SyncSGD", times=3, condition="IID, one 10x slower", seeds=range(200, 203))
 NO_STRAGGLER = replace(WITH_STRAGGLER, condition="IID, equal")
@@ -62,7 +45,7 @@ MUTANTS = {
         "the same condition twice": (both(other=WITH_STRAGGLER), "two different conditions"),
         "swapped conditions": (both(NO_STRAGGLER, WITH_STRAGGLER), "the opposite"),
         "the threshold is what was measured": (both(times=8.2), "contains the threshold"),
-        "words": ({"holds": "LayUp is faster", "does not hold": "never"}, "must be claims"),
+        "words": ({"reached": "LayUp is faster", "not reached": "never"}, "must be claims"),
     },
     "99.3": {
         "unrepaired": (significance_test(stop=True), "another chance"),

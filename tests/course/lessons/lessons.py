@@ -1,9 +1,7 @@
 """Notebook paths and per-lesson test data, shared by the course tests.
 
-Each ``lesson_NN.py`` in this folder defines:
-
-* ``FINDINGS``: pairs of a figure's State line and a predicate that the figure's data must satisfy in that state.
-* ``MUTANTS``: wrong answers, as {exercise ID: {mistake: (answer, phrase that the verdict must contain)}}.
+Each ``lesson_NN.py`` in this folder defines ``MUTANTS``: wrong answers, as
+{exercise ID: {mistake: (answer, phrase that the verdict must contain)}}.
 """
 
 from __future__ import annotations

@@ -91,13 +91,10 @@ def test_mfu_check_accepts_two_significant_digits():
         assert course.open("10").grade("10.1", {"mfu": 0.32, "most": speedup}).passed
 
 
-def test_claims_check_accepts_the_threshold_of_earlier_handouts():
-    lesson = course.open("07")
+def test_claims_check_rejects_a_threshold_of_two_standard_errors():
     correct = load("07").RIGHT
-    verdict = lesson.grade("07.2", correct | {"d": "does not hold"})
-    assert verdict.passed
-    assert "not shown" in verdict.yours
-    assert "two standard errors" not in lesson.grade("07.2", correct).yours
+    assert course.open("07").grade("07.2", correct).passed
+    assert "Claim d" in course.open("07").grade("07.2", correct | {"d": "does not hold"}).hint
 
 
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)

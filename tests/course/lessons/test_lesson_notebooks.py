@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import html
 import json
 import os
 import re
 
+import node
 import pytest
+from figures import teaser
 
 from minilayup.course import notebook
 from tests.course.lessons.lessons import NOTEBOOKS, ROOT
+from tests.course.lessons.lint import lint_notebook
 
 nbformat = pytest.importorskip("nbformat")
 
@@ -45,7 +49,7 @@ each_notebook = pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path
 
 @each_notebook
 def test_notebook_passes_lint(path):
-    assert notebook.lint_notebook(path) == []
+    assert lint_notebook(path) == []
 
 
 @each_notebook
@@ -106,3 +110,15 @@ def run_cell(client, cell):
         client.nb.cells.pop()
     for output in cell.outputs:
         assert output.get("name") != "stderr" or "Traceback" not in output.text, output.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
+def test_notebook_preview_is_up_to_date(path):
+    """Compare the alt text with the figure's description. Run ``make figures`` if they differ."""
+    if not node.found():
+        pytest.skip("Node.js is not installed. On Debian: apt install nodejs")
+    description = teaser(path.name[:2])[1]
+    title = notebook.source(json.loads(path.read_text("utf-8"))["cells"][0])
+    assert f"![{description}](figures/{path.stem}.svg)" in title
+    assert description in html.unescape((path.parent / "figures" / f"{path.stem}.svg").read_text("utf-8"))

@@ -8,17 +8,55 @@ import queue
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
+import torch
 
 import minilayup as lu
-from minilayup import course
+from minilayup import Program, course, models, tasks
 from minilayup.course.lessons import lesson_07, thread_monitor
 from minilayup.course.lessons.update_timeline import compute_timeline
-from tests.course.lessons.lesson_05 import offset_hogwild, trace
 from tests.course.lessons.lesson_07 import BUGS, make_context, plain_pd_asgd
 
 pytestmark = pytest.mark.usefixtures("no_leaked_threads")
+
+
+def offset_hogwild(update: str, offset: float) -> lu.Hogwild:
+    """Return Hogwild! with two workers, the second of which starts ``offset`` virtual seconds late."""
+
+    class OffsetHogwild(lu.Hogwild):
+        def programs(self, run: Any) -> list[Program]:
+            programs = super().programs(run)
+            body = programs[1].body
+
+            def delayed_body() -> None:
+                run.clock.sleep(offset)
+                body()
+
+            programs[1].body = delayed_body
+            return programs
+
+    return OffsetHogwild(2, update)
+
+
+def trace(method: lu.Hogwild, layers: int, beta: float, batches: int, jitter: float = 0.0, seed: int = 0) -> Any:
+    """Train an MLP with ``layers`` layers on the virtual clock and return the trace."""
+    x = torch.zeros(64, 8)
+    y = torch.zeros(64, dtype=torch.long)
+    task = lu.Task(lambda: models.mlp(4, layers - 1, 8, 2), (x, y), (x, y), tasks.classification_loss)
+    run = lu.train(
+        task,
+        method,
+        samples=batches,
+        batch_size=1,
+        rule=lu.rules.SGD(lr=1e-6),
+        seed=seed,
+        progress=False,
+        engine=lu.Virtual(backward=beta, jitter=jitter),
+        evaluate_every=10**9,
+    )
+    return run.trace
 
 
 @pytest.mark.parametrize(("offset", "beta"), [(35, 1.5), (70, 2), (85, 2.5)])
@@ -31,11 +69,6 @@ def test_timeline_matches_virtual_clock(offset, beta):
     timeline = compute_timeline(offset, beta, layers=7)
     assert [times.other_read for times in timeline] == pytest.approx([event.start for event in reads])
     assert [times.is_fresher for times in timeline] == [a > b for a, b in zip(versions["layer"], versions["block"])]
-
-
-def test_timeline_check_accepts_state_line_of_earlier_handouts():
-    line = 'UpdateWaterfall offset=75 layers=8 beta=2 ages="at this offset" predicted=0.85'
-    assert course.open("05").grade("05.3", line).passed
 
 
 def test_design_verdicts_have_a_margin_of_three_standard_errors():
@@ -55,7 +88,7 @@ def test_design_verdicts_have_a_margin_of_three_standard_errors():
 
 
 @pytest.mark.slow
-def test_design_check_accepts_solution_of_earlier_handouts():
+def test_design_check_accepts_another_layout():
     verdict = course.open("07").grade("07.3", (lu.PDASGD(forward=2, backward=4, slack=0), 0.06))
     assert verdict.passed, str(verdict)
 

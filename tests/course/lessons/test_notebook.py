@@ -3,14 +3,15 @@
 import json
 
 import pytest
+import quoted_numbers
 
-from minilayup.course import notebook
+from tests.course.lessons import lint
 
 
 def make_cells(**changes):
     """Return the cells of a minimal valid lesson, with the given fields overridden per cell ID."""
     cells = {}
-    for id, cell_type, phrase in notebook.REQUIRED_CELLS:
+    for id, cell_type, phrase in lint.REQUIRED_CELLS:
         id = id.format(n="00")
         phrase = phrase.format(n="00")
         cells[id] = {"cell_type": cell_type, "id": id, "metadata": {}, "source": phrase}
@@ -30,7 +31,7 @@ def write_notebook(folder, cells, metadata=None):
 
 
 def test_lint_accepts_valid_notebook(tmp_path):
-    assert notebook.lint_notebook(write_notebook(tmp_path, make_cells())) == []
+    assert lint.lint_notebook(write_notebook(tmp_path, make_cells())) == []
 
 
 @pytest.mark.parametrize(
@@ -53,32 +54,32 @@ def test_lint_accepts_valid_notebook(tmp_path):
     ],
 )
 def test_lint_reports_invalid_cell(tmp_path, changes, phrase):
-    problems = notebook.lint_notebook(write_notebook(tmp_path, make_cells(**changes)))
+    problems = lint.lint_notebook(write_notebook(tmp_path, make_cells(**changes)))
     assert any(phrase in problem for problem in problems), problems
 
 
 def test_lint_reports_cell_order(tmp_path):
     first, second, *rest = make_cells()
-    (problem,) = notebook.lint_notebook(write_notebook(tmp_path, [second, first, *rest]))
+    (problem,) = lint.lint_notebook(write_notebook(tmp_path, [second, first, *rest]))
     assert "out of order" in problem
 
 
 def test_lint_reports_kernelspec_and_widget_state(tmp_path):
-    kernel_problem, widget_problem = notebook.lint_notebook(write_notebook(tmp_path, make_cells(), {"widgets": {}}))
+    kernel_problem, widget_problem = lint.lint_notebook(write_notebook(tmp_path, make_cells(), {"widgets": {}}))
     assert "python3" in kernel_problem
     assert "widget state" in widget_problem
 
 
 def test_numbers_are_updated_from_stored_results(monkeypatch, tmp_path):
-    monkeypatch.setattr(notebook, "stored", lambda name: {"a": {"b": [0.5, -2.25]}, "c": 12345})
+    monkeypatch.setattr(quoted_numbers, "stored", lambda name: {"a": {"b": [0.5, -2.25]}, "c": 12345})
     text = (
         "It takes 9.9<!-- =x a.b.1 .1f -->, 1 %<!-- =x a.b.0 .0% -->, **1**<!-- =x c , --> or 1<!-- =x c , --> times."
     )
-    filled = notebook.fill_numbers(text)
+    filled = quoted_numbers.fill_numbers(text)
     assert "takes −2.2<!-- =x a.b.1 .1f -->" in filled
     assert "50%<!--" in filled
     assert "12,345<!-- =x c , --> times" in filled
-    assert notebook.fill_numbers(filled) == filled
+    assert quoted_numbers.fill_numbers(filled) == filled
     path = write_notebook(tmp_path, make_cells(summary={"source": "## Summary 1<!-- =x c , -->"}))
-    assert notebook.refresh(path)
-    assert not notebook.refresh(path)
+    assert quoted_numbers.refresh(path)
+    assert not quoted_numbers.refresh(path)

@@ -216,4 +216,4 @@ def test_tab_completion_does_not_expose_solvers(number):
         and not name.startswith("_")
         and function.__annotations__["return"] != "Verdict"
     }
-    assert public <= {"tug_of_war"}
+    assert public == set()

@@ -9,8 +9,8 @@ import os
 import pytest
 
 import minilayup as lu
-from minilayup.course import notebook
 from tests.course.lessons.lessons import ROOT
+from tests.course.lessons.lint import lint_cell
 from tests.course.lessons.test_lesson_notebooks import RESOURCE_CHECK, run_cell
 
 nbformat = pytest.importorskip("nbformat")
@@ -49,7 +49,7 @@ train, test, accuracy = Pairs(400), Pairs(100), None
 def test_notebook_is_valid_and_passes_lint():
     document = json.loads(PATH.read_text("utf-8"))
     nbformat.validate(nbformat.read(PATH, as_version=4))
-    assert [problem for cell in document["cells"] for problem in notebook.lint_cell(cell)] == []
+    assert [problem for cell in document["cells"] for problem in lint_cell(cell)] == []
     assert document["metadata"]["kernelspec"]["name"] == "python3"
     assert "widgets" not in document["metadata"]
     code_ids = [cell["id"] for cell in document["cells"] if cell["cell_type"] == "code"]

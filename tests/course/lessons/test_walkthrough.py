@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import json
 import re
 from statistics import fmean
 
@@ -13,7 +12,6 @@ from torch import nn
 
 from minilayup import core, course
 from minilayup.course import curves
-from minilayup.course.grading.editions import RELEASED_CELLS, find_original_cells
 from minilayup.course.lesson import LESSONS
 from minilayup.runtime.results import plotting
 from tests.course.lessons.lessons import read_cells
@@ -154,12 +152,3 @@ def test_views_have_their_own_version_counters_unless_they_use_detach():
 def test_more_than_five_curves_have_distinct_styles():
     assert "curve 6: 60%" in repr(curves.Curves({f"curve {k}": ([0, 1], [0, k / 10]) for k in range(7)}))
     assert len({str(plotting.get_line_style(k)) for k in range(25)}) == 25
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize("file", RELEASED_CELLS, ids=lambda file: file.stem)
-def test_grader_recognizes_the_cells_of_released_handouts(file):
-    for lesson, cells in json.loads(file.read_text("utf-8")).items():
-        answered = [f"{text}  # My answer" if id.startswith("stub") else text for id, text in cells.items()]
-        assert set(find_original_cells(lesson, list(cells.values())).values()) == set(cells.values())
-        assert len(find_original_cells(lesson, answered)) == len(cells), lesson

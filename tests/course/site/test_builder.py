@@ -43,7 +43,7 @@ def write_notebook(folder: Path, name: str, *cells: str | tuple[str, str]) -> Pa
 
 @pytest.fixture
 def lessons(tmp_path: Path) -> Path:
-    """Write one lesson with a browser figure and one with a chart, and return their folder."""
+    """Write two lessons with a figure, and return their folder."""
     folder = tmp_path / "notebooks"
     setup = ("code", 'lesson = course.open("00")')
     write_notebook(
@@ -57,9 +57,7 @@ def lessons(tmp_path: Path) -> Path:
         ("code", "answer_00_1 = ..."),
         ("code", 'check("00.1", answer_00_1)'),
     )
-    write_notebook(
-        folder, "01_zweite.ipynb", "# 01 · Zweite Lektion: größer", ("code", "figures.ControlSampler()"), MEANING
-    )
+    write_notebook(folder, "01_zweite.ipynb", "# 01 · Zweite Lektion: größer", ("code", "figures.Lanes()"), MEANING)
     (folder / "figures").mkdir()
     (folder / "figures" / "one.svg").write_text("<svg/>")
     return folder
@@ -88,8 +86,7 @@ def test_lesson_page_starts_with_question_and_interactive_figure(lessons: Path, 
     assert "<a>data</a>" in first
     assert 'rel="prev" href="00_first.html"' in second
     assert "größer" in second
-    assert "The answer" in second
-    assert "<svg" in second
+    assert 'id="figure-1"' in second
 
 
 def test_setup_and_hardware_cells_are_found_by_id(tmp_path: Path) -> None:
@@ -98,7 +95,7 @@ def test_setup_and_hardware_cells_are_found_by_id(tmp_path: Path) -> None:
         "figure": "figures.Race()",
         "hardware": "runs = measure()",
         "hardware-table": "runs",
-        "hardware-lab": "figures.HardwareLab(figures.Race(), measure)",
+        "widget": "figures.TrainingLab(lu.SGD, lr=0.1)",
     }
     cells = [{"cell_type": "markdown", "source": text} for text in ("# Title", "Run the next cell.")]
     cells += [{"cell_type": "code", "id": id, "source": text} for id, text in sources.items()]
@@ -131,17 +128,6 @@ def test_notebook_without_markdown_gets_fallback_title(lessons: Path, tmp_path: 
     assert "<h1>02 only code</h1>" in code
     assert "&lt;" in code
     assert "<h1>03 empty</h1>" in empty
-
-
-@pytest.mark.slow
-def test_static_chart_reveals_answer_and_omits_goals(lessons: Path, tmp_path: Path) -> None:
-    write_notebook(
-        lessons, "02_charts.ipynb", "# Charts", ("code", "figures.StepDissector()"), ("code", "figures.Scheduler()")
-    )
-    page = build(tmp_path / "site", lessons)[3].read_text(encoding="utf-8")
-    assert "The others: MLP" in page
-    assert "MLP: ?" not in page
-    assert "goals" not in page
 
 
 def test_missing_output_notice_appears_once(lessons: Path, tmp_path: Path) -> None:
@@ -226,6 +212,12 @@ def test_index_uses_questions_from_readme(lessons: Path, tmp_path: Path) -> None
     assert "<span>Wie groß &lt; 2?</span>" in index
     assert "<span>Some are late. Who waits?</span>" in index
     assert "Ask the publisher" in index
+
+
+def test_readme_in_a_code_page_is_rejected(lessons: Path, tmp_path: Path) -> None:
+    (lessons / "README.md").write_text("| [01](01_zweite.ipynb) | Wie groß? |", encoding="cp1252")
+    with pytest.raises(ArgumentError, match=r"README\.md.*with the encoding UTF-8"):
+        build(tmp_path / "site", lessons)
 
 
 def test_links_outside_site_point_to_repository(lessons: Path, tmp_path: Path) -> None:

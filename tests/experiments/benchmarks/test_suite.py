@@ -6,8 +6,6 @@ import math
 import pytest
 import torch
 
-from minilayup.course.figures import FIGURES
-from minilayup.course.lesson import LESSONS
 from minilayup.errors import ArgumentError
 from minilayup.experiments.benchmarks import suite
 from minilayup.experiments.benchmarks.timing import BenchmarkResult
@@ -70,11 +68,6 @@ def test_benchmark_runs_and_is_reported(name):
     assert "cores" in stored["machine"]
 
 
-def test_redraw_benchmarks_match_lessons_with_a_chart():
-    names = [name for name in suite.BENCHMARKS if name.startswith("picture-")]
-    assert names == [f"picture-{lesson}" for lesson in LESSONS if lesson in FIGURES]
-
-
 @pytest.mark.parametrize(
     "median, direction, met",
     [
@@ -123,13 +116,8 @@ def test_large_model_runs_only_on_request(only, count, count_selected):
     assert count_selected("1gb", only) == count
 
 
-@pytest.mark.parametrize(("only", "count"), [(None, 0), ("", 0), ("picture", 13), ("picture-04", 1), ("04", 1)])
-def test_retired_figures_run_only_on_request(only, count, count_selected):
-    assert count_selected("picture-", only) == count
-
-
 def test_all_other_benchmarks_run_by_default(count_selected):
-    assert count_selected("", only=None) == len(suite.BENCHMARKS) - 4 - 13
+    assert count_selected("", only=None) == len(suite.BENCHMARKS) - 4
 
 
 def test_cost_also_selects_the_host_costs(count_selected):

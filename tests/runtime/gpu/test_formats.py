@@ -10,7 +10,7 @@ import minilayup as lu
 from minilayup.errors import ArgumentError
 from minilayup.models import cnn, mlp
 from minilayup.runtime.budget import Batch
-from minilayup.runtime.engines.preflight import check_formats, check_loss
+from minilayup.runtime.engines.preflight import check_formats
 from minilayup.runtime.gpu.formats import apply_formats, backward_weights, model_to_channels_last
 from minilayup.runtime.replica import Replica
 from minilayup.runtime.view import Observer, View
@@ -151,9 +151,11 @@ def test_preflight_loss_check_uses_autocast():
 
     x, y = make_images(8)
     task = lu.Task(partial(mlp, 8), (x, y), (x, y), loss)
-    check_loss(task, task.model(), (x, y))
-    with pytest.raises(TypeError, match="unsupported dtype"):
-        check_loss(task, task.model(), (x, y), "bfloat16")
+    train = partial(lu.train, task, lu.SGD(), samples=8, batch_size=8, progress=False)
+    train()
+    with pytest.raises(TypeError, match="unsupported dtype") as raised:
+        train(autocast="bfloat16")
+    assert "try_loss" in [entry.name for entry in raised.traceback]
 
 
 # -- memory formats ----------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ import rank_run
 from ranks import format_options
 
 from minilayup.experiments.benchmarks import multinode
-from minilayup.experiments.benchmarks.network import Network, NoNetwork
+from minilayup.experiments.benchmarks.network import Network, NoNetwork, _configure
 from minilayup.runtime.multinode.rendezvous import Ranks
 
 pytestmark = pytest.mark.hosts
@@ -67,7 +67,7 @@ def fail_host(network, victim, fault):
     if fault == "kill":
         host.kill()
     else:
-        network.unplug(victim)
+        _configure(network._switch, f"ip link set port{victim} down")  # Silently drops all further traffic.
     return survivors
 
 

@@ -1,1 +1,0 @@
-"""Figures that only notebooks of earlier releases use."""

@@ -1,0 +1,103 @@
+"""Tests of `TrainingLab` in a real JupyterLab, and of the checks that the browser tests rely on."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from colors import contrast
+
+from tests.course.browser.lab import Lab
+from tests.course.browser.page import Notebook
+
+pytestmark = [pytest.mark.browser, pytest.mark.timeout(900), pytest.mark.xdist_group("training_lab")]
+
+TRAINING_LAB = """
+import minilayup as lu
+from ipywidgets import IntSlider
+from minilayup.course import figures
+
+staleness = IntSlider(0, max=7, description="Staleness")
+figures.TrainingLab(lambda staleness: lu.Hogwild(staleness + 1), staleness=staleness, lr=0.2, samples=3200)
+"""
+
+
+@pytest.fixture(scope="module")
+def notebook(context: Any, lab: Lab) -> Iterator[Notebook]:
+    lab.write_notebook("training.ipynb", TRAINING_LAB)
+    with Notebook(context, lab, "training.ipynb") as opened:
+        opened.run()
+        yield opened
+
+
+def test_training_lab_follows_its_sliders_and_keeps_earlier_runs(notebook: Notebook) -> None:
+    [figure] = notebook.figures
+    figure.get_by_role("slider", name="Staleness").press("End")
+    figure.get_by_role("slider", name="Learning rate").press("ArrowLeft")
+    notebook.wait_until_idle()
+    figure.get_by_role("button", name="Train").press("Enter")
+    figure.get_by_role("status").get_by_text("staleness 7, lr 0.1: ").wait_for()
+    assert "staleness 0, lr 0.2: accuracy" in figure.locator("svg").text_content()
+    assert notebook.find_unnamed_images() == []
+    assert notebook.find_unnamed_controls() == []
+    assert notebook.find_kernel_errors() == []
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("theme", ["Light", "Dark"])
+def test_text_has_contrast_in_both_themes(notebook: Notebook, theme: str) -> None:
+    notebook.set_theme(theme)
+    try:
+        assert {pair for pair in notebook.get_text_colors() if contrast(*pair) < 4.5} == set()
+    finally:
+        notebook.set_theme("Light")
+
+
+FAULTY = """
+import ipywidgets as w
+from IPython.display import HTML, display
+
+def fail(change):
+    raise RuntimeError("one is too many")
+
+slider = w.IntSlider(readout=False)
+slider.observe(fail, "value")
+box = w.VBox([w.HTML("<b>Apples</b>"), slider])
+box.add_class("minilayup-figure")
+
+image = "data:image/gif;base64,R0lGODlhAQABAAAAACw="
+shapes = "<svg><rect width='9' height='9'></rect></svg><svg role='img' aria-label='named'></svg>"
+display(box, HTML(f"<img src='{image}'>{shapes}"))
+"""
+INJECT_FAULTS = """figure => {
+  figure.querySelector('b').style.color = 'silver';
+  figure.insertAdjacentHTML('beforeend', '<div style="width: 2000px">wide</div>');
+  console.error('a widget complains');
+}"""
+
+
+@pytest.mark.exhaustive
+def test_checks_detect_injected_faults(context, lab: Lab) -> None:
+    """Run the checks on a notebook that contains every fault they look for."""
+    lab.write_notebook("faulty.ipynb", FAULTY, "1 / 0", "'not run'")
+    with Notebook(context, lab, "faulty.ipynb") as faulty:
+        faulty.run()
+        assert any("ZeroDivisionError" in text for text in faulty.find_tracebacks())
+        assert len(faulty.find_unexecuted_cells()) == 1
+        assert "'not run'" in faulty.find_unexecuted_cells()[0]
+        assert len(faulty.find_unnamed_images()) == 2, faulty.find_unnamed_images()
+        assert faulty.find_unnamed_controls() == ["a slider without a name"]
+
+        [figure] = faulty.figures
+        assert not any("one is too many" in text for text in faulty.find_kernel_errors())
+        figure.get_by_role("slider").press("ArrowRight")
+        faulty.page.wait_for_function("() => minilayupTest.errors.join().includes('one is too many')")
+        assert any("one is too many" in text for text in faulty.find_kernel_errors())
+
+        assert all(contrast(*pair) >= 4.5 for pair in faulty.get_text_colors())
+        assert faulty.find_clipped_elements() == []
+        figure.evaluate(INJECT_FAULTS)
+        assert any(contrast(*pair) < 4.5 for pair in faulty.get_text_colors())
+        assert len(faulty.find_clipped_elements()) == 1
+        assert any("a widget complains" in text for text in faulty.console_errors)

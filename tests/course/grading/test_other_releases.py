@@ -1,0 +1,92 @@
+"""A handout of another release gets its points, or else an open grade that names the release that grades it."""
+
+import json
+
+import pytest
+
+from minilayup import __version__
+from minilayup.course.grading.editions import find_other_release
+from minilayup.course.grading.handout import export
+from minilayup.course.grading.judge import EnvironmentFailed, judge
+from minilayup.course.notebook import code_cells
+from tests.course.grading.harness import Course, judge_without_kernel
+from tests.course.grading.test_judge import list_passed, read_cells, read_solutions
+
+CURRENT = "minilayup " + __version__.rpartition(".")[0]
+SETUP_OF_0_2 = 'import minilayup as lu\nfrom minilayup import course, figures\n\nlesson = course.open("06")'
+
+
+@pytest.fixture
+def handout(tmp_path):
+    """Return a function that gives the code cells of lesson 06's handout by ID, as a release would export them."""
+    cells = code_cells(export(tmp_path / "handout", ["06"])[0])
+    return lambda release=CURRENT: {id: text.replace(CURRENT, release) for id, text in cells}
+
+
+def test_release_is_the_stated_one_or_the_last_that_grades_all_earlier_handouts(handout):
+    def find(cells):
+        return find_other_release("06", list(cells.values()))
+
+    assert find(handout()) is None
+    assert find(handout("minilayup 0.9")) == find(handout("minilayup 0.12")) == "0.12.3"
+    assert find(handout("minilayup 1.2")) == "1.2"
+
+    copy = read_cells("06")  # As `make lab` writes it.
+    assert find(copy) is None
+    assert find(copy | {"setup": f"import os\n{copy['setup']}"}) is None
+    assert find(copy | {"setup": SETUP_OF_0_2}) == "0.12.3"
+
+
+@pytest.mark.grading
+@pytest.mark.usefixtures("forked_kernels")
+class TestInKernel:
+    def test_handout_whose_setup_cell_fails_is_not_graded(self):
+        with pytest.raises(EnvironmentFailed, match=r"'figures' from 'minilayup'\. Grade it with minilayup 0\.12\.3"):
+            judge("06", [SETUP_OF_0_2, read_solutions("06")])
+
+    @pytest.mark.parametrize(
+        "cell",
+        ["figures.RatioMachine()", "import minilayup.study.theory", "answer_06_3 = lambda site: lu.study"],
+        ids=["attribute", "module", "inside an answer"],
+    )
+    def test_missing_name_leaves_the_grade_open_if_a_point_is_missing(self, handout, cell):
+        with pytest.raises(EnvironmentFailed, match=r"Grade it with minilayup 0\.12\.3"):
+            judge("06", [handout("minilayup 0.12")["setup"], cell])
+
+    def test_missing_name_is_only_a_note_if_no_point_is_missing(self, handout):
+        result = judge("06", [handout("minilayup 0.12")["setup"], "figures.RatioMachine()", read_solutions("06")])
+        assert result.count_lost_points("06") == 0
+        assert "RatioMachine" in result.notes[0]
+
+    def test_typo_in_a_current_handout_and_other_errors_in_an_earlier_one_are_graded(self, handout):
+        assert "typo" in judge("06", [f"{handout()['setup']}\nfrom minilayup import typo"]).notes[0]
+        assert "typo" in judge("06", [handout("minilayup 0.12")["setup"], "from torch import typo"]).notes[0]
+
+    def test_hardware_cells_without_ids_are_skipped_if_they_are_unchanged(self):
+        cells = read_cells("06")
+        sabotage = "lesson.hardware.run = figures.TrainingLab = None"
+        assert judge("06", [cells["setup"], sabotage, cells["widget"], cells["hardware"]]).notes == []
+
+    def test_hardware_cell_of_another_text_is_skipped_by_its_id(self, tmp_path):
+        sources = {"hardware": "1 / 0", "widget": "1 / 0  # Also different.", "solved": read_solutions("06")}
+        cells = [{"cell_type": "code", "id": id, "source": text} for id, text in sources.items()]
+        course = Course(tmp_path)
+        course.put("in/ann/06.ipynb", json.dumps({"cells": cells}))
+        course.grade("in")
+        assert [(row["points"], row["remarks"]) for row in course.read("points.csv")] == [("2", "")]
+
+    def test_answer_in_a_hardware_cell_earns_its_point(self):
+        assert {"06.1", "06.2"} <= set(list_passed(judge("06", [read_solutions("06")], ids=["hardware"])))
+
+    def test_again_keeps_the_recorded_points_of_a_handout_that_no_longer_runs(self, tmp_path, monkeypatch):
+        course = Course(tmp_path)
+        cells = [{"cell_type": "code", "source": text} for text in (SETUP_OF_0_2, "answer_06_1 = [2, null]")]
+        course.put("in/ann/06.ipynb", json.dumps({"cells": cells}))
+        with monkeypatch.context() as earlier_release:
+            earlier_release.setattr("minilayup.course.grading.runner.judge", judge_without_kernel)
+            course.grade("in")
+        course.put("in/ben/06.ipynb", json.dumps({"cells": cells}))
+
+        for options in (["--again"], []):
+            assert course.grade("in", *options, exit_code=1).count("Grade it with minilayup 0.12.3") == 2
+            assert course.points() == [("ann", "2"), ("ben", "")]
