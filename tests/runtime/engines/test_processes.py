@@ -94,7 +94,9 @@ def test_straggler_makes_fewer_updates_within_a_time_budget():
 def test_training_stops_at_the_target_accuracy():
     non_iid = lu.tasks.fashion_mnist("small-mlp", skew=0.5)
     result = lu.train(non_iid, lu.LayUp(2), target=0.4, engine="processes", evaluate_every=1000, progress=False)
-    assert max(point.score for point in result.points) >= 0.4  # Batches in flight still change the final model.
+    images = len(non_iid.test)
+    correct = [round(point.score * images) for point in result.points]  # Float32 can round an accuracy of 40% down.
+    assert 100 * max(correct) >= 40 * images  # Batches in flight still change the final model.
     assert result.evaluated == "on the fly"
 
 
