@@ -46,7 +46,7 @@ def test_pending_messages_arrive_in_order_before_run_ends(clock_type):
     received = []
 
     def sends():
-        clock.call_later(0.05, lambda: received.append("late"))
+        clock.call_later(1e4, lambda: received.append("late"))  # Only the end of the run delivers it.
         clock.call_later(0.0, lambda: received.append("early"))
 
     run_threads(clock, sends)
