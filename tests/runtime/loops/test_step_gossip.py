@@ -269,7 +269,9 @@ def test_ranks_in_turns_match_merges_on_arrival(exchange, average, monkeypatch):
 @pytest.mark.parametrize("exchange", ["average", "push-sum"])
 def test_concurrent_ranks_lose_no_step(exchange, wait_fraction, monkeypatch):
     def run(rank):
-        for _ in range(30):
+        for step in range(30):
+            if step == 15:  # Otherwise, ranks that do not wait could finish before the first merge.
+                contexts[rank]._group.transport.flush()
             for parameter in models[rank].parameters():
                 parameter.grad = torch.full_like(parameter, -1.0 if exchange == "average" else 0.0)
             contexts[rank].optimizers[0].step()
