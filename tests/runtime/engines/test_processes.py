@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 import time
+from collections import Counter
 
 import pytest
 import torch
@@ -80,15 +81,39 @@ def test_every_gradient_is_applied_exactly_once(method, samples):
     assert len(result.trace.events("write")) + result.trace.dropped >= 2 * result.updates
 
 
+class HeldStraggler(lu.LayUp):
+    """LayUp in which worker 0 takes the first batch, and any delay of that worker lasts until the budget is spent."""
+
+    def programs(self, run):
+        batches, sleep = run.batches, run.clock.sleep
+
+        def hold(seconds):
+            while seconds > 0 and not run.budget.is_spent(run.clock):
+                sleep(seconds)
+
+        def take_batches(worker):
+            if worker == 0:
+                run.clock.sleep = hold  # Each process has its own clock.
+            else:
+                run.wait_until(lambda: run.budget.taken > 0)
+            return batches(worker)
+
+        run.batches = take_batches
+        return super().programs(run)
+
+
 @pytest.mark.slow
-def test_straggler_makes_fewer_updates_within_a_time_budget():
-    non_iid = lu.tasks.fashion_mnist("small-mlp", skew=0.5)
-    result = lu.train(non_iid, lu.LayUp(2), seconds=0.5, slow={0: 4.0}, engine="processes", progress=False)
-    updates = [0, 0]
-    for event in result.trace.events("write"):
-        updates[event.worker] += 1
+def test_peer_takes_the_batches_while_the_straggler_is_delayed():
+    options = dict(samples=800, batch_size=8, slow={0: 4.0}, engine="processes", progress=False)
+    trace = lu.train(make_task(), HeldStraggler(2), **options).trace
+    assert Counter(event.worker for event in trace.events("write") if event.layer == 0) == {0: 1, 1: 99}
+    assert {event.worker for event in trace.events("slowed")} == {0}
+
+
+@pytest.mark.slow
+def test_training_stops_at_the_time_limit():
+    result = lu.train(make_task(), lu.LayUp(2), seconds=0.5, slow={0: 4.0}, engine="processes", progress=False)
     assert result.seconds >= 0.5
-    assert updates[0] < updates[1]
 
 
 def test_training_stops_at_the_target_accuracy():
