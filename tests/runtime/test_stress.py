@@ -43,7 +43,8 @@ def stress(name: str, batches: int) -> None:
     task = lu.Task(partial(mlp, 16, 1, 16, 3), (x, y), (x, y), lu.tasks.classification_loss)
     case = CASES[name]
     method_type, runs = record_runs(case.func)
-    link = lu.Link(latency=1e-3, loss=0.1, lost="returned") if "link" in name else None
+    # A round trip is shorter than any step, so no send is skipped, however fast the machine is.
+    link = lu.Link(latency=1e-6, loss=0.1, lost="returned") if "link" in name else None
     result = lu.train(
         task,
         method_type(*case.args, **case.keywords),
