@@ -6,6 +6,8 @@ import json
 import os
 import posixpath
 import re
+import shutil
+import subprocess
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import sha256
@@ -83,14 +85,17 @@ def lesson_folder(chosen: Path | None = None, on_note: Callable[[str], object] =
     found = (f"notebooks/{file.relative_to(shipped).as_posix()}" for file in files)
     paths = sorted(path for path in found if SKIPPED_FOLDERS.isdisjoint(path.split("/")))
     record: Record = {}
-    with suppress(OSError, ValueError):  # Without a record, every existing file counts as the student's work.
+    with suppress(OSError, ValueError):  # Without a record, every file that differs counts as the student's work.
         record = json.loads((folder / RECORD).read_bytes())
 
+    edited = _list_uncommitted_files()
     with explain_write_errors(folder):
         for path in paths:  # The list grows by the files that these link to.
             if locate(path).is_file():
                 content = _redirect_links(path, locate(path).read_bytes(), paths)
                 _update_copy(folder, _place(path), content, record, on_note)
+                if path in edited:  # After `git restore`, the copy is all that remains of this work.
+                    del record[_place(path)][1:]
         write_file(folder / RECORD, json.dumps(record).encode())
     return folder
 
@@ -107,6 +112,14 @@ def _find_folder() -> Path:
     return DEFAULT_FOLDER
 
 
+def _list_uncommitted_files() -> list[str]:
+    """Return the paths of the files in ``notebooks/`` that have uncommitted changes, if this is a Git checkout."""
+    if not ((PACKAGE.parent / ".git").exists() and shutil.which("git")):
+        return []
+    command = ["git", "diff", "--name-only", "-z", "HEAD", "--", "notebooks"]
+    return os.fsdecode(subprocess.run(command, cwd=PACKAGE.parent, stdout=subprocess.PIPE).stdout).split("\0")
+
+
 def _update_copy(folder: Path, name: str, content: bytes, record: Record, on_note: Callable[[str], object]) -> None:
     """Write a file's current version into a student's folder and its record, unless the student has changed it."""
     copy = folder / name
@@ -117,13 +130,12 @@ def _update_copy(folder: Path, name: str, content: bytes, record: Record, on_not
     if copy.exists() and version in known[:1] and not is_reference:
         return
 
-    if copy.exists() and (edited := _fingerprint(copy.read_bytes())) not in known[1:]:
+    if copy.exists() and (edited := _fingerprint(copy.read_bytes())) not in [*known[1:], fingerprint]:
         if not is_reference:
-            if edited != fingerprint:
-                on_note(f"Kept your edited {name}. If you want its current version too, rename it and run this again.")
+            on_note(f"Kept your edited {name}. If you want its current version too, rename it and run this again.")
             record[name] = [version]  # Say so once per version.
             return
-        if known and edited != fingerprint:
+        if known:
             moved = copy.replace(copy.with_stem(f"{copy.stem}_{edited[:6]}"))
             on_note(f"{name} is only a copy for reading, so it was reset. Your edited version is now {moved.name}.")
 

@@ -222,16 +222,24 @@ def test_lab_leaves_ctrl_c_to_jupyterlab_and_keeps_its_notes_visible(course, mon
     assert signal.getsignal(signal.SIGINT) == handler
 
 
-def test_file_that_the_student_has_copied_from_the_checkout_is_never_replaced(course):
+@pytest.mark.sampled
+@pytest.mark.parametrize("before", ["nothing", "copied by hand", "staged", "earlier start"])
+def test_copy_of_a_file_that_was_edited_in_the_checkout_is_never_replaced(course, before):
+    if before == "earlier start":
+        bundled.lesson_folder()
     (course.tracked / course.PROJECT).write_text("my code")
-    shutil.copytree(course.tracked / "project", course.own / "project")
+    if before == "copied by hand":
+        shutil.copytree(course.tracked / "project", course.own / "project")
+    elif before == "staged":
+        git(course.clone, "add", "notebooks")
     bundled.lesson_folder()
-    git(course.clone, "restore", "notebooks")
+    git(course.clone, "restore", "--staged", "--worktree", "notebooks")
     bundled.lesson_folder()
     assert course.read(course.PROJECT) == "my code"
 
 
 def test_copy_of_a_notebook_that_was_run_in_the_checkout_is_never_replaced(course):
+    (course.clone / ".git").rename(course.clone / "not a repository")
     course.answer(course.tracked)
     replace_text(course.tracked / course.FIRST, '"execution_count": null', '"execution_count": 1')
     bundled.lesson_folder()
