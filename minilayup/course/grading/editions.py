@@ -11,9 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from ..._version import __version__
-from ..bundled import notebook
 from ..exercise import Exercise
-from ..notebook import code_cells
 from .records import GradedNotebook, StudentRecord, get_exercises
 
 STATED_RELEASE = re.compile(r"This notebook needs minilayup (\d+)\.(\d+)")  # From `handout.VERSION_CHECK`.
@@ -32,17 +30,16 @@ def find_exercises(lesson: str, cells: Sequence[str]) -> dict[str, Exercise]:
     return {id: exercise for id, exercise in exercises.items() if exercise.edition <= max(editions, default=1)}
 
 
-def find_other_release(lesson: str, cells: Sequence[str]) -> str | None:
-    """Return the release that grades a notebook, such as "0.12.3", or None if the notebook is from this release."""
-    code = "\n".join(cells)
-    stated = STATED_RELEASE.search(code)
-    if stated is None:  # A student's copy of the lessons states no release.
-        setup = dict(code_cells(notebook(lesson)))["setup"]
-        is_current = set(setup.splitlines()) <= set(code.splitlines())
-    else:
-        is_current = list(stated.groups()) == __version__.split(".")[:2]
-    release = max(tuple(map(int, stated.groups() if stated else ())), LAST_FOR_ALL_HANDOUTS)
-    return None if is_current else ".".join(map(str, release))
+def find_other_release(cells: Sequence[str]) -> str | None:
+    """Return the release that grades a notebook, such as "0.12.3", or None if the notebook states this release.
+
+    A student's copy of the lessons states no release, so it may be from any.
+    """
+    match = STATED_RELEASE.search("\n".join(cells))
+    stated = match.groups() if match else ()
+    if list(stated) == __version__.split(".")[:2]:
+        return None
+    return ".".join(map(str, max(tuple(map(int, stated)), LAST_FOR_ALL_HANDOUTS)))
 
 
 def choose_editions(records: Iterable[StudentRecord]) -> dict[str, int]:

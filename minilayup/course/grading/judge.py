@@ -112,7 +112,7 @@ def judge(
 
     if judgment.count_lost_points(lesson):
         errors = [*judgment.notes, *(verdict.yours for verdict in judgment.verdicts.values())]
-        _raise_if_other_release(lesson, cells, " ".join(errors))
+        _raise_if_other_release(cells, " ".join(errors))
     return judgment
 
 
@@ -198,7 +198,7 @@ class _NotebookRunner:
                 continue
             _raise_if_disk_full(str(error))
             if "course.open(" in cell:  # Without its setup cell, a handout does not run at all.
-                _raise_if_other_release(self.lesson, self.cells, str(error))
+                _raise_if_other_release(self.cells, str(error))
             if self._is_name_in_fallback(error):
                 self.preamble += self.fallback
                 self.fallback = []
@@ -275,11 +275,11 @@ def _raise_if_disk_full(error: str) -> None:
         raise EnvironmentFailed(f"the notebook could not write a file: {error[:MAX_TEXT_LENGTH]}")
 
 
-def _raise_if_other_release(lesson: str, cells: Sequence[str], errors: str) -> None:
-    """Raise `EnvironmentFailed` if a notebook of another release has failed for a name that this release lacks."""
-    if (missing := MISSING_NAME.search(errors)) and (release := find_other_release(lesson, cells)):
+def _raise_if_other_release(cells: Sequence[str], errors: str) -> None:
+    """Raise `EnvironmentFailed` if a notebook that may be from another release needs a name that this one lacks."""
+    if (missing := MISSING_NAME.search(errors)) and (release := find_other_release(cells)):
         raise EnvironmentFailed(
-            f"the notebook is from another release and does not run on this one: {missing[0][:MAX_TEXT_LENGTH]}. "
+            f"the notebook may be from another release, and does not run on this one: {missing[0][:MAX_TEXT_LENGTH]}. "
             f"Grade it with minilayup {release}"
         )
 

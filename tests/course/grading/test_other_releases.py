@@ -25,16 +25,12 @@ def handout(tmp_path):
 
 def test_release_is_the_stated_one_or_the_last_that_grades_all_earlier_handouts(handout):
     def find(cells):
-        return find_other_release("06", list(cells.values()))
+        return find_other_release(list(cells.values()))
 
     assert find(handout()) is None
     assert find(handout("minilayup 0.9")) == find(handout("minilayup 0.12")) == "0.12.3"
     assert find(handout("minilayup 1.2")) == "1.2"
-
-    copy = read_cells("06")  # As `make lab` writes it.
-    assert find(copy) is None
-    assert find(copy | {"setup": f"import os\n{copy['setup']}"}) is None
-    assert find(copy | {"setup": SETUP_OF_0_2}) == "0.12.3"
+    assert find(read_cells("06")) == "0.12.3"  # As `make lab` writes it in any release.
 
 
 @pytest.mark.grading
@@ -52,6 +48,10 @@ class TestInKernel:
     def test_missing_name_leaves_the_grade_open_if_a_point_is_missing(self, handout, cell):
         with pytest.raises(EnvironmentFailed, match=r"Grade it with minilayup 0\.12\.3"):
             judge("06", [handout("minilayup 0.12")["setup"], cell])
+
+    def test_missing_name_leaves_the_grade_of_a_copy_of_the_lessons_open(self):
+        with pytest.raises(EnvironmentFailed, match=r"Grade it with minilayup 0\.12\.3"):
+            judge("06", [read_cells("06")["setup"], "from minilayup.experiments import theory"])
 
     def test_missing_name_is_only_a_note_if_no_point_is_missing(self, handout):
         result = judge("06", [handout("minilayup 0.12")["setup"], "figures.RatioMachine()", read_solutions("06")])
