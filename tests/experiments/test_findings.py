@@ -14,7 +14,7 @@ from minilayup.experiments.findings import (
     list_findings,
     tabulate_race,
 )
-from minilayup.experiments.race import report
+from minilayup.experiments.race import report, runner
 from minilayup.experiments.significance import Verdict
 from tests.experiments.helpers import race_with_times, runs_with_scores, runs_with_times
 
@@ -69,6 +69,13 @@ def test_table_shows_diverged_and_missing_runs() -> None:
 def test_other_methods_are_compared_with_the_first() -> None:
     race = race_with_times(A=([4.0, 9.0], [16.0, 36.1]), B=([9.0, 4.0], [4.0, 9.0]))
     assert "B is 4.01 times as fast as A" in list_findings(race)[1]
+
+
+@pytest.mark.parametrize("workers", [2, 3, 4, 8])
+def test_straggler_of_pd_asgd_is_one_of_several_backward_threads(workers) -> None:
+    (method,) = (each for each in runner.contestants(workers).values() if isinstance(each, lu.PDASGD))
+    assert method.backward > method.forward
+    assert method.forward <= workers - 1 < method.threads
 
 
 def test_curves_emphasize_layup_and_leave_out_the_untrained_model(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,11 +15,14 @@ pytestmark = [pytest.mark.browser, pytest.mark.timeout(900), pytest.mark.xdist_g
 
 TRAINING_LAB = """
 import minilayup as lu
-from ipywidgets import IntSlider
+from ipywidgets import Dropdown, IntSlider
 from minilayup.course import figures
 
 staleness = IntSlider(0, max=7, description="Staleness")
-figures.TrainingLab(lambda staleness: lu.Hogwild(staleness + 1), staleness=staleness, lr=0.2, samples=3200)
+update = Dropdown(options=["block", "layer"], description="Update")
+figures.TrainingLab(
+    lambda staleness, update: lu.Hogwild(staleness + 1), staleness=staleness, update=update, lr=0.2, samples=3200
+)
 """
 
 
@@ -35,10 +38,11 @@ def test_training_lab_follows_its_sliders_and_keeps_earlier_runs(notebook: Noteb
     [figure] = notebook.figures
     figure.get_by_role("slider", name="Staleness").press("End")
     figure.get_by_role("slider", name="Learning rate").press("ArrowLeft")
+    figure.get_by_role("combobox", name="Update").press("ArrowDown")  # JupyterLab would select the next cell.
     notebook.wait_until_idle()
     figure.get_by_role("button", name="Train").press("Enter")
-    figure.get_by_role("status").get_by_text("staleness 7, lr 0.1: ").wait_for()
-    assert "staleness 0, lr 0.2: accuracy" in figure.locator("svg").text_content()
+    figure.get_by_role("status").get_by_text("staleness 7, update layer, lr 0.1: ").wait_for()
+    assert "staleness 0, update block, lr 0.2: accuracy" in figure.locator("svg").text_content()
     assert notebook.find_unnamed_images() == []
     assert notebook.find_unnamed_controls() == []
     assert notebook.find_kernel_errors() == []
