@@ -45,7 +45,7 @@ ABOUT = (
     "By method: test accuracy in % (mean and standard deviation over the seeds), the run's virtual seconds, peak "
     "memory in MB including the weights, mean staleness of the updates, and the fraction of the time that a thread "
     f"is idle. Only in_parts is measured with micro-batches, {MICRO_BATCHES} per batch. "
-    "Schedules: see minilayup/course/figures/schedules.py."
+    "Schedules: see bench/lessons/schedules.py."
 )
 
 

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 PACKAGE = Path(__file__).parents[1]
-ENTRY_POINTS = ("train.py", "resume.py")  # `rebuild_trial` parses the engine with the code for resuming.
 
 # These files import every method, but a run depends on only one. They are not hashed. Instead, each name imported from
 # them is traced to the file that defines it.
@@ -43,9 +42,9 @@ def hash_sources(method: str) -> str:
 
 
 def find_dependencies(method: Path) -> set[Path]:
-    """Return a method's file, the training entry points and every library file that they import, transitively."""
+    """Return a method's file, the file of `train` and every library file that they import, transitively."""
     dependencies = set()
-    pending = [method, *(PACKAGE / name for name in ENTRY_POINTS)]
+    pending = [method, PACKAGE / "train.py"]
     while pending:
         path = pending.pop()
         if path not in dependencies:

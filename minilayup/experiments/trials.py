@@ -84,7 +84,7 @@ class Trial:
         return [name for name in given if name == "watch" or name.startswith("on_")]
 
     def describe(self) -> dict[str, Any]:
-        """Return a JSON-serializable description. `rebuild_trial` can recreate a trial of built-in parts from it."""
+        """Return a JSON-serializable description of the task, the method and the options."""
         config = {name: serialize(value) for name, value in self.options.items() if name not in ("engine", "slow")}
         config["engine"] = repr(self.engine)
         slow = self.options.get("slow") or {}

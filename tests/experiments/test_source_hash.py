@@ -35,7 +35,6 @@ def hash_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         {
             "__init__.py": "from . import data\nfrom .methods import *",
             "train.py": "",
-            "resume.py": "",
             "data/__init__.py": "from .used import load",
             "data/used.py": "",
             "methods/__init__.py": "from .used import Base as Used\nfrom .unused import Unused",
