@@ -280,14 +280,14 @@ MUTANTS = {
         "worker 2 at full speed": (RIGHT | {"average": 6.25, "mass": 62.5}, "worker 2 as well"),
         "not in percent": ({"average": 0.074, "push-sum": 0.25, "mass": 0.556}, "percent"),
     },
-    "09.2": {
+    "09.2": {  # Above a rate of 0.2, training is chaotic, and rounding decides the drift and the hint.
         "no communication": ((lu.LayUp(4, probability=0.0), 0.1), "own labels"),
         "no drift at all": ((lu.SyncSGD(4), 0.2), "wait"),
         "the least drift that gossip has": ((lu.LayUp(4, probability=1.0), 0.1), "how much drift"),
         "push-sum": ((lu.LayUp(4, exchange="push-sum"), 0.1), "fast workers' steps"),
         "push-sum with a small rate": ((lu.LayUp(4, exchange="push-sum"), 0.05), "fast workers' steps"),
-        "push-sum with a large rate": ((lu.LayUp(4, exchange="push-sum"), 0.3), "fast workers' steps"),
-        "too large a rate": ((lu.LayUp(4, probability=0.25), 0.4), "depends on the learning rate"),
+        "push-sum with a large rate": ((lu.LayUp(4, exchange="push-sum"), 0.2), "fast workers' steps"),
+        "few exchanges at a large rate": ((lu.LayUp(4, probability=0.05), 0.2), "depends on the learning rate"),
         "shared memory": ((lu.Hogwild(4), 0.05), "its own memory"),
         "five workers": ((lu.LayUp(5), 0.1), "cluster"),
     },
