@@ -83,7 +83,7 @@ def run(method, fault, worker=None):
 def _train(method, fault, worker):
     task = fault_task.task()
     if worker is not None:
-        task.loss = partial(fault_task.fail_in_worker, fault, worker)
+        task.loss = partial(fault_task.fail_in_worker, fault, worker, Path(tempfile.gettempdir(), "faulted"))
     try:
         result = lu.train(
             task,

@@ -16,9 +16,14 @@ def loss(module, batch):
     return F.cross_entropy(module(batch[0]), batch[1])
 
 
-def fail_in_worker(fault, worker, module, batch):
-    """Return the cross-entropy, but trigger ``fault`` in the process of one worker."""
-    if current_process().name == f"minilayup-{worker}":
+def fail_in_worker(fault, worker, marker, module, batch):
+    """Return the cross-entropy, but trigger ``fault`` in the process of one worker.
+
+    The other workers wait until that worker has created the file ``marker``, so that they cannot use up the budget.
+    """
+    name = current_process().name
+    if name == f"minilayup-{worker}":
+        marker.touch()
         match fault:
             case "hang":
                 time.sleep(1e6)
@@ -30,6 +35,8 @@ def fail_in_worker(fault, worker, module, batch):
                 os.kill(os.getpid(), signal.SIGSEGV)
             case "nan":
                 return loss(module, batch) * float("nan")
+    while name.startswith("minilayup-") and not marker.exists():
+        time.sleep(0.001)
     return loss(module, batch)
 
 

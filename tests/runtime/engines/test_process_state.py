@@ -153,8 +153,8 @@ def test_concurrent_start_does_not_change_the_exit_code_of_a_rank(concurrent_sta
 @pytest.mark.parametrize(
     ("fault", "error", "message"), [("exit", lu.WorkerLost, "exit code 3"), ("exception", lu.ProgramError, "KeyError")]
 )
-def test_concurrent_start_does_not_change_the_cause_of_a_failed_run(fault, error, message, concurrent_starts):
-    task = replace(fault_task.task(), loss=partial(fault_task.fail_in_worker, fault, 1))
+def test_concurrent_start_does_not_change_the_cause_of_a_failed_run(fault, error, message, concurrent_starts, tmp_path):
+    task = replace(fault_task.task(), loss=partial(fault_task.fail_in_worker, fault, 1, tmp_path / "faulted"))
     with pytest.raises(error, match=message):
         train(task, lu.SyncSGD(2), engine="processes")
 
