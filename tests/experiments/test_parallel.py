@@ -3,7 +3,7 @@
 import os
 import signal
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
 
 import pytest
 
@@ -12,15 +12,15 @@ from minilayup.experiments.parallel import iter_completed
 
 @pytest.mark.skipif(os.name != "posix", reason="Sending a signal to a thread requires POSIX.")
 def test_sigint_delivered_to_another_thread_interrupts_the_wait(default_sigint_handler):
-    release = threading.Event()
+    has_started = threading.Event()
 
-    def work():
+    def interrupt():
+        has_started.wait()  # An earlier signal would interrupt start() instead.
         signal.pthread_kill(threading.get_ident(), signal.SIGINT)
-        release.wait()
 
-    with ThreadPoolExecutor(1) as pool:
-        try:
-            with pytest.raises(KeyboardInterrupt):
-                next(iter_completed([pool.submit(work)]))
-        finally:
-            release.set()
+    thread = threading.Thread(target=interrupt)
+    thread.start()
+    with pytest.raises(KeyboardInterrupt):
+        has_started.set()
+        next(iter_completed([Future()]))
+    thread.join()
