@@ -7,6 +7,6 @@ import pytest
 
 @pytest.fixture
 def no_leaked_threads():
-    before = threading.active_count()
+    before = set(threading.enumerate())  # Some of these may end during the test.
     yield
-    assert threading.active_count() == before
+    assert set(threading.enumerate()) - before == set()
