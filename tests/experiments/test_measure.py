@@ -1,5 +1,6 @@
 """Tests of trace metrics against closed forms."""
 
+import time
 from collections import Counter
 
 import pytest
@@ -22,12 +23,21 @@ def test_idle_fractions_match_closed_forms() -> None:
 
 
 @pytest.mark.slow
-def test_straggler_delay_does_not_count_as_idle_time() -> None:
+def test_straggler_delay_does_not_count_as_idle_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    loss = lu.tasks.classification_loss
+
+    def costly_loss(module, batch):
+        start = time.thread_time()
+        while time.thread_time() - start < 1e-3:
+            pass
+        return loss(module, batch)
+
+    monkeypatch.setattr(lu.tasks, "classification_loss", costly_loss)
     run = train(lu.Hogwild(1), engine="threads", slow={0: 20.0})
     slept = sum(event.end - event.start for event in run.trace.events("slowed"))
     assert len(run.trace.events("slowed")) == 2 * 40
-    assert slept > 0.5 * run.seconds
-    assert run.waiting[0] < 0.5
+    assert slept > 19 * 40 * 1e-3  # Load can lengthen a sleep or the run, but cannot break either bound.
+    assert run.waiting[0] < 1 - slept / run.seconds
 
 
 @pytest.mark.slow
