@@ -40,30 +40,15 @@ def offset_hogwild(update: str, offset: float) -> lu.Hogwild:
     return OffsetHogwild(2, update)
 
 
-def trace(method: lu.Hogwild, layers: int, beta: float, batches: int, jitter: float = 0.0, seed: int = 0) -> Any:
-    """Train an MLP with ``layers`` layers on the virtual clock and return the trace."""
-    x = torch.zeros(64, 8)
-    y = torch.zeros(64, dtype=torch.long)
-    task = lu.Task(lambda: models.mlp(4, layers - 1, 8, 2), (x, y), (x, y), tasks.classification_loss)
-    run = lu.train(
-        task,
-        method,
-        samples=batches,
-        batch_size=1,
-        rule=lu.rules.SGD(lr=1e-6),
-        seed=seed,
-        progress=False,
-        engine=lu.Virtual(backward=beta, jitter=jitter),
-        evaluate_every=10**9,
-    )
-    return run.trace
-
-
 @pytest.mark.parametrize(("offset", "beta"), [(35, 1.5), (70, 2), (85, 2.5)])
 def test_timeline_matches_virtual_clock(offset, beta):
+    data = torch.zeros(64, 8), torch.zeros(64, dtype=torch.long)
+    task = lu.Task(lambda: models.mlp(4, 6, 8, 2), data, data, tasks.classification_loss)  # Seven layers.
+    engine = lu.Virtual(backward=beta, jitter=0)
     versions = {}
     for update in ("block", "layer"):
-        events = trace(offset_hogwild(update, offset / 100 * (1 + beta)), layers=7, beta=beta, batches=2).events()
+        method = offset_hogwild(update, offset / 100 * (1 + beta))
+        events = lu.train(task, method, samples=2, batch_size=1, engine=engine, progress=False).trace.events()
         reads = [event for event in events if event.kind == "forward" and event.worker == 1]
         versions[update] = [event.version for event in reads]
     timeline = compute_timeline(offset, beta, layers=7)
