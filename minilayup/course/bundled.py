@@ -6,7 +6,6 @@ import json
 import os
 import posixpath
 import re
-import shutil
 import subprocess
 from collections.abc import Callable
 from contextlib import suppress
@@ -88,7 +87,7 @@ def lesson_folder(chosen: Path | None = None, on_note: Callable[[str], object] =
     with suppress(OSError, ValueError):  # Without a record, every file that differs counts as the student's work.
         record = json.loads((folder / RECORD).read_bytes())
 
-    edited = _list_uncommitted_files()
+    edited = _select_uncommitted(paths)
     with explain_write_errors(folder):
         for path in paths:  # The list grows by the files that these link to.
             if locate(path).is_file():
@@ -112,12 +111,15 @@ def _find_folder() -> Path:
     return DEFAULT_FOLDER
 
 
-def _list_uncommitted_files() -> list[str]:
-    """Return the paths of the files in ``notebooks/`` that have uncommitted changes, if this is a Git checkout."""
-    if not ((PACKAGE.parent / ".git").exists() and shutil.which("git")):
-        return []
-    command = ["git", "diff", "--name-only", "-z", "HEAD", "--", "notebooks"]
-    return os.fsdecode(subprocess.run(command, cwd=PACKAGE.parent, stdout=subprocess.PIPE).stdout).split("\0")
+def _select_uncommitted(paths: list[str]) -> set[str]:
+    """Return those of a Git checkout's files that have uncommitted changes, or all of them if Git cannot tell."""
+    if not (PACKAGE.parent / ".git").exists():
+        return set()
+    try:
+        output = subprocess.check_output(["git", "diff", "--name-only", "-z", "HEAD", "--", *paths], cwd=PACKAGE.parent)
+    except (OSError, subprocess.CalledProcessError):  # A container may lack Git, or not own the checkout.
+        return set(paths)
+    return set(os.fsdecode(output).split("\0"))
 
 
 def _update_copy(folder: Path, name: str, content: bytes, record: Record, on_note: Callable[[str], object]) -> None:

@@ -238,6 +238,17 @@ def test_copy_of_a_file_that_was_edited_in_the_checkout_is_never_replaced(course
     assert course.read(course.PROJECT) == "my code"
 
 
+@pytest.mark.parametrize("variable", ["GIT_DIR", "PATH"], ids=["Git fails", "Git is missing"])
+def test_copy_is_never_replaced_if_git_could_not_list_the_edits(course, variable, monkeypatch, tmp_path):
+    (course.tracked / course.PROJECT).write_text("my code")
+    with monkeypatch.context() as without_git:
+        without_git.setenv(variable, str(tmp_path / "missing"))
+        bundled.lesson_folder()
+    git(course.clone, "restore", "notebooks")
+    bundled.lesson_folder()
+    assert course.read(course.PROJECT) == "my code"
+
+
 def test_copy_of_a_notebook_that_was_run_in_the_checkout_is_never_replaced(course):
     (course.clone / ".git").rename(course.clone / "not a repository")
     course.answer(course.tracked)
