@@ -19,13 +19,10 @@ from .runtime.budget import Budget
 from .runtime.checkpoint.config import deserialize, deserialize_plan, make_task
 from .runtime.checkpoint.restart import get_saved_settings, is_budget_spent, read_run
 from .runtime.clocks import RealClock, VirtualClock
-from .runtime.copying import copy_model, lazy_clone
 from .runtime.engines.assembly import Assembly
-from .runtime.engines.attributes import find_changed_attributes, warn_about_lost_attributes
 from .runtime.engines.devices import select_devices
 from .runtime.engines.frozen_check import check_frozen_weights
 from .runtime.engines.in_process import Threads
-from .runtime.engines.preflight import prepare_trial_passes
 from .runtime.engines.process_state import seeded
 from .runtime.engines.segments import Segment
 from .runtime.engines.watch import Watch
@@ -185,14 +182,6 @@ def _load_result(plan: Plan, state: dict[str, Any], settings: dict[str, Any]) ->
     Segment(state, until=None).begin(assembly.run, assembly.evaluator)
     assembly.run.clock.ended = state["seconds"]
     result = assembly.evaluator.result(plan.method, settings)
-
-    trial = copy_model(plan.model, lazy_clone)  # One training pass shows which attributes the run has changed.
-    try:
-        _, compute_loss = prepare_trial_passes(plan)
-        compute_loss(trial)
-    except Exception as error:  # Without compilation, the pass may need too much memory.
-        warn(f"The model's plain attributes were not fully checked, because a trial pass raised {error!r}.")
-    warn_about_lost_attributes(plan, result.model, find_changed_attributes(plan.model, [trial]))
     return replace(result, waiting=[], state=state.copy)
 
 

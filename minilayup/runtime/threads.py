@@ -72,7 +72,6 @@ class Program:
     warm_up: Callable[[], None] | None = field(default=None, repr=False)
     pass_seconds: dict[str, float] = field(default_factory=dict, init=False, repr=False)
     cpu_seconds: float = field(default=0.0, init=False, repr=False)
-    _module: torch.nn.Module | None = field(default=None, init=False, repr=False)  # Of the thread's latest pass.
 
     def __post_init__(self, stream: Any) -> None:
         self.rng_state = stream

@@ -133,7 +133,6 @@ def run_in_processes(
         reasons = " ".join(f"Worker {rank} {reason}." for rank, reason in run.failures.items())
         raise WorkerLost(f"All workers were lost. {reasons}")
     segment.rng_states = pool.rng_states
-    segment.attributes = pool.attributes
     segment.seconds = run.clock.ended
     return run, evaluator
 

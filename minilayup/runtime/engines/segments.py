@@ -27,7 +27,6 @@ from ..results.result import Point, Result
 from ..results.trace import Trace
 from ..run import Run
 from ..transport import warn_about_skipped_sends
-from .attributes import Attributes, find_changed_attributes, warn_about_lost_attributes
 from .divergence import check_health, count_non_finite_state, describe_diverged_weights
 from .frozen_check import check_frozen_weights
 from .group import ALONE, Group
@@ -43,7 +42,6 @@ COLLECT_ABOVE_BYTES = 2**25  # A full garbage collection takes too long to be wo
 class Segment:
     """An engine's inputs and outputs for the part of a run between two checkpoints.
 
-    Attributes:
         state: The checkpoint to start from, or None in a new run.
         until: Total sample count at which the segment ends, or None to use up the budget.
         rng_states: Engine-specific RNG states by name. The engine reads them at the start and replaces them at the end.
@@ -60,7 +58,6 @@ class Segment:
         attempts: The `Saver.attempts`.
         has_other_frozen_weights: Whether the run resumed from a checkpoint that was trained with other frozen weights.
         log: The previous segment's progress log, whose clock continues.
-        attributes: The plain attributes of the model that the workers have changed.
     """
 
     state: dict[str, Any] | None
@@ -79,7 +76,6 @@ class Segment:
     attempts: list[str] = field(default_factory=list)
     has_other_frozen_weights: bool = False
     log: ProgressLog | None = None
-    attributes: Attributes = field(default_factory=dict)
 
     @property
     def is_resumed(self) -> bool:
@@ -223,11 +219,9 @@ def run_segments(
             evaluator.on_evaluation = plan.on_evaluation
             segment.state = state = None
             segment.points = [asdict(point) for point in evaluator.points]
-            segment.attributes |= find_changed_attributes(plan.model, [each._module for each in run.trace.programs])
             for program in run.trace.programs:
                 program.body = _noop  # the original closure keeps views and their weights alive
                 program.warm_up = None
-                program._module = None
             get_state = partial(collect_state, plan, engine, run, evaluator, segment)
             if saver.is_active and (diverged := group.share(describe_diverged_weights(run))):
                 raise Diverged(
@@ -269,8 +263,6 @@ def run_segments(
     get_state = partial(get_checked_state, partial(dict, get_state()) if on_gpu else get_state, health)
     get_digests = plan.frozen_digests.copy if saver.is_active else defer_hashing(plan.model, result.model)
     result.state = LazyState(get_state, get_digests)
-    warn_about_lost_attributes(plan, result.model, segment.attributes, group)
-    segment.attributes.clear()  # The result keeps the segment alive.
     warn_about_skipped_sends(**sends)
     if any(health) and not saver.has_reported_health:
         finding = health.doubt or f"Training may have diverged: {health.defect}"

@@ -36,7 +36,6 @@ from ..plan import Plan
 from ..run import Diverged
 from ..threads import ProgramError, Stop
 from .assembly import Assembly
-from .attributes import Attributes, find_changed_attributes
 from .children import wait_for_parent_exit
 from .process_state import get_library_rng_states, reset_start_method, seeded, set_library_rng_states
 from .shared_payload import SharedPayload, verify_blocks
@@ -47,7 +46,6 @@ from .signals import handle_in_this_process
 class WorkerConfig:
     """The startup arguments of a worker process.
 
-    Attributes:
         rank: The worker's index.
         device: The device to select as the current one.
         seed: Seed for the RNGs that have no saved state.
@@ -97,7 +95,6 @@ class Progress:
 class Finished:
     """A worker's message to the parent process after training.
 
-    Attributes:
         seconds: The clock time at which the worker's last thread ended.
         traces: Each thread's exported trace, keyed by thread index.
         torch_rng_state: The final PyTorch RNG state. Unlike a tensor, bytes can be received after the sender exits.
@@ -105,7 +102,6 @@ class Finished:
         device_rng_states: The same for the worker's GPUs.
         peer_rng_state: The final state of the RNG that selects the worker's peers.
         warnings: Messages for the parent to issue as warnings.
-        attributes: The plain attributes of the model that the worker has changed.
         cpu_seconds: `Program.cpu_seconds` of each thread in ``traces``.
     """
 
@@ -116,7 +112,6 @@ class Finished:
     library_rng_states: list[Any]
     device_rng_states: DeviceRNGStates
     peer_rng_state: tuple[Any, ...]
-    attributes: Attributes
     cpu_seconds: tuple[float, ...] = ()
 
 
@@ -124,7 +119,6 @@ class Finished:
 class Failed:
     """A worker's message to the parent process after an exception.
 
-    Attributes:
         message: The error message to show.
         cause: The original exception, or None if it cannot be pickled.
         traceback: The formatted traceback of the original exception.
@@ -234,7 +228,6 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection) -> Finished:
         library_rng_states=get_library_rng_states(),
         device_rng_states=get_device_rng_states(devices),
         peer_rng_state=run.random(rank).getstate(),
-        attributes=find_changed_attributes(plan.model, [program._module for program in programs]),
         cpu_seconds=tuple(program.cpu_seconds for program in programs),
     )
 

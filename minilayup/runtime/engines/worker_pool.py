@@ -16,7 +16,6 @@ from ..clocks import RealClock, make_pause_state
 from ..run import Run
 from ..threads import ProgramError
 from . import worker
-from .attributes import Attributes
 from .process_state import get_worker_environment
 from .segments import Segment
 from .shared_payload import SharedPayload
@@ -40,16 +39,13 @@ class WorkerPool:
         patience: Seconds without a heartbeat after which a worker is considered hung.
         imports_main: Whether workers import the user's script. Used to explain startup failures.
 
-    Attributes:
         active: Ranks that have neither finished nor been lost.
         rng_states: The final RNG states of the finished workers, for `Segment.rng_states`.
-        attributes: Their changes to the model's plain attributes, for `Segment.attributes`.
     """
 
     def __init__(self, run: Run, folder: Path, patience: float, imports_main: bool) -> None:
         self.active: set[int] = set()
         self.rng_states: dict[str, Any] = {}
-        self.attributes: Attributes = {}
         self._run = run
         self._folder = folder
         self._patience = patience
@@ -197,7 +193,6 @@ class WorkerPool:
             run.trace.programs[thread_index].cpu_seconds = seconds
         for warning in report.warnings:
             warn(warning)
-        self.attributes |= report.attributes
         run.clock.ended = max(run.clock.ended, report.seconds)
         run.random(rank).setstate(report.peer_rng_state)
         self.rng_states[str(rank)] = list(report.torch_rng_state)

@@ -176,6 +176,13 @@ class Evaluator:
         self.has_stopped_early = True
         self.run.budget.close()
 
+    def build_averaged_model(self) -> nn.Module:
+        """Return the averaged model of a paused or finished run, without an evaluation."""
+        totals = tuple(self._before)
+        snapshot = self._snapshot()
+        self._before[0], self._before[1] = totals
+        return self._average(snapshot)[0]
+
     def copy_replica(self, replica: Replica) -> nn.Module:
         """Return a model with a copy of one replica's weights and buffers, on the device of the evaluations."""
         self._spare = None  # Keeps the peak memory at one temporary model.

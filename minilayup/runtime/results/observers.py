@@ -156,7 +156,6 @@ class Recorder(Observer):
 
     def on_pass_start(self, view: View, kind: str) -> None:
         view.program = self.clock.program
-        view.program._module = view.module
         view.program.step = view.batch.index if view.batch else -1
 
         state: PassState = view.observer_state

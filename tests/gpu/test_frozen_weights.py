@@ -1,16 +1,15 @@
-"""The checks of frozen weights and plain attributes work on GPUs."""
+"""Checkpoints keep the frozen weights of a model on a GPU."""
 
 from unittest.mock import patch
 
 import pytest
 import torch
-from gpus import ONE_GPU, placements
+from gpus import ONE_GPU
 from recipes import make_task, train
 
 import minilayup as lu
 from minilayup.runtime import copying
 from tests.runtime.checkpoint.test_frozen import USES, WARNING, Pooled, start_script
-from tests.runtime.engines.test_attributes import run, warns_about
 
 
 def test_frozen_weights_are_hashed_only_when_the_result_is_saved(tmp_path):
@@ -27,14 +26,3 @@ def test_unused_frozen_weights_may_differ(tmp_path):
     options = {"engine": "threads", "devices": ONE_GPU, "save": tmp_path / "run.pt", "resume": True}
     for samples in (8, 16):
         assert not train(make_task(Pooled(USES["unused"])), samples=samples, **options).unsaved
-
-
-@placements
-def test_tensor_in_a_plain_attribute_is_named(devices):
-    def add_random_table(self, y):
-        if self.table is None:
-            self.table = torch.randn(6).to(y.device)
-        return y + self.table
-
-    with warns_about("table"):
-        run(add_random_table, lu.SyncSGD(2), engine="threads", devices=devices)
