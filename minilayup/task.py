@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from .data.batches import tensors
+from .data.loaders import list_batches
 from .data.sampler import Stream, shards
 from .data.samples import Rows, is_tensor_data
 from .errors import ArgumentError, number, warn
@@ -41,7 +42,7 @@ class Task:
             evaluation mode stay in it, unless the model itself is in that mode, as ``from_pretrained`` returns it.
         train: Training data: tensors, a list of samples, a map-style Dataset or a `DataLoader`. It is wrapped in
             `Rows`. A loader provides its samples, its ``collate_fn``, and defaults for ``batch_size`` and ``shuffle``.
-        test: Test data, in any of the same forms. A loader's batch size applies if it is below that of training.
+        test: Test data, in any of the same forms. A loader's own batches are evaluated.
         loss: Function ``(module, batch)`` that returns the mean loss of the batch as a scalar tensor.
         accuracy: Function ``(module, batch)`` that returns the fraction of correct predictions as a scalar tensor.
             If None, evaluation reports the loss. Evaluation averages over test batches, weighted by their sizes.
@@ -197,6 +198,10 @@ def _read_test(test: Any, train: Rows, collate_fn: Callable[[list[Any]], Any] | 
     Returns:
         The test set, and a warning if the choice is a guess, or else an empty string.
     """
+    if isinstance(test, DataLoader):
+        rows = _read_split("test", test)
+        rows._loader_batches = list_batches(test, len(rows))
+        return rows, ""
     if collate_fn is None or not is_tensor_data(test):
         return _read_split("test", test, collate_fn), ""
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 from typing import Any
 
+import torch
+from torch import Tensor
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -51,3 +54,39 @@ def unpack_loader(loader: DataLoader[Any]) -> tuple[Any, dict[str, Any]]:
         )
     shuffle = getattr(sampler, "shuffle", kind is not SequentialSampler)
     return dataset, {"batch_size": batches.batch_size, "shuffle": shuffle}
+
+
+def list_batches(loader: DataLoader[Any], samples: int) -> tuple[Tensor, list[int]]:
+    """Return the batches that a loader forms in one epoch, over all ranks. A random order is drawn with a fixed seed.
+
+    Args:
+        loader: A loader that `unpack_loader` accepts.
+        samples: Number of samples that `unpack_loader` returns for it.
+
+    Returns:
+        The concatenated sample indices of all batches, int64 [N], and the size of each batch.
+
+    Raises:
+        ArgumentError: If ``drop_last=True`` leaves no batch.
+    """
+    batching: Any = loader.batch_sampler
+    sampler = copy.copy(batching.sampler)
+    if isinstance(sampler, DistributedSampler):
+        orders = []
+        for rank in range(sampler.num_replicas):
+            sampler.rank = rank
+            orders.append(list(sampler))
+    else:
+        orders = [list(sampler) if isinstance(sampler, SequentialSampler) else permute(samples).tolist()]
+
+    batches = [batch for order in orders for batch in BatchSampler(order, batching.batch_size, batching.drop_last)]
+    if not batches:
+        raise ArgumentError(
+            f"The test DataLoader has no batch, because it drops all {samples} samples. Pass it drop_last=False."
+        )
+    return torch.tensor([index for batch in batches for index in batch]), list(map(len, batches))
+
+
+def permute(samples: int) -> Tensor:
+    """Return a fixed random order of the indices below ``samples``, without using the global RNG."""
+    return torch.randperm(samples, generator=torch.Generator().manual_seed(0))

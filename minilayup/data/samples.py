@@ -57,8 +57,8 @@ class Rows:
             return
 
         self.loader_options: dict[str, Any] = {}
+        self._loader_batches: tuple[Tensor, list[int]] | None = None  # The `list_batches` of a test loader.
         is_loader = isinstance(source, DataLoader)
-        self._drops_last = is_loader and source.drop_last
         if is_loader:
             self.collate_fn = collate_fn = None if source.collate_fn is default_collate else source.collate_fn
             source, self.loader_options = unpack_loader(source)

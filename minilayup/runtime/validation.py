@@ -6,7 +6,6 @@ return the value to use. The checks of models, losses and data are in `minilayup
 
 from __future__ import annotations
 
-import copy
 import inspect
 import math
 import os
@@ -241,19 +240,10 @@ def dry_run(plan: Plan) -> Plan:
     traits = probe_model(plan)
     size = eval_batch_size(plan.task, plan.batch_size // plan.micro_batches)
     if not traits.collects_features:  # Otherwise the probe has checked the score, and left no features behind.
-        if plan.task.test.loader_options.get("batch_size", size) < size:
-            plan = replace(plan, task=_check_test_batches(plan.task, plan.model, size))
-        elif enlarged := enlarge_eval_batch(plan.task, plan.model, size):  # That trial has scored a batch.
-            traits = replace(traits, eval_batch_size=enlarged)
-            plan = replace(plan, task=_ignore_test_loader(plan.task))
+        if not plan.task.test.loader_options and (enlarged := enlarge_eval_batch(plan.task, plan.model, size)):
+            traits = replace(traits, eval_batch_size=enlarged)  # That trial has scored a batch.
         else:
             check_score(plan.task, plan.model, size)
-    if plan.task.test.loader_options.get("batch_size") == 1 < size:
-        warn(
-            "The test DataLoader has a batch size of 1, which is PyTorch's default. Evaluating single samples is slow, "
-            "and changes metrics that depend on the batch, such as a masked or contrastive loss. Unless your samples "
-            "must be evaluated one by one, pass that DataLoader the batch_size= that you train with."
-        )
 
     if traits.sparse and isinstance(method, (SyncSGD, BackupSGD)):
         raise ArgumentError(
@@ -263,25 +253,6 @@ def dry_run(plan: Plan) -> Plan:
     if traits.unused and isinstance(method, DDP):
         method = replace(method, find_unused_parameters=True)
     return replace(plan, method=method, rule=plan.rule.for_sparse(traits.sparse), traits=traits)
-
-
-def _check_test_batches(task: Task, model: nn.Module, size: int) -> Task:
-    """Try the metric, and return the task, without its test loader's batch size if only ``size`` works."""
-    try:
-        check_score(task, model, size)
-    except Exception as error:
-        task = _ignore_test_loader(task)
-        check_score(task, model, size)
-        warn(f"The test DataLoader's batch size raises {error!r}, so evaluation uses batches of about {size} samples.")
-    return task
-
-
-def _ignore_test_loader(task: Task) -> Task:
-    """Return a copy of a task whose test batches do not depend on a loader's options."""
-    task = copy.copy(task)
-    task.test = copy.copy(task.test)
-    task.test.loader_options = {}
-    return task
 
 
 def _check_master_weights(model: nn.Module) -> None:

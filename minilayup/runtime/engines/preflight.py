@@ -146,13 +146,19 @@ def check_data(task: Task, model: nn.Module, batch_size: int) -> None:
         is_nonfinite = torch.stack(masks).any(dim=0)
         # Form a full batch that starts with the affected samples.
         indices = is_nonfinite.to(torch.uint8).argsort(descending=True, stable=True)[:batch_size]
+        first = indices[0]
+        if split == "test" and samples.loader_options:  # The loss may work only on the loader's own batches.
+            affected = [indices for indices in split_test_set(task, batch_size) if is_nonfinite[indices.tolist()].any()]
+            if not affected:
+                continue
+            indices = affected[0]
         batch = to_device(samples.batch(indices), device)
 
         with _trial_call(f"the loss of {split} samples with NaN or infinite values", batch, device):
             loss = float(call_metric(task.loss, copy_model(model, lazy_clone), batch))
         if not math.isfinite(loss):
             raise ArgumentError(
-                f"The {split} data has NaN or infinite values, first in sample {indices[0]}, and they make the loss "
+                f"The {split} data has NaN or infinite values, first in sample {first}, and they make the loss "
                 f"{loss}. If they mark missing labels, mask them in the loss: set known = ~y.isnan(), then compare "
                 "prediction[known] with y[known]."
             )

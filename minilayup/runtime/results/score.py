@@ -1,4 +1,4 @@
-"""Evaluation of a model on the test set, in batches small enough to fit wherever training fits."""
+"""Evaluation of a model on the test set, in a loader's batches or in batches that fit wherever training fits."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from ...data.batches import to_device
+from ...data.loaders import permute
 from ...errors import ArgumentError
 from ...task import Task
 from ..modes import get_modes, set_modes
@@ -44,23 +45,15 @@ def split_indices(rows: int, size: int) -> list[Tensor]:
     Returns:
         One sorted int64 tensor of sample indices per batch.
     """
-    batches = _permute(rows).tensor_split(max(1, round(rows / size)))
+    batches = permute(rows).tensor_split(max(1, round(rows / size)))
     return [indices.sort().values for indices in batches]
 
 
 def split_test_set(task: Task, size: int) -> Sequence[Tensor]:
-    """Return the indices of test batches of about ``size`` samples, or those of a test loader with smaller batches."""
-    rows = len(task.test)
-    loader_size = task.test.loader_options.get("batch_size", size)
-    if loader_size >= size:
-        return split_indices(rows, size)
-    order = _permute(rows) if task.test.loader_options["shuffle"] else torch.arange(rows)
-    batches = torch.split(order, loader_size)
-    return batches[: max(1, rows // loader_size)] if task.test._drops_last else batches
-
-
-def _permute(rows: int) -> Tensor:
-    return torch.randperm(rows, generator=torch.Generator().manual_seed(0))
+    """Return the indices of a test loader's own batches, or of batches of about ``size`` samples for other data."""
+    if task.test._loader_batches is None:
+        return split_indices(len(task.test), size)
+    return torch.split(*task.test._loader_batches)
 
 
 def device_of(model: nn.Module) -> torch.device:
