@@ -36,6 +36,12 @@ class Batch:
         return self.left == 0
 
 
+def find_next_evaluation(every: int | list[int], samples: int) -> int:
+    """Return the first sample count above ``samples`` at which an evaluation is due, given `Plan.every`."""
+    counts = every if isinstance(every, list) else [every]
+    return next((count for count in counts if count > samples), (samples // counts[-1] + 1) * counts[-1])
+
+
 class Budget:
     """A shared counter that hands out batch numbers until the first stopping condition is met.
 

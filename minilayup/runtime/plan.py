@@ -20,6 +20,13 @@ from .stragglers import MovingStraggler
 from .traits import Traits
 
 
+class _SampleCounts(list[int]):
+    """A list for `Plan.every`. As with an interval, ``samples // every`` is the number of evaluations due so far."""
+
+    def __rfloordiv__(self, samples: int) -> int:
+        return sum(count <= samples for count in self[:-1]) + samples // self[-1]
+
+
 @dataclass(frozen=True)
 class Plan:
     """The complete configuration of a run. Worker processes receive a copy, and each builds the same run from it.
@@ -32,7 +39,8 @@ class Plan:
         requested_devices: Devices of the whole run, which checkpoints and results record.
         slow: The constant stragglers.
         moving: The ``slow`` argument if it is a `MovingStraggler`.
-        every: Number of samples between two evaluations.
+        every: Number of samples between two evaluations. Or an ascending list of the sample counts of the first
+            evaluations, after which they follow at multiples of the last count.
         optimizer_arguments: What `minilayup.resume` needs to rebuild ``rule`` from a torch optimizer or scheduler.
         traits: What a trial batch has shown about the model.
     """
@@ -52,7 +60,7 @@ class Plan:
     slow: Mapping[Any, float]
     link: Links | None
     trace: bool
-    every: int
+    every: Any
     micro_batches: int
     layers: str | list[str]
     autocast: str | None
@@ -66,6 +74,10 @@ class Plan:
     moving: MovingStraggler | None = None
     hold: int = 1
     score_worker0: bool = True
+
+    def __post_init__(self) -> None:
+        if isinstance(self.every, list):
+            object.__setattr__(self, "every", _SampleCounts(self.every))
 
     @cached_property
     def frozen_digests(self) -> list[str]:

@@ -161,22 +161,38 @@ def resolve_samples(task: Task, *, epochs: float | None, samples: int | None) ->
     return round(number("epochs", epochs, low=0, open_low=True) * len(task.train))
 
 
+def check_target(task: Task, target: float | None) -> None:
+    """Check that a target, if any, is a score that the task's metric can have."""
+    if target is not None and task.accuracy:
+        number("target", target, low=0, high=1, open_low=True)
+    elif target is not None:
+        number("target", target)
+
+
 def resolve_budget(
     task: Task, *, samples: int | None, seconds: float | None, target: float | None, batch_size: int
 ) -> Budget:
     """Check the stopping conditions and return them as a `Budget`."""
-    if task.accuracy and target is not None:
-        number("target", target, low=0, high=1, open_low=True)
+    check_target(task, target)
     return Budget(samples, seconds, target, int(batch_size))
 
 
-def resolve_evaluation_interval(task: Task, budget: Budget, evaluate_every: int | None) -> int:
-    """Return the number of training samples between two evaluations."""
+def resolve_evaluation_interval(task: Task, budget: Budget, evaluate_every: int | list[int] | None) -> Any:
+    """Return `Plan.every`.
+
+    By default, a run with a target is also evaluated after a half, a quarter, and so on, of the first interval, down
+    to one batch. No interval is then longer than the training before it, wherever the target is met.
+    """
+    if isinstance(evaluate_every, list) and evaluate_every:
+        return sorted(positive_int("evaluate_every", count) for count in evaluate_every)
     if evaluate_every is not None:
         return positive_int("evaluate_every", evaluate_every)
-    if budget.samples and not budget.seconds:
-        return max(budget.batch_size, budget.samples // 10)
-    return max(budget.batch_size, len(task.train) // 2)
+
+    interval = budget.samples // 10 if budget.samples and not budget.seconds else len(task.train) // 2
+    counts = [max(budget.batch_size, int(interval))]
+    while budget.target is not None and counts[0] > budget.batch_size:
+        counts.insert(0, max(budget.batch_size, math.ceil(counts[0] / 2)))
+    return counts if len(counts) > 1 else counts[0]
 
 
 def check_engine(method: Method, link: Links | None, *, is_multiprocess: bool, is_virtual: bool = False) -> None:
@@ -225,6 +241,7 @@ def dry_run(plan: Plan) -> Plan:
         use all parameters, because it would otherwise wait for their gradients.
     """
     method = plan.method
+    check_target(plan.task, plan.target)  # A resumed run can have a new one.
     Assembly(plan, RealClock())  # The components of a run validate their arguments on construction.
     if plan.max_grad_norm is not None and not method.whole_model_update:
         reject_global_clipping(method)

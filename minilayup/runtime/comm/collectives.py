@@ -16,7 +16,7 @@ from torch import Tensor
 
 from ...errors import SetupError
 from ...gossip import Exchange
-from ..budget import Budget
+from ..budget import Budget, find_next_evaluation
 from ..gpu.streams import TensorHandoff
 from ..links import Link, Network, as_network
 from ..memory import Memory, count_bytes
@@ -275,11 +275,17 @@ def _encode_metadata(tensor: Tensor | None) -> list[int]:
 class MultiNodeCollectives(ProcessGroupCollectives):
     """Collective operations for ranks that share no memory. Rank 0 schedules training rounds and broadcasts them.
 
-    It schedules no round beyond the next multiple of ``evaluate_every`` samples, where an evaluation may stop the run.
+    It schedules no round beyond the next evaluation, which may stop the run. ``evaluate_every`` is `Plan.every`.
     """
 
     def __init__(
-        self, rank: int, clock: Clock, link: Link | None, workers: int, memory: Memory, evaluate_every: int = 1
+        self,
+        rank: int,
+        clock: Clock,
+        link: Link | None,
+        workers: int,
+        memory: Memory,
+        evaluate_every: int | list[int] = 1,
     ) -> None:
         super().__init__(clock, link, workers, memory)
         self._rank = rank
@@ -300,7 +306,7 @@ class MultiNodeCollectives(ProcessGroupCollectives):
         rounds = torch.full((STEPS_PER_BROADCAST, 2), -1)
         if self._rank == 0:
             samples = budget.taken * budget.batch_size
-            next_evaluation = (samples // self._evaluate_every + 1) * self._evaluate_every
+            next_evaluation = find_next_evaluation(self._evaluate_every, samples)
             horizon = min(next_evaluation, samples + STEPS_PER_BROADCAST * self._workers * budget.batch_size)
             for index in range(STEPS_PER_BROADCAST):
                 reserved = super().next_round(worker, budget, steps)

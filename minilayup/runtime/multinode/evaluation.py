@@ -51,7 +51,7 @@ class RankEvaluator(Evaluator):
 
     Args:
         run: This rank's run, which has a `RankClock` and a `MeshTransport`.
-        every: Samples between evaluations.
+        every: When to evaluate, as in `Plan.every`.
         on_the_fly: Unused.
         mesh: This rank's connections.
 
@@ -60,7 +60,7 @@ class RankEvaluator(Evaluator):
         can_pause_anywhere: Whether a peer's request halts the worker at once, rather than after its batch.
     """
 
-    def __init__(self, run: Run, every: int, on_the_fly: bool, mesh: Mesh) -> None:
+    def __init__(self, run: Run, every: int | list[int], on_the_fly: bool, mesh: Mesh) -> None:
         super().__init__(run, every, on_the_fly)
         self.check_peers: Callable[[], None] = lambda: None
         self.can_pause_anywhere = False

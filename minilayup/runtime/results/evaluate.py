@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from ...errors import DIVERGENCE_ADVICE, Diverged, is_bool
 from ...methods.base import Method
-from ..budget import Batch
+from ..budget import Batch, find_next_evaluation
 from ..copying import copy_model, has_same_values, keep_on_gpu, lazy_clone, with_own_storage
 from ..engines.process_state import preserve_global_state
 from ..gpu.streams import get_free_memory, is_gpu, release_gpu_memory, synchronize
@@ -42,7 +42,7 @@ class Evaluator:
 
     Args:
         run: The run to evaluate.
-        every: Evaluation interval, in training samples.
+        every: When to evaluate, as in `Plan.every`.
         on_the_fly: Unused. Every evaluation takes place as soon as it is due.
 
     Attributes:
@@ -58,7 +58,7 @@ class Evaluator:
         is_interrupted: Function that returns whether training must stop after the current evaluation.
     """
 
-    def __init__(self, run: Run, every: int, on_the_fly: bool = True) -> None:
+    def __init__(self, run: Run, every: int | list[int], on_the_fly: bool = True) -> None:
         self.run = run
         self.every = every
         self.on_the_fly = on_the_fly
@@ -76,7 +76,7 @@ class Evaluator:
         self._spare: list[Tensor] | None = None  # Layers of the last averaged model, if no callback may have kept it.
         run.clock.on_pause = self.on_pause
 
-        self._due = run.memory.integers(1)  # Sample count of the next snapshot. The initial 0 stands for `every`.
+        self._due = run.memory.integers(1)  # Sample count of the next snapshot. The initial 0 stands for the first.
         self._losses = run.memory.floats(run.writers)  # Loss sums, one per thread so that no lock is needed.
         self._batches = run.memory.integers(run.writers)
         self._before = run.memory.floats(2)  # Loss sum and batch count before the last snapshot.
@@ -105,16 +105,16 @@ class Evaluator:
 
     @property
     def is_due(self) -> bool:
-        """Whether the sample count has passed a multiple of ``every`` since the last evaluation."""
+        """Whether the sample count has reached that of the next evaluation."""
         return self.run.samples >= self._next_due
 
     def start_interval(self, samples: int) -> None:
-        """Make the next evaluation due at the first multiple of ``every`` above ``samples``."""
-        self._due[0] = (samples // self.every + 1) * self.every
+        """Make the next evaluation due at the first scheduled sample count above ``samples``."""
+        self._due[0] = find_next_evaluation(self.every, samples)
 
     @property
     def _next_due(self) -> int:
-        return self._due[0] or self.every
+        return self._due[0] or find_next_evaluation(self.every, 0)
 
     def _is_ending(self, samples: int) -> bool:
         """Return whether only the batches in flight remain, which the last evaluation should include."""
