@@ -1,10 +1,36 @@
-"""Helpers that keep child processes, and the processes that they start, from outliving their parent."""
+"""Helpers that keep child processes, the processes that they start, and their files from outliving their parent."""
 
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from multiprocessing import parent_process
+
+CLEANUP_SCRIPT = """
+import os, signal, sys
+signal.signal(signal.SIGTERM, signal.SIG_IGN)  # SLURM signals every process of a job.
+os.read(0, 1)  # Returns when the owner of the folder has died.
+import shutil
+os.rename(sys.argv[1], sys.argv[1] + "-orphaned")  # A child that still runs must not add a file meanwhile.
+shutil.rmtree(sys.argv[1] + "-orphaned")
+"""
+
+
+@contextmanager
+def make_temporary_folder(parent: str | None = None) -> Iterator[str]:
+    """Create a temporary folder that is deleted even if a signal kills this process and its whole process group."""
+    folder = tempfile.TemporaryDirectory(prefix="minilayup-", dir=parent, ignore_cleanup_errors=True)
+    command = [sys.executable, "-I", "-S", "-c", CLEANUP_SCRIPT, folder.name]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True) as cleaner:
+        try:
+            yield folder.name
+        finally:
+            folder.cleanup()
+            cleaner.kill()
 
 
 def wait_for_parent_exit() -> None:

@@ -12,7 +12,7 @@ import tempfile
 import threading
 import types
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from importlib.util import find_spec
 from multiprocessing import forkserver, spawn
 from multiprocessing.reduction import ForkingPickler
@@ -24,6 +24,7 @@ import torch.multiprocessing as mp
 from ...errors import ArgumentError
 from ..gpu.streams import is_gpu
 from ..plan import Plan
+from .children import make_temporary_folder
 from .code_pickler import is_script_importable
 from .process_state import inherit_environment
 from .shared_payload import PayloadPickler
@@ -86,14 +87,13 @@ def _can_use_fork_server() -> bool:
         return False
 
 
-def make_coordination_folder() -> tempfile.TemporaryDirectory[str]:
+def make_coordination_folder() -> AbstractContextManager[str]:
     """Create a temporary folder for the workers' lock file and store, in shared memory if the disk is full.
 
     Workers restart after every checkpoint, and must be able to do so after a full disk has prevented one.
     """
     is_full = shutil.disk_usage(tempfile.gettempdir()).free < MIN_FREE_DISK_BYTES
-    parent = SHARED_MEMORY if is_full and os.access(SHARED_MEMORY, os.W_OK) else None
-    return tempfile.TemporaryDirectory(prefix="minilayup-", dir=parent, ignore_cleanup_errors=True)
+    return make_temporary_folder(SHARED_MEMORY if is_full and os.access(SHARED_MEMORY, os.W_OK) else None)
 
 
 def check_sendable(plan: Plan) -> bool:

@@ -9,12 +9,10 @@ from __future__ import annotations
 import gc
 import os
 import pickle
-import shutil
 import signal
 import threading
 import traceback
 import warnings
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from multiprocessing.connection import Connection
@@ -46,6 +44,7 @@ from .signals import handle_in_this_process
 class WorkerConfig:
     """The startup arguments of a worker process.
 
+    Attributes:
         rank: The worker's index.
         device: The device to select as the current one.
         seed: Seed for the RNGs that have no saved state.
@@ -95,6 +94,7 @@ class Progress:
 class Finished:
     """A worker's message to the parent process after training.
 
+    Attributes:
         seconds: The clock time at which the worker's last thread ended.
         traces: Each thread's exported trace, keyed by thread index.
         torch_rng_state: The final PyTorch RNG state. Unlike a tensor, bytes can be received after the sender exits.
@@ -119,6 +119,7 @@ class Finished:
 class Failed:
     """A worker's message to the parent process after an exception.
 
+    Attributes:
         message: The error message to show.
         cause: The original exception, or None if it cannot be pickled.
         traceback: The formatted traceback of the original exception.
@@ -131,7 +132,7 @@ class Failed:
 
 def main(config: WorkerConfig, pipe: Connection) -> None:
     """Run a worker process and report its outcome to the parent through ``pipe``."""
-    threading.Thread(target=_exit_with_parent, args=[config.folder], daemon=True).start()
+    threading.Thread(target=_exit_with_parent, daemon=True).start()
     reset_start_method()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C and stops the workers
     if config.is_saved:
@@ -141,7 +142,7 @@ def main(config: WorkerConfig, pipe: Connection) -> None:
     try:
         _train_and_report(config, pipe)
     except OSError:  # the pipe to the parent is broken
-        _exit_with_parent(config.folder)
+        _exit_with_parent()
     finally:
         pipe.close()
         # CUDA IPC memory that a worker does not release stays allocated until the parent exits.
@@ -232,13 +233,9 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection) -> Finished:
     )
 
 
-def _exit_with_parent(folder: Path) -> NoReturn:
-    """Wait until the parent has died or freed this process, then delete the run's temporary directory and exit."""
+def _exit_with_parent() -> NoReturn:
+    """Wait until the parent has died or freed this process, then exit."""
     wait_for_parent_exit()
-    orphaned = folder.with_name(f"{folder.name}-orphaned")  # so that a starting worker cannot add a file meanwhile
-    with suppress(OSError):  # another worker was first
-        folder.rename(orphaned)
-    shutil.rmtree(orphaned, ignore_errors=True)
     os._exit(1)
 
 

@@ -1,10 +1,10 @@
-"""A worker that waits for its peers at startup does not outlive its run."""
+"""Neither a worker that waits for its peers at startup nor the temporary folder outlives its run."""
 
 import os
 import signal
-import sys
 import tempfile
 import threading
+import time
 from contextlib import suppress
 from multiprocessing import current_process, parent_process
 from multiprocessing.connection import wait
@@ -15,7 +15,6 @@ import pytest
 from forked import Forked
 
 import minilayup as lu
-from minilayup.runtime.engines import worker
 
 TIMEOUT = 60
 
@@ -70,22 +69,32 @@ def test_waiting_worker_exits_when_its_peer_and_another_process_are_killed(victi
             parent.kill()
             parent.wait()
     assert has_exited
-    assert victim != "parent" or not list(tmp_path.glob("minilayup-*"))
+    if victim == "parent":
+        assert_folder_disappears(tmp_path)
 
 
-def test_orphan_removes_the_folder_although_another_thread_recreates_the_store(tmp_path, monkeypatch):
-    folder = tmp_path / "run"
-    folder.mkdir()
-    rmdir = os.rmdir
+def assert_folder_disappears(parent):
+    deadline = time.monotonic() + TIMEOUT
+    while list(parent.glob("minilayup-*")):
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
 
-    def write_and_remove(*arguments, **options):
-        with suppress(FileNotFoundError):
-            (folder / "store").touch()  # A FileStore creates its file on every write.
-        rmdir(*arguments, **options)
 
-    monkeypatch.setattr(worker, "wait_for_parent_exit", lambda: None)
-    monkeypatch.setattr(os, "_exit", sys.exit)
-    monkeypatch.setattr(os, "rmdir", write_and_remove)
-    with pytest.raises(SystemExit):
-        worker._exit_with_parent(folder)
-    assert not list(tmp_path.iterdir())
+def train_until_signal(folder, number):
+    os.setpgid(0, 0)
+    tempfile.tempdir = folder
+
+    def watch(progress):
+        assert list(Path(folder).glob("minilayup-*/store"))
+        os.killpg(0, number)
+
+    lu.train(fault_task.task(), lu.SyncSGD(2), seconds=600, engine="processes", watch=watch, progress=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGKILL], ids=lambda number: number.name)
+def test_folder_is_removed_if_a_signal_ends_the_whole_job(number, tmp_path):
+    job = Forked(__name__, [str(tmp_path), number], {}, entry="train_until_signal")
+    job.wait()
+    assert job.returncode == -number
+    assert_folder_disappears(tmp_path)
