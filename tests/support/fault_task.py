@@ -31,6 +31,11 @@ def fail_in_worker(fault, worker, marker, module, batch):
                 raise KeyError("oh")
             case "exit":
                 os._exit(3)
+            case "fork-and-exit":
+                if os.fork() == 0:
+                    while marker.exists():  # The child outlives the run.
+                        time.sleep(0.01)
+                os._exit(3)
             case "segfault":
                 os.kill(os.getpid(), signal.SIGSEGV)
             case "nan":

@@ -53,11 +53,12 @@ class Processes:
             imported PyTorch and stays alive until Python exits. "spawn" starts a new interpreter per worker, which
             takes seconds. It is also used if other code, such as a ``DataLoader``, has started the fork server.
             Default: "forkserver".
-        patience: Seconds without a heartbeat after which a worker is considered hung.
+        patience: Seconds without a heartbeat after which a worker is considered hung. The default is PyTorch's
+            timeout of 30 minutes. A worker that exits is noticed at once.
     """
 
     start: str | None = None
-    patience: float = 60.0
+    patience: float = 1800.0
 
     def __post_init__(self) -> None:
         check_system(ALTERNATIVE)

@@ -16,6 +16,7 @@ from ..clocks import RealClock, make_pause_state
 from ..run import Run
 from ..threads import ProgramError
 from . import worker
+from .children import is_running
 from .process_state import get_worker_environment
 from .segments import Segment
 from .shared_payload import SharedPayload
@@ -39,6 +40,7 @@ class WorkerPool:
         patience: Seconds without a heartbeat after which a worker is considered hung.
         imports_main: Whether workers import the user's script. Used to explain startup failures.
 
+    Attributes:
         active: Ranks that have neither finished nor been lost.
         rng_states: The final RNG states of the finished workers, for `Segment.rng_states`.
     """
@@ -164,6 +166,16 @@ class WorkerPool:
         for pipe in wait(list(ranks), timeout=0.05):
             assert isinstance(pipe, Connection)
             self._receive(ranks[pipe])
+        for rank in sorted(self.active):
+            # The pipe of a dead worker stays open if the worker has forked a process, which inherits it.
+            if self._has_exited(rank) and not self._pipes[rank].poll():
+                self._mark_lost(rank, _describe_exit(self._processes[rank].exitcode))
+
+    def _has_exited(self, rank: int) -> bool:
+        process = self._processes[rank]
+        assert process.pid is not None
+        with START_LOCK:  # If the fork server has died, a running worker has an exit code too.
+            return process.exitcode is not None and not is_running(process.pid)
 
     def _receive(self, rank: int) -> None:
         try:

@@ -5,10 +5,12 @@ import re
 from types import SimpleNamespace
 
 import fault_run
+import fault_task
 import pytest
 import torch
 from forked import Forked
 
+import minilayup as lu
 from minilayup.errors import WorkerLost
 from minilayup.gossip import GRAIN, PushSum
 from minilayup.runtime.engines.worker import Failed
@@ -53,6 +55,16 @@ def test_losing_all_workers_raises():
     assert outcome["text"].startswith("All workers")
 
 
+def test_silent_worker_gets_30_minutes_by_default(monkeypatch):
+    def train_after_silence(minutes):
+        monkeypatch.setattr(WorkerPool, "_get_last_heartbeat", lambda pool, rank: pool._run.clock.now() - 60 * minutes)
+        return lu.train(fault_task.task(), lu.SyncSGD(2), samples=2048, engine="processes", progress=False)
+
+    assert train_after_silence(29.9).samples == 2048
+    with pytest.raises(WorkerLost, match="no heartbeat for 1800 s"):
+        train_after_silence(30.1)
+
+
 @pytest.mark.slow
 def test_asynchronous_method_survives_a_hung_worker():
     outcome = train_with_fault("average", "hang", worker=1)
@@ -84,7 +96,9 @@ def test_killed_worker_is_blamed_even_if_a_peer_error_arrives_first(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("fault", "reason"), [("exit", "exit code 3"), ("segfault", "signal 11")])
+@pytest.mark.parametrize(
+    ("fault", "reason"), [("exit", "exit code 3"), ("fork-and-exit", "exit code 3"), ("segfault", "signal 11")]
+)
 def test_crashed_worker_is_reported_with_its_exit_status(fault, reason):
     outcome = train_with_fault("average", fault, worker=2)
     assert reason in outcome["lost"][2]
