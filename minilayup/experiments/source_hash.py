@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 import hashlib
+import threading
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -17,6 +18,7 @@ PACKAGE = Path(__file__).parents[1]
 # These files import every method, but a run depends on only one. They are not hashed. Instead, each name imported from
 # them is traced to the file that defines it.
 INDEX_FILES = ("__init__.py", "methods/__init__.py")
+_PARSE_LOCK = threading.Lock()  # In some versions of Python 3.11, concurrent calls of `ast.parse` raise SystemError.
 
 
 class _Import(NamedTuple):
@@ -83,7 +85,8 @@ def _resolve(module: Path, name: str) -> Iterator[Path]:
 @cache
 def _parse(path: Path) -> _Source:
     """Hash a file's syntax tree without its docstrings, and collect its imports from this library."""
-    tree = ast.parse(path.read_bytes())
+    with _PARSE_LOCK:
+        tree = ast.parse(path.read_bytes())
     imports: list[_Import] = []
     pending: list[ast.AST] = [tree]
     while pending:  # Unlike `ast.walk`, this skips expressions, which are most of the tree.
