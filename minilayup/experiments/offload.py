@@ -40,9 +40,10 @@ def _move_to_disk(state: dict[str, Any]) -> dict[str, Any]:
     """
     if os.name == "posix":  # Windows cannot delete a mapped file.
         try:
-            with tempfile.NamedTemporaryFile(prefix="minilayup-") as file:
-                torch.save(state, file.name)
-                state = torch.load(file.name, mmap=True, weights_only=False)
+            with tempfile.TemporaryFile() as file:  # A named file would remain if the process were killed meanwhile.
+                torch.save(state, file)
+                file.seek(0)
+                state = torch.load(f"/dev/fd/{file.fileno()}", mmap=True, weights_only=False)
         except (OSError, RuntimeError):
             warn(
                 "The training state of finished runs stays in memory, because it cannot be written to "

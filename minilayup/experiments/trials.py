@@ -37,7 +37,7 @@ from ..task import Task
 from ..train import ENGINES, Engine, initialize_model, train
 from .fingerprint import fingerprint
 from .offload import release_state
-from .parallel import load_in_pool, map_in_processes, save_for_pool
+from .parallel import InheritedFile, load_in_pool, map_in_processes, save_for_pool
 
 Key = TypeVar("Key")
 Outcome = Result | Diverged
@@ -205,12 +205,25 @@ def run_all(trials: Sequence[Trial], cache: str | Path | None = None) -> Iterato
                 f"cache='{cache}' cannot be written to ({error.strerror}). Choose another folder."
             ) from None
 
-    virtual = {index: trials[index] for index in pending if trials[index].virtual}
-    for index, entry in _compute_in_processes(virtual, hasher):
-        yield index, _store(pending.pop(index), entry)
+    for index, entry in _compute_entries({index: trials[index] for index in pending}, hasher):
+        yield index, _store(pending[index], entry)
 
-    for index, path in pending.items():
-        yield index, _store(path, compute_entry(trials[index]))
+
+def run_in_parallel(trials: Sequence[Trial]) -> Iterator[tuple[int, Outcome]]:
+    """Run trials as `run_all` does with an empty cache, but store nothing."""
+    for index, entry in _compute_entries(dict(enumerate(trials)), TrialHasher()):
+        yield index, _parse_entry(json.dumps(entry))
+
+
+def _compute_entries(pending: dict[int, Trial], hasher: TrialHasher) -> Iterator[tuple[int, dict[str, Any]]]:
+    """Yield ``(index, cache entry)`` for each trial, first for those that can run in parallel."""
+    virtual = {index: trial for index, trial in pending.items() if trial.virtual}
+    for index, entry in _compute_in_processes(virtual, hasher):
+        del pending[index]
+        yield index, entry
+
+    for index, trial in pending.items():
+        yield index, compute_entry(trial)
 
 
 def run_groups(
@@ -260,17 +273,18 @@ def _compute_in_processes(trials: dict[int, Trial], hasher: TrialHasher) -> Iter
     """
     if not trials:
         return
-    with tempfile.TemporaryDirectory(prefix="minilayup-") as folder:
-        path = Path(folder) / "trials.pt"  # One file for all trials, which usually share their data.
+    with tempfile.TemporaryFile() as file:  # One file for all trials, which usually share their data.
         try:
-            save_for_pool(trials, path)
+            save_for_pool(trials, file)
+            file.flush()
         except Exception as error:
+            file.raw.close()  # On a full disk, closing the buffered file would fail again.
             _warn_sequential(f"{type(error).__name__}: {error}")
             return
 
         indices = list(trials)
-        jobs = [(path, index, hasher.hash(trials[index])) for index in indices]
-        for job, entry in map_in_processes(_run_job, jobs):
+        jobs = [(index, hasher.hash(trials[index])) for index in indices]
+        for job, entry in map_in_processes(partial(_run_job, InheritedFile(file.name)), jobs):
             if isinstance(entry, str):
                 _warn_sequential(entry)
                 continue
@@ -283,11 +297,11 @@ def _warn_sequential(reason: str) -> None:
     warn(f"Runs that cannot be copied to another process execute one after another ({reason}).")
 
 
-def _run_job(job: tuple[Path, int, str]) -> dict[str, Any] | str:
+def _run_job(file: InheritedFile, job: tuple[int, str]) -> dict[str, Any] | str:
     """Run a trial in a pool process, and return its cache entry or the reason why it cannot run here."""
-    path, index, expected_hash = job
+    index, expected_hash = job
     try:
-        trials, hasher = _load_trials(path)
+        trials, hasher = _load_trials(file)
         with warnings.catch_warnings(record=True):  # The run repeats the warnings of building the model.
             if hasher.hash(trials[index]) != expected_hash:
                 return "their code or global variables differ there"
@@ -297,8 +311,9 @@ def _run_job(job: tuple[Path, int, str]) -> dict[str, Any] | str:
 
 
 @lru_cache(maxsize=1)
-def _load_trials(path: Path) -> tuple[dict[int, Trial], TrialHasher]:
-    return load_in_pool(path), TrialHasher()
+def _load_trials(file: InheritedFile) -> tuple[dict[int, Trial], TrialHasher]:
+    with file.map() as contents:
+        return load_in_pool(contents), TrialHasher()
 
 
 _RECORDING_LOCK = threading.RLock()  # Recording replaces state of the whole process, so threads must take turns.

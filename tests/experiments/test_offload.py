@@ -49,3 +49,17 @@ def test_run_of_a_comparison_can_be_resumed(is_writable, tmp_path, monkeypatch, 
         for run in (direct, compared)
     ]
     torch.testing.assert_close(*weights, rtol=0, atol=0)
+
+
+def test_state_has_no_file_name_that_a_killed_process_would_leave(tmp_path, monkeypatch):
+    save = torch.save
+    visible = []
+
+    def save_and_list(*arguments):
+        save(*arguments)
+        visible.append(list(tmp_path.iterdir()))
+
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(torch, "save", save_and_list)
+    compare([lu.SGD()], seeds=1)
+    assert visible == [[]]

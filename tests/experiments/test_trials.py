@@ -1,5 +1,6 @@
 """Tests for the run cache: keys, reuse, interrupts and errors."""
 
+import io
 import multiprocessing
 import os
 import signal
@@ -139,3 +140,16 @@ def test_uncacheable_trials_and_corrupt_entries_fail_before_training(
     (tmp_path / f"{trial.key()}.json").write_text('{"result": ')
     with pytest.raises(DataError, match=rf"{trial.key()}\.json cannot be read .*Delete"):
         list(run_all([trial], tmp_path))
+
+
+class FullDisk(io.BytesIO):
+    def write(self, data):
+        raise OSError("No space left on device")
+
+
+def test_trials_run_one_after_another_if_the_temporary_folder_is_full(monkeypatch) -> None:
+    monkeypatch.setattr(trials.tempfile, "TemporaryFile", lambda: io.BufferedRandom(FullDisk(), 2**20))
+    trial = Trial(QUADRATIC, lu.SGD(), {"samples": 64, "engine": "virtual"})
+    with pytest.warns(UserWarning, match="one after another"):
+        ((_, result),) = trials.run_in_parallel([trial])
+    assert result.samples == 64

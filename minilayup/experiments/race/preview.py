@@ -6,9 +6,8 @@ Each run stops when the averaged model reaches the target accuracy. A bar shows 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from statistics import geometric_mean
-from tempfile import TemporaryDirectory
 
 from ...data.datasets import shipped_folder
 from ...methods import SGD, LayUp, Method, SyncSGD
@@ -21,7 +20,7 @@ from ..compare import record_outcome, trial
 from ..comparison import Comparison
 from ..findings import CONDITION_LABELS, SLOWDOWN, format_headline, label_method
 from ..sweep import Sweep
-from ..trials import Outcome, Trial, run_all
+from ..trials import Outcome, Trial, run_all, run_in_parallel
 from .runner import RATES
 from .tuned import read_tuned
 
@@ -85,17 +84,16 @@ def run_preview(preview: Sweep, echo: Callable[[str], object] = lambda text: Non
     # Single-worker SGD has no straggler.
     cases = [(condition, name) for condition in tuned for name in methods if (condition, name) != ("slowed", "SGD")]
 
-    def run_seeds(seeds: Sequence[int], cache: str | None) -> None:
+    def run_seeds(seeds: Sequence[int], run: Callable[[Sequence[Trial]], Iterable[tuple[int, Outcome]]]) -> None:
         keys = [(condition, name, seed) for seed in seeds for condition, name in cases]
         trials = [make_trial(task, *tuned[condition][name], condition, seed) for condition, name, seed in keys]
-        for index, outcome in run_all(trials, cache):
+        for index, outcome in run(trials):
             condition, name, seed = keys[index]
             _record(preview, condition, name, outcome, seed=seed)
             echo(".")
 
-    run_seeds([0], cache=None)  # The replay needs this seed's trace, which a cache drops.
-    with TemporaryDirectory() as cache:  # Only cached trials run in parallel.
-        run_seeds(range(1, SEEDS), cache)
+    run_seeds([0], run_all)  # The replay needs this seed's trace, which a parallel run drops.
+    run_seeds(range(1, SEEDS), run_in_parallel)
 
     echo(f"\n\nEach # is {SECONDS_PER_MARK:g} virtual seconds, averaged over {SEEDS} seeds. Shorter is better.\n")
     for condition, label in CONDITION_LABELS.items():
