@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
@@ -22,7 +21,15 @@ from ..runtime.from_core import METHOD_HINT, resolve_method
 from ..runtime.links import Links
 from ..runtime.run import Diverged
 from ..runtime.stragglers import MovingStraggler, Slow
-from ..runtime.validation import check_cluster, check_task, get_loader_options
+from ..runtime.validation import (
+    check_cluster,
+    check_target,
+    check_task,
+    get_loader_options,
+    resolve_budget,
+    resolve_evaluation_interval,
+    resolve_samples,
+)
 from ..task import Task
 from ..train import Engine
 from .comparison import Comparison
@@ -101,7 +108,8 @@ def compare(
             Or a `MovingStraggler`.
         link: Simulated latency, bandwidth and message loss, as one `Link` or as ``{worker: Link}``.
         trace: Whether to record events and staleness.
-        evaluate_every: Samples between evaluations.
+        evaluate_every: Samples between evaluations. By default, a ``target`` adds early evaluations, as in
+            `minilayup.train`.
         cache: Folder for finished runs. Cached runs are not repeated, so an interrupted comparison resumes, and runs
             on the virtual clock execute in parallel. See `minilayup.experiments.trials`.
         progress: Whether to show a progress bar.
@@ -180,8 +188,7 @@ class Experiment:
         # Only links that are given per worker must be checked against all methods. `train` validates any other link.
         link = options.get("link") if has_worker_keys(options.get("link")) else None
         options["slow"] = resolve_stragglers(self.methods.values(), link, slow)
-        if target is not None:
-            number("target", target, 0 if task.accuracy else -math.inf, open_low=True)
+        check_target(task, target)
         if (devices := options.pop("devices")) is not None:
             threads = max(method.threads for method in self.methods.values())
             options["devices"] = [str(device) for device in check_devices(devices, virtual=False, threads=threads)]
@@ -196,7 +203,11 @@ class Experiment:
         self.searches = {name: self._make_search(name) for name in self.methods} if self.configurations else {}
 
     def _make_search(self, name: str) -> Search:
-        options = {**self._make_trial(name).options, "target": self.comparison.target, "hold": self.comparison.hold}
+        options = {
+            **self._make_timed_trial(name).options,
+            "target": self.comparison.target,
+            "hold": self.comparison.hold,
+        }
         search = Search(self.task, self.methods[name], options, self.configurations, self.tuning_seeds)
         if replaced := [f"{parameter}=" for parameter in search.replaced]:
             warn(
@@ -208,11 +219,27 @@ class Experiment:
     def _make_trial(self, name: str, **overrides: Any) -> Trial:
         return trial(self.task, self.methods[name], **select_options(self.options | overrides, name, self.methods))
 
+    def _make_timed_trial(self, name: str, **overrides: Any) -> Trial:
+        """Create a trial that is evaluated as if it had the comparison's target, but does not stop there."""
+        untimed = self._make_trial(name, **overrides)
+        if self.comparison.target is None:
+            return untimed
+        get = untimed.options.get
+        budget = resolve_budget(
+            self.task,
+            samples=resolve_samples(self.task, epochs=get("epochs"), samples=get("samples")),
+            seconds=get("seconds"),
+            target=self.comparison.target,
+            batch_size=positive_int("batch_size", get("batch_size", COMPARE_DEFAULTS["batch_size"])),
+        )
+        every = resolve_evaluation_interval(self.task, budget, get("evaluate_every"))
+        return replace(untimed, options={**untimed.options, "evaluate_every": every})
+
     def _make_final_trial(self, name: str, **overrides: Any) -> Trial:
         if name not in self.searches:
-            return self._make_trial(name, **overrides)
+            return self._make_timed_trial(name, **overrides)
         best = self.searches[name].best
-        return replace(self._make_trial(name, rule=best.rule, **overrides), method=best.method)
+        return replace(self._make_timed_trial(name, rule=best.rule, **overrides), method=best.method)
 
     def check(self, prefix: str = "") -> None:
         """Check the first run of each method, unless it is cached. ``prefix`` is added to error messages."""
@@ -221,7 +248,7 @@ class Experiment:
             if self.rates:
                 first = self._make_trial(name, lr=self.rates[0], seed=self.tuning_seeds[0], trace=False)
             else:
-                first = self._make_trial(name, seed=self.seeds[0])
+                first = self._make_timed_trial(name, seed=self.seeds[0])
             path = cache_path(first, self.cache, hasher)
             if path is None or not path.exists():
                 check_trial(first, f"{prefix}{name}")

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from ..errors import ArgumentError, Diverged
 from ..resume import parse_engine
 from ..runtime.engines.in_process import Virtual
 from ..runtime.results.result import Result
@@ -35,6 +36,10 @@ COLUMN_LEGEND = (
 VERDICT_NOTE = (
     " Each method is tested against the best, paired by seed and corrected for the number of methods; 'unclear' means "
     f"not significant (p >= {SIGNIFICANCE_LEVEL})."
+)
+BOUND_NOTE = (
+    "A run had met the target by its first evaluation, so its time is only an upper bound ('≤') and the methods are "
+    "not ranked. Pass a harder target=, or a smaller evaluate_every= if you have set one."
 )
 DISPLAY_WIDTH = 120
 
@@ -86,13 +91,21 @@ class Comparison:
 
     @property
     def first_run(self) -> Result:
-        """The first finished run. All runs of a comparison share its task, metric and time unit."""
+        """The first finished run. All runs of a comparison share its task, metric and time unit.
+
+        Raises:
+            Diverged: If every run has diverged.
+            ArgumentError: If there is no run.
+        """
+        if not self.completed:
+            error = Diverged if self.diverged else ArgumentError
+            raise error("\n".join(["The comparison has no finished run.", *self._describe_divergences()]))
         return next(iter(self._first_runs.values()))
 
     def to_target(self, method: str, axis: str = "seconds") -> list[float]:
         """Return the "seconds", "samples" or "updates" that each run of a method needed to reach the target score.
 
-        The value is infinite for runs that missed the target or diverged.
+        The value is infinite for runs that missed the target or diverged. See also `has_upper_bound`.
         """
         assert self.target is not None
         values = [run.to_target(self.target, axis, self.hold) for run in self.results[method]]
@@ -101,6 +114,15 @@ class Comparison:
     def has_reached_target(self, method: str) -> bool:
         """Return whether there is a target score and every run of a method reached it."""
         return self.target is not None and all(map(math.isfinite, self.to_target(method)))
+
+    def has_upper_bound(self, method: str) -> bool:
+        """Return whether any value of `to_target` is only an upper bound (see `Result.is_upper_bound`)."""
+        target = self.target
+        return target is not None and any(run.is_upper_bound(target, self.hold) for run in self.results[method])
+
+    def list_bound_notes(self) -> list[str]:
+        """Return a table note that explains upper bounds, if there are any."""
+        return [BOUND_NOTE] if any(map(self.has_upper_bound, self.results)) else []
 
     def longest(self) -> float:
         """Return the duration of the longest run in seconds, or NaN if no run finished."""
@@ -113,12 +135,12 @@ class Comparison:
 
         Returns:
             A verdict per method, the best method first. Methods that lack the ranked value for some seed are omitted.
-            The result is empty with fewer than two seeds or two such methods.
+            The result is empty with fewer than two seeds or two such methods, or if any method `has_upper_bound`.
         """
         seeds = {name: sorted(run.settings["seed"] for run in runs) for name, runs in self.results.items()}
         all_seeds = sorted(set().union(*seeds.values()))
         eligible = [name for name in self.results if seeds[name] == all_seeds]
-        if len(all_seeds) < 2 or len(eligible) < 2:
+        if len(all_seeds) < 2 or len(eligible) < 2 or any(map(self.has_upper_bound, self.results)):
             return {}
 
         on_target = [name for name in eligible if self.has_reached_target(name)]
@@ -142,8 +164,8 @@ class Comparison:
     def format_target(self) -> str:
         """Format the target score: an accuracy as a percentage, a loss as a plain number."""
         assert self.target is not None
-        is_accuracy = not self.completed or self.first_run.metric == "accuracy"
-        return f"{self.target:.0%}" if is_accuracy else f"{self.target:g}"
+        is_accuracy = self.completed and self.first_run.metric == "accuracy"
+        return f"{100 * self.target:.12g}%" if is_accuracy else f"{self.target:.12g}"
 
     def aim(self, axis: str = "seconds") -> str:
         """Return the column heading for the values of `to_target`, such as "virtual s to 75%"."""
@@ -154,13 +176,19 @@ class Comparison:
         """Format how long a method takes to reach the target score, as mean ± standard deviation in ``axis`` units.
 
         If only some runs reached the target, append their count, such as "(2 of 3)". If none did, return "never".
+        If the method `has_upper_bound`, so has the mean, as in "≤ 640".
         """
         values = self.to_target(method, axis)
         reached = [value for value in values if math.isfinite(value)]
         if not reached:
             return "never" if values else "no run"
 
-        text = format_mean(reached, ",.0f") if axis == "samples" else format_times(reached)
+        if not any(values):
+            return "before training"
+
+        is_bound = self.has_upper_bound(method)
+        shown = [fmean(reached)] if is_bound else reached
+        text = "≤ " * is_bound + (format_mean(shown, ",.0f") if axis == "samples" else format_times(shown))
         if len(reached) < len(values):
             text += f" ({len(reached)} of {len(values)})"
         return text
@@ -183,20 +211,27 @@ class Comparison:
             answer = "is the baseline"
             if name != baseline:
                 answer = self._describe_speed(name, baseline)
-            elif self.target is not None and not self.has_reached_target(name):
+            elif self.target is not None and (self.has_upper_bound(name) or not self.has_reached_target(name)):
                 answer += f" and {self._describe_misses(name)}"
             sentences.append(f"{name} {answer}; its final {runs[0].metric} is {self.final(name)}.")
         return sentences
 
     def _describe_misses(self, name: str) -> str:
-        """State in how many runs a method missed the target."""
+        """State in how many runs a method missed the target, or met it too early to be timed."""
         times = self.to_target(name)
+        if untrained := times.count(0):
+            runs = format_count(len(times), "run")
+            return f"met the target of {self.format_target()} before training in {untrained} of {runs}"
         if misses := times.count(math.inf):
             return f"missed {self.format_target()} in {misses} of {format_count(len(times), 'run')}"
+        if self.has_upper_bound(name):
+            return f"reached {self.format_target()} in {self.reached(name)} {self.first_run.unit_label}"
         return f"reached {self.format_target()} in every run"
 
     def _describe_speed(self, name: str, baseline: str) -> str:
         """State a method's speed relative to the baseline, as the geometric mean of the ratios for equal seeds."""
+        if self.has_upper_bound(name) or self.has_upper_bound(baseline):
+            return f"{self._describe_misses(name)}, and has no ratio to {baseline}, because the target is met too early"
         if self.target is not None and not (self.has_reached_target(name) and self.has_reached_target(baseline)):
             throughput = replace(self, target=None)._describe_speed(name, baseline)
             return (
@@ -235,7 +270,9 @@ class Comparison:
     def _tabulate(self, verdicts: Mapping[str, str] | None = None) -> Table:
         """Tabulate the runs. Beside `_describe_methods`, omit ``verdicts``, a second test that can disagree."""
         if not self.completed:
-            return Table(f"{self.title}: no run finished", columns=["method"], rows=[])
+            return Table(
+                f"{self.title}: no run finished", columns=["method"], rows=[], notes=self._describe_divergences()
+            )
 
         rows = []
         for name, runs in self.completed.items():
@@ -291,6 +328,13 @@ class Comparison:
         names = [name for name, run in self._first_runs.items() if run.is_link_unused]
         return [f"link= does not apply to {', '.join(names)}: they send nothing over the network."] if names else []
 
+    def _describe_divergences(self) -> list[str]:
+        """Return the first error message of each method that has diverged."""
+        return [
+            f"{name}: {format_count(len(errors), 'run')} diverged, first with {errors[0]}"
+            for name, errors in self.diverged.items()
+        ]
+
     def _list_caveats(self) -> list[str]:
         """Return a table note for each circumstance that could make the comparison unfair."""
         first_runs = self._first_runs
@@ -309,10 +353,7 @@ class Comparison:
             notes.append(f"Tuned: {'; '.join(f'{name}: {best}' for name, best in self.tuned.items())}.")
         if any(best.edges for best in self.tuned.values()):
             notes.append("'(edge)' marks a value at the edge of its grid, where a wider grid may do better.")
-        notes += self.describe_unused_link()
-
-        for name, errors in self.diverged.items():
-            notes.append(f"{name}: {format_count(len(errors), 'run')} diverged, first with {errors[0]}")
+        notes += [*self.list_bound_notes(), *self.describe_unused_link(), *self._describe_divergences()]
 
         per_update = {name: _count_samples_per_update(run) for name, run in first_runs.items()}
         if max(per_update.values()) > 1.5 * min(per_update.values()) and len(set(rates.values())) == 1:
@@ -341,6 +382,7 @@ class Comparison:
 
         from ..runtime.results.plotting import draw_curve
 
+        first = self.first_run
         if ax is None:
             _, ax = plt.subplots(figsize=(6.4, 4))
         for index, (name, runs) in enumerate(self.results.items()):
@@ -350,18 +392,27 @@ class Comparison:
             line = draw_curve(ax, index, grid, mean, markersize=4, label=name)
             ax.fill_between(grid, low, high, color=line.get_color(), alpha=0.15, linewidth=0)
 
-        ax.set_xlabel(f"time ({self.first_run.unit_label})" if x == "seconds" else x)
-        ax.set_ylabel(f"test {self.first_run.metric} of the averaged model")
+        ax.set_xlabel(f"time ({first.unit_label})" if x == "seconds" else x)
+        ax.set_ylabel(f"test {first.metric} of the averaged model")
         ax.legend()
         return ax
 
     def mean_curve(self, method: str, x: str = "samples") -> tuple[Any, Any, Any, Any]:
         """Interpolate a method's learning curves onto a common grid of "samples", "updates" or "seconds".
 
+        The grid divides the longest run into ten steps, and a shorter run keeps its final score. With a target, the
+        grid also has the evaluations within the first step.
+
         Returns:
-            Four arrays of shape [11]: the grid, and the mean, minimum and maximum test score over seeds.
+            Four arrays of equal length: the grid, and the mean, minimum and maximum test score over seeds.
         """
-        return summarize_curves([run.curve(x) for run in self.results[method]], points=11)
+        curves = [run.curve(x) for run in self.results[method]]
+        longest = max((xs for xs, _ in curves), key=lambda xs: xs[-1])
+        grid = np.linspace(0, longest[-1], 11)
+        if self.target is not None:
+            grid = np.insert(grid, 1, [position for position in longest if 0 < position < grid[1]])
+        scores = np.array([np.interp(grid, xs, ys) for xs, ys in curves])
+        return grid, scores.mean(0), scores.min(0), scores.max(0)
 
     def rows(self) -> list[dict[str, Any]]:
         """Return one flat dictionary per run for further analysis. The time to a missed target score is None."""
@@ -382,6 +433,7 @@ class Comparison:
         if self.target is not None:
             for axis in ("seconds", "samples"):
                 row[f"{axis}_to_target"] = replace_non_finite(run.to_target(self.target, axis, self.hold))
+            row["is_upper_bound"] = run.is_upper_bound(self.target, self.hold)
         if run.trace.on:
             row["staleness"] = run.trace.mean_staleness()
             row["waiting"] = fmean(run.waiting)
@@ -431,17 +483,6 @@ def _count_samples_per_update(run: Result) -> int:
     """Return the samples that all workers together train on between two optimizer steps of one replica."""
     replicas = len(run.masses)
     return replicas * int(run.settings["batch_size"]) if replicas > 1 else run.samples // max(run.updates, 1)
-
-
-def summarize_curves(curves: Sequence[tuple[Any, Any]], points: int) -> tuple[Any, Any, Any, Any]:
-    """Interpolate ``(xs, ys)`` curves onto a common grid, which ends with the shortest curve.
-
-    Returns:
-        Four arrays of shape [points]: the grid, and the mean, minimum and maximum over the curves.
-    """
-    grid = np.linspace(0, min(xs[-1] for xs, _ in curves), points)
-    scores = np.array([np.interp(grid, xs, ys) for xs, ys in curves])
-    return grid, scores.mean(0), scores.min(0), scores.max(0)
 
 
 def write_csv(path: str | Path, rows: Sequence[dict[str, Any]]) -> Path:

@@ -75,12 +75,15 @@ class Sweep:
                 longest = comparison.longest()
                 times = [min(seconds, longest) for seconds in comparison.to_target(name)]
                 log_times.append(log_time(fmean(times)) if times else math.nan)
-            rows.append([name, *cells, format_times([math.exp(fmean(log_times))])])
+            is_bound = any(comparison.has_upper_bound(name) for comparison in self.comparisons.values())
+            rows.append([name, *cells, "≤ " * is_bound + format_times([math.exp(fmean(log_times))])])
 
         headings = [f"{condition}: {comparison.aim()}" for condition, comparison in self.comparisons.items()]
         columns = ["method", *headings, "geometric mean"]
-        unused = dict.fromkeys(note for found in self.comparisons.values() for note in found.describe_unused_link())
-        return Table(self.title, columns=columns, rows=rows, notes=[*self.notes, *unused, TABLE_NOTE])
+        notes = [*self.notes]
+        for comparison in self.comparisons.values():
+            notes += [*comparison.list_bound_notes(), *comparison.describe_unused_link()]
+        return Table(self.title, columns=columns, rows=rows, notes=[*dict.fromkeys(notes), TABLE_NOTE])
 
     def plot(self) -> Figure:
         """Plot each method's time to target score as mean and range over seeds, with one panel per condition."""
@@ -95,13 +98,16 @@ class Sweep:
         competitive = {"color": COLORS[0], "marker": "o"}
         behind = {**competitive, "fillstyle": "none"}
         missed = {"color": COLORS[1], "marker": "x"}
+        bounded = {"color": COLORS[0], "marker": "<"}
 
         for axes, (condition, comparison) in zip(panels, self.comparisons.items()):
             verdicts = comparison.rank()
             for row, name in enumerate(names):
                 times = comparison.to_target(name)
                 reached = [seconds for seconds in times if math.isfinite(seconds)]
-                if reached:
+                if comparison.has_upper_bound(name):
+                    axes.plot(fmean(reached), row, **bounded)
+                elif reached:
                     style = competitive if is_competitive(verdicts.get(name)) else behind
                     axes.plot([min(reached), max(reached)], [row, row], color=COLORS[0], linewidth=1)
                     axes.plot(fmean(reached), row, **style)
@@ -121,6 +127,8 @@ class Sweep:
         first_panel.plot([], [], linestyle="", label="fastest, or not significantly slower", **competitive)
         first_panel.plot([], [], linestyle="", label="significantly slower, or some runs missed", **behind)
         first_panel.plot([], [], linestyle="", label="runs that missed the target", **missed)
+        if any(comparison.list_bound_notes() for comparison in self.comparisons.values()):
+            first_panel.plot([], [], linestyle="", label="upper bound", **bounded)
         figure.legend(loc="outside upper left", ncols=3)
         return figure
 
@@ -136,7 +144,7 @@ class Sweep:
         """Return the sweep's main results as nested dicts, indexed [method][condition].
 
         Each entry has the learning rate "lr" and two lists with one value per seed: "seconds_to_target" and
-        "final_score".
+        "final_score". The key "has_upper_bound" is present if `Comparison.has_upper_bound` is true.
         """
         by_method: dict[str, dict[str, dict[str, Any]]] = {}
         for condition, comparison in self.comparisons.items():
@@ -146,6 +154,8 @@ class Sweep:
                     "seconds_to_target": replace_non_finite(comparison.to_target(name)),
                     "final_score": [run.score for run in runs],
                 }
+                if comparison.has_upper_bound(name):
+                    by_method[name][condition]["has_upper_bound"] = True
         return by_method
 
     def to_csv(self, path: str | Path) -> Path:

@@ -18,6 +18,7 @@ from typing import Any
 from .. import methods, rules
 from ..errors import ArgumentError, Diverged
 from ..methods.base import Method
+from ..runtime.results.result import Result
 from ..task import Task
 from .trials import Outcome, Trial, expect_divergence, run_groups
 
@@ -196,7 +197,20 @@ class Search:
         return position, [self.make_trial(configuration, seed=seed, **options) for seed in self.seeds]
 
     def record(self, position: Position, outcomes: Sequence[Outcome]) -> None:
-        """Record the outcomes of the runs that `propose` returned."""
+        """Record the outcomes of the runs that `propose` returned.
+
+        Raises:
+            ArgumentError: If the untrained model meets the target with every seed.
+        """
+        target = self.options.get("target")
+        hold = self.options.get("hold", 1)
+        if target is not None and all(
+            isinstance(run, Result) and not run.to_target(target, hold=hold) for run in outcomes
+        ):
+            raise ArgumentError(
+                f"The untrained model already meets target={target}, so there is no time to tune for. "
+                "Pass a harder target."
+            )
         previous = self._best_position if self.costs else position
         misses, costs = zip(*map(self._measure, outcomes))
         self.costs[position] = (sum(misses), fmean(costs))
@@ -206,9 +220,8 @@ class Search:
         move = tuple(map(operator.sub, position, previous))
         if sum(map(abs, move)) == 1:
             self._direction = move
-        if self.options.get("target") is not None and not any(misses):
+        if target is not None and not any(misses):
             self._time_limit = TIME_LIMIT * max(run.seconds for run in outcomes if not isinstance(run, Diverged))
-            self._time_limit = self._time_limit or math.inf  # The initial weights may already meet the target.
 
     @property
     def _ranking(self) -> list[Position]:

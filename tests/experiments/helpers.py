@@ -51,7 +51,8 @@ def runs_with_scores(*curves: list[float], seconds: float = 2.0) -> list[lu.Resu
 
 def runs_with_times(*times: float, unit: str = "s") -> list[lu.Result]:
     """Return one result per time. Its accuracy rises linearly and reaches 50% at that time, after 500 samples."""
-    return [_make_run(seed, [0.0, 1.0], samples=1000, seconds=2 * time, unit=unit) for seed, time in enumerate(times)]
+    scores = [0.0, 0.25, 0.5, 0.75, 1.0]
+    return [_make_run(seed, scores, samples=250, seconds=time / 2, unit=unit) for seed, time in enumerate(times)]
 
 
 def race_with_times(**times: tuple[list[float], list[float]]) -> lu.Sweep:

@@ -5,12 +5,14 @@ import math
 
 import pytest
 import torch
+from recipes import ENGINES, assert_same
 
 import minilayup as lu
 from minilayup.errors import ArgumentError
 from minilayup.experiments import trials
 from minilayup.experiments.compare import best_rate, score_curve
-from tests.experiments.helpers import METHODS, QUADRATIC, compare, runs_with_scores
+from tests.experiments.helpers import METHODS, QUADRATIC, compare, runs_with_scores, toy_task
+from tests.experiments.tiny_task import make_tiny_task
 
 
 @pytest.mark.slow
@@ -107,3 +109,61 @@ def test_interrupted_comparison_keeps_finished_runs(monkeypatch: pytest.MonkeyPa
         compare(METHODS[:3], seeds=3, into=into)
     assert {name: len(runs) for name, runs in into.results.items()} == {"SGD()": 2, "SyncSGD()": 2, "Hogwild()": 1}
     assert "over 1 or 2 seeds" in str(into.table())
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_time_to_an_early_target_agrees_with_a_plain_loop(engine: str) -> None:
+    task = make_tiny_task()
+    options = {"samples": 1600, "batch_size": 8, "seeds": 1, "lr": 0.2, "shuffle": False, "progress": False}
+    comparison = lu.compare(task, {"m": lu.SGD()}, target=0.8, engine=engine, **options)
+
+    torch.manual_seed(0)
+    model = task.model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.2)
+    samples = 0
+    while task.accuracy(model, task.test.source) < 0.8:
+        optimizer.zero_grad()
+        task.loss(model, task.train.batch(torch.arange(8) + samples)).backward()
+        optimizer.step()
+        samples += 8
+    assert samples < 160  # The first regular evaluation.
+    assert not comparison.has_upper_bound("m")
+    assert comparison.to_target("m", "samples") == [pytest.approx(samples, rel=0.2)]
+    assert comparison.first_run.samples == 1600
+
+
+def test_target_changes_neither_the_tuned_rates_nor_the_weights() -> None:
+    options = {"samples": 320, "seeds": 1, "rates": [0.1, 0.4], "tuning_seeds": [9], "evaluate_every": None}
+    timed, untimed = (compare([lu.LayUp(2)], target=target, **options) for target in (0.9, None))
+    assert timed.tried == untimed.tried
+    assert len(timed.first_run.points) > len(untimed.first_run.points)
+    assert_same(timed.first_run.model, untimed.first_run.model)
+
+
+@pytest.mark.slow
+def test_cache_keeps_early_evaluations_apart_and_serves_any_target(tmp_path) -> None:
+    options = {"samples": 320, "seeds": 1, "evaluate_every": None, "cache": tmp_path}
+    first = [compare([lu.SGD()], target=target, **options).first_run.points[1].samples for target in (None, 0.5, 0.9)]
+    assert first == [32, 8, 8]
+    assert len(list(tmp_path.iterdir())) == 2
+
+
+def test_every_configuration_is_timed_with_the_same_early_evaluations() -> None:
+    points = []
+    options = {"samples": 640, "seeds": 1, "tuning_seeds": [9], "configurations": 3, "evaluate_every": None}
+    compare([lu.SGD()], make_tiny_task(), target=0.95, on_evaluation=lambda point, _: points.append(point), **options)
+    starts = [index for index, point in enumerate(points) if point.samples == 0]
+    assert [[point.samples for point in points[start : start + 4]] for start in starts] == [[0, 8, 16, 32]] * 4
+
+
+@pytest.mark.parametrize(
+    ("options", "message"), [({"target": 80}, "target=80"), ({"target": 0.01, "configurations": 2}, "untrained")]
+)
+def test_unusable_target_is_rejected_before_training(options, message: str) -> None:
+    def check(point, model):
+        assert point.samples == 0
+
+    with pytest.raises(ArgumentError, match=message):
+        compare([lu.SGD()], on_evaluation=check, **options)
+    with pytest.raises(ArgumentError, match=message):
+        lu.sweep(toy_task(), [lu.SGD()], {"only": options}, samples=64, on_evaluation=check, progress=False)

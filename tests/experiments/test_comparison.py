@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import minilayup as lu
+from minilayup.experiments.race.report import curves
 from minilayup.runtime.results.table import Table
 from tests.experiments.helpers import METHODS, compare, runs_with_scores, runs_with_times, toy_task
 
@@ -18,14 +19,14 @@ ROWS = [["SGD", "1", "12.3 ± 4.5", "1,234", "82.1% ± 0.3"], ["PD-ASGD 1F:1B", 
 
 
 def test_verdicts_separate_significant_differences_from_noise() -> None:
-    rising = [[0.1, 0.8], [0.1, 0.81], [0.1, 0.79], [0.1, 0.8]]
+    rising = [[0, 0.1, score] for score in (0.8, 0.81, 0.79, 0.8)]
     comparison = lu.Comparison(
         "four seeds",
         {
             "quick": runs_with_scores(*rising, seconds=1.0),
             "slow": runs_with_scores(*rising, seconds=10.0),
-            "similar": runs_with_scores([0.1, 0.83], [0.1, 0.77], [0.1, 0.79], [0.1, 0.8], seconds=1.0),
-            "late": runs_with_scores([0.1, 0.8], [0.1, 0.2], [0.1, 0.8], [0.1, 0.8]),
+            "similar": runs_with_scores(*([0, 0.1, score] for score in (0.83, 0.77, 0.79, 0.8)), seconds=1.0),
+            "late": runs_with_scores(*([0, 0.1, score] for score in (0.8, 0.2, 0.8, 0.8))),
         },
         target=0.5,
     )
@@ -36,10 +37,6 @@ def test_verdicts_separate_significant_differences_from_noise() -> None:
     assert [verdict for verdict in verdicts.values() if verdict.startswith("unclear, p ")]
     comparison.target = None
     assert comparison.verdicts()["late"].startswith("unclear")
-    from_the_start = lu.Comparison(
-        "easy", {"a": runs_with_scores([0.5], [0.5]), "b": runs_with_scores([0.5], [0.5])}, target=0.1
-    )
-    assert from_the_start.verdicts() == {"a": "fastest", "b": "unclear, p 1.00"}
     assert lu.Comparison("one seed", {"a": runs_with_scores([0.5]), "b": runs_with_scores([0.6])}).verdicts() == {}
 
 
@@ -83,14 +80,80 @@ def test_table_has_one_row_per_method_and_explains_caveats() -> None:
 
 
 def test_table_counts_the_runs_that_reached_the_target() -> None:
-    both = runs_with_scores([0.1, 0.5], [0.1, 0.9])
+    both = runs_with_scores([0, 0.1, 0.5], [0, 0.1, 0.9])
     row = lu.Comparison("two seeds", {"m": both}, target=0.66).table().rows[0]
-    assert row[3:5] == ["1.40 (1 of 2)", "70 (1 of 2)"]
+    assert row[3:5] == ["3.40 (1 of 2)", "170 (1 of 2)"]
     row = lu.Comparison("two seeds", {"m": both}, target=0.34).table().rows[0]
-    assert row[4] == "45 ± 21"
+    assert row[4] == "145 ± 21"
     assert row[6] == "70.0% ± 28.3"
     with_divergence = lu.Comparison("three seeds", {"m": both}, target=0.34, diverged={"m": ["seed 2: far"]}).table()
-    assert with_divergence.rows[0][4] == "45 ± 21 (2 of 3)"
+    assert with_divergence.rows[0][4] == "145 ± 21 (2 of 3)"
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize(
+    ("early", "cell", "phrase"),
+    [
+        ([[0.1, 0.6, 0.7], [0.1, 0.4, 0.6]], "≤ 125", "reached 50% in ≤ 2.50 virtual s"),
+        ([[0.5, 0.6, 0.7], [0.1, 0.4, 0.6]], "≤ 75", "before training in 1 of 2 runs"),
+        ([[0.5, 0.6, 0.7], [0.6, 0.6, 0.7]], "before training", "before training in 2 of 2 runs"),
+    ],
+)
+def test_unresolved_time_gives_a_bound_and_no_ratio(early, cell: str, phrase: str, order: int) -> None:
+    late = runs_with_scores([0.1, 0.2, 0.6], [0.1, 0.3, 0.6])
+    results = [("early", runs_with_scores(*early)), ("late", late), ("also late", late)][::order]
+    comparison = lu.Comparison("title", dict(results), target=0.5)
+    assert comparison.reached("early", "samples") == cell
+    assert comparison.verdicts() == {}
+    (sentence,) = [line for line in repr(comparison).splitlines() if "its final" in line and line.startswith("early")]
+    assert phrase in sentence
+    assert "times" not in sentence
+    assert ("times as fast" in repr(comparison)) == (order == -1)  # The two other methods have a ratio.
+    assert "upper bound" in str(comparison.table())
+    assert {row["method"] for row in comparison.rows() if row["is_upper_bound"]} == {"early"}
+
+    sweep = lu.Sweep("sweep", {"only": comparison})
+    assert {name: mean[0] == "≤" for name, _, mean in sweep.table().rows if name != "also late"} == {
+        "early": True,
+        "late": False,
+    }
+    assert sweep.summary()["early"]["only"]["has_upper_bound"]
+    assert [line.get_marker() for line in sweep.plot().axes[0].lines if len(line.get_xdata())].count("<") == 1
+
+
+@pytest.mark.parametrize(
+    ("metric", "target", "text"),
+    [
+        ("accuracy", 0.975, "97.5%"),
+        ("accuracy", 0.07, "7%"),
+        ("accuracy", 0.99999, "99.999%"),
+        ("loss", 1.2345678, "1.2345678"),
+    ],
+)
+def test_target_is_printed_exactly(metric: str, target: float, text: str) -> None:
+    (run,) = runs_with_scores([0.0, 0.01])
+    assert lu.Comparison("title", {"m": [replace(run, metric=metric)]}, target).format_target() == text
+
+
+def test_curve_over_time_ends_with_the_slowest_seed_at_the_final_score() -> None:
+    runs = runs_with_scores([0.1, 0.5, 0.7], seconds=1.0) + runs_with_scores([0.1, 0.3, 0.9], seconds=4.0)
+    grid, mean, low, high = lu.Comparison("title", {"m": runs}).mean_curve("m", "seconds")
+    assert (grid[-1], mean[-1], low[-1], high[-1]) == pytest.approx((8.0, 0.8, 0.7, 0.9))
+
+
+def test_curve_shows_the_early_evaluations() -> None:
+    comparison = compare([lu.SGD()], samples=640, seeds=1, target=0.9, evaluate_every=None)
+    grid, mean, _, _ = comparison.mean_curve("SGD()")
+    assert (list(grid), list(mean)) == comparison.first_run.curve()
+
+
+def test_comparison_in_which_every_run_diverged_shows_the_errors() -> None:
+    comparison = lu.Comparison("title", {"m": []}, target=5.0, diverged={"m": ["seed 0: the loss is nan"]})
+    assert "the loss is nan" in repr(comparison)
+    assert "the loss is nan" in comparison._repr_html_()
+    for show in (comparison.plot, lambda: curves(comparison)):
+        with pytest.raises(lu.Diverged, match="the loss is nan"):
+            show()
 
 
 def test_table_reports_that_no_run_finished() -> None:

@@ -79,6 +79,7 @@ def test_every_option_of_train_is_tested():
 @pytest.mark.parametrize("name", VALUES)
 def test_option_has_the_same_effect_as_in_train(name):
     option = {name: VALUES[name]} | ({"scheduler": VALUES["scheduler"]} if name == "scheduler_every" else {})
+    option = {"evaluate_every": 8} | option  # Otherwise the sweep's target would add evaluations.
     options = {**SHORT, **option, **({"samples": None} if name == "epochs" else {})}
     method = lu.SyncSGD(2)
     expected = lu.train(toy_task(), method, **options)

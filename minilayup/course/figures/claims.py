@@ -261,14 +261,15 @@ def measure_comparison(claim: Claim, race: Comparison) -> tuple[float | None, ..
     if missing:
         raise ArgumentError(f"The comparison lacks finished runs for seeds {missing}. Run it with seeds={claim.seeds}.")
 
+    if race.has_upper_bound(claim.better) or race.has_upper_bound(claim.than):
+        raise ArgumentError("A run met the target by its first evaluation, so it has no time. Choose a harder target.")
+
     target = race.target
     return _compute_ratios(claim, lambda method, seed: runs[method][seed].to_target(target, claim.metric))
 
 
 def _compute_ratios(claim: Claim, get_cost: Callable[[str, int], float]) -> tuple[float | None, ...]:
     pairs = [(get_cost(claim.than, seed), get_cost(claim.better, seed)) for seed in claim.seeds]
-    if any(0 in pair for pair in pairs):
-        raise ArgumentError("A run met the target before training, so the ratio is undefined. Choose a harder target.")
     return tuple(than / better if math.isfinite(than + better) else None for than, better in pairs)
 
 

@@ -142,7 +142,7 @@ class Measurement:
                 misses += 1
                 seconds = longest if isinstance(outcome, Diverged) else outcome.seconds
             values.append(seconds)
-        return Sample(tuple(values), misses)
+        return Sample(tuple(values), misses, sum(run.is_upper_bound(self.target, HOLD) for run in self.runs))
 
     @property
     def megabytes(self) -> float:
@@ -258,6 +258,7 @@ class Study:
                 "mean": measurement.times.mean,
                 "seconds": list(measurement.times.values),
                 "misses": measurement.times.misses,
+                "upper_bounds": measurement.times.upper_bounds,
                 "megabytes": measurement.megabytes,
             }
             for (condition, method), measurement in self.measurements.items()

@@ -64,7 +64,7 @@ def curves(comparison: Comparison) -> str:
             axes.legend().remove()  # The panels share one legend.
             axes.ignore_existing_data_limits = True
             for line, runs in zip(axes.lines, comparison.completed.values()):
-                axes.update_datalim(line.get_path().vertices[2:])
+                axes.update_datalim(line.get_path().vertices[-9:])
                 if _is_layup(runs):
                     line.set(linewidth=3, markersize=6, zorder=3)
         for axes in (left, right):

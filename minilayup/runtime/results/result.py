@@ -176,26 +176,38 @@ class Result:
             hold: Number of consecutive evaluations that must meet the target. The first of them counts.
 
         Returns:
-            A value interpolated linearly between evaluations, or infinity if the target was never reached. With
+            A value interpolated linearly between two evaluations of the trained model, or infinity if the target was
+            never reached. If `is_upper_bound`, it is an upper bound: the first evaluation that meets the target. With
             ``link=``, the time includes one all-reduce that forms the averaged model.
         """
         positions, scores = self.curve(x)
+        index = self._find_target(target, hold)
+        if index is None:
+            return math.inf
+        if index == 0:  # A run that stops there has still taken a moment on the wall clock.
+            return 0.0
+        if index == 1 or math.isinf(positions[index]):
+            return positions[index]
+
+        fraction = min(1.0, (target - scores[index - 1]) / (scores[index] - scores[index - 1]))
+        start, end = positions[index - 1 : index + 1]
+        if x == "seconds":  # The averaging is charged in full, wherever between two evaluations the target is met.
+            before, after = (point.averaging_seconds for point in self.points[index - 1 : index + 1])
+            start += max(0.0, after - before)
+        return start + fraction * (end - start)
+
+    def is_upper_bound(self, target: float, hold: int = 1) -> bool:
+        """Return whether `to_target` is only an upper bound, because no trained model was seen short of the target.
+
+        The untrained model's score says nothing about when the target was met, because early progress is not linear.
+        """
+        return self._find_target(target, hold) in (0, 1)
+
+    def _find_target(self, target: float, hold: int) -> int | None:
+        """Return the index of the first of ``hold`` consecutive points that meet a target, or None."""
         positive_int("hold", hold)
-        is_met = [is_target_met(score, target, self.metric == "accuracy") for score in scores]
-        for index, score in enumerate(scores):
-            if sum(is_met[index : index + hold]) < hold:
-                continue
-            if index == 0:
-                return positions[0]
-            fraction = min(1.0, (target - scores[index - 1]) / (score - scores[index - 1]))
-            start, end = positions[index - 1 : index + 1]
-            if math.isinf(end):
-                return end
-            if x == "seconds":  # The averaging is charged in full, wherever between two evaluations the target is met.
-                before, after = (point.averaging_seconds for point in self.points[index - 1 : index + 1])
-                start += max(0.0, after - before)
-            return start + fraction * (end - start)
-        return math.inf
+        is_met = [is_target_met(point.score, target, self.metric == "accuracy") for point in self.points]
+        return next((index for index in range(len(is_met)) if sum(is_met[index : index + hold]) == hold), None)
 
     def summary(self) -> str:
         """Return a short report of the run: score, time, throughput, drift, staleness and any failures."""

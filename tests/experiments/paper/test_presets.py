@@ -18,7 +18,7 @@ from minilayup.experiments.paper import regimes, report, rows, scaling, setting
 from minilayup.experiments.paper.claims import CLAIMS
 from tests.experiments.tiny_task import make_tiny_task
 
-SHORT = ("--seeds", 2, "--samples", 256, "--configurations", 1, "--target", 0.3)
+SHORT = ("--seeds", 2, "--samples", 256, "--configurations", 1, "--target", 0.6)
 
 
 @pytest.fixture

@@ -38,18 +38,24 @@ def test_every_point_after_the_first_has_a_training_loss() -> None:
 
 def test_to_target_interpolates() -> None:
     result = make_result(0.1, 0.5, 0.4, 0.8)
-    assert result.to_target(0.3, "samples") == pytest.approx(50)
-    assert result.to_target(0.3, "updates") == pytest.approx(5)
-    assert result.to_target(0.3) == pytest.approx(1.0)
+    assert result.to_target(0.6, "updates") == pytest.approx(25)
+    assert result.to_target(0.6) == pytest.approx(5.0)
     assert result.to_target(0.5, "samples") == 100  # Exactly at an evaluation.
     assert result.to_target(0.6, "samples") == pytest.approx(250)  # First reached after a dip.
     assert result.to_target(0.05, "samples") == 0  # Reached before training.
     assert result.to_target(0.81) == math.inf
 
 
+@pytest.mark.parametrize("untrained", [0.0, 0.29])
+def test_target_met_at_the_first_evaluation_gives_an_upper_bound(untrained: float) -> None:
+    result = make_result(untrained, 0.5, 0.4, 0.8, 0.9)
+    assert [result.to_target(0.3, axis) for axis in ("samples", "updates", "seconds")] == [100, 10, 2]
+    assert [result.is_upper_bound(target) for target in (0.0, 0.3, 0.45, 0.6, 1.0)] == [True, True, True, False, False]
+    assert not result.is_upper_bound(0.45, hold=2)
+
+
 def test_to_target_treats_lower_loss_as_better() -> None:
     result = make_result(2.0, 1.0, 1.0, 0.5, metric="loss")
-    assert result.to_target(1.5, "samples") == pytest.approx(50)
     assert result.to_target(0.75, "samples") == pytest.approx(250)
     assert result.to_target(0.1) == math.inf
 
