@@ -27,18 +27,22 @@ class Torchrun:
 
     Args:
         start: Seconds to wait for all ranks to join.
-        silence: Heartbeat timeout: seconds without any message from a rank before it counts as lost.
+        silence: Heartbeat timeout: seconds without any message from a rank before it counts as lost. By default, a
+            silent rank gets ``patience`` seconds if its host is reachable, and otherwise 6. A rank that exits is
+            always noticed at once.
         patience: Seconds without a batch before a rank considers itself hung, notifies its peers and exits. Time spent
             waiting for the network or for other ranks does not count.
     """
 
-    start: float = 120.0
-    silence: float = 6.0
-    patience: float = 60.0
+    start: float = 1800.0
+    silence: float | None = None
+    patience: float = 1800.0
 
     def __post_init__(self) -> None:
-        for name in ("start", "silence", "patience"):
-            number(name, getattr(self, name), 0, open_low=True)
+        number("start", self.start, 0, open_low=True)
+        number("patience", self.patience, 0, open_low=True)
+        if self.silence is not None:
+            number("silence", self.silence, 0, open_low=True)
 
 
 @contextmanager

@@ -52,6 +52,7 @@ class Mesh:
     Attributes:
         ranks: Number of ranks, including lost ones.
         token: The ``token`` argument.
+        patience: The heartbeat timeout for a peer whose host is reachable. It is at least ``silence``, the default.
         on: Handler for each frame type, called as ``handler(peer, frame)``. The payload is valid only during the call.
         in_parts: The frame types whose handlers read `Frame.parts`, which saves a copy of a large payload.
         on_lost: Called as ``on_lost(peer, reason)`` when a peer fails, disconnects unexpectedly or is evicted.
@@ -71,6 +72,7 @@ class Mesh:
         self.rank = rank
         self.ranks = len(peers) + 1
         self.silence = silence
+        self.patience = silence
         self.on: dict[int, Callable[[int, Frame], None]] = {}
         self.in_parts: tuple[int, ...] = ()
         self.on_lost: Callable[[int, str], None] = lambda peer, reason: None
@@ -362,7 +364,7 @@ class Mesh:
         if pause > self.silence / 2:
             for connection in self._connections.values():
                 connection.last_received = max(connection.last_received, min(now, connection.last_received + pause))
-        if pause > self.silence:
+        if pause > self.patience:
             self._frozen_seconds = pause
             self._thawed_at = now
         return now
@@ -378,18 +380,23 @@ class Mesh:
         """Mark a disconnected or silent peer as lost. Otherwise send it queued data and any heartbeat that is due."""
         connection = self._connections[peer]
         now = self._read_clock()
+        silent_seconds = now - connection.last_received
         if is_disconnected or not connection.flush(self.token, self.rank):
             self._on_disconnect(peer)
-        elif now - connection.last_received > self.silence:
-            reason = f"sent no heartbeat for {self.silence:g} s"
-            self._assume_eviction_if_thawed()
-            if self.eviction_reason is None:  # Peers stop sending to a rank that they have evicted.
-                self._write(peer, Frame(FrameType.EVICTED, data=reason.encode()))
-            self._mark_lost(peer, reason)
+        elif silent_seconds > self.patience:
+            self._evict(peer, f"sent no heartbeat for {self.patience:g} s")
+        elif silent_seconds > self.silence and not connection.is_reachable:
+            self._evict(peer, f"was unreachable for {self.silence:g} s")
         elif now - connection.last_sent > self.silence / HEARTBEATS_PER_TIMEOUT:
             self._write(peer, Frame(FrameType.HEARTBEAT))
             if connection.is_broken:
                 self._on_disconnect(peer)
+
+    def _evict(self, peer: int, reason: str) -> None:
+        self._assume_eviction_if_thawed()
+        if self.eviction_reason is None:  # Peers stop sending to a rank that they have evicted.
+            self._write(peer, Frame(FrameType.EVICTED, data=reason.encode()))
+        self._mark_lost(peer, reason)
 
     def _assume_eviction_if_thawed(self) -> None:
         """Blame this rank for a peer that vanishes just after this process was frozen. Its notice may be lost."""

@@ -44,7 +44,8 @@ from .transport import MeshTransport
 
 PROGRESS_FORMAT = struct.Struct("<4q")  # The three `Counts`, and whether the rank's budget is closed.
 FAILURE_GRACE_SECONDS = 2.0  # Time for the mesh and a blocked collective to both notice a lost rank.
-# PyTorch's default for gloo. Lost and hung ranks are detected much earlier, so this only ends a deadlock.
+UNREACHABLE_SECONDS = 6.0  # The default time after which a host that does not answer counts as lost.
+# PyTorch's default for gloo. Lost and hung ranks are detected earlier, so this only ends a deadlock.
 COLLECTIVE_TIMEOUT = 1800.0
 
 
@@ -53,7 +54,7 @@ def start_rank(
     plan: Plan,
     *,
     start_timeout: float,
-    silence: float,
+    silence: float | None,
     patience: float,
     progress: bool,
     watch: Callable[[Watch], None] | None,
@@ -65,7 +66,7 @@ def start_rank(
     Args:
         plan: The validated training configuration, restricted to this rank's device.
         start_timeout: Seconds to wait for all ranks to join.
-        silence: Heartbeat timeout in seconds.
+        silence: Heartbeat timeout in seconds, or None to apply ``patience`` to a silent rank whose host is reachable.
         patience: Seconds without a batch before this rank considers itself hung.
         progress: Whether rank 0 shows a progress bar.
         watch: Callback that is called periodically during training, or None.
@@ -86,8 +87,10 @@ def start_rank(
     seed = plan.seed * 1_000_003 + ranks.rank + (0 if state is None else ranks.ranks * state["samples"])
     timeout = max(COLLECTIVE_TIMEOUT, 2 * patience)
 
-    store, mesh = connect_ranks(ranks, start_timeout, silence)
+    store, mesh = connect_ranks(ranks, start_timeout, silence or UNREACHABLE_SECONDS)
     mesh.exit_after = EXIT_SECONDS
+    if silence is None:
+        mesh.patience = max(patience, UNREACHABLE_SECONDS)
     try:
         settings = describe_shared_settings(plan, save_every, state)
         synchronize_ranks(mesh, settings, list_weights(plan.model), start_timeout)

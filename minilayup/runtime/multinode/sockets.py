@@ -21,6 +21,8 @@ MIN_WINDOW_BYTES = 1 << 15  # Bulk data that may be in transit to a peer whateve
 RECEIPT_BYTES = MIN_WINDOW_BYTES // 4  # Bulk data after which the receiver sends a RECEIPT.
 SEND_BUFFER_BYTES = 1 << 19  # Limits the kernel's backlog, which delays priority frames on a slow network.
 LINGER_MS = 2000  # Time for a closing socket to deliver its last frames.
+KEEPALIVE_PROBES = 4  # Unanswered probes, one per second, after which a host is unreachable.
+RECONNECT_MS = 100
 HEADER = struct.Struct("<16sIBId")  # Run token, sending rank, frame type, number, push-sum weight.
 
 
@@ -140,7 +142,7 @@ class Listener:
 
 
 class PeerConnection:
-    """The two sockets on which a rank sends to one peer, and the state of the traffic in both directions.
+    """The sockets on which a rank sends to one peer, and the state of the traffic in both directions.
 
     Args:
         listener: This rank's listener, whose context owns the sockets.
@@ -162,6 +164,17 @@ class PeerConnection:
         for socket, address in zip((self._priority, self._bulk), addresses):
             socket.connect(address)
 
+        # The peer's operating system answers keepalive probes even if its process holds the GIL or is stopped. They are
+        # sent only on an idle connection.
+        self._idle = listener.socket(zmq.PUSH)
+        self._idle.tcp_keepalive = 1
+        self._idle.tcp_keepalive_idle = 1
+        self._idle.tcp_keepalive_intvl = 1
+        self._idle.tcp_keepalive_cnt = KEEPALIVE_PROBES
+        self._idle.immediate = 1  # Makes the socket writable only while it is connected.
+        self._idle.reconnect_ivl = RECONNECT_MS  # A congested link may drop all probes and still deliver frames.
+        self._idle.connect(addresses[0])
+
         self.last_received = time.monotonic()
         self.last_sent = self.last_received
         self.has_responded = False
@@ -179,6 +192,11 @@ class PeerConnection:
     def is_broken(self) -> bool:
         """Whether the bulk channel has been disconnected. `monitor` watches only the priority channel."""
         return not self._bulk.poll(0, zmq.POLLOUT)
+
+    @property
+    def is_reachable(self) -> bool:
+        """Whether the peer's host has answered one of the last `KEEPALIVE_PROBES` probes."""
+        return bool(self._idle.poll(0, zmq.POLLOUT))
 
     def write(self, token: bytes, sender: int, frame: Frame) -> bool:
         """Send or queue a `Frame` without waiting for the network. Return False if the peer has disconnected."""
@@ -240,10 +258,11 @@ class PeerConnection:
         return frame._replace(data=memoryview(bytearray().join([*parts, frame.data])))
 
     def close(self) -> None:
-        """Close both sockets. Queued priority messages get time to be delivered, and bulk data is discarded."""
+        """Close the sockets. Queued priority messages get time to be delivered, and bulk data is discarded."""
         self._priority.disable_monitor()
         self._priority.close(linger=LINGER_MS)
         self._bulk.close()
+        self._idle.close()
         self._backlog.clear()
         self._parts.clear()
 

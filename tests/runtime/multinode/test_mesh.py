@@ -1,6 +1,7 @@
 """The mesh delivers frames, runs collectives and detects lost peers."""
 
 import random
+import socket
 import threading
 from contextlib import closing, suppress
 
@@ -106,6 +107,30 @@ def test_peer_without_heartbeats_is_lost():
         mesh._connections[1].last_received -= 60
         assert mesh.wait(lambda: bool(lost), 30)
     assert lost == [(1, "sent no heartbeat for 60 s")]
+
+
+def test_silent_peer_gets_the_patience_only_while_its_host_is_reachable():
+    connected = threading.Event()
+    with closing(Listener(LOOPBACK)) as reachable, socket.socket() as unreachable:
+        unreachable.bind((LOOPBACK, 0))  # It never accepts a connection.
+        peers = {1: reachable.addresses, 2: [f"tcp://{LOOPBACK}:{unreachable.getsockname()[1]}"] * 2}
+        mesh = Mesh(0, Listener(LOOPBACK), peers, token=bytes(16), silence=60)
+        try:
+            mesh.patience = 1800
+            connection = mesh._connections[1]
+            mesh.poll_progress = lambda: connected.set() if connection.is_reachable else None  # On the mesh thread.
+            assert connected.wait(TIMEOUT)
+
+            connection.last_received -= 1600
+            mesh._connections[2].last_received -= 60
+            assert mesh.wait(lambda: bool(mesh.lost), TIMEOUT)
+            assert mesh.lost == {2: "was unreachable for 60 s"}
+
+            connection.last_received -= 200
+            assert mesh.wait(lambda: 1 in mesh.lost, TIMEOUT)
+            assert mesh.lost[1] == "sent no heartbeat for 1800 s"
+        finally:
+            mesh.close("ended the test")
 
 
 @pytest.mark.parametrize("informed", [1, 2])

@@ -1,9 +1,20 @@
 """How ranks react when one of them fails. ``rank_run.py`` triggers every fault by progress, not by time."""
 
+import ctypes
+import itertools
+import os
 import signal
+import threading
+import warnings
+from dataclasses import replace
 
+import fault_task
 import pytest
 from ranks import TIMEOUT, check_agreement, outcome
+from torch.distributed.constants import default_pg_timeout
+
+import minilayup as lu
+from minilayup.runtime.multinode.rank import UNREACHABLE_SECONDS
 
 slow = pytest.mark.slow
 
@@ -108,3 +119,34 @@ def test_synchronous_run_blames_the_hung_rank_and_not_the_waiting_ranks(fault):
         assert "SyncSGD is synchronous and cannot continue: rank 1 is hung (no batch for 2 s)." in get_error_text(
             report
         )
+
+
+def train_with_silent_rank(method):
+    """Train with the default timeouts, while rank 1 holds the GIL for longer than an unreachable host may be silent."""
+    steps = itertools.count()
+
+    def loss(model, batch):
+        if os.environ["RANK"] == "1" and threading.current_thread() is not threading.main_thread() and not next(steps):
+            ctypes.PyDLL(None).sleep(int(UNREACHABLE_SECONDS) + 2)
+        return fault_task.loss(model, batch)
+
+    task = replace(fault_task.task(), loss=loss)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Gossip skipped")
+        return lu.train(task, method, samples=2048, engine="torchrun", progress=False).lost_workers
+
+
+@slow
+@pytest.mark.parametrize("method", [lu.DDP(2), lu.LayUp(2)], ids=["ddp", "layup"])
+def test_rank_that_holds_the_gil_is_not_lost_by_default(method):
+    assert lu.launch(train_with_silent_rank, 2, method) == [{}, {}]
+
+
+def test_default_timeouts_are_pytorchs():
+    assert lu.Torchrun().start == lu.Torchrun().patience == default_pg_timeout.total_seconds()
+
+
+@slow
+def test_patience_also_limits_a_frozen_rank_by_default():
+    _, survivors = run_with_fault("average", "freeze", world_size=2, silence=None, patience=7)
+    assert check_agreement(survivors)["lost"]["1"].startswith("sent no heartbeat for 7 s")

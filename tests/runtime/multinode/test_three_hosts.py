@@ -15,7 +15,7 @@ from minilayup.runtime.multinode.rendezvous import Ranks
 
 pytestmark = pytest.mark.hosts
 
-MAX_SECONDS_TO_STOP = 10  # For synchronous ranks after a host fails, with the default heartbeat timeout.
+MAX_SECONDS_TO_STOP = 10  # For synchronous ranks after a host fails, with the default timeouts.
 
 
 @pytest.fixture
@@ -121,14 +121,15 @@ def test_collective_that_outlasts_every_timeout_loses_no_rank(network, method):
 
 @pytest.mark.ci_cases("unplug")
 @pytest.mark.parametrize(
-    ("exchange", "victim", "fault", "expected_reason"),
+    ("exchange", "victim", "fault", "silence", "expected_reason"),
     [
-        pytest.param("push-sum", 0, "kill", "disconnected unexpectedly", id="kill"),
-        pytest.param("average", 1, "unplug", "sent no heartbeat for 3 s", id="unplug"),
+        pytest.param("push-sum", 0, "kill", None, "disconnected unexpectedly", id="kill"),
+        pytest.param("average", 1, "unplug", None, "was unreachable for 6 s", id="unplug"),
+        pytest.param("average", 1, "unplug", 9, "sent no heartbeat for 9 s", id="unplug-with-silence"),
     ],
 )
-def test_layup_survives_a_lost_host(network, exchange, victim, fault, expected_reason):
-    options = format_options(fault="external", victim=victim, silence=3)
+def test_layup_survives_a_lost_host(network, exchange, victim, fault, silence, expected_reason):
+    options = format_options(fault="external", victim=victim, silence=silence)
     start_with_torchrun(network, rank_run.__file__, exchange, *options)
     leader, follower = read_reports(fail_host(network, victim, fault))
 
