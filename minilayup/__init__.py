@@ -14,7 +14,7 @@ from .experiments.comparison import Comparison
 from .experiments.simulation import simulate
 from .experiments.sweep import Sweep, sweep
 from .methods import *  # noqa: F403
-from .resume import resume
+from .resume import load_state_dict, resume
 from .runtime.clocks import RealClock, VirtualClock
 from .runtime.engines.devices import gpus
 from .runtime.engines.in_process import Threads, Virtual
@@ -64,6 +64,7 @@ __all__ = [
     "launch",
     "layerwise",
     "layup",
+    "load_state_dict",
     "models",
     "resume",
     "rules",

@@ -1,4 +1,4 @@
-"""Resuming training from a checkpoint, and reading its result without training."""
+"""Resuming training from a checkpoint, and reading its result or its weights without training."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ from .rules import Rule, Schedule
 from .runtime import validation
 from .runtime.budget import Budget
 from .runtime.checkpoint.config import deserialize, deserialize_plan, make_task
+from .runtime.checkpoint.frozen import LazyState, defer_frozen_weights
 from .runtime.checkpoint.restart import get_saved_settings, is_budget_spent, read_run
+from .runtime.checkpoint.weights import build_state_dict, describe_model, restore_frozen_weights
 from .runtime.clocks import RealClock, VirtualClock
 from .runtime.engines.assembly import Assembly
 from .runtime.engines.devices import select_devices
-from .runtime.engines.frozen_check import check_frozen_weights
 from .runtime.engines.in_process import Threads
 from .runtime.engines.process_state import seeded
 from .runtime.engines.segments import Segment
@@ -30,6 +31,7 @@ from .runtime.from_core import resolve_method
 from .runtime.gpu.formats import model_to_channels_last
 from .runtime.multinode.engine import report_startup_errors
 from .runtime.plan import Plan
+from .runtime.replica import get_frozen_parameters
 from .runtime.results.evaluate import EvaluationCallback
 from .runtime.results.result import Result
 from .runtime.results.score import is_target_met
@@ -60,9 +62,10 @@ def resume(
 ) -> Result:
     """Resume training from a checkpoint, or read its model.
 
-    Restores the weights, optimizer state, layer versions, push-sum weights, RNG states, clock and counters. On the
-    virtual clock, the result is bitwise identical to that of an uninterrupted run with the same ``save_every``,
-    except that the trace contains only the events since the checkpoint.
+    Restores the weights, including frozen ones, and the optimizer state, layer versions, push-sum weights, RNG states,
+    clock and counters. On the virtual clock, the weights are bitwise identical to those of an uninterrupted run that
+    saves at the same sample counts. Ctrl-C or SIGTERM adds a checkpoint, and so changes how asynchronous workers
+    interleave. The trace contains only the events since the checkpoint.
 
     The checkpoint's stopping conditions apply by default. Passing any of ``samples``, ``seconds`` and ``target``
     replaces all three.
@@ -87,7 +90,8 @@ def resume(
             keeps the original run's ``scheduler_every`` and total number of steps.
         devices: Devices for replicas and data. Default: those of the original run, which this machine may lack, or
             the CPU if the checkpoint is only read.
-        save: Path of a new checkpoint. It is written at the end of the run, and on Ctrl-C or SIGTERM.
+        save: Path of a new checkpoint, which may be ``path``. It is written at the end of the run, and on Ctrl-C or
+            SIGTERM. Any other existing file is kept under a new name, as in `train`.
         save_every: Training samples between intermediate checkpoints.
         progress: Whether to show a progress bar. Without a terminal, progress is printed as occasional lines.
         watch: Callback that receives a `Watch` about ten times per second, on the calling thread.
@@ -98,8 +102,9 @@ def resume(
         The result of the whole run, including the evaluations and counts from before the checkpoint.
 
     Raises:
-        DataError: If the file is missing, corrupt or not a checkpoint, or does not match the model. Also if
-            ``save`` cannot be written, before training starts.
+        DataError: If the file is missing, corrupt or not a checkpoint, or does not match the model. Also if the
+            task has other frozen weights and the file with the original ones is missing, or if ``save`` cannot be
+            written. Raised before training starts.
         ArgumentError: If a custom object was not passed again, the devices are unavailable, or a new sample or time
             limit has already been reached.
     """
@@ -128,6 +133,8 @@ def resume(
     )
 
     model = initialize_model(task, config["seed"], torch_devices, state=state)
+    with report_startup_errors():
+        restore_frozen_weights(model, path, state)
     rule = _resolve_rule(config, task, model, method, rule=rule, optimizer=optimizer, scheduler=scheduler)
     overrides = {"method": method, "rule": rule, "schedule": schedule, "on_evaluation": on_evaluation}
     plan = deserialize_plan(
@@ -146,7 +153,7 @@ def resume(
 
     settings = {**config, **describe_run(plan, config["engine"]), "resumed": str(path)}
     if is_read_only:
-        if save is not None:
+        if save not in (None, path):
             warn(f"Nothing was trained, so {save} is not written. To train further, pass a higher limit.")
         with RNG_LOCK, seeded(plan.seed, plan.devices):  # A method may draw random numbers when it is set up.
             return _load_result(plan, state, settings | get_saved_settings(state))
@@ -155,6 +162,29 @@ def resume(
     return run_plan(
         plan, engine, settings, save=save, save_every=save_every, state=state, progress=progress, watch=watch
     )
+
+
+def load_state_dict(path: str | Path) -> dict[str, Any]:
+    """Read the state dict of a checkpoint's averaged model, without the task, optimizer or scheduler.
+
+    It equals ``result.model.state_dict()``, with frozen weights, buffers and extra state, and its tensors are on the
+    CPU. No code from the file is executed.
+
+    Args:
+        path: A checkpoint written by ``train(..., save=path)`` or `Result.save`.
+
+    Raises:
+        DataError: If the checkpoint or the file with its frozen weights is missing or corrupt. Also if only `resume`
+            can build the model: for a checkpoint from before release 0.14, or a state dict with custom classes.
+    """
+    state = read_run(path)
+    _warn_about_doubt(state)
+    return build_state_dict(path, state)
+
+
+def _warn_about_doubt(state: dict[str, Any]) -> None:
+    if doubt := state.get("doubt"):
+        warn(f"{doubt}. {DIVERGENCE_ADVICE}")
 
 
 def _has_finished(state: dict[str, Any], task: Task) -> bool:
@@ -169,9 +199,7 @@ def _has_finished(state: dict[str, Any], task: Task) -> bool:
 
 def _load_result(plan: Plan, state: dict[str, Any], settings: dict[str, Any]) -> Result:
     """Average and score the replicas of a checkpoint in this process, without starting the method's threads."""
-    check_frozen_weights(plan, state)
-    if doubt := state.get("doubt"):
-        warn(f"{doubt}. {DIVERGENCE_ADVICE}")
+    _warn_about_doubt(state)
     if state["ranks"]:
         from .runtime.multinode.rejoin import assemble_saved_ranks  # Deferred because it loads ZeroMQ.
 
@@ -182,7 +210,10 @@ def _load_result(plan: Plan, state: dict[str, Any], settings: dict[str, Any]) ->
     Segment(state, until=None).begin(assembly.run, assembly.evaluator)
     assembly.run.clock.ended = state["seconds"]
     result = assembly.evaluator.result(plan.method, settings)
-    return replace(result, waiting=[], state=state.copy)
+    if "model" not in state:  # Saving the result upgrades an older checkpoint.
+        state["frozen"] = [True] * len(get_frozen_parameters(plan.model))
+        state["model"] = describe_model(assembly.run, lambda: result.model, state["memory"], state["frozen"])
+    return replace(result, waiting=[], state=LazyState(state.copy, defer_frozen_weights(plan, result.model)))
 
 
 def _resolve_rule(

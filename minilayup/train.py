@@ -26,6 +26,7 @@ from .runtime.checkpoint.restart import (
     is_budget_spent,
     prepare_restart,
 )
+from .runtime.checkpoint.weights import restore_frozen_weights
 from .runtime.copying import alias_on, copy_model, keep_on_gpu
 from .runtime.engines.custom_state import is_builtin
 from .runtime.engines.devices import check_gpu_copies, select_devices
@@ -144,7 +145,8 @@ def train(
             pass then uses the copy of the weights that the forward pass made, not the latest weights.
         channels_last: Whether to use `torch.channels_last` for inputs and weights.
         save: Path of a checkpoint for `resume`. It is written at the end of the run, and on Ctrl-C or SIGTERM.
-            If a write fails or the state is doubtful, training continues with a warning; see `Result.unsaved`.
+            An existing ``run.pt`` that the run does not continue is kept as ``run.1.pt``. If a write fails or the
+            state is doubtful, training continues with a warning; see `Result.unsaved`.
         save_every: Training samples between intermediate checkpoints. At each one, all threads finish their
             batches, or their round, and are restarted.
         progress: Whether to show a progress bar. Without a terminal, progress is printed as occasional lines.
@@ -162,7 +164,7 @@ def train(
     Raises:
         ArgumentError: If an argument, the model or the data is invalid, or copies between the GPUs are corrupt.
             Raised before training starts.
-        DataError: If ``save`` cannot be written. Raised before training starts.
+        DataError: If ``save`` cannot be written, or cannot be resumed. Raised before training starts.
         Diverged: If a loss or a weight becomes NaN or infinite.
         ProgramError: If a training thread raises an exception. Wraps the first one.
         WorkerLost: If a worker process exits or hangs and the method cannot continue without it.
@@ -201,6 +203,9 @@ def train(
 
     # Build the plan.
     model = initialize_model(task, seed, torch_devices, is_default_device=devices is None, state=state)
+    if state is not None:
+        with reporting_errors():
+            restore_frozen_weights(model, str(save), state)
     optimizer_arguments: dict[str, Any] = {
         "rule": rule,
         "optimizer": optimizer,

@@ -36,7 +36,7 @@ MODEL_HELP = (
     "(default) or small-gpt."
 )
 
-SaveEvery = Annotated[int | None, typer.Option(help="Training samples between checkpoints written to --save.")]
+SaveEvery = Annotated[int | None, typer.Option(help="Training samples between checkpoints.")]
 Out = Annotated[Path | None, typer.Option(help="Folder to write result.json and trace.json (a Perfetto timeline) to.")]
 
 
@@ -132,11 +132,13 @@ def resume(
         float | None, typer.Option(help="Stop after this many seconds in total, including those before the checkpoint.")
     ] = None,
     device: Annotated[str | None, typer.Option(help=f"{DEVICE_HELP} Default: those in the checkpoint.")] = None,
-    save: Annotated[Path | None, typer.Option(help="Checkpoint file to write. May be the file being resumed.")] = None,
+    save: Annotated[
+        Path | None, typer.Option(help="Checkpoint file to write. Default: the file being resumed.")
+    ] = None,
     save_every: SaveEvery = None,
     out: Out = None,
 ) -> None:
-    """Resume training from a checkpoint.
+    """Resume training from a checkpoint, and update it.
 
     Without --samples or --seconds, the original stopping condition applies. With --samples 0, or if the run has
     finished, this prints the checkpoint's result without training.
@@ -145,7 +147,7 @@ def resume(
         folder = output_folder(out, "result.json", "trace.json") if out else None
         devices = None if device is None else parse_devices(device)
         result = resume_training(
-            path, samples=samples, seconds=seconds, devices=devices, save=save, save_every=save_every
+            path, samples=samples, seconds=seconds, devices=devices, save=save or path, save_every=save_every
         )
         report_result(result, folder)
 

@@ -1,83 +1,125 @@
-"""Doubtful states, which never replace an existing checkpoint. They are written to a side file next to it."""
+"""The rules that protect an existing file from a new checkpoint.
+
+A doubtful state never replaces a checkpoint, and is written to a side file next to it. A file that a state does not
+continue is renamed instead of being replaced.
+"""
 
 from __future__ import annotations
 
+import itertools
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ...errors import DIVERGENCE_ADVICE, DataError
-from .file import read, write
+import torch
+
+from ...data.batches import tensors
+from ...errors import DIVERGENCE_ADVICE, DataError, warn
+from ..copying import hash_tensors
+from .file import FileVersion, get_file_version, limit_permissions, read, write
+from .frozen import hash_text, omit_frozen_weights, write_frozen_weights
 
 
-def write_with_doubt(path: str | Path, state: dict[str, Any], find_doubt: Callable[[Path], str]) -> tuple[Path, str]:
-    """Write a checkpoint, or the side file if the state is doubtful and a checkpoint exists.
+def write_with_doubt(
+    path: str | Path,
+    state: dict[str, Any],
+    find_doubt: Callable[[Path], str],
+    written: dict[Path, FileVersion | None] | None = None,
+) -> tuple[Path, str]:
+    """Write a checkpoint, or the side file if the state is doubtful and a checkpoint exists, and the frozen weights.
 
     Args:
         path: The checkpoint file.
         state: The state to write. Its "doubt" entry, if any, says why training may have diverged.
         find_doubt: Function from the existing file to any other reason for keeping it, or an empty string. It is
             called just before the rename, because another rank may replace the file during a slow write.
+        written: The version of each file that the same run has written, which this updates. They are not read again.
 
     Returns:
-        The file that was written and, if that is the side file, a message that names both.
+        The file that was written, and a message if that is the side file or its frozen weights could not be written.
     """
-    message = ""
+    versions = {} if written is None else written
+    destination = Path()
+    doubt = ""
+    kept = None
 
-    def choose_destination(checkpoint: Path) -> Path:
-        nonlocal message
-        doubt = ""
+    def rename(temporary: Path, checkpoint: Path) -> None:
+        nonlocal destination, doubt, kept
         checked = None
         while not doubt and (version := get_file_version(checkpoint)) not in (None, checked):
-            checked = version  # Reading a large file takes long enough for it to be replaced again.
-            doubt = state.get("doubt") or _describe_other_weights(state, checkpoint) or find_doubt(checkpoint)
-        if not doubt:
-            return checkpoint
-        side = checkpoint.with_name(f"{checkpoint.stem}.doubtful{checkpoint.suffix}")
-        message = f"{doubt}, so {checkpoint} is unchanged. The state after {state['samples']:,} samples is in {side}."
-        if state.get("doubt"):
-            message += f" {DIVERGENCE_ADVICE}"
-        return side
+            checked = version  # Without locks, the file may be replaced again while it is read.
+            doubt = state.get("doubt") or find_doubt(checkpoint)
+        destination = checkpoint.with_stem(f"{checkpoint.stem}.doubtful") if doubt else checkpoint
+        limit_permissions(temporary, destination)
 
-    destination = write(path, state, choose_destination)
-    return destination if message else Path(path).expanduser(), message
+        is_known = get_file_version(destination) in (None, versions.get(destination))
+        versions[destination] = get_file_version(temporary)
+        if is_known or is_continuation(state, read_existing(destination)):
+            os.replace(temporary, destination)
+        else:
+            kept = _replace_and_keep(temporary, destination)
+
+    write(path, omit_frozen_weights(state), rename)
+    # The trained weights come first, because the disk or the time before SIGKILL may not suffice for a base model.
+    message = write_frozen_weights(destination, state, versions)
+    if kept:
+        warn(f"This run does not continue the file that was at {destination}. That file is now {kept}.")
+    if not doubt:
+        return Path(path).expanduser(), message
+
+    outcome = f"{doubt}, so {path} is unchanged. The state after {state['samples']:,} samples is in {destination}."
+    return destination, " ".join(filter(None, [outcome, state.get("doubt") and DIVERGENCE_ADVICE, message]))
 
 
-def _describe_other_weights(state: dict[str, Any], checkpoint: Path) -> str:
-    """Return a doubt if a run with other frozen weights would replace a file that it has not written itself."""
-    if state.get("has_other_frozen_weights") and get_attempts(state) != get_attempts(read_existing(checkpoint)):
-        return "The run resumed with other frozen weights"
-    return ""
-
-
-def get_file_version(path: Path) -> tuple[int, int] | None:
-    """Return a value that changes when a file is replaced, or None if the file is missing or empty."""
+def _replace_and_keep(temporary: Path, path: Path) -> Path:
+    """Rename ``run.pt`` to the first free name of ``run.1.pt``, ``run.2.pt`` and so on, and put a file in its place."""
+    for number in itertools.count(1):
+        kept = path.with_stem(f"{path.stem}.{number}")
+        with suppress(FileExistsError):
+            kept.touch(exist_ok=False)  # This reserves the name.
+            break
     try:
-        status = os.stat(path)
+        os.replace(path, kept)
     except OSError:
-        return None
-    return (status.st_ino, status.st_mtime_ns) if status.st_size else None
+        kept.unlink()
+        raise
+    try:
+        os.replace(temporary, path)
+    except OSError:
+        os.replace(kept, path)
+        raise
+    return kept
 
 
 def read_existing(path: Path) -> dict[str, Any]:
-    """Return the state in a file, which is empty if the file is missing or damaged."""
+    """Return the state in a file, possibly without reading its tensors. It is empty if the file cannot be loaded."""
     try:
-        state = read(path)
-    except DataError:
-        return {}
+        state = dict(torch.load(path, map_location="cpu", weights_only=True, mmap=True))["state"]
+    except Exception:  # The type depends on the file. It may have format 1, or be on a file system without mmap.
+        try:
+            state = read(path)
+        except DataError:
+            return {}
     return state if isinstance(state, dict) else {}
 
 
 def get_attempts(state: dict[str, Any]) -> list[str]:
     """Return an identifier for each call of `train` or `resume` that has led to a state, oldest first."""
-    return state.get("attempts") or [f"{state.get('samples')} {state.get('seconds')}"]  # Older files have none.
+    return state.get("attempts") or [hash_text(hash_tensors(tensors(state.get("memory"))))]  # Older files have none.
 
 
 def is_continuation(state: dict[str, Any], earlier: dict[str, Any]) -> bool:
-    """Return whether ``state`` belongs to the same run as ``earlier``, and has come at least as far."""
-    attempts = get_attempts(earlier)
-    return get_attempts(state)[: len(attempts)] == attempts and state["samples"] >= earlier["samples"]
+    """Return whether ``earlier`` is the checkpoint that a state's attempt resumed from, or one that it has passed."""
+    if "samples" not in earlier:
+        return False
+    attempts = get_attempts(state)
+    earlier_attempts = get_attempts(earlier)
+    if attempts != earlier_attempts:
+        return attempts[:-1] == earlier_attempts and state.get("resumed_at") == earlier["samples"]
+    # After a network split, each side counts the ranks of the other as lost.
+    return state["samples"] >= earlier["samples"] and not any(str(rank) in state["ranks"] for rank in earlier["lost"])
 
 
 def describe_split(state: dict[str, Any], existing: dict[str, Any]) -> str:

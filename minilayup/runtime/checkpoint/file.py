@@ -12,12 +12,14 @@ import os
 import random
 import re
 import secrets
+import shutil
 import time
 import zipfile
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, Literal
 
 import numpy as np
 import torch
@@ -25,13 +27,15 @@ from torch import Tensor, nn
 
 from ...errors import ArgumentError, DataError
 
-FORMAT = 2
+FORMAT = 3
 FORMAT_1_MAGIC = b"minilayup-run\r\n\x1a"
 FORMAT_1_HEADER_BYTES = 60
 ZIP_MAGIC = b"PK"
 MAX_DEPTH = 100  # Limit on the nesting of a state, which catches reference cycles.
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 ABANDONED_AFTER_SECONDS = 3600
+
+FileVersion = tuple[int, int]
 
 
 def check_writable(path: str | Path) -> Path:
@@ -53,8 +57,8 @@ def check_writable(path: str | Path) -> Path:
     return _to_path(path).absolute()
 
 
-def write(path: str | Path, state: Any, choose_destination: Callable[[Path], Path] = Path) -> Path:
-    """Write a checkpoint atomically, replacing any existing file, and return its resolved path.
+def write(path: str | Path, state: Any, rename: Callable[[Path, Path], None] | None = None) -> None:
+    """Write a checkpoint atomically, with the permissions of the file that it replaces.
 
     If the write fails or is interrupted, either the old or the new file is on disk, complete. Concurrent writes to
     one path are safe, and the last one to finish wins. The whole file is first serialized in memory.
@@ -62,10 +66,10 @@ def write(path: str | Path, state: Any, choose_destination: Callable[[Path], Pat
     Args:
         path: The destination. If it is a symbolic link, its target is replaced.
         state: Nested dicts (with string or integer keys), lists and tuples of tensors, numbers, strings, booleans
-            and None. Tensors are stored detached, contiguous and on the CPU. A view is stored without the rest of
-            its base tensor.
-        choose_destination: Function that is called with the resolved path just before the rename. It returns that
-            path or another one in the same folder.
+            and None. Tensors are stored detached and on the CPU. A view is stored without the rest of its base
+            tensor, unless that comes earlier in the state.
+        rename: Function to use instead of `os.replace`, which receives the finished temporary file and the resolved
+            path. Other writers of that path wait for it, if the file system has locks.
 
     Raises:
         ArgumentError: If the state contains any other type. The message gives its location.
@@ -74,8 +78,12 @@ def write(path: str | Path, state: Any, choose_destination: Callable[[Path], Pat
     path = _resolve_destination(path)
     buffer = io.BytesIO()
     try:
-        torch.save({"format": FORMAT, "state": _sanitize(state, "state")}, buffer)
-        path = _replace_atomically(path, buffer.getbuffer(), choose_destination)
+        torch.save({"format": FORMAT, "state": sanitize(state, "state", set())}, buffer)
+        with create_temporary(path, template=path) as file:
+            file.write(buffer.getbuffer())
+            temporary = finish_temporary(file)
+            with _open_locked(path.with_name(f".{path.name}.lock"), "ab"):
+                (rename or os.replace)(temporary, path)
     except (OSError, RuntimeError, MemoryError) as error:  # PyTorch reports failed writes as RuntimeError.
         reason = getattr(error, "strerror", None) or repr(error)
         if isinstance(error, OSError) and error.errno in DISK_FULL_ERRNOS:
@@ -85,7 +93,6 @@ def write(path: str | Path, state: Any, choose_destination: Callable[[Path], Pat
             f"Cannot write the checkpoint {path}: {reason}. {outcome} Save to another path, or try again."
         ) from error
     _sync_directory(path.parent)
-    return path
 
 
 def read(path: str | Path) -> Any:
@@ -109,15 +116,15 @@ def read(path: str | Path) -> Any:
     archive = content[FORMAT_1_HEADER_BYTES:] if is_format_1 else content
     if not archive.startswith(ZIP_MAGIC):
         raise DataError(f"{path} is not a minilayup checkpoint, or its header is corrupt. {fix}")
-    if not _has_valid_checksums(archive):
+    if not has_valid_checksums(io.BytesIO(archive)):
         raise DataError(f"The checkpoint {path} is truncated or corrupt: checksum verification failed. {fix}")
 
     try:
-        loaded = torch.load(io.BytesIO(archive), map_location="cpu", weights_only=True)
+        loaded = dict(torch.load(io.BytesIO(archive), map_location="cpu", weights_only=True))
         if is_format_1:
             loaded = {"format": 1, "state": loaded}
         if loaded["format"] <= FORMAT:
-            return _sanitize(loaded["state"], "state")
+            return sanitize(loaded["state"], "state", set())
     except Exception as error:  # The archive is intact but foreign. The exception type depends on its contents.
         reason = str(error).partition("\n")[0]
         raise DataError(
@@ -183,21 +190,23 @@ def _check_regular_file(path: Path) -> None:
         raise DataError(f"{path} is {file_type}, not a file. Pass a checkpoint file name, such as 'run.pt'.")
 
 
-def _has_valid_checksums(archive: bytes) -> bool:
+def has_valid_checksums(archive: Path | BinaryIO) -> bool:
     """Return whether a zip archive is readable and every record matches its checksum."""
     try:
-        with zipfile.ZipFile(io.BytesIO(archive)) as records:
-            return records.testzip() is None
+        with zipfile.ZipFile(archive) as records:
+            # In a truncated file, zipfile may find an archive inside a record.
+            return records.infolist()[0].header_offset == 0 and records.testzip() is None
     except Exception:  # zipfile and zlib raise many exception types for corrupt input.
         return False
 
 
-def _sanitize(value: Any, location: str, depth: int = 0) -> Any:
+def sanitize(value: Any, location: str, storages: set[object], depth: int = 0) -> Any:
     """Check the types in a nested state and return it with compact CPU tensors, copying tensors only if necessary.
 
     Args:
         value: The state, or a part of it.
         location: Expression for ``value`` in error messages, such as "state['memory'][0]".
+        storages: The storages that the state holds in full so far, which this adds to. Their views take no space.
         depth: Nesting level of ``value``.
 
     Raises:
@@ -207,46 +216,75 @@ def _sanitize(value: Any, location: str, depth: int = 0) -> Any:
         value = value.item()
     # Compare exact types: subclasses such as Counter and named tuples would not survive a round trip.
     cls = type(value)
-    if value is None or cls in (bool, int, float, str):
+    if value is None or cls in (bool, int, float, str, torch.dtype):
         return value
     if depth == MAX_DEPTH:
         raise ArgumentError(f"Cannot save {location}: it is nested over {MAX_DEPTH} levels deep. Check for a cycle.")
 
     if cls in (list, tuple):
-        return cls([_sanitize(item, f"{location}[{index}]", depth + 1) for index, item in enumerate(value)])
+        return cls([sanitize(item, f"{location}[{k}]", storages, depth + 1) for k, item in enumerate(value)])
     if cls is dict:
         for key in value:
             if type(key) not in (str, int):
                 raise ArgumentError(f"Cannot save the key {key!r} of {location}. Use string or integer keys.")
-        return {key: _sanitize(item, f"{location}[{key!r}]", depth + 1) for key, item in value.items()}
+        return {key: sanitize(item, f"{location}[{key!r}]", storages, depth + 1) for key, item in value.items()}
 
     if cls not in (Tensor, nn.Parameter):
         raise ArgumentError(f"Cannot save {location} of type {cls.__name__}. Use tensors and plain Python values.")
-    if value.layout != torch.strided or value.is_meta or value.is_quantized:
-        raise ArgumentError(f"Cannot save {location}: it is a sparse, quantized or meta tensor. Use a dense tensor.")
+    if value.layout != torch.strided or value.is_meta:
+        raise ArgumentError(f"Cannot save {location}: it is a sparse or meta tensor. Use a dense tensor.")
 
-    tensor = value.detach().cpu().resolve_conj().resolve_neg().contiguous()
-    # For a view, torch.save would write the whole underlying storage.
-    return tensor if tensor.nbytes == tensor.untyped_storage().nbytes() else tensor.clone()
+    tensor = value.detach().cpu().resolve_conj().resolve_neg()
+    if tensor.untyped_storage() not in storages:
+        tensor = tensor.contiguous()
+        if tensor.nbytes != tensor.untyped_storage().nbytes():  # torch.save would write the whole storage.
+            tensor = tensor.clone()
+        storages.add(tensor.untyped_storage())
+    return tensor
 
 
-def _replace_atomically(path: Path, content: memoryview, choose_destination: Callable[[Path], Path]) -> Path:
-    """Write ``content`` to a temporary file, flush it to disk, rename it and return its new path."""
+@contextmanager
+def create_temporary(path: Path, template: Path) -> Iterator[BinaryIO]:
+    """Yield a new file that may be renamed to ``path``. It has the permissions of ``template``, if that exists."""
     _remove_abandoned_files(path)  # Do this first, because they may be what fills the disk.
-    temporary = _name_temporary_file(path)
+    has_template = os.name == "posix" and template.exists()
+    with _open_locked(_name_temporary_file(path), "xb", 0o600 if has_template else 0o666) as file:
+        if has_template:
+            with suppress(OSError):  # The file stays private if it cannot have the same group.
+                status = template.stat()
+                os.chown(file.name, -1, status.st_gid)
+                shutil.copystat(template, file.name)  # This includes an access control list.
+                os.chown(file.name, status.st_uid, -1)  # Only root may give a file away.
+        yield file
+
+
+def finish_temporary(file: BinaryIO) -> Path:
+    """Flush the result of `create_temporary` to disk, and return its path for the rename."""
+    file.flush()
+    os.fsync(file.fileno())
+    if not _lock(file, wait=True):  # Windows has no flock and cannot rename an open file.
+        file.close()
+    return Path(file.name)
+
+
+def limit_permissions(path: Path, template: Path) -> None:
+    """Withdraw the access to a file that ``template`` does not grant, if both exist and the file is ours."""
+    with suppress(OSError):
+        status = path.stat()
+        limit = template.stat()
+        allowed = limit.st_mode | 0o700
+        if status.st_gid != limit.st_gid:  # To the template, the members of this file's group are other users.
+            allowed = allowed & ~0o070 | (allowed & 0o007) << 3
+        path.chmod(status.st_mode & allowed & 0o777)
+
+
+def get_file_version(path: Path) -> FileVersion | None:
+    """Return a value that changes when a file is replaced, or None if the file is missing or empty."""
     try:
-        with _create_locked(temporary) as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-            if not _lock(file, wait=True):  # Windows has no flock and cannot rename an open file.
-                file.close()
-            path = choose_destination(path)
-            os.replace(temporary, path)
-            return path
-    finally:
-        with suppress(OSError):
-            temporary.unlink(missing_ok=True)
+        status = os.stat(path)
+    except OSError:
+        return None
+    return (status.st_ino, status.st_mtime_ns) if status.st_size else None
 
 
 def _sync_directory(directory: Path) -> None:
@@ -259,14 +297,23 @@ def _sync_directory(directory: Path) -> None:
             os.close(descriptor)
 
 
-def _create_locked(path: Path) -> BinaryIO:
-    """Create a file that stays locked while it is open, so that other writers do not delete it as abandoned."""
+@contextmanager
+def _open_locked(path: Path, mode: Literal["xb", "ab"], permissions: int = 0o666) -> Iterator[BinaryIO]:
+    """Yield a locked file, which other writers do not delete as abandoned, and delete it afterward."""
     while True:
-        file = open(path, "xb")
-        _lock(file, wait=True)
-        if path.exists():
-            return file
+        file = open(path, mode, opener=partial(os.open, mode=permissions))
+        is_locked = _lock(file, wait=True)
+        with suppress(FileNotFoundError):
+            if not is_locked or os.path.samestat(os.fstat(file.fileno()), path.stat()):
+                break
         file.close()  # Another writer deleted the file before it was locked.
+    try:
+        yield file
+    finally:
+        with suppress(OSError), closing(file):
+            if os.name == "nt":  # Windows cannot delete an open file.
+                file.close()
+            path.unlink(missing_ok=True)
 
 
 def _lock(file: BinaryIO, wait: bool) -> bool:

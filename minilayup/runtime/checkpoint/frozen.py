@@ -1,27 +1,45 @@
-"""Matching a model's frozen parameters with those of a checkpoint, which omits the ones that never changed.
+"""The frozen parameters that never changed, which are stored once, in a file that checkpoints share.
 
-The "frozen" entry of a checkpoint has a digest for each omitted parameter, and None for each stored one. Checkpoints
-from before release 0.7 have no such entry.
+A checkpoint's "frozen" entry has a digest for each parameter in that file, and None for each that it holds itself.
+"frozen_file" names the file: a zip archive with the `torch.save` output for one parameter in each record, so that only
+one has to be copied at a time. Format 2 has only the digests, and before release 0.7 not even those.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import hashlib
+import io
+import os
+import zipfile
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import compress
+from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from ...errors import warn
+from ...data.batches import tensors
+from ...errors import DataError, warn
 from ...task import ModelMaker, Task
 from ..copying import address, hash_tensors
+from ..engines.process_state import seeded
 from ..modes import enter_training_mode
+from ..plan import Plan
 from ..replica import get_frozen_parameters
 from ..run import Run
+from ..threads import RNG_LOCK
+from .file import (
+    FileVersion,
+    create_temporary,
+    finish_temporary,
+    get_file_version,
+    has_valid_checksums,
+    limit_permissions,
+)
 
-Digests = Callable[[], Sequence[str | None]]  # Returns one per frozen parameter, or None if it is unknown.
 SAMPLED_VALUES = 256
 
 
@@ -29,18 +47,38 @@ SAMPLED_VALUES = 256
 class LazyState:
     """A function that returns a run's checkpoint. Hashing takes seconds, so it waits until this is called.
 
+    The result also has the entry "frozen_weights", for `write_frozen_weights`.
+
     Attributes:
         collect: Function that returns the checkpoint, with the result of `find_omitted` as its "frozen" entry.
-        get_digests: Function that hashes the frozen parameters.
+        get_weights: Function that returns the initial model's frozen parameters.
+        digests: Their digests, if they are known.
     """
 
     collect: Callable[[], dict[str, Any]]
-    get_digests: Digests
+    get_weights: Callable[[], Sequence[Tensor]]
+    digests: Sequence[str] = ()
 
     def __call__(self) -> dict[str, Any]:
         state = self.collect()
-        pairs = zip(state["frozen"], self.get_digests(), strict=True)
-        return {**state, "frozen": [digest if is_omitted else None for is_omitted, digest in pairs]}
+        weights = self.get_weights()
+        pairs = zip(state["frozen"], self.digests or hash_tensors(weights), strict=True)
+        digests = [digest if omitted else None for omitted, digest in pairs]
+        weights = list(compress(weights, digests))
+        contents = [*filter(None, digests), *((list(weight.shape), weight.dtype) for weight in weights)]
+        name = f"frozen-{hash_text(contents)}.zip"
+        return {**state, "frozen": digests, "frozen_file": name, "frozen_weights": weights}
+
+
+def hash_text(value: object) -> str:
+    """Return a digest of a value's ``repr``."""
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:24]
+
+
+def name_frozen_parameters(model: nn.Module) -> list[str]:
+    """Return the names of a model's `get_frozen_parameters`."""
+    names = {parameter: name for name, parameter in model.named_parameters()}
+    return [names[parameter] for parameter in get_frozen_parameters(model)]
 
 
 def find_omitted(run: Run, saved: list[Any]) -> list[bool]:
@@ -50,29 +88,131 @@ def find_omitted(run: Run, saved: list[Any]) -> list[bool]:
     return [not omitted.isdisjoint(map(address, parameters)) for parameters in copies]
 
 
-def defer_hashing(initial: nn.Module, trained: nn.Module) -> Digests:
-    """Return a function that hashes a finished run's frozen parameters, without keeping another copy of them.
+def omit_frozen_weights(state: dict[str, Any]) -> dict[str, Any]:
+    """Return the entries of a `LazyState`'s result that belong in the checkpoint itself."""
+    return {key: value for key, value in state.items() if key != "frozen_weights"}
+
+
+def write_frozen_weights(checkpoint: Path, state: dict[str, Any], written: dict[Path, FileVersion | None]) -> str:
+    """Write a state's frozen weights beside its checkpoint, unless they are there already.
+
+    Args:
+        checkpoint: The resolved path of the checkpoint, which exists.
+        state: The result of a `LazyState`.
+        written: The version of each file that needs no verification, which this updates.
+
+    Returns:
+        Why the weights could not be written, or an empty string.
+    """
+    if not state.get("frozen_weights"):
+        return ""
+    path = checkpoint.with_name(state["frozen_file"])
+    try:
+        if get_file_version(path) != written.get(path, ()) and not has_valid_checksums(path):
+            with create_temporary(path, template=checkpoint) as file:
+                with zipfile.ZipFile(file, "w") as archive:
+                    for position, weight in enumerate(state["frozen_weights"]):
+                        archive.writestr(str(position), _serialize(weight))
+                os.replace(finish_temporary(file), path)
+    except (OSError, RuntimeError, MemoryError) as error:
+        return (
+            f"The frozen weights of the checkpoint {checkpoint} cannot be written to {path}: {error!r}. "
+            "It resumes only with a task whose model has the same frozen weights. Save to another path, or try again."
+        )
+    written[path] = get_file_version(path)
+    limit_permissions(path, checkpoint)
+    return ""
+
+
+def _serialize(weight: Tensor) -> memoryview:
+    buffer = io.BytesIO()
+    # Saving the tensor itself would permanently duplicate copy-on-write memory.
+    parts = [torch.empty(part.shape, dtype=part.dtype, device="cpu").copy_(part.detach()) for part in flatten(weight)]
+    torch.save(parts if hasattr(weight, "__tensor_flatten__") else parts[0], buffer)
+    return buffer.getbuffer()
+
+
+def flatten(tensor: Tensor) -> list[Tensor]:
+    """Return the tensors inside a wrapper, such as a quantized weight of torchao, or else the tensor itself."""
+    if not hasattr(tensor, "__tensor_flatten__"):
+        return [tensor]
+    return [part for name in tensor.__tensor_flatten__()[0] for part in flatten(getattr(tensor, name))]
+
+
+def read_frozen_weights(
+    checkpoint: str | Path, state: dict[str, Any], indices: Collection[int], fix: str
+) -> Iterator[tuple[int, Tensor | list[Tensor]]]:
+    """Yield some of a checkpoint's frozen parameters, each after its index. A wrapper is a list of its tensors.
+
+    Args:
+        checkpoint: The checkpoint file.
+        state: Its contents.
+        indices: Indices into its "frozen" entry.
+        fix: What the user can do without the file, for the error message.
+
+    Raises:
+        DataError: If the file of the frozen weights is missing or damaged.
+    """
+    link = Path(os.path.expanduser(checkpoint))
+    candidates = [each.parent / state["frozen_file"] for each in (link, link.resolve())]
+    path = next(filter(os.path.isfile, candidates), candidates[-1])
+    stored = [index for index, digest in enumerate(state["frozen"]) if digest]
+    for position, index in enumerate(stored):
+        if index not in indices:
+            continue
+        try:
+            with zipfile.ZipFile(path) as archive:  # It verifies the record's checksum.
+                weight = torch.load(io.BytesIO(archive.read(str(position))), weights_only=True)
+            if "".join(hash_tensors(tensors(weight))) != state["frozen"][index]:
+                raise DataError("it holds other weights")
+        except Exception as error:  # The type depends on the damage.
+            reason = getattr(error, "strerror", None) or str(error).partition("\n")[0]
+            raise DataError(
+                f"The frozen weights of {checkpoint} cannot be read from {path} ({reason}). Copy that file from the "
+                f"folder in which the checkpoint was written, or {fix}."
+            ) from error
+        yield index, weight
+
+
+def defer_frozen_weights(plan: Plan, trained: nn.Module) -> Callable[[], Sequence[Tensor]]:
+    """Return a function that gives a finished run's frozen parameters, without keeping another copy of them.
 
     On the CPU, the initial model shares them with the trained one. On a GPU, only the trained model may keep memory.
-    The user can change that model, as by merging LoRA's weights, so a sample of each parameter must still match.
     """
-    frozen = get_frozen_parameters(initial)
+    frozen = get_frozen_parameters(plan.model)
     if all(parameter.is_cpu for parameter in frozen):
-        return partial(hash_tensors, frozen)
-    names = {parameter: name for name, parameter in initial.named_parameters()}
-    return partial(_hash_unchanged, trained, {names[parameter]: _sample(parameter) for parameter in frozen})
+        return frozen.copy
+    samples = dict(zip(name_frozen_parameters(plan.model), map(_sample, frozen)))
+    return partial(_find_unchanged, trained, plan.task.model, plan.seed, plan.devices, samples)
 
 
-def _hash_unchanged(model: nn.Module, samples: dict[str, object]) -> list[str | None]:
-    unchanged = {name: p for name, p in model.named_parameters() if name in samples and _sample(p) == samples[name]}
-    return [hash_tensors([unchanged[name]])[0] if name in unchanged else None for name in samples]
+def _find_unchanged(
+    trained: nn.Module,
+    make_model: Callable[[], nn.Module],
+    seed: int,
+    devices: Sequence[torch.device],
+    samples: dict[str, list[str]],
+) -> list[Tensor]:
+    """Return the parameters with the given `_sample`, from the trained model or else from a new one.
+
+    The user can change the trained model, as by merging LoRA's weights.
+    """
+    found: dict[str, Tensor] = {}
+    for is_new in (False, True):
+        with RNG_LOCK, seeded(seed, devices):
+            model = make_model() if is_new else trained
+        found |= {name: p for name, p in model.named_parameters() if name in samples and _sample(p) == samples[name]}
+        if len(found) == len(samples):
+            return [found[name] for name in samples]
+    raise DataError(
+        f"The frozen parameter '{min(samples.keys() - found.keys())}' has changed in both result.model and the task, "
+        "so the run cannot be saved. Call save() before changing the model, or pass save= to train()."
+    )
 
 
-def _sample(parameter: Tensor) -> object:
-    if type(parameter) is not nn.Parameter or parameter.layout != torch.strided or parameter.is_quantized:
-        return None
-    step = parameter.numel() // SAMPLED_VALUES + 1
-    return parameter.dtype, parameter.detach().flatten()[::step].clone().tolist()
+def _sample(parameter: Tensor) -> list[str]:
+    parts = (part.detach().flatten() for part in flatten(parameter))
+    return hash_tensors([part[:: len(part) // SAMPLED_VALUES + 1] for part in parts])
 
 
 def recreate_model(task: Task, state: dict[str, Any]) -> nn.Module:

@@ -11,20 +11,16 @@ from typing import Any
 from ...errors import warn
 from .doubt import read_existing, write_with_doubt
 from .file import check_writable, write
+from .frozen import omit_frozen_weights, write_frozen_weights
 
 
 def write_single_rank(path: str | Path, state: dict[str, Any]) -> Path:
     """Write one rank's checkpoint, unless the file holds other ranks' state. The leader may be writing it right now."""
     checkpoint = Path(os.path.realpath(check_writable(path)))
     path = Path(path).expanduser()
-    if not path.exists():
-        with suppress(OSError), tempfile.TemporaryDirectory(dir=checkpoint.parent, prefix=".") as folder:
-            temporary = Path(folder, path.name)
-            write(temporary, state)
-            os.link(temporary, checkpoint)  # Unlike a rename, this fails if the leader was faster.
-            return path
-
-    if _read_ranks(path) <= set(state["ranks"]):
+    if not path.exists() and _create(checkpoint, state):
+        message = write_frozen_weights(checkpoint, state, {})
+    elif _read_ranks(path) <= set(state["ranks"]):
         path, message = write_with_doubt(path, state, lambda _: "")
     else:
         message = (
@@ -34,6 +30,16 @@ def write_single_rank(path: str | Path, state: dict[str, Any]) -> Path:
     if message:
         warn(message)
     return path
+
+
+def _create(path: Path, state: dict[str, Any]) -> bool:
+    """Try to write a checkpoint without replacing a file, and return whether that succeeded."""
+    with suppress(OSError), tempfile.TemporaryDirectory(dir=path.parent, prefix=".") as folder:
+        temporary = Path(folder, path.name)
+        write(temporary, omit_frozen_weights(state))
+        os.link(temporary, path)  # Unlike a rename, this fails if the leader was faster.
+        return True
+    return False
 
 
 def _read_ranks(path: Path) -> set[str]:

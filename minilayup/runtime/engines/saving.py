@@ -9,22 +9,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from ...errors import DIVERGENCE_ADVICE, ArgumentError, DataError, Diverged, WorkerLost, warn
-from ..checkpoint.doubt import (
-    describe_split,
-    get_attempts,
-    get_file_version,
-    is_continuation,
-    read_existing,
-    write_with_doubt,
-)
-from ..checkpoint.file import check_writable
+from ..checkpoint.doubt import describe_split, get_attempts, is_continuation, read_existing, write_with_doubt
+from ..checkpoint.file import FileVersion, check_writable, get_file_version
 from ..results.evaluate import Evaluator
 from .divergence import Health
 from .group import Group
 
 
 class _Outcome(NamedTuple):
-    """The result of the leader's write. The message says why the state is not the checkpoint, or is empty."""
+    """The result of the leader's write. The message says why the state is not the complete checkpoint, or is empty."""
 
     message: str
     is_in_side_file: bool = False
@@ -64,7 +57,7 @@ class Saver:
         self.attempts = [*(get_attempts(state) if state else []), identifiers[0]]
         self.has_reported_health = False
         self._group = group
-        self._known_version = None if path is None else get_file_version(path)
+        self._written: dict[Path, FileVersion | None] = {}
 
     def save(
         self, get_state: Callable[[], dict[str, Any]], evaluator: Evaluator, health: Health, has_failed: bool
@@ -107,19 +100,19 @@ class Saver:
         if self.path is None:
             return _Outcome(_describe_failure(state, "The leader rank has no save= path."))
         try:
-            _, message = write_with_doubt(self.path, state, partial(self._find_doubt, state, has_failed))
+            path, message = write_with_doubt(
+                self.path, state, partial(self._find_doubt, state, has_failed), self._written
+            )
         except (ArgumentError, DataError) as error:
             return _Outcome(_describe_failure(state, str(error)))
-        if not message:
-            self._known_version = get_file_version(self.path)
-        return _Outcome(message, is_in_side_file=bool(message))
+        return _Outcome(message, is_in_side_file=path != self.path)
 
     def _find_doubt(self, state: dict[str, Any], has_failed: bool, checkpoint: Path) -> str:
         if not state["samples"] and not state["stopped_early"]:
             return "Training had not started"
         if has_failed and not is_continuation(state, read_existing(checkpoint)):
             return "The existing checkpoint is from another run"
-        if state["ranks"] and (state["lost"] or get_file_version(checkpoint) != self._known_version):
+        if state["ranks"] and (state["lost"] or get_file_version(checkpoint) != self._written.get(checkpoint)):
             existing = read_existing(checkpoint)
             if self.attempts[-1] in get_attempts(existing)[:-1]:
                 return "The job was restarted without this process"

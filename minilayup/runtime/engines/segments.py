@@ -15,20 +15,23 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from torch import nn
+
 from ...errors import DIVERGENCE_ADVICE, Diverged, WorkerLost, warn
 from ..checkpoint.buffers import load_buffers, save_buffers
 from ..checkpoint.config import serialize_plan
 from ..checkpoint.file import random_state, set_random_state
-from ..checkpoint.frozen import LazyState, defer_hashing, find_omitted
+from ..checkpoint.frozen import LazyState, defer_frozen_weights, find_omitted
+from ..checkpoint.weights import describe_model
 from ..gpu.streams import is_gpu
 from ..plan import Plan
+from ..replica import get_frozen_parameters
 from ..results.evaluate import Evaluator
 from ..results.result import Point, Result
 from ..results.trace import Trace
 from ..run import Run
 from ..transport import warn_about_skipped_sends
 from .divergence import check_health, count_non_finite_state, describe_diverged_weights
-from .frozen_check import check_frozen_weights
 from .group import ALONE, Group
 from .progress import ProgressLog, progress_bar
 from .saving import Saver, get_checked_state
@@ -42,22 +45,22 @@ COLLECT_ABOVE_BYTES = 2**25  # A full garbage collection takes too long to be wo
 class Segment:
     """An engine's inputs and outputs for the part of a run between two checkpoints.
 
-        state: The checkpoint to start from, or None in a new run.
-        until: Total sample count at which the segment ends, or None to use up the budget.
-        rng_states: Engine-specific RNG states by name. The engine reads them at the start and replaces them at the end.
-        seconds: The clock time, which the engine advances to the end of the segment.
-        stopped: Whether a signal or a failed callback has requested a graceful stop.
-        points: The evaluation history up to the end of the segment.
-        ranks: The state that each rank resumes from, in multi-node runs.
-        trace: The previous segment's trace, whose events a checkpoint does not store.
-        watched: The previous segment's `Evaluator.watched`.
-        unscored: The previous segment's `Evaluator.unscored`.
-        is_saved: Whether a checkpoint is written after the segment.
-        error: The exception of a callback, which is raised once that checkpoint is written.
-        non_finite: The `count_non_finite_state` of the newly assembled run.
-        attempts: The `Saver.attempts`.
-        has_other_frozen_weights: Whether the run resumed from a checkpoint that was trained with other frozen weights.
-        log: The previous segment's progress log, whose clock continues.
+    state: The checkpoint to start from, or None in a new run.
+    until: Total sample count at which the segment ends, or None to use up the budget.
+    rng_states: Engine-specific RNG states by name. The engine reads them at the start and replaces them at the end.
+    seconds: The clock time, which the engine advances to the end of the segment.
+    stopped: Whether a signal or a failed callback has requested a graceful stop.
+    points: The evaluation history up to the end of the segment.
+    ranks: The state that each rank resumes from, in multi-node runs.
+    trace: The previous segment's trace, whose events a checkpoint does not store.
+    watched: The previous segment's `Evaluator.watched`.
+    unscored: The previous segment's `Evaluator.unscored`.
+    is_saved: Whether a checkpoint is written after the segment.
+    error: The exception of a callback, which is raised once that checkpoint is written.
+    non_finite: The `count_non_finite_state` of the newly assembled run.
+    attempts: The `Saver.attempts`.
+    resumed_at: The sample count of the file that the run has resumed from, or 0.
+    log: The previous segment's progress log, whose clock continues.
     """
 
     state: dict[str, Any] | None
@@ -74,7 +77,7 @@ class Segment:
     error: Exception | None = None
     non_finite: Counter[Any] = field(default_factory=Counter)
     attempts: list[str] = field(default_factory=list)
-    has_other_frozen_weights: bool = False
+    resumed_at: int = 0
     log: ProgressLog | None = None
 
     @property
@@ -189,9 +192,8 @@ def run_segments(
         KeyboardInterrupt: After Ctrl-C. With ``save``, the batches in flight finish and a checkpoint is saved first.
         SystemExit: After SIGTERM with ``save``, likewise.
     """
-    position = 0 if state is None else int(state["samples"])
+    position = resumed_at = 0 if state is None else int(state["samples"])
     segment = Segment(state, until=None)
-    has_other_frozen_weights = state is not None and not check_frozen_weights(plan, state)
     unsaved = ""
     sends: Counter[str] = Counter()
     may_lose_state = getattr(plan.method, "_may_lose_state", False)
@@ -205,7 +207,7 @@ def run_segments(
             segment.until = (position // save_every + 1) * save_every if save_every else None
             segment.is_saved = saver.is_active
             segment.attempts = saver.attempts
-            segment.has_other_frozen_weights = has_other_frozen_weights
+            segment.resumed_at = resumed_at
             if signals.received:
                 segment.stopped = True
             if may_lose_state and state is not None:
@@ -233,9 +235,9 @@ def run_segments(
                 break
 
             has_warned = bool(unsaved)
-            state, unsaved = saver.save(
-                LazyState(get_state, plan.frozen_digests.copy), evaluator, health, has_failed=segment.error is not None
-            )
+            lazy_state = LazyState(get_state, partial(get_frozen_parameters, plan.model), plan.frozen_digests)
+            state, unsaved = saver.save(lazy_state, evaluator, health, has_failed=segment.error is not None)
+            del lazy_state, state["model"]  # The next segment does not need the memory of either.
             signals.message = unsaved or f"Checkpoint saved after {run.samples:,} samples in {saver.path}"
 
             position, is_last = _decide_next(run, segment, signals, group)
@@ -260,9 +262,8 @@ def run_segments(
     result = evaluator.result(plan.method, settings)
     result.unsaved = unsaved
     # On GPUs, copy the state now, so that keeping the result does not keep the run's GPU memory allocated.
-    get_state = partial(get_checked_state, partial(dict, get_state()) if on_gpu else get_state, health)
-    get_digests = plan.frozen_digests.copy if saver.is_active else defer_hashing(plan.model, result.model)
-    result.state = LazyState(get_state, get_digests)
+    get_state = partial(get_checked_state, partial(dict, get_state(result.model)) if on_gpu else get_state, health)
+    result.state = LazyState(get_state, defer_frozen_weights(plan, result.model))
     warn_about_skipped_sends(**sends)
     if any(health) and not saver.has_reported_health:
         finding = health.doubt or f"Training may have diverged: {health.defect}"
@@ -290,16 +291,24 @@ def _noop() -> None:
     pass
 
 
-def collect_state(plan: Plan, engine: str, run: Run, evaluator: Evaluator, segment: Segment) -> dict[str, Any]:
-    """Return the checkpoint of a paused or finished run, as plain Python values and tensors, for `LazyState`."""
+def collect_state(
+    plan: Plan, engine: str, run: Run, evaluator: Evaluator, segment: Segment, model: nn.Module | None = None
+) -> dict[str, Any]:
+    """Return the checkpoint of a paused or finished run, as plain Python values and tensors, for `LazyState`.
+
+    ``model`` is the averaged model, if it has been built already.
+    """
     memory = save_buffers(run)
+    # Another rank may omit a frozen parameter that has changed on this one.
+    omitted = [is_omitted or bool(segment.ranks) for is_omitted in find_omitted(run, memory)]
+    get_model = evaluator.build_averaged_model if model is None else lambda: model
     return {
         "what": {**serialize_plan(plan), "engine": engine},
         "samples": run.samples,
         "seconds": segment.seconds,
         "memory": memory,
-        "frozen": find_omitted(run, memory),
-        "has_other_frozen_weights": segment.has_other_frozen_weights,
+        "frozen": omitted,
+        "model": describe_model(run, get_model, memory, omitted) if evaluator.complete else "only the leader has it",
         "workers": [random_state(run.random(worker)) for worker in range(run.workers)],
         "streams": segment.rng_states,
         "trace": run.trace.save(),
@@ -308,5 +317,6 @@ def collect_state(plan: Plan, engine: str, run: Run, evaluator: Evaluator, segme
         "ranks": segment.ranks,
         "stopped_early": evaluator.has_stopped_early,
         "attempts": segment.attempts,
+        "resumed_at": segment.resumed_at,
         "drift": None if evaluator.drift_meter is None else evaluator.drift_meter.state,
     }

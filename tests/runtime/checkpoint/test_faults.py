@@ -107,7 +107,7 @@ def test_failed_write_returns_the_model_and_keeps_the_checkpoint(function, error
     assert result.unsaved in result.summary()
     assert path.read_bytes() == before
     assert os.listdir(path.parent) == [path.name]
-    assert read(result.save(path))["samples"] == 64
+    assert read(result.save(path.with_name("other.pt")))["samples"] == 64
 
 
 @pytest.mark.slow
@@ -268,6 +268,7 @@ def test_doubtful_state_goes_to_the_side_file(fault, last_layer, phrase, path):
     for result in (saving, unsaved):
         with pytest.warns(UserWarning, match=phrase):
             assert result.save(path) == side
+        side.unlink()
     assert read(path)["samples"] == 32
 
     path.unlink()
@@ -438,7 +439,7 @@ def test_own_sigterm_handler_runs_after_saving(path, set_handler):
 
     set_handler(signal.SIG_IGN)
     with call_before(os, "fsync", terminate_twice, 1):
-        assert train(path).samples == 64
+        assert train(path, resume=True).samples == 64
 
 
 def train_and_terminate_group(path, moment):

@@ -58,7 +58,7 @@ def test_newer_format_is_reported(tmp_path, monkeypatch):
     write(tmp_path / "run", {"x": 1})
     assert read(tmp_path / "run") == {"x": 1}
     monkeypatch.undo()
-    with pytest.raises(DataError, match=r"format 3, .* up to 2\. Upgrade"):
+    with pytest.raises(DataError, match=r"format 4, .* up to 3\. Upgrade"):
         read(tmp_path / "run")
 
 
@@ -72,9 +72,11 @@ def test_file_is_closed_before_renaming_on_systems_without_locks(tmp_path, monke
         open_during_rename.extend(file for file in written if not file.closed)
         replace(temporary, path)
 
-    def recording_open(*arguments):
-        written.append(open(*arguments))
-        return written[-1]
+    def recording_open(path, mode, **options):
+        file = open(path, mode, **options)
+        if mode == "xb":
+            written.append(file)
+        return file
 
     monkeypatch.setitem(sys.modules, "fcntl", None)
     monkeypatch.setattr(os, "replace", recording_replace)

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import fault_task
 import pytest
 import rank_run
+from common import warns_if
 from ranks import LOOPBACK, TIMEOUT, check_agreement, format_options, free_port, outcome
 from torch.nn.utils import parameters_to_vector
 
@@ -120,7 +121,10 @@ def test_checkpoint_that_other_ranks_write_meanwhile(ours, theirs, attempt, is_e
         write(path, make_state(theirs, attempts[attempt]))
 
     monkeypatch.setattr(os, "fsync", write_theirs)
-    _, unsaved = saver.save(lambda: make_state(ours, saver.attempts), SimpleNamespace(complete=True), Health(), False)
+    state = make_state(ours, saver.attempts)
+    is_kept = is_replaced and not set(ours) <= set(theirs)
+    with warns_if(is_kept, r"run\.1\.pt"):
+        _, unsaved = saver.save(state.copy, SimpleNamespace(complete=True), Health(), False)
     assert "".join(read(path)["ranks"]) == (ours if is_replaced else theirs)
     assert bool(unsaved) == path.with_name("run.doubtful.pt").exists() != is_replaced
 
@@ -139,8 +143,9 @@ def test_all_ranks_learn_that_one_has_a_missing_or_different_checkpoint(path):
 
 def test_single_rank_replaces_only_its_own_checkpoint(path):
     for value in range(2):
-        write_single_rank(path, {"ranks": {"1": value}})
-        assert read(path) == {"ranks": {"1": value}}
+        state = {"samples": value, "ranks": {"1": value}, "lost": {}, "attempts": ["first"]}
+        write_single_rank(path, state)
+        assert read(path) == state
 
     complete = {"ranks": {"0": 0, "1": 0}}
     write(path, complete)
