@@ -62,16 +62,17 @@ class Rows:
         if is_loader:
             self.collate_fn = collate_fn = None if source.collate_fn is default_collate else source.collate_fn
             source, self.loader_options = unpack_loader(source)
+        has_samples = is_loader and isinstance(source, (tuple, list, Mapping))  # A loader reads no entry as a field.
         if type(source) is TensorDataset and collate_fn is None:  # A subclass may transform its items.
             source = source.tensors
-        elif collate_fn is not None and _has_fields(source, collate_fn):
+        elif collate_fn is not None and not is_loader and _has_fields(source, collate_fn):
             source = StackDataset(**source) if isinstance(source, Mapping) else StackDataset(*source)
         is_container = isinstance(source, (Tensor, tuple, list, Mapping)) and not isinstance(source, Dataset)
-        is_loaders_list = is_loader and isinstance(source, list)
-        self.is_dataset = collate_fn is not None or not is_container or is_loaders_list or _is_list_of_samples(source)
+        self.is_dataset = collate_fn is not None or not is_container or has_samples or _is_list_of_samples(source)
 
         if self.is_dataset:
-            _check_dataset(source, collate_fn or default_collate)
+            # A loader's own collate_fn may need a whole batch, so it is not tried on a single sample.
+            _check_dataset(source, list if is_loader and collate_fn else collate_fn or default_collate)
             self.source: Any = source
             self._count = len(source)
         else:

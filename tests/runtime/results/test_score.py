@@ -106,3 +106,19 @@ def test_loader_that_fails_in_a_plain_loop_fails_before_training():
 def test_loader_without_a_batch_is_rejected():
     with pytest.raises(lu.ArgumentError, match="drop_last=False"):
         lu.Task(mlp, (X, Y), DataLoader(PAIRS, 91, drop_last=True), loss)
+
+
+def stack_pairs(items):
+    return torch.stack(items).view(-1, 2, 6).mean(1)
+
+
+@pytest.mark.parametrize(
+    ("dataset", "collate_fn"),
+    [(X[:12], stack_pairs), (X[:16].split(4), None), (X[:16].split(4), torch.cat), (dict(enumerate(X[:8])), None)],
+    ids=["collate_fn needs several samples", "tuple", "tuple with collate_fn", "dict"],
+)
+def test_loader_reads_its_dataset_as_pytorch_does(dataset, collate_fn):
+    loader = DataLoader(dataset, 2, collate_fn=collate_fn)
+    batches = []
+    score(mlp(), lu.Task(mlp, X, loader, lambda model, batch: batches.append(batch) or 0.0), 8)
+    torch.testing.assert_close(batches, list(loader))
