@@ -76,7 +76,7 @@ class Sweep:
                 times = [min(seconds, longest) for seconds in comparison.to_target(name)]
                 log_times.append(log_time(fmean(times)) if times else math.nan)
             is_bound = any(comparison.has_upper_bound(name) for comparison in self.comparisons.values())
-            rows.append([name, *cells, "≤ " * is_bound + format_times([math.exp(fmean(log_times))])])
+            rows.append([name, *cells, "–" if is_bound else format_times([math.exp(fmean(log_times))])])
 
         headings = [f"{condition}: {comparison.aim()}" for condition, comparison in self.comparisons.items()]
         columns = ["method", *headings, "geometric mean"]
@@ -104,14 +104,14 @@ class Sweep:
             verdicts = comparison.rank()
             for row, name in enumerate(names):
                 times = comparison.to_target(name)
-                reached = [seconds for seconds in times if math.isfinite(seconds)]
-                if comparison.has_upper_bound(name):
+                reached = [seconds for seconds in times if 0 < seconds < math.inf]  # A log scale cannot show 0.
+                if reached and comparison.has_upper_bound(name):
                     axes.plot(fmean(reached), row, **bounded)
                 elif reached:
                     style = competitive if is_competitive(verdicts.get(name)) else behind
                     axes.plot([min(reached), max(reached)], [row, row], color=COLORS[0], linewidth=1)
                     axes.plot(fmean(reached), row, **style)
-                if len(reached) < len(times):
+                if math.inf in times:
                     axes.plot(comparison.longest(), row, **missed)
 
             axes.set(xscale="log", xlabel=comparison.aim())

@@ -113,12 +113,10 @@ def test_unresolved_time_gives_a_bound_and_no_ratio(early, cell: str, phrase: st
     assert {row["method"] for row in comparison.rows() if row["is_upper_bound"]} == {"early"}
 
     sweep = lu.Sweep("sweep", {"only": comparison})
-    assert {name: mean[0] == "≤" for name, _, mean in sweep.table().rows if name != "also late"} == {
-        "early": True,
-        "late": False,
-    }
+    assert [name for name, _, mean in sweep.table().rows if mean == "–"] == ["early"]
     assert sweep.summary()["early"]["only"]["has_upper_bound"]
-    assert [line.get_marker() for line in sweep.plot().axes[0].lines if len(line.get_xdata())].count("<") == 1
+    markers = [line.get_marker() for line in sweep.plot().axes[0].lines if len(line.get_xdata())]
+    assert markers.count("<") == cell.count("≤")
 
 
 @pytest.mark.parametrize(
