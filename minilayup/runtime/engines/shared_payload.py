@@ -16,6 +16,7 @@ import pickle
 from collections.abc import Callable
 from functools import cache
 from multiprocessing.reduction import ForkingPickler
+from multiprocessing.util import Finalize
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -34,6 +35,7 @@ MARKER = list(range(1, ALIGNMENT + 1))  # known bytes at the end of each block o
 
 # The keys of the parts of a packed buffer, which PyTorch does not know to be shared.
 _PACKED: WeakKeyDictionary[UntypedStorage, int] = WeakKeyDictionary()
+_OWNED_FILES: set[str] = set()  # See `ChildPickler`.
 
 
 def identify_shared_memory(storage: UntypedStorage) -> object:
@@ -135,6 +137,31 @@ def _as_bytes(storage: UntypedStorage) -> Tensor:
     return torch.empty(0, dtype=torch.uint8).set_(storage)
 
 
+class ChildPickler(ForkingPickler):
+    """A pickler for the arguments of a child process, whose shared memory lasts only while this process uses it.
+
+    Under the sharing strategy "file_system", PyTorch deletes a file when its count of references reaches 0. That never
+    happens if a child is killed or exits with a reference, so the process that has created the file deletes it instead.
+    """
+
+    def reducer_override(self, obj: Any) -> Any:
+        """Take over the deletion of a storage's file, and then pickle the storage as usual."""
+        if isinstance(obj, UntypedStorage) and torch.multiprocessing.get_sharing_strategy() == "file_system":
+            name = obj._share_filename_cpu_()[1].decode()
+            if name.startswith(f"/torch_{os.getpid()}_") and name not in _OWNED_FILES:
+                _OWNED_FILES.add(name)
+                obj._shared_incref()  # PyTorch aborts if it tries to delete a file that is gone.
+                Finalize(obj, _delete_file, [name], exitpriority=-1)  # It never runs in a forked child.
+        return NotImplemented
+
+
+def _delete_file(name: str) -> None:
+    from _posixshmem import shm_unlink  # type: ignore[import-not-found]  # Available only on Linux and macOS.
+
+    _OWNED_FILES.remove(name)
+    shm_unlink(name)
+
+
 class PayloadPickler(CodePickler):
     """A pickler that collects CPU storages and GPU tensors instead of serializing them.
 
@@ -171,6 +198,8 @@ class PayloadPickler(CodePickler):
         if isinstance(obj, Tensor) and obj.device.type not in ("cpu", "meta"):
             self.gpu_tensors[id(obj)] = obj if obj.is_leaf else obj.detach()  # a hook may have stored an activation
             return id(obj), None
+        if isinstance(obj, UntypedStorage):  # Newer dtypes, such as uint16, have no typed storage.
+            obj = TypedStorage(wrap_storage=obj, dtype=torch.uint8, _internal=True)
         if isinstance(obj, TypedStorage):
             storage = obj._untyped_storage
             self.storages[storage._cdata] = storage

@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from importlib.util import find_spec
 from multiprocessing import forkserver, spawn
-from multiprocessing.reduction import ForkingPickler
 from typing import Any, NamedTuple
 
 import torch
@@ -27,7 +26,7 @@ from ..plan import Plan
 from .children import make_temporary_folder
 from .code_pickler import is_script_importable
 from .process_state import inherit_environment
-from .shared_payload import PayloadPickler
+from .shared_payload import ChildPickler, PayloadPickler
 
 SHARED_MEMORY = "/dev/shm"
 MIN_FREE_DISK_BYTES = 2**24
@@ -233,7 +232,7 @@ class StartArgument:
         del self._preparation["name"]
 
     def __reduce__(self) -> tuple[Any, ...]:
-        pickled = bytes(ForkingPickler.dumps(self._value))
+        pickled = bytes(ChildPickler.dumps(self._value))
         return _load_argument, (pickled, self._environment, self._preparation, self._seed)
 
 

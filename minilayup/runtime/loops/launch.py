@@ -7,7 +7,6 @@ import secrets
 import signal
 import socket
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -24,7 +23,7 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from torch.multiprocessing.spawn import ProcessExitedException, start_processes
 
 from ...errors import WorkerLost, positive_int
-from ..engines.children import is_running, signal_group, wait_for_parent_exit
+from ..engines.children import is_running, make_temporary_folder, signal_group, wait_for_parent_exit
 from ..engines.process_state import LOOPBACK, LOOPBACK_INTERFACES, reset_start_method
 from ..engines.shared_payload import SharedPayload
 from ..engines.signals import DeferredSignals
@@ -84,10 +83,11 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
 
     with (
         DeferredSignals(on_signal=lambda: None, active=True) as signals,
-        tempfile.TemporaryDirectory(prefix="minilayup-") as folder,
+        make_temporary_folder() as folder,
     ):
         result_paths = [Path(folder) / str(rank) for rank in range(ranks)]
         processes = []
+        error_files = []
         try:
             with hide_main_module(not needs_main), explain_shared_memory_errors("load the data inside the function"):
                 run_rank = partial(
@@ -103,6 +103,7 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
                 with hide_main_module(is_pickled):
                     context = start_processes(target, nprocs=ranks, join=False, start_method=start)
             processes = context.processes
+            error_files = context.error_files
             if not is_pickled:  # Forked ranks continue this RNG stream, which the next call must not repeat.
                 torch.default_generator.manual_seed(int(torch.randint(2**62, (), device="cpu")))
             while not signals.received:
@@ -117,6 +118,8 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
                 raise
         finally:
             signals.message = _stop_ranks(processes, signals.received or signal.SIGTERM)
+            for file in error_files:  # PyTorch leaves the tracebacks of failed ranks in the temporary folder.
+                Path(file).unlink(missing_ok=True)
 
         if not signals.received and all(path.exists() for path in result_paths):
             # Only this user can write to the folder, so its files are as trusted as the function itself.
@@ -183,7 +186,9 @@ def _run_rank(
     ranks = Ranks(rank=rank, ranks=world_size, local=rank, here=world_size, address=LOOPBACK, port=port)
     os.environ.update(ranks.environment() | LOOPBACK_INTERFACES, TORCHELASTIC_USE_AGENT_STORE="True")
     try:
-        torch.save(function(*arguments), result_paths[rank], pickle_module=cloudpickle)
+        result = function(*arguments)
+        if result_paths[rank].parent.exists():  # It is deleted if the parent has been killed.
+            torch.save(result, result_paths[rank], pickle_module=cloudpickle)
     except KeyboardInterrupt as interrupt:
         if interrupt.args:  # It says where the checkpoint is, and PyTorch would discard it.
             sys.stderr.write(f"minilayup: Stopped by Ctrl-C. {interrupt}\n")

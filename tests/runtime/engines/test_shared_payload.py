@@ -3,11 +3,15 @@
 import pickle
 from multiprocessing.reduction import ForkingPickler
 
+import pytest
 import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
+import minilayup as lu
 from minilayup.runtime.engines.shared_payload import SharedPayload
+
+NEWER_DTYPES = [torch.uint16, torch.uint32, torch.uint64, torch.float8_e4m3fn, torch.float8_e5m2, torch.bits16]
 
 
 def send(obj, **options):
@@ -45,6 +49,58 @@ def test_payload_preserves_values_dtypes_and_aliasing():
     assert torch.equal(transposed, full.t())
     assert transposed.stride() == base.t().stride()
     assert torch.equal(sliced, full[1:3])
+
+
+@pytest.mark.parametrize("dtype", NEWER_DTYPES, ids=str)
+def test_dtypes_without_a_typed_storage_keep_their_values_and_aliasing(dtype):
+    data = torch.arange(32, dtype=torch.uint8)
+    model = nn.Module()
+    model.register_buffer("packed", data.clone().view(dtype))
+
+    received_model, received_data, alias = send((model, data, data.view(dtype)[1:]))
+
+    assert received_model.packed.dtype == alias.dtype == dtype
+    assert torch.equal(received_model.packed.view(torch.uint8), data)
+    assert alias.data_ptr() == received_data.data_ptr() + dtype.itemsize
+
+
+def test_launch_passes_and_returns_newer_dtypes():
+    data = torch.arange(32, dtype=torch.uint8)
+    for returned in lu.launch(list, 2, [data.view(dtype) for dtype in NEWER_DTYPES]):
+        assert [tensor.dtype for tensor in returned] == NEWER_DTYPES
+        assert all(torch.equal(tensor.view(torch.uint8), data) for tensor in returned)
+
+
+class TokenModel(nn.Embedding):
+    """A bigram model with a permutation of the tokens in a uint16 buffer."""
+
+    def __init__(self):
+        super().__init__(50, 50)
+        self.register_buffer("order", torch.arange(50).flip(0).to(torch.uint16))
+
+    def forward(self, tokens):
+        return super().forward(self.order.long()[tokens.long()])
+
+
+def compute_token_loss(model, batch):
+    return nn.functional.cross_entropy(model(batch[0]), batch[1].long())
+
+
+def train_on_tokens(engine, dtype, path):
+    tokens = torch.arange(257).remainder(50).to(dtype)
+    data = tokens[:-1], tokens[1:]
+    task = lu.Task(TokenModel, data, data, compute_token_loss)
+    lu.train(task, lu.SyncSGD(2), samples=128, batch_size=16, engine=engine, save=path, progress=False)
+    return lu.resume(path, task=task, samples=256, progress=False).model.state_dict()
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("engine", ["processes", "threads", "torchrun"])
+def test_uint16_tokens_train_like_int64_tokens(engine, tmp_path):
+    arguments = engine, torch.uint16, tmp_path / "run.pt"
+    actual = lu.launch(train_on_tokens, 2, *arguments)[0] if engine == "torchrun" else train_on_tokens(*arguments)
+    expected = train_on_tokens("virtual", torch.int64, tmp_path / "expected.pt")
+    torch.testing.assert_close(actual, expected, rtol=0, atol=0)
 
 
 def test_data_moves_to_shared_memory_but_weights_stay_copy_on_write():
