@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -29,6 +30,7 @@ def resolve_optimizer(
     lr: float | None = None,
     samples_per_step: int | None = None,
     total_steps: int | None = None,
+    is_merged: bool = False,
 ) -> Rule:
     """Return the `Rule` that the optimizer arguments of `minilayup.train` describe. It does not refer to the model.
 
@@ -42,6 +44,7 @@ def resolve_optimizer(
         lr: Learning rate of the first parameter group. The other groups keep their ratio to it.
         samples_per_step: Samples between two steps of the scheduler. Defaults to 1.
         total_steps: Length of the run in steps, if known.
+        is_merged: Whether anything but the optimizer changes the weights during training, as gossip does.
 
     Raises:
         ArgumentError: If an argument is invalid, or the optimizer cannot be split by layer.
@@ -58,7 +61,7 @@ def resolve_optimizer(
         blueprints = capture_optimizers(optimizers, model, template)
         for instance in optimizers:
             _check_has_no_hooks(instance)
-        rule = TorchRule.of(blueprints)
+        rule = TorchRule.of([replace(blueprint, is_merged=is_merged) for blueprint in blueprints])
     elif rule is None:
         rule = SGD()
     elif issubclass(_get_class(rule), Optimizer):

@@ -45,6 +45,7 @@ class Entry(NamedTuple):
     Attributes:
         key: Key or index of the value in its container.
         header: The value's type as a position in `TYPES`, or 0 while it is absent, and the value if it is a number.
+            For the whole state, `Slot` keeps a flag in place of that number.
         data: The value if it is a tensor or a constant, such as a string.
         children: The entries of a dict, list or tuple.
     """

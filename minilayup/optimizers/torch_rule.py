@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves
+from torch.utils._pytree import KeyPath, tree_leaves
 
 from ..rules import Rule, match_layout
 from ..runtime.memory import Memory
@@ -21,17 +21,31 @@ from ..runtime.replica import Layer
 from .blueprint import Blueprint, Member
 from .describe import describe
 from .state import Entry, unpack_state
-from .trial import Needs, check_splittable, find_needs
+from .trial import Needs, check_splittable, find_needs, find_weight_copies
+from .weight_copies import shift_copies
 
 
 class Slot(NamedTuple):
-    """The state of one parameter, with its name, the index of its optimizer and the flags of `Needs`."""
+    """The state of one parameter, with its name, the index of its optimizer and the findings of `Needs`."""
 
     entry: Entry
     name: str
     owner: int
     modifies_grad: bool
     replaces_state: bool
+    copies: frozenset[KeyPath]
+
+    def read(self, weights: Tensor) -> dict[str, Any]:
+        """Return the state as the optimizer expects it for the given weights."""
+        state: dict[str, Any] = self.entry.read()
+        return shift_copies(state, self.copies, weights, 1) if self.entry.header[1] else state
+
+    def write(self, state: dict[str, Any], weights: Tensor) -> None:
+        """Store the state, with its copies of ``weights`` as differences."""
+        if self.copies:
+            state = shift_copies(state, self.copies, weights, -1)
+            self.entry.header[1] = 1.0  # Marks the differences, because a checkpoint may have the copies themselves.
+        self.entry.write(state)
 
 
 Update = tuple[Tensor, Tensor, Slot]  # A parameter, its gradient and its state.
@@ -79,7 +93,12 @@ class TorchRule(Rule):
         for tensor, grad, slot in zip(tensors, grads, state):
             if slot is None:
                 continue
-            if slot.entry.is_set and not slot.modifies_grad and not slot.replaces_state:
+            if slot.copies:  # Adding the step keeps a merge that arrives during it.
+                before = tensor.clone()
+                after = before.clone()
+                _step(blueprints[slot.owner], [(after, grad, slot)])
+                tensor.add_(after.sub_(before))
+            elif slot.entry.is_set and not slot.modifies_grad and not slot.replaces_state:
                 by_owner.setdefault(slot.owner, []).append((tensor, grad, slot))
             else:  # This step makes temporary copies, which must not add up to the size of the model.
                 _step(blueprints[slot.owner], [(tensor, grad, slot)])
@@ -125,13 +144,15 @@ class TorchRule(Rule):
         kind = (owner, member.group, member.is_sparse, describe(member.state), None if is_builtin else name)
         key = (kind, tensor.shape, tensor.stride(), tensor.dtype, tensor.device)
         if key not in self._needs:
-            self._needs[key] = find_needs(blueprint, member, tensor)
+            copies = find_weight_copies(blueprint, member, tensor) if blueprint.is_merged and not is_builtin else ()
+            self._needs[key] = find_needs(blueprint, member, tensor)._replace(copies=frozenset(copies))
         needs = self._needs[key]
 
         entry = Entry.allocate(needs.layout, memory)
+        slot = Slot(entry, name, owner, needs.modifies_grad, needs.replaces_state, needs.copies)
         if member.state and memory.fresh:
-            entry.write(unpack_state(member.state, tensor, blueprint.groups[member.group]))
-        return Slot(entry, name, owner, needs.modifies_grad, needs.replaces_state)
+            slot.write(unpack_state(member.state, tensor, blueprint.groups[member.group]), tensor)
+        return slot
 
 
 def _step(blueprint: Blueprint, updates: list[Update]) -> None:
@@ -143,11 +164,11 @@ def _step(blueprint: Blueprint, updates: list[Update]) -> None:
             grad = grad.clone()  # Workers share the result of an all-reduce.
         alias.grad = grad if grad.is_sparse else match_layout(tensor, grad)
         if slot.entry.is_set:
-            optimizer.state[alias] = slot.entry.read()
+            optimizer.state[alias] = slot.read(tensor)
 
     with torch.no_grad():
         optimizer.step()
         for alias, (tensor, _, slot) in zip(aliases, updates):
-            slot.entry.write(optimizer.state[alias])
+            slot.write(optimizer.state[alias], alias)
             if alias.data_ptr() != tensor.data_ptr():  # The optimizer has assigned to `.data`.
                 tensor.copy_(alias)
