@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from ...errors import ArgumentError
+from ...methods import CO2, LAPSGD, DiLoCo, LocalSGD, Method, SlowMo, StreamingDiLoCo
 from ..copying import address, copy_model
 from ..gpu.formats import apply_formats
 from ..plan import Plan
@@ -17,6 +19,7 @@ from ..replica import Replica, non_trainable_tensors
 from ..results.evaluate import Evaluator, find_non_finite_layers
 from ..results.score import device_of, eval_mode
 from ..run import Run
+from .custom_state import is_builtin
 from .group import Group
 from .preflight import load_trial_batch
 from .process_state import preserve_global_state
@@ -38,6 +41,27 @@ class Health(NamedTuple):
 
     defect: str = ""
     doubt: str = ""
+
+
+def merges_weights(method: Method) -> bool:
+    """Return whether a method may change a replica's weights other than through one optimizer state."""
+    if not is_builtin(method) or isinstance(method, (CO2, DiLoCo, LAPSGD, SlowMo, StreamingDiLoCo)):
+        return True
+    return method.replicas > 1 and not method.identical
+
+
+def check_masks(method: Method, initial_magnitudes: dict[str, float]) -> None:
+    """Reject non-finite trainable weights, such as a mask of -inf, if a built-in method would subtract them."""
+    is_safe = not merges_weights(method) or isinstance(method, LocalSGD)  # It only adds the replicas.
+    if not is_builtin(method) or (is_safe and not method.exchange_rule().sends_steps):
+        return
+    for name, magnitude in initial_magnitudes.items():
+        if not math.isfinite(magnitude):
+            raise ArgumentError(
+                f"Parameter '{name}' has values that are not finite, such as a mask of -inf. {method} subtracts "
+                "weights from each other, which would make them NaN. Keep the mask in a buffer and add it in "
+                "forward(), or use SyncSGD, DDP or LocalSGD."
+            )
 
 
 def describe_diverged_weights(run: Run) -> str:
@@ -65,7 +89,8 @@ def check_health(plan: Plan, run: Run, evaluator: Evaluator, initial_counts: Cou
     losses = [evaluator.points[-1].loss, evaluator.get_recent_loss(*evaluator.loss_totals())]
     growths = [_find_grown_weights(plan, replica) for replica in replicas]
     has_grown = any(loss > DOUBTFUL_LOSS_GROWTH * scale for loss in losses) or any(growths)
-    has_defect = bool(count_non_finite_state(run) - initial_counts)
+    has_masks = math.inf in plan.traits.initial_magnitudes.values()  # Any copy of the weights has them too.
+    has_defect = any(value == "nan" or not has_masks for _, value in count_non_finite_state(run) - initial_counts)
 
     # The loss may contain a collective, so all ranks must call it equally often.
     has_defect, has_grown, has_buffers = map(any, zip(*group.all_gather([has_defect, has_grown, bool(buffers)])))
