@@ -63,9 +63,9 @@ def resume(
     """Resume training from a checkpoint, or read its model.
 
     Restores the weights, including frozen ones, and the optimizer state, layer versions, push-sum weights, RNG states,
-    clock and counters. On the virtual clock, the weights are bitwise identical to those of an uninterrupted run that
-    saves at the same sample counts. Ctrl-C or SIGTERM adds a checkpoint, and so changes how asynchronous workers
-    interleave. The trace contains only the events since the checkpoint.
+    clock and counters. The trace contains only the events since the checkpoint. On the virtual clock, resuming from a
+    checkpoint of ``save_every`` with the same arguments gives bitwise the weights of the uninterrupted run. Ctrl-C,
+    SIGTERM or an earlier limit adds a checkpoint, which can change how the workers interleave.
 
     The checkpoint's stopping conditions apply by default. Passing any of ``samples``, ``seconds`` and ``target``
     replaces all three.

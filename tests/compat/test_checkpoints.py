@@ -14,6 +14,7 @@ from tests.compat import make_jobs
 from tests.compat.make_checkpoints import resume_copy
 
 CHECKPOINTS = sorted(path for path in Path(__file__).parent.glob("checkpoints/*/*.pt") if path.stem != "expected")
+FORMAT_3_JOBS = {path.parent for path in Path(__file__).parent.glob("jobs/*/*-stateful.pt")}
 
 
 def test_every_release_has_checkpoints():
@@ -48,3 +49,14 @@ def test_old_checkpoint_of_every_engine_gives_its_model(release, engine):
     folder = Path(__file__).parent / "jobs" / release
     result = lu.resume(folder / f"{engine}.pt", samples=0, task=make_jobs.task())
     torch.testing.assert_close(result.model.state_dict(), torch.load(folder / "expected.pt")[engine])
+
+
+@pytest.mark.parametrize("engine", ["virtual", "threads", "processes", "torchrun"])
+@pytest.mark.parametrize("folder", sorted(FORMAT_3_JOBS), ids=lambda folder: folder.name)
+def test_checkpoint_of_format_3_gives_its_frozen_weights_and_attributes(folder, engine):
+    path = folder / f"{engine}-stateful.pt"
+    expected = torch.load(folder / "expected.pt")
+    model = lu.resume(path, samples=0, task=make_jobs.stateful_task()).model
+    for state_dict in (lu.load_state_dict(path), model.state_dict()):
+        torch.testing.assert_close(state_dict, expected[path.stem])
+    torch.testing.assert_close([model.steps, model.statistics], expected[f"{engine}-attributes"])

@@ -140,15 +140,17 @@ def restore_frozen_weights(model: nn.Module, path: str | Path, state: dict[str, 
                 raise mismatch
             for part, saved in zip(parts, tensors(weight)):
                 part.data = torch.empty_like(part, dtype=saved.dtype).copy_(saved)
-    if isinstance(state.get("model"), dict):
-        _restore_packed_weights(model, path, state)
+    if isinstance(state.get("model"), dict) and _has_other_packed_weights(model, state["model"]["others"]):
+        model.load_state_dict(build_state_dict(path, state))  # Only their module knows where they belong.
 
 
-def _restore_packed_weights(model: nn.Module, path: str | Path, state: dict[str, Any]) -> None:
-    """Restore weights that are neither parameters nor buffers, as in quantized modules. Only a module can load them."""
-    saved = {key: value for key, value in state["model"]["others"].items() if not key.endswith("_extra_state")}
-    if not saved:
-        return
-    current = model.state_dict()
-    if not all(map(_is_equal, tensors(saved), tensors([current.get(key) for key in saved]))):
-        model.load_state_dict(build_state_dict(path, state))
+def _has_other_packed_weights(model: nn.Module, others: dict[str, Any]) -> bool:
+    """Return whether weights differ that are no parameters: those of a quantized module, or a subclass's scales."""
+    has_subclass = any(type(parameter) is not nn.Parameter for parameter in get_frozen_parameters(model))
+    saved = {
+        key: tensors(value)
+        for key, value in others.items()
+        if not key.endswith("_extra_state") and (has_subclass or any(part.is_quantized for part in tensors(value)))
+    }
+    current = model.state_dict() if saved else {}
+    return not all(all(map(_is_equal, parts, tensors(current.get(key)))) for key, parts in saved.items())

@@ -57,7 +57,7 @@ def test_repeated_call_keeps_each_earlier_run_once(path, engine):
 def test_ctrl_c_in_a_repeated_call_keeps_the_finished_run(path):
     def interrupt(point, model):
         if point.samples == 8:
-            signal.getsignal(signal.SIGINT)(signal.SIGINT, None)
+            signal.raise_signal(signal.SIGINT)
 
     train(save=path)
     with warns_about("run.1.pt"), pytest.raises(KeyboardInterrupt):

@@ -210,6 +210,26 @@ class Base(nn.Module):
         return self.head(x @ getattr(self.tied, "b", self.tied).float())
 
 
+class Scaled(nn.Module):
+    """A layer whose state dict has a scale that is neither a parameter nor a buffer, as in bitsandbytes."""
+
+    def __init__(self, weight):
+        super().__init__()
+        self.scale = weight.abs().max()
+        self.weight = Tagged(weight / self.scale, requires_grad=False)
+
+    def forward(self, x):
+        return x @ self.weight * self.scale
+
+    def _save_to_state_dict(self, destination, prefix, keep_vars):
+        super()._save_to_state_dict(destination, prefix, keep_vars)
+        destination[f"{prefix}scale"] = self.scale
+
+    def _load_from_state_dict(self, state_dict, prefix, *arguments):
+        self.scale = state_dict.pop(f"{prefix}scale")
+        super()._load_from_state_dict(state_dict, prefix, *arguments)
+
+
 def quantize(weight):
     return torch.ao.quantization.quantize_dynamic(nn.Sequential(nn.Linear(*weight.shape))).train()
 
@@ -222,6 +242,7 @@ KINDS = {
     "subclass": lambda weight: Tagged(weight, requires_grad=False),
     "wrapper": lambda weight: nn.Parameter(TwoTensor(0 * weight, weight), requires_grad=False),
     "packed": quantize,
+    "scaled": Scaled,
 }
 
 

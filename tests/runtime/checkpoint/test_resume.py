@@ -1,8 +1,10 @@
 """Resuming is bitwise exact on the virtual clock and keeps exact counts on the other engines."""
 
 import os
+import shutil
 import signal
 import subprocess
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -138,6 +140,56 @@ def test_resumed_single_thread_matches_uninterrupted_run(tmp_path):
     lu.train(task, lu.SGD(), samples=400, save=tmp_path / "run", **options)
     resumed = lu.resume(tmp_path / "run", samples=800, progress=False)
     assert torch.equal(uninterrupted.model.theta, resumed.model.theta)
+
+
+def train_in_two_parts(folder, method, engine, interrupt):
+    """Return the weights of an uninterrupted run, and of one that restarts from the file that ``interrupt`` leaves."""
+    torch.manual_seed(0)
+    task = make_task()
+    options = {"samples": 288, "batch_size": 8, "engine": engine, "save_every": 96, "evaluate_every": 32}
+    train = partial(lu.train, task, method, rule=lu.rules.SGD(momentum=0.9), resume=True, progress=False, **options)
+    first = folder / "first.pt"
+    second = folder / "second.pt"
+
+    def on_evaluation(point, model):
+        if point.samples >= 128 and not first.with_suffix(".done").exists():
+            first.with_suffix(".done").touch()
+            if interrupt == "Ctrl-C":
+                signal.raise_signal(signal.SIGINT)
+            else:  # What SIGKILL would leave.
+                shutil.copy(first, second)
+
+    with suppress(KeyboardInterrupt):
+        train(save=first, on_evaluation=on_evaluation)
+    path = first if interrupt == "Ctrl-C" else second
+    assert read(path)["samples"] < 192
+    uninterrupted = train(save=folder / "uninterrupted.pt")
+    return [result.model.state_dict() for result in (uninterrupted, train(save=path))]
+
+
+def is_identical(first, second):
+    return all(map(torch.equal, first.values(), second.values()))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("name", ["average", "hogwild", "pd-asgd"])
+@pytest.mark.parametrize("interrupt", ["SIGKILL", "Ctrl-C"])
+def test_only_an_additional_checkpoint_changes_a_virtual_run(name, interrupt, tmp_path):
+    assert is_identical(*train_in_two_parts(tmp_path, METHODS[name], "virtual", interrupt)) == (interrupt == "SIGKILL")
+
+
+@pytest.mark.slow
+@pytest.mark.ci_cases("SGD-virtual", "SGD-threads", "SyncSGD*")
+@pytest.mark.parametrize("engine", ["virtual", "threads", "processes", "torchrun"])
+@pytest.mark.parametrize("method", [lu.SGD(), lu.SyncSGD(2), lu.DDP(2)], ids=lambda method: type(method).__name__)
+def test_ctrl_c_does_not_change_a_run_of_sgd_or_synchronous_sgd(method, engine, tmp_path):
+    if engine == "threads" and method.threads > 1:
+        pytest.skip("threads draw their dropout masks from one RNG, in any order")
+    arguments = (tmp_path, method, engine, "Ctrl-C")
+    if engine == "torchrun":
+        assert is_identical(*lu.launch(train_in_two_parts, method.workers, *arguments)[0])
+    else:
+        assert is_identical(*train_in_two_parts(*arguments))
 
 
 SAVE_EVERY = 2_000

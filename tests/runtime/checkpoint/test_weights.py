@@ -139,7 +139,8 @@ def test_keys_are_those_of_the_models_own_state_dict(path):
 
     model = mlp()
     model.register_state_dict_post_hook(rename)
-    check(path, train(make_task(model), save=path).model.state_dict())
+    expected = check(path, train(make_task(model), save=path).model.state_dict())
+    torch.testing.assert_close(lu.resume(path, task=make_task(model)).model.state_dict(), expected)
 
 
 @pytest.mark.parametrize("release", ["9e1a84e", "a55ee308"])

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import fault_task
 import pytest
 import rank_run
+import torch
 from common import warns_if
 from ranks import LOOPBACK, TIMEOUT, check_agreement, format_options, free_port, outcome
 from torch.nn.utils import parameters_to_vector
@@ -47,6 +48,7 @@ def test_job_resumes_after_losing_its_leader_and_then_another_rank(path):
     assert sorted(read(path)["ranks"]) == ["1", "2"]
     model = lu.resume(path, samples=0, task=fault_task.task(32)).model
     assert parameters_to_vector(model.parameters())[:200].tolist() == result["head"]
+    torch.testing.assert_close(lu.load_state_dict(path), model.state_dict(), rtol=0, atol=0)
 
     *survivors, _ = outcome(3, "", victim=2, resume=path, **options)
     assert list(check_agreement(survivors)["lost"]) == ["2"]
