@@ -11,12 +11,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils._pytree import KeyPath, tree_leaves
+from torch.utils._pytree import tree_leaves
 
 from ..errors import ArgumentError, number
 from .describe import describe, fingerprint
 from .state import pack_state
-from .weight_copies import find_copies
 
 Options = dict[str, Any]  # The hyperparameters of a parameter group.
 
@@ -55,7 +54,6 @@ class Blueprint:
         attributes: Its instance attributes, without ``state`` and ``param_groups``.
         groups: Hyperparameters of each parameter group.
         members: Its parameters, by name.
-        initial_copies: The paths in a parameter's state that were copies of the weights before training.
         is_merged: Whether anything but this optimizer changes the weights during training, as gossip does.
     """
 
@@ -63,7 +61,6 @@ class Blueprint:
     attributes: dict[str, Any]
     groups: list[Options]
     members: dict[str, Member]
-    initial_copies: frozenset[KeyPath] = frozenset()
     is_merged: bool = False
 
     def __repr__(self) -> str:
@@ -136,7 +133,6 @@ def capture(optimizer: Optimizer, names: Mapping[Tensor, str]) -> Blueprint:
     _check_is_self_contained(optimizer)
     groups = []
     members = {}
-    copies = set()
     for index, group in enumerate(optimizer.param_groups):
         groups.append({**get_options(group), "lr": number(f"param_groups[{index}]['lr']", group.get("lr"), low=0)})
         for parameter in group["params"]:
@@ -155,13 +151,11 @@ def capture(optimizer: Optimizer, names: Mapping[Tensor, str]) -> Blueprint:
                 state=pack_state(optimizer.state.get(parameter, {}), parameter),
                 is_trainable=parameter.requires_grad,
             )
-            if parameter in optimizer.state and (parameter != parameter.flatten()[:1]).any():  # Zeros prove nothing.
-                copies |= find_copies(optimizer.state[parameter], parameter)
 
     # Hooks and a scheduler's wrapper of step() act on the original optimizer, so copies must not call them.
     attributes = {key: value for key, value in get_attributes(optimizer).items() if key != "step"}
     attributes |= {key: {} for key in attributes if key.startswith("_optimizer_") and key.endswith("_hooks")}
-    return Blueprint(type(optimizer), attributes, groups, members, frozenset(copies))
+    return Blueprint(type(optimizer), attributes, groups, members)
 
 
 def _check_is_self_contained(optimizer: Optimizer) -> None:

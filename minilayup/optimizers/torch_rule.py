@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import KeyPath, tree_leaves
+from torch.utils._pytree import KeyPath, tree_leaves, tree_map_with_path
 
 from ..rules import Rule, match_layout
 from ..runtime.memory import Memory
@@ -22,11 +22,14 @@ from .blueprint import Blueprint, Member
 from .describe import describe
 from .state import Entry, unpack_state
 from .trial import Needs, check_splittable, find_needs, find_weight_copies
-from .weight_copies import shift_copies
 
 
 class Slot(NamedTuple):
-    """The state of one parameter, with its name, the index of its optimizer and the findings of `Needs`."""
+    """The state of one parameter, with its name, the index of its optimizer and the findings of `Needs`.
+
+    An optimizer that writes a copy of the weights, such as master weights, to the parameter would undo every merge.
+    The slot therefore stores the *difference* between each copy and the weights, which a merge leaves valid.
+    """
 
     entry: Entry
     name: str
@@ -38,14 +41,20 @@ class Slot(NamedTuple):
     def read(self, weights: Tensor) -> dict[str, Any]:
         """Return the state as the optimizer expects it for the given weights."""
         state: dict[str, Any] = self.entry.read()
-        return shift_copies(state, self.copies, weights, 1) if self.entry.header[1] else state
+        return self._shift_copies(state, weights, 1) if self.entry.header[1] else state
 
     def write(self, state: dict[str, Any], weights: Tensor) -> None:
         """Store the state, with its copies of ``weights`` as differences."""
         if self.copies:
-            state = shift_copies(state, self.copies, weights, -1)
+            state = self._shift_copies(state, weights, -1)
             self.entry.header[1] = 1.0  # Marks the differences, because a checkpoint may have the copies themselves.
         self.entry.write(state)
+
+    def _shift_copies(self, state: dict[str, Any], weights: Tensor, sign: int) -> dict[str, Any]:
+        def shift(path: KeyPath, value: Any) -> Any:
+            return value.add(weights.to(value).reshape(value.shape), alpha=sign) if path in self.copies else value
+
+        return dict(tree_map_with_path(shift, state))
 
 
 Update = tuple[Tensor, Tensor, Slot]  # A parameter, its gradient and its state.
@@ -144,8 +153,10 @@ class TorchRule(Rule):
         kind = (owner, member.group, member.is_sparse, describe(member.state), None if is_builtin else name)
         key = (kind, tensor.shape, tensor.stride(), tensor.dtype, tensor.device)
         if key not in self._needs:
-            copies = find_weight_copies(blueprint, member, tensor) if blueprint.is_merged and not is_builtin else ()
-            self._needs[key] = find_needs(blueprint, member, tensor)._replace(copies=frozenset(copies))
+            needs = find_needs(blueprint, member, tensor)
+            if blueprint.is_merged and not is_builtin:
+                needs = needs._replace(copies=find_weight_copies(blueprint, member, tensor))
+            self._needs[key] = needs
         needs = self._needs[key]
 
         entry = Entry.allocate(needs.layout, memory)

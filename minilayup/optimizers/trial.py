@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.utils._pytree import KeyPath, tree_leaves, tree_map_only
+from torch.utils._pytree import KeyPath, tree_leaves, tree_leaves_with_path, tree_map_only
 
 from ..errors import ArgumentError
 from ..runtime.memory import Memory
@@ -19,13 +19,12 @@ from ..runtime.threads import RNG_LOCK
 from .blueprint import Blueprint, Member, cannot_split, get_attributes, get_options
 from .describe import describe
 from .state import Entry, get_layout, unpack_state
-from .weight_copies import find_copies, is_copy
 
 GRADIENT_SCALES = (1.0, 1e3, 1e-3, 10.0, 0.1, 1.0)  # One per step. The range triggers clipping inside an optimizer.
 TRIAL_SIZE = 8  # Largest size of a dimension in `check_splittable`.
 TRIAL_LR = 0.1  # Large enough that a different update is not lost to rounding.
 NEGLIGIBLE_LR = 1e-8  # Keeps the copies in `find_weight_copies` equal to the weights.
-COPY_TRIAL_STEPS = 6  # Lookahead usually assigns its slow weights in every fifth or sixth step.
+COPY_TOLERANCE = 2 * torch.finfo(torch.bfloat16).eps  # The copy or the parameter may have been rounded.
 
 
 class StepFailed(ArgumentError):
@@ -73,37 +72,50 @@ def find_needs(blueprint: Blueprint, member: Member, like: Tensor) -> Needs:
 
 
 def find_weight_copies(blueprint: Blueprint, member: Member, like: Tensor) -> frozenset[KeyPath]:
-    """Return the paths of the state tensors that equal the weights after negligible steps from random weights.
+    """Return the paths of the state tensors that equal the weights, if a step undoes a change of the weights.
+
+    A copy that most steps ignore is left out. Lookahead's slow weights, for example, follow the weights by themselves.
 
     Raises:
         ArgumentError: If the optimizer restores the weights from its state, but none of its tensors equals them.
     """
     blueprint = blueprint.rescale(max(group["lr"] for group in blueprint.groups), NEGLIGIBLE_LR)
     try:  # A new optimizer's copies still equal the weights, unlike those of one that has been trained.
-        return blueprint.initial_copies | _try_from_random_weights(blueprint, replace(member, state={}), like)
+        return _try_merge(blueprint, replace(member, state={}), like)
     except StepFailed:  # The optimizer needs the state that its constructor has created.
-        return blueprint.initial_copies | _try_from_random_weights(blueprint, member, like)
+        return _try_merge(blueprint, member, like)
 
 
-def _try_from_random_weights(blueprint: Blueprint, member: Member, like: Tensor) -> set[KeyPath]:
-    copies = set()
+def _try_merge(blueprint: Blueprint, member: Member, like: Tensor) -> frozenset[KeyPath]:
+    """Take a step from random weights, negate them as a merge might, and take another step."""
     with _isolated(like.device):
         weights = torch.empty_like(like).uniform_(100, 200)  # Far above a step, even if the optimizer ignores its rate.
         parameter = weights.clone().requires_grad_()
         optimizer = _create_optimizer(blueprint, {member: parameter})
-        for _ in range(COPY_TRIAL_STEPS):
-            previous = parameter.clone()
-            parameter.copy_(weights.neg_())  # This stands for a merge.
-            parameter.grad = _draw_gradient(member, parameter, 1.0)
-            _step(optimizer)
-            state = optimizer.state[parameter]
-            copies |= find_copies(state, weights) | find_copies(state, parameter)
-    if like.numel() and not copies and is_copy(previous, parameter):
-        raise ArgumentError(
-            f"optimizer={blueprint.cls.__name__} overwrites the weights from its state, which would undo the updates "
-            "of the other workers. Store its copy of the weights as one unscaled tensor, or use SyncSGD or DDP."
-        )
-    return copies
+        parameter.grad = _draw_gradient(member, parameter, 1.0)
+        _step(optimizer)
+        state = tree_leaves_with_path(optimizer.state[parameter])
+        copies = frozenset(path for path, value in state if _is_copy(value, parameter))
+
+        unmerged = parameter.clone()
+        parameter.data = -weights  # Not in place, because the parameter may now alias the copy.
+        parameter.grad = _draw_gradient(member, parameter, 1.0)
+        _step(optimizer)
+        if _is_copy(parameter, -weights):
+            return frozenset()
+        if not copies and _is_copy(parameter, unmerged):
+            raise ArgumentError(
+                f"optimizer={blueprint.cls.__name__} overwrites the weights from its state, which would undo the other "
+                "workers' updates. Store its copy of the weights as one unscaled tensor, or use SyncSGD or DDP."
+            )
+        return copies
+
+
+def _is_copy(value: Any, weights: Tensor) -> bool:
+    """Return whether a value has the same elements as ``weights`` up to rounding, in any shape, dtype and device."""
+    if not isinstance(value, Tensor) or value.is_sparse or value.numel() != weights.numel():
+        return False
+    return torch.allclose(value.to(weights).flatten(), weights.flatten(), rtol=COPY_TOLERANCE, atol=0)
 
 
 def check_splittable(blueprint: Blueprint) -> None:

@@ -23,6 +23,14 @@ class MasterSGD(Base):
         weight.copy_(master.sub_(weight.grad.float(), alpha=lr))
 
 
+class AliasedMasterSGD(Base):
+    """The same, but a float32 parameter shares the memory of its master weights."""
+
+    def update(self, weight, state, lr):
+        master = state.setdefault("master", weight.data.float())
+        weight.data = master.sub_(weight.grad.float(), alpha=lr).to(weight.dtype)
+
+
 class FlatMasterSGD(Base):
     """The same with flat float64 master weights, which the constructor creates in a nested container."""
 
@@ -47,30 +55,21 @@ class ScaledMasterSGD(Base):
 class Lookahead(Base):
     """Lookahead (Zhang et al. 2019) around SGD."""
 
-    period = 5
-
     def update(self, weight, state, lr):
         if not state:
             state.update(slow=weight.clone(), step=0)
         weight.sub_(weight.grad, alpha=lr)
         state["step"] += 1
-        if state["step"] % self.period == 0:
+        if state["step"] % 5 == 0:
             weight.copy_(state["slow"].lerp_(weight, 0.5))
 
 
-class EagerLookahead(Lookahead):
-    """Lookahead with slow weights from the constructor, which it does not use during a trial."""
-
-    period = 8
-
-    def __init__(self, params, lr=0.1):
-        super().__init__(params, lr)
-        for weight in self.param_groups[0]["params"]:
-            self.state[weight].update(slow=weight.detach().clone(), step=0)
+class AnchoredSGD(Base):
+    """SGD with weight decay toward the initial weights, which must stay as they are."""
 
     def update(self, weight, state, lr):
-        assert state
-        super().update(weight, state, lr)
+        anchor = state.setdefault("anchor", weight.clone())
+        weight.sub_(weight.grad + 0.1 * (weight - anchor), alpha=lr)
 
 
 class ScheduleFreeSGD(Base):
@@ -102,4 +101,5 @@ class ClampedSGD(Base):
         weight.sub_(momentum, alpha=lr).clamp_(0, 1)
 
 
-WITH_COPIES = [MasterSGD, FlatMasterSGD, Lookahead, EagerLookahead, ScheduleFreeSGD]
+OVERWRITING = [MasterSGD, AliasedMasterSGD, FlatMasterSGD, ScheduleFreeSGD]
+NOT_OVERWRITING = [Lookahead, AnchoredSGD, Lion, ClampedSGD]

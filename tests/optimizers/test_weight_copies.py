@@ -9,16 +9,8 @@ from torch import nn
 import minilayup as lu
 from minilayup.optimizers import resolve_optimizer
 
-from .common import assert_same_weights, draw_gradients, make_model, make_replica, train_plain, train_with_rule
-from .copying_optimizers import (
-    WITH_COPIES,
-    ClampedSGD,
-    FlatMasterSGD,
-    Lion,
-    MasterSGD,
-    ScaledMasterSGD,
-    ScheduleFreeSGD,
-)
+from .common import assert_same_weights, draw_gradients, make_model, make_replica, train_plain
+from .copying_optimizers import NOT_OVERWRITING, OVERWRITING, MasterSGD, ScaledMasterSGD, ScheduleFreeSGD
 
 
 def step(rule, replica, index):
@@ -32,9 +24,8 @@ def merge(model):
             parameter.data.add_(1)
 
 
-@pytest.mark.parametrize(
-    ("cls", "trained_steps"), [*((cls, 0) for cls in WITH_COPIES), (FlatMasterSGD, 3), (ScheduleFreeSGD, 3)]
-)
+@pytest.mark.parametrize("trained_steps", [0, 3])
+@pytest.mark.parametrize("cls", OVERWRITING)
 def test_merges_shift_the_whole_trajectory(cls, trained_steps):
     expected = make_model()
     optimizer = cls(expected.parameters())
@@ -79,11 +70,18 @@ def test_master_weights_keep_steps_that_bfloat16_would_round_away():
     assert replica.module.weight.item() == 1 + 1 - 256 * 2**-10
 
 
-@pytest.mark.parametrize("cls", [Lion, ClampedSGD, torch.optim.ASGD, torch.optim.AdamW])
-def test_optimizer_without_a_copy_matches_torch_bitwise(cls):
-    model = make_model()
-    actual = train_with_rule(model, resolve_optimizer(model, optimizer=cls, is_merged=True))
-    assert_same_weights(actual, train_plain(model, cls(model.parameters())))
+@pytest.mark.parametrize("cls", [*NOT_OVERWRITING, torch.optim.ASGD, torch.optim.AdamW])
+def test_other_optimizers_match_torch_bitwise_between_merges(cls):
+    expected = make_model()
+    rule = resolve_optimizer(expected, optimizer=cls, is_merged=True)
+    replica, _ = make_replica(expected, rule)
+    optimizer = cls(expected.parameters())
+    for index in range(12):
+        step(rule, replica, index)
+        train_plain(expected, optimizer, [index])
+        merge(replica.module)
+        merge(expected)
+    assert_same_weights(replica.module, expected)
 
 
 def test_checkpoint_with_the_copies_themselves_resumes():
