@@ -58,9 +58,10 @@ def describe_model(
                 others[key] = deepcopy(sanitize(value, key, set()))
             elif name in frozen and has_same_values(value, run.model.get_parameter(name)):
                 stored[name] = frozen[name]
+            elif name in views and _is_equal(views[name], value):
+                stored[name] = views[name]
             else:
-                values = sanitize(value.detach().to("cpu", copy=True), key, set())
-                stored[name] = views[name] if name in views and _is_equal(views[name], values) else values
+                stored[name] = sanitize(value.detach().to("cpu", copy=True), key, set())
         metadata = sanitize(dict(getattr(state_dict, "_metadata", {})), "_metadata", set())
     except Exception as error:  # A model's state_dict() can fail in any way, and training can resume without it.
         return f"{type(error).__name__}: {error}"

@@ -77,6 +77,21 @@ def test_ranks_resume_with_the_frozen_weights_of_the_first_leader(path):
     assert set(path.parent.iterdir()) == {path, find_frozen_file(path)}
 
 
+def report_error_on_ranks(path):
+    with pytest.raises(DataError) as error:
+        train_on_ranks(path, 1, 96)
+    return str(error.value)
+
+
+@pytest.mark.slow
+def test_all_ranks_learn_that_one_lacks_the_frozen_weights(path):
+    lu.launch(train_on_ranks, 2, path, 1, 48)
+    find_frozen_file(path).unlink()
+    first, second = lu.launch(report_error_on_ranks, 2, path)
+    assert "'0.weight' differs" in second
+    assert f"Rank 1 cannot start: {second}" in first
+
+
 def test_file_is_hashed_and_written_once_and_shared_between_runs(path):
     with patch.object(plan, "hash_tensors", wraps=plan.hash_tensors) as hashing:
         with patch.object(zipfile, "ZipFile", wraps=zipfile.ZipFile) as opening:
