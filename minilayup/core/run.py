@@ -11,6 +11,7 @@ import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -19,8 +20,9 @@ from torch import Tensor, nn
 from . import gossip, gpu
 from .all_reduce import AllReduce
 from .batches import to_device
-from .hooks import Grads
+from .hooks import Grads, copy_hooks
 from .replica import Layer, Replica, create_layers
+from .state import State
 from .threads import Queue, ThreadFunction, ThreadGroup
 from .view import LayerCallback, Loss, View
 
@@ -43,17 +45,14 @@ def train(
     After an error in any thread, or Ctrl-C, all threads exit before the exception is raised here. If a thread is stuck,
     a warning shows the exception, and Ctrl-C then ends the wait.
 
-    Six things may differ from what you expect of a training loop:
+    Three things may differ from what you expect of a training loop:
 
     * Training runs on ``devices``, which is the CPU by default, even if the model is on a GPU.
-    * Hooks from ``parameter.register_hook`` are not copied, so they do not run.
-    * The result lacks the forward pass's changes to plain attributes, such as a step counter. Use a buffer.
-    * Threads share PyTorch's RNG, so activation checkpointing may recompute another dropout mask.
     * The model's mode is kept. Call ``model.train()`` first if you override it or use ``from_pretrained``.
     * A ``torch.autocast`` around this call does not reach the threads. Put it inside ``loss``.
 
     Args:
-        model: The initial model, which is not modified. Its forward pass may change its tensors only in place.
+        model: The initial model, which is not modified. Its forward pass may change its parameters only in place.
         loss: Function ``(module, batch)`` that returns a scalar tensor.
         batches: The batches for all workers together, such as a list or a ``DataLoader``. Each is used once.
         method: A function such as `layup`. Set its options with ``functools.partial(layup, probability=0.5)``.
@@ -128,7 +127,7 @@ class Run:
 
     def replica(self, worker: int = 0) -> Replica:
         """Copy the initial weights to a worker's device. Call this in worker order, before the threads start."""
-        module = copy.deepcopy(self.model).to(self.device(worker))
+        module = copy_hooks(self.model, copy.deepcopy(self.model).to(self.device(worker)))
         replica = Replica(module, worker, create_layers(module))
         if self.momentum:
             for layer in replica.layers:
@@ -141,18 +140,24 @@ class Run:
         check_argument("update", update, update in ("layer", "block"), "'layer' or 'block'")
         check_argument("weights", weights, weights in ("live", "stashed"), "'live' or 'stashed'")
         device = self.device(replica.worker)
-        if not gpu.is_gpu(device):
-            return View(replica, self.loss, on_layer, update, weights)
-        return gpu.GPUView(gpu.create_stream(device), self._side_streams, replica, self.loss, on_layer, update, weights)
+        kind = partial(gpu.GPUView, gpu.create_stream(device), self._side_streams) if gpu.is_gpu(device) else View
+        view = kind(replica, self.loss, on_layer, update, weights)
+        view.pass_lock = self.threads.lock  # A thread releases this lock while it waits for another one.
+        return view
 
     def queue(self, producers: int = 1) -> Queue[Any]:
         """Create a queue between threads, which ends once each of its ``producers`` has closed it."""
         return Queue(self.threads, producers)
 
     def average(self) -> nn.Module:
-        """Return a new model with the mean of the replicas' weights and buffers, such as BatchNorm statistics."""
+        """Return a new model with the mean weights and BatchNorm statistics, and all other state from worker 0."""
         modules = [replica.module for replica in self.replicas]
         averaged = copy.deepcopy(modules[0])
+        if states := self.replicas[0].states:
+            State(averaged).take(states[min(states)])
+        for module in averaged.modules():
+            for name, buffer in module.named_buffers(recurse=False):
+                setattr(module, name, buffer.detach().clone())
         for mean, *tensors in zip(*map(_list_averaged_tensors, [averaged, *modules])):
             mean.copy_(torch.stack(to_device(tensors, mean.device)).mean(dim=0))
         return averaged
@@ -245,7 +250,8 @@ class Run:
 
 def _list_averaged_tensors(module: nn.Module) -> list[Tensor]:
     parameters = [parameter.detach() for parameter in module.parameters() if parameter.requires_grad]
-    return parameters + [buffer for buffer in module.buffers() if buffer.is_floating_point()]
+    norms: Any = [norm for norm in module.modules() if getattr(norm, "track_running_stats", False)]
+    return parameters + [tensor for norm in norms for tensor in (norm.running_mean, norm.running_var)]
 
 
 # Checks
@@ -258,8 +264,11 @@ def check_argument(name: str, value: object, is_valid: bool, expected: str) -> N
 
 
 def _check_fields(run: Run) -> None:
-    is_trainable = isinstance(run.model, nn.Module) and any(p.requires_grad for p in run.model.parameters())
-    check_argument("model", run.model, is_trainable, "an nn.Module instance with trainable parameters")
+    parameters = run.model.parameters() if isinstance(run.model, nn.Module) else ()
+    addresses = [parameter.data_ptr() for parameter in parameters if parameter.requires_grad and parameter.numel()]
+    check_argument("model", run.model, bool(addresses), "an nn.Module instance with trainable parameters")
+    is_untied = len(set(addresses)) == len(addresses)
+    check_argument("model", run.model, is_untied, "one that ties weights as a.weight = b.weight, not through .data")
     is_loss = callable(run.loss) and not str(getattr(run.loss, "__module__", "")).startswith("torch.nn")
     check_argument("loss", run.loss, is_loss, "a function (module, batch) that calls the module and returns the loss")
     check_argument("batches", run.data, isinstance(run.data, Iterable), "an iterable, such as a list or a DataLoader")

@@ -108,7 +108,8 @@ class ThreadGroup:
         """Start the threads. They wait for the lock, so either all of them call their functions or none does."""
         with self.lock:
             try:
-                for thread in threads:
+                for index, thread in enumerate(threads):
+                    thread.name = str(index)
                     thread.start()
                 self._alive = len(threads)
             except BaseException:

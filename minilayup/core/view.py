@@ -8,18 +8,22 @@ as ``Tensor.view`` returns a new tensor on the same memory.
 from __future__ import annotations
 
 import copy
-import warnings
+import threading
 import weakref
 from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 from torch import Tensor, nn
 
-from .hooks import GradientHooks, Grads
+from .hooks import GradientHooks, Grads, copy_hooks, is_checkpointed
 from .replica import Layer, Replica
+from .state import State
 
 Loss = Callable[[nn.Module, Any], Tensor]
 LayerCallback = Callable[["View", Layer, Grads], None]
+_STATES_LOCK = threading.Lock()
 
 
 class View:
@@ -37,7 +41,11 @@ class View:
     Attributes:
         module: The view's copy of the model.
         leaves: The trainable parameters of ``module``, grouped by layer. They are the leaves of the autograd graph.
+        pass_lock: Lock for the passes of a model with activation checkpointing, which rewinds the RNG of all threads.
     """
+
+    pass_lock: Any = nullcontext()
+    _state: State | None = None
 
     def __init__(
         self, replica: Replica, loss: Loss, on_layer: LayerCallback, update: str = "layer", weights: str = "live"
@@ -56,24 +64,35 @@ class View:
         self.module = self._copy_module(replacements)
         self._hooks = self._register_hooks(update)
 
-        self._locations = []  # Where each tensor must stay. For a trainable one, that includes its memory address.
+        self._locations = []  # Where each parameter must stay. For a trainable one, that includes its memory address.
         for module in self.module.modules():
-            for name, tensor in (*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)):
+            for name, tensor in module.named_parameters(recurse=False):
                 self._locations.append((module, name, tensor, tensor.data_ptr() if tensor.requires_grad else None))
             if isinstance(module, nn.RNNBase):  # With cuDNN, this method would move the weights out of the replica.
-                module.flatten_parameters = _noop  # type: ignore[method-assign]
+                module.flatten_parameters = partial(bool)  # type: ignore[assignment]  # Does nothing.
 
     def forward(self, batch: Any) -> Tensor:
         """Run the forward pass of a batch, and return the loss to pass to `backward`."""
         self._hooks.rewind()
         self._copy_to_stash()
-        loss = self._loss(self.module, batch)
+        is_first = self._state is None
+        state = self._state = self._state or State(self.module)
+        thread = threading.current_thread().name
+        with _STATES_LOCK:  # In PD-ASGD, a thread takes its state from its previous view, unless another has that now.
+            if (latest := self.replica.states.get(thread, state)) is not state:
+                state.take(latest)
+            self.replica.states = {k: s for k, s in self.replica.states.items() if s is not state} | {thread: state}
+        with self.pass_lock:
+            loss = self._loss(self.module, batch)
+        if is_first and not is_checkpointed(loss):
+            self.pass_lock = nullcontext()  # From now on, the passes overlap with those of other views.
         self._check_locations()
         return loss
 
     def backward(self, loss: Tensor) -> None:
         """Run the backward pass, and call ``on_layer`` for each layer that has gradients."""
-        loss.backward()
+        with self.pass_lock:
+            loss.backward()
         self._hooks.finish()
 
     def _create_leaves(self) -> list[list[nn.Parameter]]:
@@ -87,7 +106,7 @@ class View:
 
     def _copy_module(self, replacements: dict[int, Tensor]) -> nn.Module:
         """Copy the replica's module. A tensor whose ``id`` is in ``replacements`` is replaced instead of copied."""
-        return copy.deepcopy(self.replica.module, memo=replacements)
+        return copy_hooks(self.replica.module, copy.deepcopy(self.replica.module, memo=replacements))
 
     def _register_hooks(self, update: str) -> GradientHooks:
         view = weakref.proxy(self)  # A reference cycle would keep the replica alive.
@@ -102,17 +121,10 @@ class View:
         self._on_layer(self, self.layers[index], grads)
 
     def _check_locations(self) -> None:
-        """Check that the forward pass has left the module's tensors in the replica, where the updates go."""
+        """Check that the forward pass has left the module's parameters in the replica, where the updates go."""
         for module, name, tensor, address in self._locations:
             if getattr(module, name) is not tensor or (address and tensor.data_ptr() != address):
-                message = (
+                raise RuntimeError(
                     f"The forward pass moved {type(module).__name__}.{name} out of the replica's memory, so its new "
                     "values are lost. Change it in place, with .data.copy_(), instead of assigning to it."
                 )
-                if address:
-                    raise RuntimeError(message)
-                warnings.warn(message, stacklevel=1)  # Only a warning, because a buffer may be just a cache.
-
-
-def _noop() -> None:
-    """Do nothing. Unlike a lambda, this function can be saved with a module."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import nullcontext
-from operator import methodcaller
 from typing import Any, cast
 
 from torch import Tensor, nn
@@ -217,7 +216,7 @@ class View(core.View):
     def accumulate(self, loss: Any) -> None:
         """Run the backward pass of a micro-batch other than the last, accumulating gradients without an update."""
         self._hooks.accumulating = True
-        self._backpropagate(loss, methodcaller("backward"))
+        self._backpropagate(loss, is_last=False)
         self._hooks.accumulating = False
         self._hooks.rewind()
 
@@ -232,10 +231,10 @@ class View(core.View):
             loss: Result of `forward`, or any object with a ``backward()`` method, which must then apply
                 ``transform.scale`` itself.
         """
-        self._backpropagate(loss, super().backward)
+        self._backpropagate(loss, is_last=True)
         self._finish_batch()
 
-    def _backpropagate(self, loss: Any, backward: Callable[[Any], None]) -> None:
+    def _backpropagate(self, loss: Any, is_last: bool) -> None:
         self.observer.on_pass_start(self, "backward")
         if isinstance(loss, Tensor):
             loss = self.transform.scale_loss(loss)
@@ -243,7 +242,9 @@ class View(core.View):
         self._in_backward = True
         try:
             with self.pass_lock:
-                backward(loss)
+                loss.backward()
+                if is_last:
+                    self._hooks.finish()
         finally:
             self._in_backward = False
         self.observer.on_pass_end(self, "backward")

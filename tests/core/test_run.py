@@ -237,3 +237,10 @@ def test_divergence_gets_a_warning(method, workers):
     with pytest.warns(UserWarning, match="not finite") as warned:
         core.train(make_model(), loss, make_batches(), method, workers=workers, lr=1e30)
     assert [warning.filename for warning in warned] == [__file__]
+
+
+def test_weights_that_are_tied_through_data_are_refused():
+    model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 3))
+    model[1].weight.data = model[0].weight.data.T
+    with pytest.raises(ValueError, match=r"a\.weight = b\.weight"):
+        core.train(model, loss, make_batches(), core.layup)

@@ -109,12 +109,11 @@ def test_parameter_that_moves_in_any_batch_is_an_error(move, method, workers):
         core.train(make_model(), moving_loss, make_batches(), method, workers=workers)
 
 
-def test_replaced_buffer_gets_a_warning():
+def test_replaced_buffer_matches_plain_sgd():
     model = make_model()
     model.register_buffer("count", torch.zeros(()))
     model.register_forward_hook(lambda module, *_: setattr(module, "count", module.count + 1))
-    with pytest.warns(UserWarning, match=r"moved Sequential\.count"):
-        core.train(model, loss, make_batches(2), core.layup)
+    assert assert_matches_plain_sgd(model, loss, make_batches(2)).count == 2
 
 
 def test_changes_in_place_match_plain_sgd():
