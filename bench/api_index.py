@@ -46,7 +46,7 @@ MODULES = {
 # Each name belongs to the section that lists it, or else to the one that lists its module.
 SECTIONS = {
     "Read and modify a method": "core",
-    "Train": "lu.Task lu.train lu.resume lu.Result lu.Point lu.gpus",
+    "Train": "lu.Task lu.train lu.resume lu.load_state_dict lu.Result lu.Point lu.gpus",
     "Keep your training loop": "lu.layerwise lu.layup lu.launch",
     "Choose a method": " ".join(f"lu.{name}" for name in import_module("minilayup.methods").__all__),
     "Choose an engine and its conditions": "lu.Threads lu.Processes lu.Torchrun lu.Virtual lu.Link lu.MovingStraggler",

@@ -125,7 +125,8 @@ def test_warm_up_after_a_checkpoint_does_not_change_the_run(has_state, tmp_path)
             return nn.functional.cross_entropy(logits, batch[1])
 
         task = lu.Task(Distilled, small_task().train, small_task().test, loss)
-        return lu.train(task, lu.SGD(), lr=0.5, devices=[device], save=tmp_path / "run.pt", save_every=16, **OPTIONS)
+        path = tmp_path / f"{device}.pt"
+        return lu.train(task, lu.SGD(), lr=0.5, devices=[device], save=path, save_every=16, **OPTIONS)
 
     torch.testing.assert_close(flatten_state(train(ONE_GPU[0])), flatten_state(train("cpu")), rtol=0, atol=1e-5)
 

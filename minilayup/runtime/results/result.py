@@ -299,6 +299,9 @@ class Result:
     def save(self, path: str | Path) -> Path:
         """Write a checkpoint from which `minilayup.resume` can continue training with a larger budget.
 
+        As with ``save=``, an existing ``run.pt`` that this run does not continue is kept as ``run.1.pt``, and frozen
+        weights are written to a shared file in the same folder.
+
         Returns:
             The file that was written. A doubtful state, as after a loss explosion, does not replace an existing
             ``run.pt``. It is written to ``run.doubtful.pt``, with a warning.
