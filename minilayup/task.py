@@ -18,7 +18,7 @@ from .data.loaders import list_batches
 from .data.sampler import Stream, shards
 from .data.samples import Rows, is_tensor_data
 from .errors import ArgumentError, number, warn
-from .runtime.copying import copy_model, keep_on_gpu
+from .runtime.copying import check_untied, copy_model, keep_on_gpu
 from .runtime.modes import call_train, enter_training_mode
 
 TENSOR_WARNING = (
@@ -170,6 +170,8 @@ class ModelMaker:
         module = self.source if is_template else self.source()
         if not isinstance(module, nn.Module):
             raise ArgumentError(f"model() must return an nn.Module, not {type(module).__name__}.")
+
+        check_untied(module)
 
         # A model may cache activations in attributes, and deepcopy fails on tensors that are part of a graph.
         detached = {}

@@ -86,7 +86,7 @@ def train(
     slow: Slow | None = None,
     link: Links | None = None,
     trace: bool = True,
-    evaluate_every: int | None = None,
+    evaluate_every: int | list[int] | None = None,
     micro_batches: int = 1,
     layers: str | list[str] = "module",
     autocast: str | None = None,
@@ -137,7 +137,9 @@ def train(
             ``{worker: Link}`` for some of them. By default, messages arrive instantly.
         trace: Whether to record events and staleness.
         evaluate_every: Training samples between evaluations. Default: a tenth of the run if it is limited by
-            ``epochs`` or ``samples`` and not by ``seconds``, otherwise half an epoch; at least one batch.
+            ``epochs`` or ``samples`` and not by ``seconds``, otherwise half an epoch; at least one batch. With
+            ``target``, the default also evaluates after a half, a quarter, and so on, of the first interval. A list
+            gives the first sample counts, after which evaluations follow at multiples of the last.
         micro_batches: Number of equal parts to split each batch into. Their gradients accumulate into one update.
         layers: How to group parameters into layers, the units that are updated and sent: "module", "parameter",
             "block" (for example, one layer per GPT block), or a list of the names of the blocks.

@@ -34,7 +34,7 @@ class Method(ABC):
     identical = False
     common_memory = False
     needs_processes = False
-    _broadcasts_buffers = False  # Whether the averaged model has the buffers of worker 0 instead of their mean.
+    _broadcasts_buffers = False  # Whether the averaged model has even the BatchNorm statistics of worker 0.
 
     @property
     def whole_model_update(self) -> bool:

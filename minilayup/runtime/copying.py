@@ -12,13 +12,16 @@ import inspect
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import pairwise
 from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from ..core.gpu import is_gpu
+from ..errors import ArgumentError
 
 _LAZY_CLONE_LOCK = threading.Lock()  # The first lazy clone modifies its source's storage object.
 
@@ -29,7 +32,7 @@ def lazy_clone(tensor: Tensor) -> Tensor:
     The first write to either tensor is not thread-safe, so never use this on weights that several threads update.
     """
     tensor = tensor.detach()
-    if tensor.layout != torch.strided or tensor.device.type == "mps":
+    if tensor.layout != torch.strided or tensor.is_quantized or tensor.device.type == "mps":
         return tensor.clone()
     storage = tensor.untyped_storage()
     # A storage is not resizable if NumPy or a memory-mapped file refers to its address.
@@ -131,18 +134,42 @@ def copy_model(
         copied = memo[id(parameter)]
         if parameter.requires_grad and copied is not parameter:
             for hook in (parameter._backward_hooks or {}).values():
-                copied.register_hook(_rebind(hook, memo))
+                copied.register_hook(rebind(hook, memo))
             for hook in (parameter._post_accumulate_grad_hooks or {}).values():
-                copied.register_post_accumulate_grad_hook(_rebind(hook, memo))
+                copied.register_post_accumulate_grad_hook(rebind(hook, memo))
     for module in model.modules():
         if id(module) in memo:
             for hooks in (memo[id(module)]._forward_pre_hooks, memo[id(module)]._forward_hooks):
                 # Only direct references: an object that collects features must stay the one that the loss reads.
-                hooks.update({key: _rebind(hook, memo, depth=1) for key, hook in hooks.items()})
+                hooks.update({key: rebind(hook, memo, depth=1) for key, hook in hooks.items()})
         if module._compiled_call_impl is not None:
             compiler = inspect.getclosurevars(module._compiled_call_impl).nonlocals.get("self", torch.compile)
             memo[id(module)].forward = CompiledForward(memo[id(module)], compiler)
     return result
+
+
+def check_untied(model: nn.Module) -> None:
+    """Raise `ArgumentError` if two trainable parameters share memory, which copies of the model would not."""
+    trainable = [(name, p) for name, p in model.named_parameters() if p.requires_grad and not is_lazy(p) and p.numel()]
+    # Of a tensor with gaps, only the first element is certain to be in the range.
+    ranges = sorted(
+        (str(p.device), address(p), p.nbytes if is_dense(p) else 1, name)
+        for name, p in trainable
+        if p.layout == torch.strided and not p.is_meta and not hasattr(p, "__tensor_flatten__")
+    )
+    for (device, start, size, first), (next_device, next_start, _, second) in pairwise(ranges):
+        if device == next_device and next_start < start + size:
+            raise ArgumentError(
+                f"The parameters '{first}' and '{second}' share memory, but each layer of a replica has its own, so "
+                "they would be trained separately. Tie the parameter itself, as in decoder.weight = encoder.weight, "
+                "or compute one from the other in forward(). To start with equal values only, use .clone()."
+            )
+
+
+def is_dense(tensor: Tensor) -> bool:
+    """Return whether a tensor fills its storage without gaps or overlaps, as channels-last weights do."""
+    outermost_first = sorted(range(tensor.dim()), key=tensor.stride, reverse=True)
+    return tensor.detach().permute(outermost_first).is_contiguous()
 
 
 def alias_on(device: torch.device) -> Callable[[Tensor], Tensor]:
@@ -153,7 +180,7 @@ def alias_on(device: torch.device) -> Callable[[Tensor], Tensor]:
     return lambda parameter: parameter.detach().to(device)
 
 
-def _rebind(value: Any, memo: dict[int, Any], depth: int = 4) -> Any:
+def rebind(value: Any, memo: dict[int, Any], depth: int = 4) -> Any:
     """Return a hook that refers to the copied parameters and modules, as in ``lambda grad, p=p: grad + 0.01 * p``.
 
     References are followed for ``depth`` steps. Objects that do not lead to the model, such as a log, stay shared.
@@ -164,42 +191,42 @@ def _rebind(value: Any, memo: dict[int, Any], depth: int = 4) -> Any:
         return value
     has_changed = False
 
-    def rebind(item: Any) -> Any:
+    def visit(item: Any) -> Any:
         nonlocal has_changed
-        rebound = _rebind(item, memo, depth - 1)
+        rebound = rebind(item, memo, depth - 1)
         has_changed |= rebound is not item
         return rebound
 
-    def rebind_dict(items: dict[Any, Any]) -> dict[Any, Any]:
-        return {rebind(key): rebind(item) for key, item in list(items.items())}
+    def visit_dict(items: dict[Any, Any]) -> dict[Any, Any]:
+        return {visit(key): visit(item) for key, item in list(items.items())}
 
-    def rebind_cell(cell: CellType) -> CellType:
+    def visit_cell(cell: CellType) -> CellType:
         try:
             contents = cell.cell_contents
         except ValueError:  # The variable has no value yet.
             return cell
-        return cell if (rebound := rebind(contents)) is contents else CellType(rebound)
+        return cell if (rebound := visit(contents)) is contents else CellType(rebound)
 
     result = value
     if isinstance(value, MethodType):
-        result = MethodType(value.__func__, rebind(value.__self__))
+        result = MethodType(value.__func__, visit(value.__self__))
     elif isinstance(value, partial):
-        result = partial(rebind(value.func), *map(rebind, value.args), **rebind_dict(value.keywords))
+        result = partial(visit(value.func), *map(visit, value.args), **visit_dict(value.keywords))
     elif isinstance(value, FunctionType):
-        defaults = tuple(map(rebind, value.__defaults__ or ()))
-        closure = tuple(map(rebind_cell, value.__closure__ or ()))
+        defaults = tuple(map(visit, value.__defaults__ or ()))
+        closure = tuple(map(visit_cell, value.__closure__ or ()))
         result = FunctionType(value.__code__, value.__globals__, value.__name__, defaults, closure)
-        result.__kwdefaults__ = rebind_dict(value.__kwdefaults__ or {})
+        result.__kwdefaults__ = visit_dict(value.__kwdefaults__ or {})
     elif type(value) in (list, tuple):
-        result = type(value)(map(rebind, value))
+        result = type(value)(map(visit, value))
     elif isinstance(value, dict):
-        items = rebind_dict(value)
+        items = visit_dict(value)
         if has_changed:
             result = copy.copy(value)
             result.clear()
             result.update(items)
     else:
-        attributes = rebind_dict(getattr(value, "__dict__", {}))
+        attributes = visit_dict(getattr(value, "__dict__", {}))
         if has_changed:
             result = copy.copy(value)
             vars(result).update(attributes)

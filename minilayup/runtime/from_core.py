@@ -206,7 +206,8 @@ class _CoreRun:
             )
         vars(self)[name] = value
 
-    average = core.Run.average
+    def average(self) -> nn.Module:
+        return self._run.model_states.apply_to(core.Run.average(self))  # type: ignore[arg-type]
 
     @property
     def lr(self) -> float:

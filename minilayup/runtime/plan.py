@@ -20,13 +20,6 @@ from .stragglers import MovingStraggler
 from .traits import Traits
 
 
-class _SampleCounts(list[int]):
-    """A list for `Plan.every`. As with an interval, ``samples // every`` is the number of evaluations due so far."""
-
-    def __rfloordiv__(self, samples: int) -> int:
-        return sum(count <= samples for count in self[:-1]) + samples // self[-1]
-
-
 @dataclass(frozen=True)
 class Plan:
     """The complete configuration of a run. Worker processes receive a copy, and each builds the same run from it.
@@ -60,7 +53,7 @@ class Plan:
     slow: Mapping[Any, float]
     link: Links | None
     trace: bool
-    every: Any
+    every: int | list[int]
     micro_batches: int
     layers: str | list[str]
     autocast: str | None
@@ -74,10 +67,6 @@ class Plan:
     moving: MovingStraggler | None = None
     hold: int = 1
     score_worker0: bool = True
-
-    def __post_init__(self) -> None:
-        if isinstance(self.every, list):
-            object.__setattr__(self, "every", _SampleCounts(self.every))
 
     @cached_property
     def frozen_digests(self) -> list[str]:

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from ..core import replica as core
 from ..errors import ArgumentError, choose
+from .copying import is_dense
 from .gradients import LossScale
 from .memory import Memory, SparseCounters
 
@@ -63,12 +64,6 @@ class Layer(core.Layer):
     def version(self) -> int:
         """The number of optimizer steps and gossip merges applied to this layer. Staleness is measured in versions."""
         return self.get_version()
-
-
-def is_dense(tensor: Tensor) -> bool:
-    """Return whether a tensor fills its storage without gaps or overlaps, as channels-last weights do."""
-    outermost_first = sorted(range(tensor.dim()), key=tensor.stride, reverse=True)
-    return tensor.detach().permute(outermost_first).is_contiguous()
 
 
 def trainable(
@@ -146,6 +141,13 @@ def non_trainable_tensors(model: nn.Module) -> list[Tensor]:
     Frozen parameters are included because a model may modify them in place, as it does its buffers.
     """
     return [*model.buffers(), *(parameter for parameter in model.parameters() if not parameter.requires_grad)]
+
+
+def find_statistics(model: nn.Module) -> set[Tensor]:
+    """Return the running means and variances of a model's normalization layers, the only buffers that are averaged."""
+    norms = [module for module in model.modules() if hasattr(module, "track_running_stats")]
+    buffers = [pair for norm in norms for pair in norm.named_buffers(recurse=False)]
+    return {buffer for name, buffer in buffers if name in ("running_mean", "running_var")}
 
 
 def copy_non_trainable(tensor: Tensor, device: torch.device) -> Tensor:

@@ -21,12 +21,13 @@ from ..gossip import make_worker_rng
 from ..rules import Rule, Schedule
 from ..task import Task
 from ..topology import OtherWorkers
-from .budget import Batch, Budget
+from .budget import Batch, Budget, find_next_evaluation
 from .copying import copy_model, lazy_clone
 from .gradients import GradientTransform, LossScale
 from .hooks import Grads
 from .links import SERVER, Links
 from .memory import Memory, count_bytes
+from .model_state.tracking import ModelStates
 from .queues import Queue
 from .replica import Layer, Replica, copy_non_trainable, non_trainable_tensors
 from .threads import Clock
@@ -82,7 +83,7 @@ class RunConfig(Protocol):
     seed: int
     shuffle: bool
     batch_size: int
-    every: int
+    every: int | list[int]
     micro_batches: int
     autocast: str | None
     channels_last: bool
@@ -128,6 +129,7 @@ class Run:
             hold it while waiting for another thread.
         update_locks: Reentrant locks that threads hold while they change weights or buffers. An evaluation takes all.
         replicas: Replicas created so far.
+        model_states: The state that the threads' passes change outside the replicas.
         writers: Length of per-thread counters: one entry per thread, and one for delayed message deliveries.
         observer: Observer that views notify of their passes.
         on_progress: Callback after each increase of `updates`. The engine uses it to trigger evaluations.
@@ -181,6 +183,7 @@ class Run:
         self._constants: dict[tuple[str, torch.device], Tensor] = {}  # Frozen weights that replicas share.
         self.failures: dict[int, str] = {}
         self.host_costs: HostCosts | None = None
+        self.model_states = ModelStates(plan.model, clock)
         self.observer = Observer()
         self.on_progress: Callable[[], None] = _noop
         self._on_warning: Callable[[str], object] = cache(warn)  # A worker process passes them to its parent instead.
@@ -366,7 +369,7 @@ class Run:
         """Let the last worker count a round of identical replicas, which brings the run to ``updates`` updates."""
         samples_before = first * self.budget.batch_size
         samples_after = (first + batches) * self.budget.batch_size
-        is_evaluation_due = samples_after // self.plan.every > samples_before // self.plan.every
+        is_evaluation_due = samples_after >= find_next_evaluation(self.plan.every, samples_before)
         if self.collectives.finish_round():
             self._count_update(batches)
             self.collectives.on_batch_done()

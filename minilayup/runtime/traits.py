@@ -21,7 +21,7 @@ class Traits:
         shared_hooks: Descriptions of the forward hooks or variables that pass values to the loss through an object
             that all copies of the model share. Forward passes must not overlap then.
         collects_features: Whether values from a test batch stay in such an object until the next call of the loss.
-        counters: Names of the plain numeric attributes that the forward pass changes. Checkpoints do not store them.
+        resized: Names of the buffers whose shape the batch has changed in place. Each view needs its own.
         eval_batch_size: A safe batch size for evaluation that is larger than the default, or None.
         initial_loss: The loss of the batch, which later checks for divergence compare with.
         initial_magnitudes: The largest absolute value of each trainable parameter, by name, for the same checks.
@@ -33,7 +33,7 @@ class Traits:
     rewinds_rng: bool = False
     shared_hooks: tuple[str, ...] = ()
     collects_features: bool = False
-    counters: tuple[str, ...] = ()
+    resized: tuple[str, ...] = ()
     eval_batch_size: int | None = None
     modified: frozenset[str] = frozenset()
     reassigned: frozenset[str] = frozenset()

@@ -177,7 +177,7 @@ def resolve_budget(
     return Budget(samples, seconds, target, int(batch_size))
 
 
-def resolve_evaluation_interval(task: Task, budget: Budget, evaluate_every: int | list[int] | None) -> Any:
+def resolve_evaluation_interval(task: Task, budget: Budget, evaluate_every: int | list[int] | None) -> int | list[int]:
     """Return `Plan.every`.
 
     By default, a run with a target is also evaluated after a half, a quarter, and so on, of the first interval, down
@@ -286,11 +286,6 @@ def check_resumable(plan: Plan) -> None:
     """Check that a run has no state that continuing from a checkpoint would reset."""
     if not is_builtin(plan.rule.at(0)):
         check_rule_state(plan)
-    if plan.traits.counters:
-        warn(
-            f"The model changes its attribute '{plan.traits.counters[0]}' during the forward pass. Checkpoints do not "
-            "store it, so save_every= and resume() reset it. If it affects training, use register_buffer()."
-        )
 
 
 def warn_about_serial_passes(plan: Plan, *, is_virtual: bool) -> None:

@@ -18,9 +18,9 @@ FILES = {
 # At run time, a module imports only from its own entry and from earlier ones. The longest matching entry applies.
 DEPENDENCY_ORDER = """
     core _version errors theory
-    runtime.limits runtime.copying runtime.modes runtime.traits runtime.schedules runtime.memory runtime.queues
-    data models task tasks
-    runtime.threads runtime.clocks runtime.budget runtime.hooks runtime.gradients runtime.replica
+    runtime.limits runtime.packing runtime.copying runtime.modes runtime.traits runtime.schedules runtime.memory
+    runtime.queues data models task tasks
+    runtime.threads runtime.clocks runtime.budget runtime.hooks runtime.gradients runtime.replica runtime.model_state
     rules optimizers topology gossip runtime.links runtime.transport runtime.stragglers runtime.view runtime.run
     runtime.gpu runtime.comm methods runtime.plan
     runtime.engines.process_state runtime.checkpoint runtime.results runtime.engines runtime.multinode

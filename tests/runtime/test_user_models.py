@@ -427,21 +427,6 @@ def test_modifying_stashed_weights_is_rejected():
         lu.train(make_task(lambda: MaxNormLinear(False)), lu.Hogwild(1, weights="stashed"), samples=40, batch_size=4)
 
 
-def test_resizing_a_buffer_in_forward_warns():
-    class Cache(nn.Linear):
-        def __init__(self):
-            super().__init__(6, 3)
-            self.register_buffer("mask", torch.ones(1))
-
-        def forward(self, x):
-            self.mask = torch.ones(len(x), 1)
-            return super().forward(x) * self.mask
-
-    with pytest.warns(UserWarning, match="buffer 'mask' changes its shape"):
-        result = train(make_task(Cache))
-    assert result.score < result.points[0].score
-
-
 # Conventions of other training libraries
 
 

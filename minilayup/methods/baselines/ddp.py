@@ -46,7 +46,7 @@ class DDP(Method):
     weights match `SyncSGD` up to rounding. Each worker needs its own process, as with ``engine="processes"``.
 
     Every step starts from the buffers of worker 0, such as its BatchNorm statistics. The result has these too, whereas
-    `SyncSGD` averages the buffers of all workers.
+    `SyncSGD` averages the statistics of all workers.
 
     The virtual clock runs a model of DistributedDataParallel instead. Each layer is a bucket, unless
     ``Virtual(buckets="torch")`` selects PyTorch's sizes. The broadcast of the buffers takes time on a ``link``.

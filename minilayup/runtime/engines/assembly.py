@@ -15,12 +15,14 @@ from ..budget import Budget
 from ..clocks import RealClock
 from ..comm.collectives import Collectives
 from ..comm.gpu_transport import GPUTransport
-from ..copying import stop_sharing
+from ..copying import copy_model, stop_sharing
 from ..gpu.formats import Loss, apply_formats
 from ..gpu.streams import bind_to_stream, is_gpu
 from ..gpu.view import GPUState, GPUView
 from ..links import as_network
 from ..memory import Memory
+from ..model_state.changes import ModelCopy, transfer
+from ..model_state.tracking import TrackedLoss
 from ..plan import Plan
 from ..replica import Replica, trainable
 from ..results.evaluate import Evaluator
@@ -32,7 +34,7 @@ from ..threads import Clock, Program
 from ..transport import LinkTransport, Transport
 from ..view import Observer, View
 from .custom_state import StateMonitor, adopt_tensors, find_storages, is_builtin
-from .preflight import check_slow
+from .preflight import check_slow, isolate_trial, load_trial_batch
 from .reassignment import ReassignmentGuard, disable_flattening
 from .warm_up import add_warm_ups
 
@@ -99,8 +101,10 @@ class Assembly:
             devices=devices or plan.devices,
             meeting=partial(meeting, clock, self._network),
             transport=self._choose_transport(clock, transport),
-            view=partial(_make_view, plan, self._gpu_state),
+            view=self._make_view,
         )
+        self.run.model_states.device = plan.devices[0]
+        self.run.model_states.run_example = self._run_example
         if isinstance(self.run.transport, LinkTransport):
             self.run.transport.recalls = True
         self.evaluator = evaluator(self.run, plan.every, on_the_fly=True)
@@ -137,9 +141,37 @@ class Assembly:
             if is_gpu(run.device(program.worker)):
                 program.body = partial(self._run_and_report_losses, program.body, program)
                 self._bind_to_streams(program)
+        run.model_states.assign(programs, run.is_lost)
         if isinstance(run.clock, RealClock):
             add_warm_ups(plan, run, programs, self._gpu_state)
         return programs
+
+    def _make_view(self, replica: Replica, loss: Loss, *args: Any, **kwargs: Any) -> View:
+        """Create a CPU or GPU `View` of a replica that computes in the `Plan`'s precision and memory format."""
+        plan = self._plan
+        loss = apply_formats(loss, replica.device, plan.autocast, plan.channels_last)
+        guard = ReassignmentGuard(loss, plan.traits.reassigned)
+        tracked = TrackedLoss(self.run.model_states, replica, guard)
+        view_class = partial(GPUView, self._gpu_state) if is_gpu(replica.device) else View
+        view = view_class(replica, tracked, *args, **kwargs)
+        tracked.attach(view.module, plan.traits.resized)
+        guard.record_slots(view.module)  # Before the view gets a thread's state, which can replace buffers.
+        disable_flattening(view.module)  # Unlike in the core, a copy of the module gets the real method again.
+        self._gpu_state.views[view] = None
+        return view
+
+    def _run_example(self) -> ModelCopy:
+        """Return the state of a copy of the model after a trial batch, which has the objects that a pass creates."""
+        plan = self._plan
+        states = self.run.model_states
+        device = states.device
+        trial = ModelCopy(copy_model(plan.model, lambda weight: weight.detach().to(device, copy=True)).to(device))
+        with isolate_trial(plan):
+            loss = apply_formats(plan.task.loss, device, plan.autocast, plan.channels_last)
+            loss(trial.model, load_trial_batch(plan, device))
+        example = states.initial.duplicate(device)
+        transfer(states.initial, trial, example)
+        return example
 
     def _bind_to_streams(self, program: Program) -> None:
         """Give a thread a CUDA stream on its own GPU, and on the others if the model is split into blocks."""
@@ -196,13 +228,3 @@ class Assembly:
         body()
         program.cpu_seconds = time.thread_time() - start
         self._gpu_state.launches.finish(program.index)
-
-
-def _make_view(plan: Plan, gpu_state: GPUState, replica: Replica, loss: Loss, *args: Any, **kwargs: Any) -> View:
-    """Create a CPU or GPU `View` of a replica that computes in the `Plan`'s precision and memory format."""
-    loss = apply_formats(loss, replica.device, plan.autocast, plan.channels_last)
-    view_class = partial(GPUView, gpu_state) if is_gpu(replica.device) else View
-    view = view_class(replica, ReassignmentGuard(loss, plan.traits.reassigned), *args, **kwargs)
-    disable_flattening(view.module)  # Unlike in the core, a copy of the module gets the real method again.
-    gpu_state.views[view] = None
-    return view

@@ -225,6 +225,7 @@ def _run_programs(
         if isinstance(error.__cause__, (Diverged, SetupError)):
             raise error.__cause__ from None
         raise
+    run.model_states.finish()
     if (states := get_library_rng_states()) != initial_states:  # Most runs use only PyTorch's RNG.
         segment.rng_states["libraries"] = states
     if segment.until is not None or segment.state is not None:

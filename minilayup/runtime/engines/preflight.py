@@ -6,12 +6,10 @@ and leave the RNG state unchanged.
 
 from __future__ import annotations
 
-import copy
 import math
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, nullcontext
-from functools import partial
 from typing import Any
 
 import torch
@@ -22,7 +20,7 @@ from ...data.batches import describe_batch, tensors, to_device
 from ...errors import ArgumentError, check_type, choose, ignore_warnings, number, positive_int, warn
 from ...task import Task
 from ..copying import copy_model, is_compiled, lazy_clone
-from ..gpu.formats import AUTOCAST_DTYPES, Loss, apply_formats
+from ..gpu.formats import AUTOCAST_DTYPES, Loss
 from ..hooks import graph_nodes
 from ..modes import call_train, get_modes
 from ..plan import Plan
@@ -179,28 +177,6 @@ def isolate_trial(plan: Plan) -> Iterator[None]:
         yield
 
 
-def prepare_trial_passes(plan: Plan) -> list[Callable[[nn.Module], float]]:
-    """Return two functions of a model: its score on a fixed test batch, and its loss on a fixed training batch."""
-    task = plan.task
-    device = plan.devices[0]
-    with preserve_global_state(plan.devices):
-        test_batch = to_device(task.test.batch(split_test_set(task, plan.batch_size // plan.micro_batches)[0]), device)
-        train_batch = load_trial_batch(plan, device)
-    # The loss is last, so that it consumes any features that hooks collect.
-    return [partial(_compute_trial_score, plan, test_batch), partial(_compute_trial_loss, plan, train_batch)]
-
-
-def _compute_trial_score(plan: Plan, batch: Any, model: nn.Module) -> float:
-    with isolate_trial(plan), eval_mode(model):
-        return score_batch(plan.task, model, copy.deepcopy(batch))
-
-
-def _compute_trial_loss(plan: Plan, batch: Any, model: nn.Module) -> float:
-    loss = apply_formats(plan.task.loss, plan.devices[0], plan.autocast, plan.channels_last)
-    with isolate_trial(plan):
-        return loss(model, copy.deepcopy(batch)).item()
-
-
 def try_loss(loss_function: Loss, model: nn.Module, data: Any, stashed: bool = False) -> tuple[nn.Module, Tensor]:
     """Compute the loss of one batch on a copy of the model, and check that the model can be trained with it.
 
@@ -232,7 +208,6 @@ def try_loss(loss_function: Loss, model: nn.Module, data: Any, stashed: bool = F
     _check_parameters_not_replaced(model_copy, parameters)
     if stashed:
         _check_parameters_not_modified(before=model, after=model_copy)
-    _warn_about_resized_buffers(before=model, after=model_copy)
 
     external = [leaf for leaf in leaves(loss) if leaf not in parameters]
     if external:
@@ -340,19 +315,6 @@ def _check_parameters_not_modified(before: nn.Module, after: nn.Module) -> None:
                 f"The model modifies its parameter '{name}' during the forward pass. With weights='stashed', each "
                 "batch uses a copy of the weights, so the change would be lost. Use weights='live'."
             )
-
-
-def _warn_about_resized_buffers(before: nn.Module, after: nn.Module) -> None:
-    """Warn if a forward pass has added or removed a module buffer, or changed its shape or dtype."""
-    old = {(name, buffer.shape, buffer.dtype) for name, buffer in before.named_buffers()}
-    new = {(name, buffer.shape, buffer.dtype) for name, buffer in after.named_buffers()}
-    if old != new:
-        changed = min(name for name, _, _ in old ^ new)
-        warn(
-            f"The model's buffer '{changed}' changes its shape or dtype during the forward pass. Each worker keeps a "
-            "separate copy, and the trained model gets the initial one. Unless the buffer is only a cache, create it "
-            "with its final shape and dtype."
-        )
 
 
 @contextmanager

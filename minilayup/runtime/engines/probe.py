@@ -43,13 +43,16 @@ def probe_model(plan: Plan) -> Traits:
     has_compiled_blocks = any(map(is_compiled, plan.model.modules()))
     is_random = False
     reassigned: set[str] = set()
+    resized: set[str] = set()
 
     def observe_loss(module: nn.Module, data: Any) -> Tensor:
         nonlocal is_random
         before = _get_rng_state(device)
         disable_flattening(module)
         originals = [(name, parameter, parameter.data) for name, parameter in module.named_parameters()]
+        buffers = [(name, buffer, buffer.shape) for name, buffer in module.named_buffers()]
         loss = loss_function(module, data)
+        resized.update(name for name, buffer, shape in buffers if buffer.shape != shape)
         reassigned.update(name for name, parameter, original in originals if has_moved(parameter, original))
         is_random = _get_rng_state(device) != before
         return loss
@@ -63,7 +66,6 @@ def probe_model(plan: Plan) -> Traits:
         new_loss_state = _get_loss_state(plan)
         initial_loss = float(loss.detach())
         unused = find_unused(model, loss)
-        counters = _find_changed_numbers(plan.model, model)
         nodes = graph_nodes(loss)
         rewinds_rng = has_threads and is_random and any(map(_is_checkpointed, nodes))
 
@@ -88,23 +90,13 @@ def probe_model(plan: Plan) -> Traits:
         rewinds_rng=rewinds_rng,
         shared_hooks=tuple(suspects.values()) if is_shared else (),
         collects_features=collects_features,
-        counters=tuple(counters),
+        resized=tuple(sorted(resized)),
         modified=frozenset(modified),
         reassigned=frozenset(reassigned),
         has_stateful_loss=any(new_loss_state.get(tensor) != version for tensor, version in loss_state.items()),
         initial_loss=initial_loss,
         initial_magnitudes={name: get_magnitude(p) for name, p in plan.model.named_parameters() if p.requires_grad},
     )
-
-
-def _find_changed_numbers(before: nn.Module, after: nn.Module) -> list[str]:
-    """Return the names of the int and float attributes that differ between two copies of a model."""
-    return [
-        f"{name}.{key}".lstrip(".")
-        for (name, original), module in zip(before.named_modules(), after.modules())
-        for key, value in vars(original).items()
-        if type(value) in (int, float) and repr(value) != repr(vars(module).get(key))
-    ]
 
 
 def _get_rng_state(device: torch.device) -> object:

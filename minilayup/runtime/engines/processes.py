@@ -153,6 +153,10 @@ def _restore_lost_workers(run: Run) -> None:
             for buffer, current in zip(replica.buffers(), survivors[0].buffers(), strict=True):
                 buffer.data.copy_(current)
 
+    states = run.model_states
+    if (lowest := states.get_survivor()) is not None:
+        states.load(dict.fromkeys(run.failures, states.save(lowest)[lowest]))
+
     ledger = exchange.ledger
     for worker in run.failures:
         run.is_lost[worker] = 0

@@ -48,10 +48,11 @@ class ReassignmentGuard:
         self._originals: dict[nn.Parameter, Tensor] = {}  # The tensor that each parameter must alias.
         self._watched: dict[nn.Parameter, Tensor | None] = {}  # The replica's values when the parameter moved.
         self._buffers: list[_BufferSlot] = []
+        self._buffer_data: dict[Tensor, Tensor] = {}  # The tensor that each buffer must alias.
 
     def __call__(self, model: nn.Module, data: Any) -> Tensor:
         if model is not self._model:
-            self._record_slots(model)
+            self.record_slots(model)
         loss = self._loss(model, data)
 
         if not all(map(_is_alias, self._originals, self._originals.values())):
@@ -61,14 +62,22 @@ class ReassignmentGuard:
                     self._watch(model, parameter)
         self._watched = dict.fromkeys(self._watched)
 
+        if not all(map(_is_alias, self._buffer_data, self._buffer_data.values())):
+            moved = {buffer: buffer.data for buffer, data in self._buffer_data.items() if has_moved(buffer, data)}
+            for module, name, buffer in self._buffers:
+                if buffer in moved:
+                    buffer.data = self._buffer_data[buffer]
+                    module._buffers[name] = moved[buffer]  # From here on, the same as an assignment to the module.
+
         # The backward pass may need a buffer's old values, so buffers are overwritten only after it.
-        reassigned = [slot for slot in self._buffers if slot.module._buffers[slot.name] is not slot.original]
+        reassigned = [slot for slot in self._buffers if slot.module._buffers.get(slot.name) is not slot.original]
         if reassigned and loss.requires_grad:
             autograd_engine = torch.autograd.Variable._execution_engine
             loss.register_hook(lambda grad: autograd_engine.queue_callback(lambda: _restore_buffers(reassigned)))
         return loss
 
-    def _record_slots(self, model: nn.Module) -> None:
+    def record_slots(self, model: nn.Module) -> None:
+        """Note where the tensors of a view's model must stay. Otherwise, the first call does that."""
         self._model = model
         self._originals = {parameter: parameter.data for parameter in model.parameters()}
         self._watched = {}
@@ -78,6 +87,7 @@ class ReassignmentGuard:
             for name, buffer in module._buffers.items()
             if buffer is not None
         ]
+        self._buffer_data = {slot.original: slot.original.data for slot in self._buffers}
         for name, parameter in model.named_parameters():
             if name in self._expected:
                 self._watch(model, parameter)
@@ -149,7 +159,7 @@ def _restore_parameter(parameter: nn.Parameter, original: Tensor, before: Tensor
 
 def _restore_buffers(slots: list[_BufferSlot]) -> None:
     for module, name, original in slots:
-        buffer = module._buffers[name]
+        buffer = module._buffers.get(name)
         if buffer is not None and is_compatible(original, buffer):
             original.data.copy_(buffer.detach())
             module._buffers[name] = original

@@ -45,22 +45,23 @@ COLLECT_ABOVE_BYTES = 2**25  # A full garbage collection takes too long to be wo
 class Segment:
     """An engine's inputs and outputs for the part of a run between two checkpoints.
 
-    state: The checkpoint to start from, or None in a new run.
-    until: Total sample count at which the segment ends, or None to use up the budget.
-    rng_states: Engine-specific RNG states by name. The engine reads them at the start and replaces them at the end.
-    seconds: The clock time, which the engine advances to the end of the segment.
-    stopped: Whether a signal or a failed callback has requested a graceful stop.
-    points: The evaluation history up to the end of the segment.
-    ranks: The state that each rank resumes from, in multi-node runs.
-    trace: The previous segment's trace, whose events a checkpoint does not store.
-    watched: The previous segment's `Evaluator.watched`.
-    unscored: The previous segment's `Evaluator.unscored`.
-    is_saved: Whether a checkpoint is written after the segment.
-    error: The exception of a callback, which is raised once that checkpoint is written.
-    non_finite: The `count_non_finite_state` of the newly assembled run.
-    attempts: The `Saver.attempts`.
-    resumed_at: The sample count of the file that the run has resumed from, or 0.
-    log: The previous segment's progress log, whose clock continues.
+    Attributes:
+        state: The checkpoint to start from, or None in a new run.
+        until: Total sample count at which the segment ends, or None to use up the budget.
+        rng_states: Engine-specific RNG states by name. The engine reads them at the start and replaces them at the end.
+        seconds: The clock time, which the engine advances to the end of the segment.
+        stopped: Whether a signal or a failed callback has requested a graceful stop.
+        points: The evaluation history up to the end of the segment.
+        ranks: The state that each rank resumes from, in multi-node runs.
+        trace: The previous segment's trace, whose events a checkpoint does not store.
+        watched: The previous segment's `Evaluator.watched`.
+        unscored: The previous segment's `Evaluator.unscored`.
+        is_saved: Whether a checkpoint is written after the segment.
+        error: The exception of a callback, which is raised once that checkpoint is written.
+        non_finite: The `count_non_finite_state` of the newly assembled run.
+        attempts: The `Saver.attempts`.
+        resumed_at: The sample count of the file that the run has resumed from, or 0.
+        log: The previous segment's progress log, whose clock continues.
     """
 
     state: dict[str, Any] | None
@@ -140,6 +141,7 @@ class Segment:
             return
 
         load_buffers(run, state["memory"])
+        run.model_states.load(state.get("model_states", {}))
         run.budget.reopen()
         if state.get("stopped_early"):
             evaluator.stop_early()
@@ -307,6 +309,7 @@ def collect_state(
         "samples": run.samples,
         "seconds": segment.seconds,
         "memory": memory,
+        "model_states": run.model_states.save(),
         "frozen": omitted,
         "model": describe_model(run, get_model, memory, omitted) if evaluator.complete else "only the leader has it",
         "workers": [random_state(run.random(worker)) for worker in range(run.workers)],

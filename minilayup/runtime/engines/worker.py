@@ -1,7 +1,7 @@
 """A worker process of the process engine. It rebuilds the run over shared memory and runs one worker's threads.
 
 The worker sends `Ready` through its pipe, receives the common clock origin, trains, and sends `Finished` or `Failed`.
-Any further message from the parent stops training.
+Any further message from the parent stops training. On a second pipe, the parent asks for the model's state.
 """
 
 from __future__ import annotations
@@ -13,6 +13,9 @@ import signal
 import threading
 import traceback
 import warnings
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from multiprocessing.connection import Connection
@@ -30,6 +33,7 @@ from ..comm.collectives import PollingCollectives, ProcessGroupCollectives
 from ..comm.pending import choose_backend, connect_gpus, init_group_on
 from ..gpu.streams import select_device
 from ..memory import SharedMemory
+from ..packing import pack, unpack
 from ..plan import Plan
 from ..run import Diverged
 from ..threads import ProgramError, Stop
@@ -58,6 +62,7 @@ class WorkerConfig:
         peer_rng_state: The state of the RNG that selects this worker's peers.
         pause_state: The shared memory through which all clocks of the run pause together.
         trace_counts: The result of `Trace.save` before this segment.
+        model_states: The worker's entry of `ModelStates.save`, packed.
         is_watched: Whether to send `Progress` about ten times per second.
         is_saved: Whether the parent writes a checkpoint after SIGTERM, for which the worker must finish its batch.
     """
@@ -75,6 +80,7 @@ class WorkerConfig:
     peer_rng_state: tuple[Any, ...]
     pause_state: Tensor
     trace_counts: list[Any]
+    model_states: bytes
     is_watched: bool
     is_saved: bool
 
@@ -102,6 +108,7 @@ class Finished:
         device_rng_states: The same for the worker's GPUs.
         peer_rng_state: The final state of the RNG that selects the worker's peers.
         warnings: Messages for the parent to issue as warnings.
+        model_states: The result of `ModelStates.save`, packed.
         cpu_seconds: `Program.cpu_seconds` of each thread in ``traces``.
     """
 
@@ -112,6 +119,7 @@ class Finished:
     library_rng_states: list[Any]
     device_rng_states: DeviceRNGStates
     peer_rng_state: tuple[Any, ...]
+    model_states: bytes
     cpu_seconds: tuple[float, ...] = ()
 
 
@@ -130,7 +138,7 @@ class Failed:
     traceback: str
 
 
-def main(config: WorkerConfig, pipe: Connection) -> None:
+def main(config: WorkerConfig, pipe: Connection, state_pipe: Connection) -> None:
     """Run a worker process and report its outcome to the parent through ``pipe``."""
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     reset_start_method()
@@ -140,7 +148,7 @@ def main(config: WorkerConfig, pipe: Connection) -> None:
     torch.set_num_threads(1)
     gc.freeze()  # the collection below need not scan the modules that are already imported
     try:
-        _train_and_report(config, pipe)
+        _train_and_report(config, pipe, state_pipe)
     except OSError:  # the pipe to the parent is broken
         _exit_with_parent()
     finally:
@@ -153,13 +161,13 @@ def main(config: WorkerConfig, pipe: Connection) -> None:
             os._exit(0)  # skip the process group's teardown, which would wait for dead peers
 
 
-def _train_and_report(config: WorkerConfig, pipe: Connection) -> None:
+def _train_and_report(config: WorkerConfig, pipe: Connection, state_pipe: Connection) -> None:
     try:
         select_device(config.device)
         verify_blocks(config.blocks)
         plan: Plan = config.payload.open()
         with seeded(config.seed):
-            pipe.send(_train(plan, config, pipe))
+            pipe.send(_train(plan, config, pipe, state_pipe))
     except BaseException as error:
         cause = error.__cause__ if isinstance(error, ProgramError) and error.__cause__ else error
         report = Failed(
@@ -170,7 +178,7 @@ def _train_and_report(config: WorkerConfig, pipe: Connection) -> None:
         pipe.send(report)
 
 
-def _train(plan: Plan, config: WorkerConfig, pipe: Connection) -> Finished:
+def _train(plan: Plan, config: WorkerConfig, pipe: Connection, state_pipe: Connection) -> Finished:
     rank = config.rank
     clock = RealClock()
     memory = SharedMemory(config.blocks, str(config.folder / "lock"), fresh=False)
@@ -185,6 +193,8 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection) -> Finished:
     run.trace.load(config.trace_counts)
     clock.share_pauses(config.pause_state)
     programs = [program for program in assembly.programs() if program.worker % run.workers == rank]
+    run.model_states.device = config.device
+    run.model_states.load(unpack(config.model_states))
     if config.torch_rng_state is not None:
         clock.rng_state = torch.frombuffer(bytearray(config.torch_rng_state), dtype=torch.uint8)
     set_library_rng_states(config.library_rng_states)
@@ -216,6 +226,7 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection) -> Finished:
 
     clock.on_pause = on_pause
     clock.on_ready = on_ready
+    threading.Thread(target=_serve_states, args=[weakref.ref(run), config.device, state_pipe], daemon=True).start()
     clock.run(programs, on_tick)
 
     with warnings.catch_warnings(record=True) as caught:
@@ -229,8 +240,17 @@ def _train(plan: Plan, config: WorkerConfig, pipe: Connection) -> Finished:
         library_rng_states=get_library_rng_states(),
         device_rng_states=get_device_rng_states(devices),
         peer_rng_state=run.random(rank).getstate(),
+        model_states=pack(run.model_states.save()),
         cpu_seconds=tuple(program.cpu_seconds for program in programs),
     )
+
+
+def _serve_states(get_run: Callable[[], Any], device: torch.device, pipe: Connection) -> None:
+    """Answer each request for the model's state at once. The reference to the run is weak, to let it be freed."""
+    select_device(device)
+    with pipe, suppress(EOFError, OSError):  # The parent has ended the run.
+        while pipe.recv() and get_run():
+            pipe.send(pack(get_run().model_states.save(is_update=True)))
 
 
 def _exit_with_parent() -> NoReturn:

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from ...errors import Diverged, SetupError, WorkerLost, warn
 from ..clocks import RealClock, make_pause_state
+from ..packing import pack, unpack
 from ..run import Run
 from ..threads import ProgramError
 from . import worker
@@ -54,6 +55,8 @@ class WorkerPool:
         self._imports_main = imports_main
         self._processes: dict[int, BaseProcess] = {}
         self._pipes: dict[int, Connection] = {}
+        self._state_pipes: dict[int, Connection] = {}
+        self._state_source: int | None = None  # The worker that has last sent its model state.
         self._ready: set[int] = set()
         self._is_restart = False  # Whether the workers have started before, which rules out a mistake in the script.
 
@@ -94,15 +97,18 @@ class WorkerPool:
                 peer_rng_state=self._run.random(rank).getstate(),
                 pause_state=pause_state,
                 trace_counts=self._run.trace.save(),
+                model_states=pack(self._run.model_states.save(rank)),
                 is_watched=is_watched,
                 is_saved=segment.is_saved,
             )
             parent_pipe, child_pipe = context.Pipe()
-            argument = StartArgument(config, get_worker_environment())
-            process = context.Process(target=worker.main, args=(argument, child_pipe), name=f"minilayup-{rank}")
+            self._state_pipes[rank], state_pipe = context.Pipe()
+            arguments = (StartArgument(config, get_worker_environment()), child_pipe, state_pipe)
+            process = context.Process(target=worker.main, args=arguments, name=f"minilayup-{rank}")
             with hide_main_module(True):
                 process.start()
             child_pipe.close()
+            state_pipe.close()
 
             self._processes[rank] = process
             self._pipes[rank] = parent_pipe
@@ -137,7 +143,26 @@ class WorkerPool:
         self._receive_messages()
         self._check_heartbeats()
         if self._run.clock.is_paused:
+            self._fetch_model_state()
             self._run.clock.on_pause()
+
+    def _fetch_model_state(self) -> None:
+        """Get the model state of the lowest surviving worker for an evaluation, unless it has sent its final one."""
+        run = self._run
+        asked = None
+        while (rank := next((r for r, is_lost in enumerate(run.is_lost) if not is_lost), None)) in self.active:
+            pipe = self._state_pipes[rank]
+            with suppress(EOFError, OSError):  # The worker has exited, and its other pipe says why.
+                if rank != asked:
+                    asked, deadline = rank, time.perf_counter() + self._patience
+                    pipe.send(True)
+                if pipe.poll(0.05):
+                    run.model_states.load(unpack(pipe.recv()), is_update=rank == self._state_source)
+                    self._state_source = rank
+                    return
+            self._receive_messages()
+            if rank in self.active and time.perf_counter() > deadline:  # The run's clock stands still.
+                self._kill_silent(rank)
 
     def shutdown(self) -> None:
         """Stop and join all worker processes, killing those that do not exit in time."""
@@ -154,7 +179,7 @@ class WorkerPool:
         # If the fork server has died, a running worker has an exit code too. It exits once its `Process` is freed.
         # In Python 3.10 and early 3.11, `Process.close` would break a concurrent `start`, which polls all children.
         self._processes.clear()
-        for pipe in self._pipes.values():
+        for pipe in (*self._pipes.values(), *self._state_pipes.values()):
             pipe.close()
 
     def _send(self, rank: int, message: object) -> None:
@@ -205,6 +230,7 @@ class WorkerPool:
             run.trace.programs[thread_index].cpu_seconds = seconds
         for warning in report.warnings:
             warn(warning)
+        run.model_states.load(unpack(report.model_states))
         run.clock.ended = max(run.clock.ended, report.seconds)
         run.random(rank).setstate(report.peer_rng_state)
         self.rng_states[str(rank)] = list(report.torch_rng_state)
@@ -255,16 +281,21 @@ class WorkerPool:
         if not silence or max(silence.values()) <= self._patience:
             return
 
-        symptom = f"no heartbeat for {self._patience:g} s ({PATIENCE_HINT})"
         suspects = [rank for rank in silence if silence[rank] > self._patience / 2]
         if self._run.plan.method.needs_processes and len(suspects) > 1:
             # DDP blocks every worker before its forward pass, so the hung one cannot be identified.
-            raise WorkerLost(f"One of the workers {suspects} is hung and sent {symptom}.{self._suggest_nccl_fix()}")
+            symptom = self._describe_silence()
+            raise WorkerLost(f"One of the workers {suspects} is hung and {symptom}.{self._suggest_nccl_fix()}")
 
-        hung_rank = max(silence, key=lambda rank: silence[rank])
-        self._processes[hung_rank].kill()
-        self._processes[hung_rank].join()
-        self._mark_lost(hung_rank, f"sent {symptom}")
+        self._kill_silent(max(silence, key=lambda rank: silence[rank]))
+
+    def _kill_silent(self, rank: int) -> None:
+        self._processes[rank].kill()
+        self._processes[rank].join()
+        self._mark_lost(rank, self._describe_silence())
+
+    def _describe_silence(self) -> str:
+        return f"sent no heartbeat for {self._patience:g} s ({PATIENCE_HINT})"
 
     def _suggest_nccl_fix(self) -> str:
         return suggest_nccl_fix(self._run.synchronous, self._run.device(0))

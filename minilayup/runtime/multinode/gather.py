@@ -12,13 +12,13 @@ from torch import Tensor, nn
 from ...errors import Diverged
 from ...methods.base import Method
 from ..copying import copy_model, has_same_values
+from ..memory import is_compatible
 from ..replica import Replica, trainable
 from ..results.evaluate import separate_weights
 from ..results.result import Point, Result
 from ..run import Run
 from .evaluation import RankEvaluator
 from .mesh import Mesh
-from .serialization import list_weights
 
 LOCAL_RESULT_FIELDS = ("model", "trace", "state", "settings")  # Each rank fills in these fields itself.
 
@@ -30,7 +30,7 @@ class DistributedEvaluator(RankEvaluator):
         gather: Collective that sends the state of all ranks to the leader again.
     """
 
-    def __init__(self, run: Run, every: int, on_the_fly: bool, mesh: Mesh) -> None:
+    def __init__(self, run: Run, every: int | list[int], on_the_fly: bool, mesh: Mesh) -> None:
         super().__init__(run, every, on_the_fly, mesh)
         # True only on the leader, once all ranks have reported. A rank that replaces a lost leader has no reports.
         self.complete = False
@@ -69,6 +69,7 @@ class DistributedEvaluator(RankEvaluator):
         run = self.run
         rank = self._mesh.rank
         replica = run.replicas[rank]
+        run.model_states.finish()
         return {
             "layers": replica.flats,
             "buffers": self.copy_changed_buffers(replica),
@@ -129,17 +130,24 @@ class DistributedEvaluator(RankEvaluator):
         names = [field.name for field in fields(Result) if field.name not in LOCAL_RESULT_FIELDS]
         values = {name: getattr(result, name) for name in names}
         values["points"] = [asdict(point) for point in result.points]
-        pairs = zip(list_weights(result.model), list_weights(self.run.model), strict=True)
-        changed = [None if has_same_values(weight, initial) else weight for weight, initial in pairs]
-        return {"leader": self._mesh.rank, "values": values, "weights": changed}
+        initial = self.run.model_states.initial.parts
+        weights = {  # A buffer with another shape is a part of the model state.
+            name: weight.detach()
+            for name, weight in (*result.model.named_parameters(), *result.model.named_buffers())
+            if is_compatible(weight, initial.get(name)) and not has_same_values(weight, initial[name])
+        }
+        model_states = self.run.model_states.save(self._mesh.rank)
+        return {"leader": self._mesh.rank, "values": values, "weights": weights, "model_states": model_states}
 
     def _decode_result(self, message: dict[str, Any], settings: dict[str, Any]) -> Result:
         values = message["values"]
         self.points = [Point(**point) for point in values.pop("points")]
         model = copy_model(self.run.model)
-        for weight, leader_weight in zip(list_weights(model), message["weights"], strict=True):
-            if leader_weight is not None:
-                weight.data.copy_(leader_weight)
+        for name, weight in (*model.named_parameters(), *model.named_buffers()):
+            if name in message["weights"]:
+                weight.data.copy_(message["weights"][name])
+        self.run.model_states.load(message["model_states"])
+        self.run.model_states.apply_to(model)
         return Result(
             **values, points=self.points, settings=settings, model=separate_weights(model), trace=self.run.trace
         )

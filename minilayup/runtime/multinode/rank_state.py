@@ -81,6 +81,7 @@ def save_rank_state(run: Run, known: list[Counts], rng_states: dict[str, Any]) -
     """Return a rank's entry in a checkpoint, given the counts that it has received from each peer."""
     return {  # These keys are part of the checkpoint format.
         "memory": save_buffers(run),
+        "model_states": run.model_states.save(),
         "trace": run.trace.save(),
         "streams": rng_states,
         "heard": [list(counts) for counts in known],

@@ -18,11 +18,11 @@ from ..budget import RankBudget
 from ..checkpoint.buffers import load_buffers, save_buffers
 from ..clocks import RealClock
 from ..comm.inbox import Inbox
-from ..copying import copy_model, has_same_values
+from ..copying import copy_model
 from ..engines.assembly import Assembly
 from ..plan import Plan
 from ..replica import Replica
-from ..results.snapshot import Snapshot, mean_buffers, mean_layers
+from ..results.snapshot import Snapshot, combine_buffers, mean_layers
 from ..run import Run
 from .rank_state import Counts, assemble_rank, save_rank_state, update_peer_counts
 from .startup import check_rank_state
@@ -120,7 +120,7 @@ def _restart(plan: Plan, rank: int, saved: dict[int, dict[str, Any]], counts: li
         layers=[survivor.layers for survivor in survivors.values()],
         buffers=[survivor.buffers for survivor in survivors.values()],
         weights=[survivor.weights for survivor in survivors.values()],
-    ).materialize(torch.device("cpu"), plan.model)
+    )
 
     # Build the run from the averaged model, because a method or an optimizer may keep a copy of the initial weights.
     averaged = Replica(
@@ -129,9 +129,10 @@ def _restart(plan: Plan, rank: int, saved: dict[int, dict[str, Any]], counts: li
     for flat, mean in zip(averaged.flats, mean_layers(snapshot), strict=True):
         flat.copy_(mean)
     run = _load(replace(plan, model=averaged.module), rank).run
-    for buffer, mean in zip(run.replicas[rank].buffers(), mean_buffers(snapshot), strict=True):
-        if not has_same_values(buffer, mean):  # A write would duplicate frozen weights.
-            buffer.data.copy_(mean)
+    combined = combine_buffers(snapshot.buffers, plan.model, torch.device("cpu"))
+    for buffer, values in zip(run.replicas[rank].buffers(), combined, strict=True):
+        if values is not None:
+            buffer.data.copy_(values)
     _restore_exchange(run, rank, survivors)
 
     known = [Counts()] * run.workers
@@ -140,7 +141,9 @@ def _restart(plan: Plan, rank: int, saved: dict[int, dict[str, Any]], counts: li
     assert isinstance(run.budget, RankBudget)
     run.budget._local_batches[0] = counts[rank].batches_taken
     run._shard_positions[rank] = counts[rank].batches_taken
-    return save_rank_state(run, known, rng_states={})
+    lowest = min(saved)
+    model_states = {rank: saved[lowest].get("model_states", {}).get(lowest, {})}
+    return {**save_rank_state(run, known, rng_states={}), "model_states": model_states}
 
 
 def _read_survivor(assembly: Assembly, rank: int) -> Survivor:

@@ -31,7 +31,7 @@ from ..view import View
 from .drift import DriftMeter
 from .result import Point, Result
 from .score import device_of, eval_batch_size, is_target_met, score
-from .snapshot import Snapshot, average_into, mean_buffers, normalize_weights
+from .snapshot import Snapshot, average_into, combine_buffers, normalize_weights
 
 EvaluationCallback = Callable[[Point, nn.Module], object]
 TRIM_ABOVE_BYTES = 2**25  # For smaller models, trimming the heap saves too little to be worth its time.
@@ -399,9 +399,7 @@ class Evaluator:
         included = list(compress(snapshot.buffers, map(any, snapshot.weights)))  # A lost worker has zero weight.
         if self.run.plan.method._broadcasts_buffers:
             del included[1:]
-        means = mean_buffers(replace(snapshot, layers=[], buffers=included).materialize(self._device, self.run.model))
-        is_changed = [any(buffer is not None for buffer in copies) for copies in zip(*included)]
-        buffers = [mean if changed else None for mean, changed in zip(means, is_changed)]
+        buffers = combine_buffers(included, self.run.model, self._device)
         return self._build_model(flats, buffers), drift, drift_layers
 
     def _take_layers(self, snapshot: Snapshot) -> list[Tensor]:
@@ -411,7 +409,7 @@ class Evaluator:
         return flats
 
     def _build_model(self, flats: list[Tensor], buffers: list[Tensor | None]) -> nn.Module:
-        """Create a model that aliases flat layers. A buffer that is None keeps its initial value."""
+        """Create a model that aliases flat layers, and has the model state. A buffer that is None keeps its value."""
         parameters = dict(self.run.model.named_parameters())
         weights: dict[Tensor, Tensor] = {}
         for layer, flat in zip(self._local_replicas()[0].layers, flats, strict=True):
@@ -421,7 +419,7 @@ class Evaluator:
         for target, buffer in zip(non_trainable_tensors(model), buffers, strict=True):
             if buffer is not None:
                 target.data.copy_(buffer)
-        return model
+        return self.run.model_states.apply_to(model)
 
     def _score(self, model: nn.Module) -> float:
         """Return a model's test score, or NaN on failure so that an evaluation error never loses a trained model."""

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from ..memory import CPU_CHUNK
-from ..replica import non_trainable_tensors
+from ..replica import find_statistics, non_trainable_tensors
 
 GPU_CHUNK = 2**24  # Elements to average at a time on a GPU, which bounds the temporary memory.
 
@@ -119,3 +119,22 @@ def mean_buffers(snapshot: Snapshot) -> list[Tensor]:
         else:
             means.append(torch.stack(copies).mean(0))
     return means
+
+
+def combine_buffers(buffers: list[list[Any]], model: nn.Module, device: torch.device) -> list[Tensor | None]:
+    """Return the first replica's buffers and frozen parameters, but all replicas' mean statistics of normalization.
+
+    The mean of other buffers, such as a codebook or a queue, would be meaningless.
+
+    Args:
+        buffers: As in `Snapshot`. None, also in the result, stands for the initial value.
+        model: The initial model.
+        device: The device on which to compute the means.
+    """
+    statistics = find_statistics(model)
+    combined = []
+    for initial, *copies in zip(non_trainable_tensors(model), *buffers, strict=True):
+        if initial in statistics and any(buffer is not None for buffer in copies):
+            copies = [torch.stack([(initial if buffer is None else buffer).to(device) for buffer in copies]).mean(0)]
+        combined.append(copies[0])
+    return combined

@@ -47,7 +47,8 @@ def test_recomputation_uses_the_dropout_mask_of_its_forward_pass(method, reentra
     has_threads = engine == "threads" or (engine == "processes" and isinstance(method, lu.PDASGD))
     with warns_if(has_threads, "Activation checkpointing rewinds"):
         result = train(make_task(partial(Checkpointed, reentrant)), method, samples=320, engine=engine)
-    assert result.model.recomputed * method.replicas == 40
+    own = {event.batch for event in result.trace.events() if event.kind == "forward" and event.worker == 0}
+    assert result.model.recomputed == len(own)
 
 
 def test_threads_take_turns_only_for_checkpointing_with_dropout():
@@ -84,17 +85,6 @@ def test_loss_gets_its_own_features_from_a_shared_dict(convert, read, engine):
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         assert_same(result.model, train(private, lu.SyncSGD(2)).model)
-
-
-def test_counter_that_a_checkpoint_would_reset_is_named(tmp_path):
-    def annealed(module, batch):
-        module.steps += 1
-        return loss(module, batch) / module.steps
-
-    model = mlp()
-    model.steps = 0
-    with pytest.warns(UserWarning, match="attribute 'steps'"):
-        train(make_task(model, annealed), save=tmp_path / "run.pt", save_every=48)
 
 
 def test_test_features_do_not_reach_the_training_loss():

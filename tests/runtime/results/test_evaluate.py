@@ -130,7 +130,7 @@ def test_watch_loss_continues_across_checkpoints(tmp_path):
         if handle.samples == 96:  # Not asking at the checkpoint must not lose the first half.
             losses.append(handle.loss())
 
-    whole = train(watch=watch, evaluate_every=96, save=tmp_path / "run.pt", save_every=48)
+    whole = train(watch=watch, evaluate_every=96, save=tmp_path / "whole.pt", save_every=48)
     assert losses[0] == pytest.approx(whole.points[-1].loss)
 
     losses.clear()
@@ -174,15 +174,18 @@ def test_lost_worker_is_left_out_of_the_averaged_buffers():
             programs = super().programs(run)
             for replica in run.replicas:
                 replica.module.owner.fill_(replica.worker)
+                replica.module.norm.running_mean.fill_(replica.worker)
             run.is_lost[0] = 1
             return programs
 
     model = torch.nn.Linear(2, 2)
     model.register_buffer("owner", torch.zeros(()))
+    model.norm = torch.nn.BatchNorm1d(1, affine=False)
     data = torch.ones(8, 2), torch.zeros(8, dtype=torch.long)
     task = lu.Task(model, data, data, lu.tasks.classification_loss)
     result = lu.train(task, LosingWorker0(3, probability=0), samples=8, batch_size=2, engine="virtual", progress=False)
-    assert result.model.owner == 1.5
+    assert result.model.owner == 1
+    assert result.model.norm.running_mean == 1.5
 
 
 @pytest.mark.parametrize(("hold", "evaluations"), [(1, 2), (2, 5), (3, 9)])

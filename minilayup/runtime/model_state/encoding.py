@@ -1,0 +1,230 @@
+"""Changes to a model's state as text and tensors, for checkpoints and other processes. Decoding runs no stored code.
+
+The text is JSON. A number, string, bool or None stands for itself, and any other value is a list that starts with a
+tag. Tensors of one shape and dtype are stacked, because a log can have millions. The tags are part of the checkpoint
+format.
+
+The text cannot hold a class or a function. They come from an *example*, a copy of the model that has run one batch.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable
+from decimal import Decimal
+from enum import Enum
+from fractions import Fraction
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from ...errors import warn
+from .changes import (
+    GENERATORS,
+    MISSING,
+    Change,
+    Copier,
+    ModelCopy,
+    Part,
+    Path,
+    has_attributes,
+    is_plain_tensor,
+    list_hooks,
+)
+
+Record = dict[str, Any]
+
+_JSON_TYPES = {type(None), bool, int, float, str}
+_TEXT_TYPES = {cls.__name__: cls for cls in (complex, Decimal, Fraction, torch.device)}
+_SEQUENCES = {cls.__name__: cls for cls in (list, tuple, set, frozenset, torch.Size, bytes, bytearray)}
+_MAPPINGS = {cls.__name__: cls for cls in (dict, OrderedDict, Counter)}
+_FACTORIES = {cls.__name__: cls for cls in (int, float, list, set, dict)}
+
+
+def encode(changes: list[Change], source: ModelCopy) -> Record:
+    """Convert the changes that were found in ``source`` to a dict of text and CPU tensors."""
+    groups: dict[tuple[Any, ...], tuple[int, list[Tensor]]] = {}
+    enclosing: set[int] = set()
+
+    def convert(value: Any) -> Any:
+        cls = type(value)
+        if cls in _JSON_TYPES:
+            return value
+        if part := value if cls is Part else source.names.get(id(value)):
+            return ["part", part.name]
+        if is_plain_tensor(value):
+            key = (value.shape, value.dtype, value.device, value.requires_grad and value.is_leaf)
+            index, tensors = groups.get(key) or groups.setdefault(key, (len(groups), []))
+            tensors.append(value)
+            return ["tensor", index]
+        if id(value) in enclosing:  # A reference cycle.
+            return ["other", _get_name(value)]
+        enclosing.add(id(value))
+        node = convert_object(value, cls, cls.__name__)
+        enclosing.remove(id(value))
+        return node
+
+    def convert_object(value: Any, cls: type, name: str) -> list[Any]:
+        if isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind not in "OV":
+            return ["array", value.dtype.str, value.shape, value.tobytes().hex(), isinstance(value, np.generic)]
+        if _TEXT_TYPES.get(name) is cls:
+            return ["text", name, str(value)]
+        if cls is torch.dtype:
+            return ["dtype", str(value).removeprefix("torch.")]
+        if isinstance(value, dict):
+            factory = getattr(getattr(value, "default_factory", None), "__name__", None)
+            return ["dict", name, [[convert(key), convert(item)] for key, item in list(value.items())], factory]
+        if issubclass(cls, (deque, *_SEQUENCES.values())):
+            return ["items", name, list(map(convert, list(value))), getattr(value, "maxlen", None)]
+        if isinstance(value, Enum):
+            return ["enum", name, convert(value.value)]
+        if cls in GENERATORS:
+            return ["generator", name, convert(GENERATORS[cls][0](value))]
+        if has_attributes(value):
+            return ["object", name, {key: convert(item) for key, item in vars(value).copy().items()}]
+        return ["other", _get_name(value)]
+
+    rows = [
+        [kind, list(map(convert, path)), len(list_hooks(value)) if kind == "hooks" else convert(value)]
+        for kind, path, value in changes
+    ]
+    with torch.no_grad():
+        stacks = [torch.stack(tensors).cpu() for _, tensors in groups.values()]
+    # A tensor that was on the model's device follows the model to another one.
+    flags = [[device == source.device or device.type != "cpu", is_leaf] for _, _, device, is_leaf in groups]
+    return {"changes": json.dumps(rows), "tensors": stacks, "flags": flags}
+
+
+def _get_name(value: Any) -> str:
+    """Return the name of a function, or of another value's class."""
+    return str(value.__name__ if callable(value) and hasattr(value, "__name__") else type(value).__name__)
+
+
+def apply_record(record: Record, target: ModelCopy, get_example: Callable[[], ModelCopy]) -> None:
+    """Make the changes of the result of `encode` to a copy of the model, and warn about those that cannot be made."""
+    decoder = _Decoder(record, target, get_example)
+    copier = Copier(target, target)
+    changes = []  # The copier knows values by their id, so they must stay alive.
+    for kind, keys, node in json.loads(record["changes"]):
+        path = tuple(decoder.decode_key(key) for key in keys)
+        if kind == "hooks":
+            decoder.copy_hooks(path, node)
+            continue
+        value = decoder.decode(node, path)
+        location = path if kind in ("extend", "refill", "delete") else path[:-1]
+        if value is MISSING or target.find(location) is MISSING:
+            decoder.lost.append(path)
+        else:
+            changes.append(Change(kind, path, value))
+            copier.apply(changes[-1:])
+    if decoder.lost:
+        name = ".".join(decoder.lost[0][:2]).lstrip(".")
+        warn(
+            f"Training has changed the model's '{name}' in a way that cannot pass through a checkpoint or to another "
+            "process, so that change is lost. Use tensors, numbers, strings and containers of them, or create the "
+            "object in __init__."
+        )
+
+
+class _Decoder:
+    """The reader of one record. ``lost`` collects the paths of the values that it cannot rebuild."""
+
+    def __init__(self, record: Record, target: ModelCopy, get_example: Callable[[], ModelCopy]) -> None:
+        self.lost: list[Path] = []
+        self._target = target
+        self._get_example = get_example
+        self._tensors = []
+        for stack, (is_on_device, requires_grad) in zip(record["tensors"], record["flags"]):
+            tensors = stack.to(target.device if is_on_device else "cpu", copy=True).unbind()
+            self._tensors.append((t.detach().requires_grad_() for t in tensors) if requires_grad else iter(tensors))
+
+    def decode_key(self, node: Any) -> Any:
+        return Part(node[1]) if isinstance(node, list) and node[0] == "part" else self.decode(node, ("",))
+
+    def copy_hooks(self, path: Path, count: int) -> None:
+        example = self._get_example()
+        module = example.modules.get(path[0])
+        if module is not None and len(list_hooks(module)) == count:
+            Copier(example, self._target).apply([Change("hooks", path, module)])
+        else:
+            self.lost.append(path)
+
+    def decode(self, node: Any, path: Path) -> Any:
+        """Return the value of a node, or `MISSING`."""
+        match node:
+            case ["tensor", index]:
+                return next(self._tensors[index])
+            case ["part", name]:
+                return self._target.parts.get(name, MISSING)
+            case ["array", dtype, shape, data, is_scalar]:
+                array = np.frombuffer(bytearray.fromhex(data), dtype).reshape(shape)
+                return array[()] if is_scalar else array
+            case ["text", name, text]:
+                return _TEXT_TYPES[name](text)
+            case ["dtype", name]:
+                return next(value for key, value in vars(torch).items() if key == name and type(value) is torch.dtype)
+            case ["items", name, nodes, maxlen]:
+                items = [self._decode_item(item, (*path, index)) for index, item in enumerate(nodes)]
+                return self._build_sequence(name, items, maxlen, path)
+            case ["dict", name, pairs, factory]:
+                keys = [self._decode_item(key, path) for key, _ in pairs]
+                values = [self._decode_item(item, (*path, key)) for key, (_, item) in zip(keys, pairs)]
+                return self._build_dict(name, dict(zip(keys, values)), factory, path)
+            case ["object", name, nodes]:
+                return self._build_object(name, {k: self.decode(item, (*path, k)) for k, item in nodes.items()}, path)
+            case ["enum", name, value]:
+                value, example = self.decode(value, path), self._find_example(name, path)
+                return MISSING if example is MISSING else type(example)(value)
+            case ["generator", name, state]:
+                state, example = self.decode(state, path), self._find_example(name, path)
+                if example is not MISSING:
+                    GENERATORS[type(example)][1](example, state)
+                return example
+            case ["other", name]:
+                return self._find_example(name, path)
+        return node
+
+    def _decode_item(self, node: Any, path: Path) -> Any:
+        if (value := self.decode(node, path)) is not MISSING:
+            return value
+        self.lost.append(path)
+        return None
+
+    def _build_sequence(self, name: str, items: list[Any], maxlen: int | None, path: Path) -> Any:
+        if name in _SEQUENCES:
+            return _SEQUENCES[name](items)
+        if name == "deque":
+            return deque(items, maxlen)
+        example = self._find_example(name, path)
+        return MISSING if example is MISSING else getattr(example, "_make", type(example))(items)
+
+    def _build_dict(self, name: str, items: dict[Any, Any], factory: str | None, path: Path) -> Any:
+        if name in _MAPPINGS:
+            return _MAPPINGS[name](items)
+        if name == "defaultdict" and factory in _FACTORIES:
+            return defaultdict(_FACTORIES[factory], items)
+        if (example := self._find_example(name, path)) is not MISSING:
+            example.clear()
+            for key, item in items.items():
+                example[key] = item
+        return example
+
+    def _build_object(self, name: str, attributes: dict[str, Any], path: Path) -> Any:
+        if (result := self._find_example(name, path)) is MISSING:
+            return MISSING
+        self.lost += [(*path, key) for key, value in attributes.items() if value is MISSING]
+        vars(result).update({key: value for key, value in attributes.items() if value is not MISSING})
+        return result
+
+    def _find_example(self, name: str, path: Path) -> Any:
+        """Return a copy of the example's value at a path, if it has this name. An item stands for the later ones."""
+        example = self._get_example()
+        value = example.parts.get(path[0], MISSING)
+        for key in path[1:]:
+            owner, value = value, example.get(value, key)
+            if value is MISSING and isinstance(owner, (list, deque, dict)) and owner:
+                value = next(reversed(owner.values() if isinstance(owner, dict) else owner))
+        return Copier(example, self._target)(value) if name in (_get_name(value), type(value).__name__) else MISSING

@@ -1,0 +1,89 @@
+"""Random edits of nested attributes reach another copy, directly, through a record and as a series of updates."""
+
+import copy
+import random
+from collections import deque
+from types import SimpleNamespace
+
+import pytest
+import torch
+from stateful import describe
+from torch import nn
+
+from minilayup.runtime.model_state.changes import LOG_LENGTH, Copier, ModelCopy, find_changes, transfer
+from minilayup.runtime.model_state.encoding import apply_record, encode
+from minilayup.runtime.packing import pack, unpack
+
+
+def draw(rng, depth=2):
+    leaves = [None, rng.random(), rng.randrange(3), "text", torch.full((rng.randrange(3),), rng.random())]
+    if depth == 0 or rng.random() < 0.4:
+        return rng.choice(leaves)
+    items = [draw(rng, depth - 1) for _ in range(rng.choice([0, 1, 3, LOG_LENGTH + 1 if depth == 1 else 2]))]
+    return rng.choice([items, tuple(items), deque(items, LOG_LENGTH + 2), dict(enumerate(items))])
+
+
+def edit(rng, value):
+    """Change a value in place or replace it, and return the result."""
+    choice = rng.random()
+    if isinstance(value, (list, deque, dict)) and choice < 0.9:
+        keys = list(value) if isinstance(value, dict) else range(len(value))
+        if keys and choice < 0.5:
+            key = rng.choice(keys)
+            value[key] = edit(rng, value[key])
+        elif keys and choice < 0.6:
+            del value[rng.choice(keys)]
+        elif isinstance(value, dict):
+            value[rng.randrange(100)] = draw(rng, 1)
+        else:
+            value.append(draw(rng, 1))
+        return value
+    if isinstance(value, tuple) and value and choice < 0.5:
+        edit(rng, rng.choice(value))
+        return value
+    if isinstance(value, torch.Tensor) and choice < 0.5:
+        value.data += 1
+        return value
+    return draw(rng)
+
+
+def get_state(copied):
+    return describe([copied.model.first, copied.model.helper])
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_random_edits_arrive(seed):
+    rng = random.Random(seed)
+    model = nn.Linear(1, 1)
+    model.first, model.helper = draw(rng), SimpleNamespace(second=draw(rng))
+    initial, view, sent, received = (ModelCopy(copy.deepcopy(model)) for _ in range(4))
+    assert not find_changes(initial, view)
+
+    for _ in range(25):
+        view.model.first = edit(rng, view.model.first)
+        view.model.helper.second = edit(rng, view.model.helper.second)
+        direct, decoded = ModelCopy(copy.deepcopy(model)), ModelCopy(copy.deepcopy(model))
+        transfer(initial, view, direct)
+        apply_record(unpack(pack(encode(find_changes(initial, view), view))), decoded, None)
+
+        changes = find_changes(sent, view)
+        apply_record(encode(changes, view), received, None)
+        Copier(view, sent).apply(changes)
+        assert get_state(direct) == get_state(decoded) == get_state(sent) == get_state(received) == get_state(view)
+    assert get_state(initial) == get_state(ModelCopy(model))
+
+
+def test_references_to_parts_of_the_model_follow_the_copy():
+    model = nn.Sequential(nn.LSTM(2, 2), nn.Linear(2, 2))
+    model.blocks, model.by_module, model.step = list(model), {model[1]: 0}, model[1].forward
+    initial, view = ModelCopy(model), ModelCopy(copy.deepcopy(model))
+    assert not find_changes(initial, view)
+
+    view.model.by_module[view.model[1]] += 1
+    view.model.best = [view.model[1], view.model[1].weight]
+    direct, decoded = ModelCopy(copy.deepcopy(model)), ModelCopy(copy.deepcopy(model))
+    transfer(initial, view, direct)
+    apply_record(encode(find_changes(initial, view), view), decoded, None)
+    for target in (direct.model, decoded.model):
+        assert target.by_module == {target[1]: 1}
+        assert list(map(id, target.best)) == [id(target[1]), id(target[1].weight)]
