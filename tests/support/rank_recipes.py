@@ -73,10 +73,11 @@ def hold_target_with_moving_straggler(methods):
     return reports
 
 
-def use_recipes(cases, path, engine=ENGINE):
+def use_recipes(cases, stem, engine=ENGINE):
     """Train each method for 320 samples with checkpoints, and resume it for as many."""
     reports = []
     for method, task_options, options in cases:
+        path = stem.with_suffix(f".{method.name}.pt")
         task = make_task(**task_options)
         recipes = {"optimizer": partial(torch.optim.Adagrad, eps=1e-3), "scheduler": partial(LinearLR, total_iters=30)}
         saving = {"save": path, "save_every": 100, "evaluate_every": 80}
