@@ -267,8 +267,8 @@ def _check_fields(run: Run) -> None:
     parameters = run.model.parameters() if isinstance(run.model, nn.Module) else ()
     addresses = [parameter.data_ptr() for parameter in parameters if parameter.requires_grad and parameter.numel()]
     check_argument("model", run.model, bool(addresses), "an nn.Module instance with trainable parameters")
-    is_untied = len(set(addresses)) == len(addresses)
-    check_argument("model", run.model, is_untied, "one that ties weights as a.weight = b.weight, not through .data")
+    if len(set(addresses)) < len(addresses):
+        raise ValueError("Two parameters share their .data, which a copy unties. Tie them as a.weight = b.weight.")
     is_loss = callable(run.loss) and not str(getattr(run.loss, "__module__", "")).startswith("torch.nn")
     check_argument("loss", run.loss, is_loss, "a function (module, batch) that calls the module and returns the loss")
     check_argument("batches", run.data, isinstance(run.data, Iterable), "an iterable, such as a list or a DataLoader")
