@@ -25,7 +25,7 @@ from ...core.gpu import get_current_stream, is_gpu
 from ..copying import copy_model, rebind
 
 LOG_LENGTH = 64  # A longer container may be a log, so its copies share their items.
-LARGE_TENSOR = 4096  # Elements from which a quick comparison skips a tensor.
+LARGE = 4096  # Elements from which a quick comparison skips a tensor, or the earlier items of a growing list.
 CONTAINERS = (list, deque, dict)
 MISSING: Any = object()
 
@@ -143,9 +143,11 @@ def find_changes(
         before: The copy to compare with.
         after: The copy that may have changed.
         select: Predicate that says which attributes to compare, given the names of a module and its attribute.
-        watched: Makes the comparison quick. Outside these attributes, large values are only compared in size.
+        watched: Makes the comparison quick, so that it can follow every pass. Outside these attributes, large values
+            are only compared in size. Of a long list that has grown, only the new items count.
     """
     comparison = _Comparison(before, after)
+    comparison.trusts_logs = watched is not None
     for name, old in before.modules.items():
         new = after.modules[name]
         olds, news = vars(old), vars(new).copy()
@@ -174,6 +176,7 @@ class _Comparison:
     def __init__(self, before: ModelCopy, after: ModelCopy) -> None:
         self.changes: list[Change] = []
         self.is_quick = False
+        self.trusts_logs = False
         self._before = before
         self._after = after
         self._partners: dict[int, Any] = {}  # The object that each object of either copy has been compared with.
@@ -215,6 +218,8 @@ class _Comparison:
         is_long = len(new) > LOG_LENGTH
         if is_long and self.is_quick and len(old) == len(new):
             return
+        if self.trusts_logs and type(new) is list and LARGE < len(old) < len(new) and old[-1] is new[len(old) - 1]:
+            return self.changes.append(Change("extend", path, new[len(old) :]))
         old_keys, olds = self._before.get_items(old)
         keys, news = self._after.get_items(new)
         start = len(olds)
@@ -252,13 +257,13 @@ class _Comparison:
         if is_plain_tensor(old) and is_plain_tensor(new):
             if (old.shape, old.dtype, old.device) != (new.shape, new.dtype, new.device):
                 return False
-            return (self.is_quick and new.numel() > LARGE_TENSOR) or torch.equal(_get_bits(old), _get_bits(new))
+            return (self.is_quick and new.numel() > LARGE) or torch.equal(_get_bits(old), _get_bits(new))
         if isinstance(new, Tensor):
             return is_plain_tensor(old) == is_plain_tensor(new)
         if isinstance(new, np.ndarray):
             if (old.shape, old.dtype) != (new.shape, new.dtype):
                 return False
-            is_skipped = new.dtype.hasobject or (self.is_quick and new.size > LARGE_TENSOR)
+            is_skipped = new.dtype.hasobject or (self.is_quick and new.size > LARGE)
             return is_skipped or np.array_equal(old, new, equal_nan=new.dtype.kind in "fc")
         if type(new) in GENERATORS:
             return self._has_same_state(*map(GENERATORS[type(new)][0], (old, new)))

@@ -67,7 +67,7 @@ class ThreadState:
             if previous is None and self.held:  # The state comes from a checkpoint.
                 self._watched.update(change.path[:2] for change in find_changes(self._initial, self.held))
             if previous is not view and self.held:
-                Copier(self.held, view).apply(find_changes(view, self.held, self._watched.__contains__))
+                Copier(self.held, view).apply(find_changes(view, self.held, self._watched.__contains__, watched))
             if self._moves or is_thorough:  # What a backward pass has changed stays with its view.
                 self._record(self._is_unwatched, watched)
             loss = compute()
