@@ -15,7 +15,7 @@ from torch import nn
 
 import minilayup as lu
 from minilayup import core
-from minilayup.runtime.checkpoint.file import read
+from minilayup.runtime.checkpoint.file import read, write
 from minilayup.runtime.model_state import tracking
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")
@@ -351,3 +351,20 @@ def test_all_ranks_return_the_state_of_rank_0(method, tmp_path):
     first, second = lu.launch(train_rank, 2, method, tmp_path / "run.pt")
     assert first == second == lu.resume(tmp_path / "run.pt", task=make_task(create_remembering)).model[0].log
     assert set(first) <= set(range(0, STEPS, 2))
+
+
+def count_steps_on_rank(path, samples):
+    task = make_task(lambda: create_model(attribute))
+    result = train(task, lu.LayUp(2, probability=0.0), samples=samples, engine="torchrun", save=path, resume=True)
+    return result.model[0].steps
+
+
+@pytest.mark.slow
+def test_rejoining_rank_0_starts_from_the_state_of_the_survivor(tmp_path):
+    path = tmp_path / "run.pt"
+    lu.launch(count_steps_on_rank, 2, path, 40 * BATCH)
+    state = read(path)
+    survivor = state["ranks"]["1"]
+    survivor["model_states"] = {1: {"0 0": {"changes": '[["set", ["0", "steps"], 1001]]', "tensors": [], "flags": []}}}
+    write(path, {**state, **survivor, "ranks": {"1": survivor}, "lost": {0: "failed"}})
+    assert all(steps > 1000 for steps in lu.launch(count_steps_on_rank, 2, path, 60 * BATCH))
