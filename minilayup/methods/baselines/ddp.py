@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -20,6 +21,9 @@ from ...runtime.run import Run
 from ...runtime.threads import Program
 from ...runtime.view import View
 from ..base import Method, create_programs, create_replicas
+
+MISSING_INTEGERS = (torch.int16, torch.uint16, torch.uint32, torch.uint64)  # Gloo cannot broadcast these.
+BROADCAST_DTYPES = {1: torch.uint8, 2: torch.float16, 4: torch.int32, 8: torch.int64}  # By bytes per element.
 
 
 class ModelWithLoss(nn.Module):
@@ -36,6 +40,12 @@ class ModelWithLoss(nn.Module):
 
     def forward(self, data: Any) -> Tensor:
         return self.loss(self.model, data)
+
+    def named_buffers(self, *arguments: Any, **options: Any) -> Iterator[tuple[str, Tensor]]:
+        """Yield the buffers for DistributedDataParallel, viewed in another dtype if Gloo lacks theirs."""
+        for name, buffer in super().named_buffers(*arguments, **options):
+            is_missing = buffer.dtype in MISSING_INTEGERS or (buffer.is_floating_point() and buffer.itemsize == 1)
+            yield name, buffer.view(BROADCAST_DTYPES[buffer.itemsize]) if is_missing else buffer
 
 
 @dataclass(frozen=True)

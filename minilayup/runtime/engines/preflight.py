@@ -267,6 +267,8 @@ def leaves(loss: Tensor) -> list[Tensor]:
 def has_nonfinite_values(data: Any) -> bool:
     """Return whether any floating-point tensor in a nested batch contains a NaN or an infinity."""
     for tensor in tensors(data):
+        if tensor.itemsize == 1:  # The 8-bit formats are for storage and have no sum.
+            continue
         # The sum needs no extra memory, so test it first. It can also overflow, so confirm element by element.
         if tensor.is_floating_point() and not math.isfinite(tensor.detach().sum()) and not tensor.isfinite().all():
             return True

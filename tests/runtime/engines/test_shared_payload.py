@@ -86,11 +86,11 @@ def compute_token_loss(model, batch):
     return nn.functional.cross_entropy(model(batch[0]), batch[1].long())
 
 
-def train_on_tokens(engine, dtype, path):
+def train_on_tokens(engine, dtype, path, cls=lu.SyncSGD):
     tokens = torch.arange(257).remainder(50).to(dtype)
     data = tokens[:-1], tokens[1:]
     task = lu.Task(TokenModel, data, data, compute_token_loss)
-    lu.train(task, lu.SyncSGD(2), samples=128, batch_size=16, engine=engine, save=path, progress=False)
+    lu.train(task, cls(2), samples=128, batch_size=16, engine=engine, save=path, progress=False)
     return lu.resume(path, task=task, samples=256, progress=False).model.state_dict()
 
 
@@ -101,6 +101,18 @@ def test_uint16_tokens_train_like_int64_tokens(engine, tmp_path):
     actual = lu.launch(train_on_tokens, 2, *arguments)[0] if engine == "torchrun" else train_on_tokens(*arguments)
     expected = train_on_tokens("virtual", torch.int64, tmp_path / "expected.pt")
     torch.testing.assert_close(actual, expected, rtol=0, atol=0)
+
+
+@pytest.mark.slow
+def test_ddp_broadcasts_a_uint16_buffer(tmp_path):
+    actual = train_on_tokens("processes", torch.uint16, tmp_path / "run.pt", lu.DDP)
+    torch.testing.assert_close(actual, train_on_tokens("virtual", torch.int64, tmp_path / "expected.pt"))
+
+
+def test_float8_data_reaches_a_worker():
+    data = torch.ones(64, 2).to(torch.float8_e4m3fn), torch.zeros(64)
+    task = lu.Task(nn.Linear(2, 1), data, data, lambda model, batch: model(batch[0].float()).square().mean())
+    assert lu.train(task, lu.SGD(), samples=640, engine="processes", progress=False).score < 1e-3
 
 
 def test_data_moves_to_shared_memory_but_weights_stay_copy_on_write():
