@@ -30,6 +30,7 @@ from .budget import Budget
 from .clocks import RealClock
 from .engines.assembly import Assembly
 from .engines.custom_state import check_rule_state, is_builtin
+from .engines.divergence import check_masks, merges_weights
 from .engines.eval_batch import enlarge_eval_batch
 from .engines.preflight import check_data, check_schedule, check_score
 from .engines.probe import probe_model
@@ -106,6 +107,7 @@ def resolve_rule(
         lr=lr,
         samples_per_step=samples_per_step,
         total_steps=None if samples is None else math.ceil(samples / samples_per_step),
+        is_merged=merges_weights(method),
     )
 
 
@@ -255,6 +257,7 @@ def dry_run(plan: Plan) -> Plan:
 
     check_data(plan.task, plan.model, plan.batch_size)
     traits = probe_model(plan)
+    check_masks(method, traits.initial_magnitudes)
     size = eval_batch_size(plan.task, plan.batch_size // plan.micro_batches)
     if not traits.collects_features:  # Otherwise the probe has checked the score, and left no features behind.
         if not plan.task.test.loader_options and (enlarged := enlarge_eval_batch(plan.task, plan.model, size)):

@@ -11,6 +11,7 @@ from torch.utils._pytree import tree_leaves
 
 import minilayup as lu
 from minilayup.runtime.threads import Clock
+from tests.optimizers.copying_optimizers import MasterSGD
 
 SHORT = {**OPTIONS, "samples": 160}
 
@@ -94,3 +95,11 @@ def test_operations_per_resnet18_step(method, limit, monkeypatch, note):
     per_step = (count(6) - count(4)) / 2  # The difference excludes what happens once per run.
     note(f"operations per ResNet-18 AdamW step, {method.name}", per_step)
     assert 100 < per_step <= limit
+
+
+@two_gpus
+@pytest.mark.parametrize("engine", ["threads", "processes"])
+def test_master_weights_follow_merges_between_gpus(engine):
+    train = partial(lu.train, small_task(), lu.LocalSGD(2, 2), lr=0.1, engine=engine, devices=TWO_GPUS, **SHORT)
+    actual, expected = (flatten_state(train(optimizer=cls)) for cls in (MasterSGD, torch.optim.SGD))
+    torch.testing.assert_close(actual, expected)

@@ -102,3 +102,57 @@ def test_unrecognizable_copy_is_rejected_only_if_it_would_undo_merges():
     make_replica(model, resolve_optimizer(model, optimizer=ScaledMasterSGD))
     with pytest.raises(lu.ArgumentError, match="ScaledMasterSGD overwrites the weights from its state"):
         make_replica(model, resolve_optimizer(model, optimizer=ScaledMasterSGD, is_merged=True))
+
+
+def train_on_split_features(method, engine, optimizer, dtype=torch.float32):
+    """Fit y = x1 + x2 on two shards that each have only one of the features. Return the weights before convergence."""
+    x = torch.eye(2, dtype=dtype).repeat_interleave(32, 0)
+    data = x, x.argmax(1)
+    model = nn.Linear(2, 1, bias=False, dtype=dtype)
+    nn.init.zeros_(model.weight)
+    task = lu.Task(model, data, data, lambda model, batch: (model(batch[0]) - 1).square().mean(), skew=1.0)
+    options = {"samples": 256, "batch_size": 8, "lr": 0.1, "progress": False}
+    return lu.train(task, method, engine=engine, optimizer=optimizer, **options).model.weight.detach().float()
+
+
+@pytest.mark.parametrize(
+    "method",
+    [lu.LayUp(2), lu.LayUp(2, "push-sum"), lu.LayUp(2, "cumulative"), lu.DiLoCo(2, 4), lu.LAPSGD(2, 2, 4)],
+    ids=str,
+)
+def test_master_weights_train_like_the_stock_optimizer(method):
+    actual, expected = (train_on_split_features(method, "virtual", cls) for cls in (MasterSGD, torch.optim.SGD))
+    torch.testing.assert_close(actual, expected)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("engine", ["virtual", "threads", "processes", "torchrun"])
+@pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float32, 1e-6), (torch.bfloat16, 0.01)], ids=str)
+def test_master_weights_keep_the_averages_on_every_engine(dtype, tolerance, engine):
+    arguments = lu.LocalSGD(2, 4), engine, MasterSGD, dtype
+    if engine == "torchrun":
+        actual, _ = lu.launch(train_on_split_features, 2, *arguments)
+    else:
+        actual = train_on_split_features(*arguments)
+
+    # In each of four rounds, one worker multiplies a weight's error by 0.8 four times, and the other leaves it.
+    expected = 1 - ((0.8**4 + 1) / 2) ** 4
+    torch.testing.assert_close(actual, torch.full((1, 2), expected), rtol=0, atol=tolerance)
+
+
+@pytest.mark.parametrize("cls", [*OVERWRITING, ScaledMasterSGD])
+@pytest.mark.parametrize("method", [lu.LayUp(1), lu.SyncSGD(2)], ids=str)
+def test_methods_without_merges_match_torch_bitwise(method, cls):
+    x = torch.randn(8, 9)  # Every batch has the same samples.
+    data = x.repeat(24, 1), torch.zeros(192)
+    model = make_model()
+    task = lu.Task(model, data, data, lambda model, batch: model(batch[0]).square().mean())
+    options = {"samples": 96 * method.workers, "batch_size": 8, "shuffle": False, "progress": False}
+    actual = lu.train(task, method, optimizer=cls, engine="virtual", **options).model
+
+    optimizer = cls(model.parameters())
+    for _ in range(12):
+        optimizer.zero_grad()
+        task.loss(model, [x]).backward()
+        optimizer.step()
+    assert_same_weights(actual, model)

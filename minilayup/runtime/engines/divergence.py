@@ -66,7 +66,8 @@ def check_masks(method: Method, initial_magnitudes: dict[str, float]) -> None:
 
 def describe_diverged_weights(run: Run) -> str:
     """Return a phrase that names the first layer with non-finite weights, or an empty string."""
-    names = [name for replica in _get_own_replicas(run) for name in find_non_finite_layers(replica.layers)]
+    layers = [layer for replica in _get_own_replicas(run) for layer in replica.layers]
+    names = find_non_finite_layers(layers, run.plan.traits.initial_magnitudes)
     return f"the weights of layer '{names[0]}' are not finite" if names else ""
 
 

@@ -92,7 +92,7 @@ class Evaluator:
         self._losses[index] += loss
         self._batches[index] += 1
         if not math.isfinite(loss):
-            raise Diverged(_describe_divergence(view, batch, loss))
+            raise Diverged(_describe_divergence(view, batch, loss, self.run.plan.traits.initial_magnitudes))
 
     def loss_totals(self) -> tuple[float, int]:
         """Return the sum of the training losses so far and the number of batches in that sum."""
@@ -205,7 +205,7 @@ class Evaluator:
         run = self.run
         transport = run.transport
         for replica in self._local_replicas():
-            if names := find_non_finite_layers(replica.layers):
+            if names := find_non_finite_layers(replica.layers, run.plan.traits.initial_magnitudes):
                 raise Diverged(
                     f"The weights of layer '{names[0]}' are not finite at the end of training. {DIVERGENCE_ADVICE}"
                 )
@@ -464,9 +464,9 @@ def _checksum(snapshot: Snapshot) -> object:
     return layers, buffers, snapshot.weights
 
 
-def _describe_divergence(view: View, batch: Batch, loss: float) -> str:
+def _describe_divergence(view: View, batch: Batch, loss: float, initial_magnitudes: dict[str, float]) -> str:
     """Build the error message for a non-finite loss: where it occurred and what to try."""
-    if names := find_non_finite_layers(view.layers):
+    if names := find_non_finite_layers(view.layers, initial_magnitudes):
         advice = f"The first layer with non-finite weights is '{names[0]}'. {DIVERGENCE_ADVICE}"
     else:
         largest = max(float(layer.flat.abs().max()) for layer in view.layers)
@@ -478,7 +478,15 @@ def _describe_divergence(view: View, batch: Batch, loss: float) -> str:
     return f"Training diverged: the loss is {loss} at {location}. {advice}"
 
 
-def find_non_finite_layers(layers: list[Layer]) -> list[str]:
-    """Return the names of the layers whose weights contain NaN or infinity."""
+def find_non_finite_layers(layers: list[Layer], initial_magnitudes: dict[str, float]) -> list[str]:
+    """Return the names of the layers with NaN or infinite weights, unless the parameter had such values initially."""
+
+    def is_non_finite(name: str, tensor: Tensor) -> bool:
+        initial = initial_magnitudes.get(name, 0.0)
+        if math.isfinite(initial):
+            return not tensor.isfinite().all()
+        return math.isinf(initial) and bool(tensor.isnan().any())
+
     # The sum needs no extra memory, so test it first. It can also overflow, so confirm element by element.
-    return [layer.name for layer in layers if not layer.flat.sum().isfinite() and not layer.flat.isfinite().all()]
+    suspects = [layer for layer in layers if not layer.flat.sum().isfinite()]
+    return [layer.name for layer in suspects if any(map(is_non_finite, layer.names, layer.tensors))]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -85,8 +86,14 @@ def average_into(means: list[Tensor], snapshot: Snapshot) -> tuple[float, tuple[
             for index, chunk in zip(included[1:], chunks[1:]):
                 total.add_(weights[index][layer] * chunk)
             target.copy_(total)  # Does nothing if they are the same tensor.
+            chunk_norm = squared_norm(target)
+            if chunk_norm == math.inf:  # Leave out a mask of -inf, whose distance would be NaN.
+                is_finite = target.isfinite()
+                target = target[is_finite]
+                chunks = [chunk[is_finite] for chunk in chunks]
+                chunk_norm = squared_norm(target)
             distance += sum(squared_norm(chunk - target) for chunk in chunks)
-            norm += squared_norm(target)
+            norm += chunk_norm
         distances.append(distance / len(included))
         norms.append(max(norm, 1e-30))
     return sum(distances) / sum(norms), tuple(distance / norm for distance, norm in zip(distances, norms))
