@@ -15,7 +15,7 @@ from ...methods import CO2, LAPSGD, DiLoCo, LocalSGD, Method, SlowMo, StreamingD
 from ..copying import address, copy_model
 from ..gpu.formats import apply_formats
 from ..plan import Plan
-from ..replica import Replica, non_trainable_tensors
+from ..replica import Replica, find_statistics, non_trainable_tensors
 from ..results.evaluate import Evaluator, find_non_finite_layers
 from ..results.score import device_of, eval_mode
 from ..run import Run
@@ -101,7 +101,9 @@ def check_health(plan: Plan, run: Run, evaluator: Evaluator, initial_counts: Cou
         return Health()
 
     # An infinite variance ruins a normalization layer, although its output stays finite.
-    ruined = [f"the buffer '{name}' is not finite" for name in buffers if _is_norm_statistic(run.model, name)]
+    statistics = find_statistics(run.model)
+    names = {name for name, buffer in run.model.named_buffers() if buffer in statistics}
+    ruined = [f"the buffer '{name}' is not finite" for name in buffers if name in names]
     distinct_replicas = replicas[:1] if run.identical and not has_buffers else replicas
 
     def try_replicas(*, loss_scale: float, shrink: bool) -> str:
@@ -147,11 +149,6 @@ def _find_non_finite_buffers(run: Run, replica: Replica) -> list[str]:
             if counts and counts - _count_non_finite(initial):
                 found.append(names[initial])
     return found
-
-
-def _is_norm_statistic(model: nn.Module, name: str) -> bool:
-    owner, _, attribute = name.rpartition(".")
-    return attribute in ("running_mean", "running_var") and hasattr(model.get_submodule(owner), "track_running_stats")
 
 
 def _find_grown_weights(plan: Plan, replica: Replica) -> dict[str, float]:

@@ -11,10 +11,11 @@ from torch import Tensor
 from ...errors import ArgumentError, DataError, WorkerLost
 from ...methods import METHODS, Method
 from ..checkpoint.config import serialize
+from ..packing import pack, unpack
 from ..plan import Plan
 from .mesh import Mesh
 from .rendezvous import Ranks, connect_ranks
-from .serialization import find_differences, hash_tensors, pack, unpack
+from .serialization import find_differences, hash_tensors
 
 ANNOUNCE_SECONDS = 20.0  # Time for which a rank that cannot start waits to tell the other ranks why.
 SHARED_FILE_HINT = "Keep the checkpoint on a file system that all nodes share."

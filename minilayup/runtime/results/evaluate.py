@@ -460,7 +460,8 @@ def _are_replicas_equal(snapshot: Snapshot) -> bool:
 def _checksum(snapshot: Snapshot) -> object:
     """Return a value that changes with a snapshot's weights, and is much cheaper than an evaluation."""
     layers = [int(flat.view(torch.int64).sum()) for flats in snapshot.layers for flat in flats if len(flat)]
-    buffers = [buffer.sum().item() for buffers in snapshot.buffers for buffer in buffers if buffer is not None]
+    changed = [buffer for buffers in snapshot.buffers for buffer in buffers if buffer is not None]
+    buffers = [(buffer.float() if buffer.itemsize == 1 else buffer).sum().item() for buffer in changed]  # For float8.
     return layers, buffers, snapshot.weights
 
 
