@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -36,21 +36,6 @@ class Snapshot:
     layers: list[list[Tensor]]
     buffers: list[list[Any]]
     weights: list[list[float]]
-
-    def materialize(self, device: torch.device, model: nn.Module) -> Snapshot:
-        """Return the snapshot with all tensors on one device and the omitted buffers filled in.
-
-        Args:
-            device: Target device. The replicas may come from several GPUs or from other nodes.
-            model: The initial model, which supplies the buffers that the snapshot stores as None.
-        """
-        initial_buffers = [buffer.detach().to(device) for buffer in non_trainable_tensors(model)]
-        layers = [[flat.to(device) for flat in replica_layers] for replica_layers in self.layers]
-        buffers = []
-        for replica_buffers in self.buffers:
-            pairs = zip(replica_buffers, initial_buffers, strict=True)
-            buffers.append([initial if buffer is None else buffer.to(device) for buffer, initial in pairs])
-        return replace(self, layers=layers, buffers=buffers)
 
 
 def mean_layers(snapshot: Snapshot) -> list[Tensor]:
