@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import copy
 import inspect
+import random
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from .data.batches import tensors
-from .data.loaders import list_batches
 from .data.sampler import Stream, shards
 from .data.samples import Rows, is_tensor_data
 from .errors import ArgumentError, number, warn
 from .runtime.copying import check_untied, copy_model, keep_on_gpu
+from .runtime.engines.process_state import preserve_global_state
 from .runtime.modes import call_train, enter_training_mode
+from .runtime.threads import RNG_LOCK
 
 TENSOR_WARNING = (
     "collate_fn= {} applied to the test tensor, judging by the training data. To be explicit, pass "
@@ -189,7 +192,7 @@ class ModelMaker:
 
 def _read_split(name: str, source: Any, collate_fn: Callable[[list[Any]], Any] | None = None) -> Rows:
     try:
-        return Rows(source, collate_fn)
+        return Rows(source, collate_fn, keep_batches=name == "test")
     except ArgumentError as error:
         raise ArgumentError(f"{name}: {error}") from None
 
@@ -201,9 +204,11 @@ def _read_test(test: Any, train: Rows, collate_fn: Callable[[list[Any]], Any] | 
         The test set, and a warning if the choice is a guess, or else an empty string.
     """
     if isinstance(test, DataLoader):
-        rows = _read_split("test", test)
-        rows._loader_batches = list_batches(test, len(rows))
-        return rows, ""
+        with RNG_LOCK, preserve_global_state():  # A random order must be the same in every run and on every rank.
+            torch.default_generator.manual_seed(0)  # torch.manual_seed would also reseed the GPUs.
+            random.seed(0)
+            np.random.seed(0)
+            return _read_split("test", test), ""
     if collate_fn is None or not is_tensor_data(test):
         return _read_split("test", test, collate_fn), ""
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import copy
+from contextlib import ExitStack
 from typing import Any
 
 import torch
-from torch import Tensor
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -16,9 +15,10 @@ from torch.utils.data import (
     SequentialSampler,
     Subset,
     SubsetRandomSampler,
+    TensorDataset,
 )
 
-from ..errors import ArgumentError, warn
+from ..errors import ArgumentError
 
 
 def unpack_loader(loader: DataLoader[Any]) -> tuple[Any, dict[str, Any]]:
@@ -46,47 +46,46 @@ def unpack_loader(loader: DataLoader[Any]) -> tuple[Any, dict[str, Any]]:
                 f"The DataLoader's sampler, {kind.__name__}, is not supported, because an epoch visits each sample "
                 "once. Pass the samples as a Subset, whose indices may repeat, or keep your loop and use lu.layup."
             )
-    if loader.num_workers:
-        warn(
-            "A Task does not use the DataLoader's num_workers. Each process loads one sample at a time, which may "
-            "limit the speed of every method. To load in parallel, keep your loop with lu.layup or lu.layerwise, or "
-            "pass the loader to core.train. To avoid the loading, give the Task tensors and augment=."
-        )
     shuffle = getattr(sampler, "shuffle", kind is not SequentialSampler)
     return dataset, {"batch_size": batches.batch_size, "shuffle": shuffle}
 
 
-def list_batches(loader: DataLoader[Any], samples: int) -> tuple[Tensor, list[int]]:
-    """Return the batches that a loader forms in one epoch, over all ranks. A random order is drawn with a fixed seed.
+def unpack_test_loader(loader: DataLoader[Any]) -> tuple[Any, list[int]]:
+    """Return the samples that a loader's next pass visits on all ranks, in order, and the number in each batch.
 
-    Args:
-        loader: A loader that `unpack_loader` accepts.
-        samples: Number of samples that `unpack_loader` returns for it.
-
-    Returns:
-        The concatenated sample indices of all batches, int64 [N], and the size of each batch.
+    With ``batch_size=None``, each of these samples is a whole batch.
 
     Raises:
-        ArgumentError: If ``drop_last=True`` leaves no batch.
+        ArgumentError: If the loader has no batch.
     """
-    batching: Any = loader.batch_sampler
-    sampler = copy.copy(batching.sampler)
-    if isinstance(sampler, DistributedSampler):
-        orders = []
+    dataset = loader.dataset
+    if isinstance(dataset, IterableDataset):
+        return dataset, []  # `Rows` rejects it.
+    batches = _list_batches(loader)
+    if not batches:
+        raise ArgumentError("The DataLoader has no batch. Pass it at least one sample, and drop_last=False.")
+
+    indices = [index for batch in batches for index in batch]
+    is_batched = loader.batch_sampler is not None
+    is_whole = type(dataset) is TensorDataset and is_batched and indices == list(range(len(dataset)))
+    return dataset if is_whole else Subset(dataset, indices), list(map(len, batches))  # Tensors are faster to index.
+
+
+def _list_batches(loader: DataLoader[Any]) -> list[list[Any]]:
+    """Return the dataset indices of each batch, and leave the sampler's generator and rank unchanged."""
+    order: Any = BatchSampler(loader.sampler, 1, False) if loader.batch_sampler is None else loader.batch_sampler
+    sampler = getattr(order, "sampler", order)
+    with ExitStack() as restore:
+        if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
+            restore.callback(generator.set_state, generator.get_state())
+            if generator is loader.generator:  # A loader first draws a seed for its worker processes.
+                torch.empty((), dtype=torch.int64).random_(generator=generator)
+        if not isinstance(sampler, DistributedSampler):
+            return list(map(list, order))
+
+        restore.callback(setattr, sampler, "rank", sampler.rank)
+        batches: list[list[Any]] = []
         for rank in range(sampler.num_replicas):
             sampler.rank = rank
-            orders.append(list(sampler))
-    else:
-        orders = [list(sampler) if isinstance(sampler, SequentialSampler) else permute(samples).tolist()]
-
-    batches = [batch for order in orders for batch in BatchSampler(order, batching.batch_size, batching.drop_last)]
-    if not batches:
-        raise ArgumentError(
-            f"The test DataLoader has no batch, because it drops all {samples} samples. Pass it drop_last=False."
-        )
-    return torch.tensor([index for batch in batches for index in batch]), list(map(len, batches))
-
-
-def permute(samples: int) -> Tensor:
-    """Return a fixed random order of the indices below ``samples``, without using the global RNG."""
-    return torch.randperm(samples, generator=torch.Generator().manual_seed(0))
+            batches += map(list, order)
+        return batches

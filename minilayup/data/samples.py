@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -16,12 +17,17 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset, StackDataset, TensorDataset, default_collate
 
-from ..errors import ArgumentError
+from ..errors import ArgumentError, warn
 from .batches import count_samples, get_nbytes, map_leaves, map_tensors, tensors, to_device, upload
-from .loaders import unpack_loader
+from .loaders import unpack_loader, unpack_test_loader
 
 LABEL_KEYS = ("label", "labels", "y")
 MAX_FIELDS = 8  # A longer tuple of training data counts as samples if the collate_fn accepts both readings.
+NUM_WORKERS_WARNING = (
+    "A Task does not use the DataLoader's num_workers. Each process loads one sample at a time, which may "
+    "limit the speed of every method. To load in parallel, keep your loop with lu.layup or lu.layerwise, or "
+    "pass the loader to core.train. To avoid the loading, give the Task tensors and augment=."
+)
 
 
 class Rows:
@@ -36,17 +42,20 @@ class Rows:
             samples, such as ``[(x, y), (x, y), ...]``; a map-style Dataset, including a `TensorDataset`; or a
             `DataLoader` of one.
         collate_fn: Function that merges Dataset items into a batch. A `DataLoader` uses its own instead.
+        keep_batches: Whether to keep the batches of a `DataLoader`, as evaluation does. Any sampler is then accepted.
 
     Attributes:
         device: The device that batches are returned on, or None to leave them on the device of the source.
         is_dataset: Whether samples are read one by one and collated, rather than selected from tensors.
-        loader_options: The ``batch_size`` and ``shuffle`` of a `DataLoader`. Empty for other sources.
+        loader_options: The ``batch_size`` and ``shuffle`` of a training `DataLoader`. Empty for other sources.
 
     Raises:
         ArgumentError: If the source is empty or has an unsupported type.
     """
 
-    def __init__(self, source: Any, collate_fn: Callable[[list[Any]], Any] | None = None) -> None:
+    def __init__(
+        self, source: Any, collate_fn: Callable[[list[Any]], Any] | None = None, *, keep_batches: bool = False
+    ) -> None:
         self.device: torch.device | None = None
         self.collate_fn = collate_fn
         self._device_copies: dict[torch.device, Rows] = {}
@@ -57,11 +66,21 @@ class Rows:
             return
 
         self.loader_options: dict[str, Any] = {}
-        self._loader_batches: tuple[Tensor, list[int]] | None = None  # The `list_batches` of a test loader.
-        is_loader = isinstance(source, DataLoader)
+        self._batch_sizes: list[int] = []  # The number of consecutive items in each batch of a test loader.
+        self._is_loader = is_loader = isinstance(source, DataLoader)
+        self._is_prebatched = is_loader and source.batch_sampler is None
         if is_loader:
-            self.collate_fn = collate_fn = None if source.collate_fn is default_collate else source.collate_fn
-            source, self.loader_options = unpack_loader(source)
+            if source.num_workers:
+                warn(NUM_WORKERS_WARNING)
+            if self._is_prebatched:
+                collate_fn = partial(_convert_batch, source.collate_fn)
+            else:
+                collate_fn = None if source.collate_fn is default_collate else source.collate_fn
+            self.collate_fn = collate_fn
+            if keep_batches:
+                source, self._batch_sizes = unpack_test_loader(source)
+            else:
+                source, self.loader_options = unpack_loader(source)
         has_samples = is_loader and isinstance(source, (tuple, list, Mapping))  # A loader reads no entry as a field.
         if type(source) is TensorDataset and collate_fn is None:  # A subclass may transform its items.
             source = source.tensors
@@ -71,8 +90,8 @@ class Rows:
         self.is_dataset = collate_fn is not None or not is_container or has_samples or _is_list_of_samples(source)
 
         if self.is_dataset:
-            # A loader's own collate_fn may need a whole batch, so it is not tried on a single sample.
-            _check_dataset(source, list if is_loader and collate_fn else collate_fn or default_collate)
+            # A loader may work only on whole batches, so it is not tried on a single sample.
+            _check_dataset(source, None if is_loader else collate_fn or default_collate)
             self.source: Any = source
             self._count = len(source)
         else:
@@ -98,14 +117,19 @@ class Rows:
     def batch(self, indices: Tensor) -> Any:
         """Load the samples at ``indices`` (int64 [B]), in order, as tensors [B, ...] in the structure of the source."""
         if self.is_dataset:
-            with self._read_lock:
-                items = [self.source[index] for index in indices.tolist()]
-            batch = map_tensors(to_leaf, _collate(items, self.collate_fn))
+            batch = map_tensors(to_leaf, _collate(self._read(indices), self.collate_fn))
             return batch if self.device is None else to_device(batch, self.device)
 
         if self.device is not None:
             indices = upload(indices, self.device)  # Once for all tensors.
         return map_leaves(lambda tensor: _select(tensor, indices.to(tensor.device)), self.source)
+
+    def _read(self, indices: Tensor) -> Any:
+        """Return a Dataset's items at ``indices``, as the ``collate_fn`` receives them."""
+        with self._read_lock:
+            if self._is_loader and not self._is_prebatched and getattr(self.source, "__getitems__", None):
+                return self.source.__getitems__(indices.tolist())
+            return [self.source[index] for index in indices.tolist()]
 
     def to(self, device: torch.device | str) -> Rows:
         """Return a copy of the dataset that yields batches on ``device``."""
@@ -246,8 +270,8 @@ def _is_list_of_samples(source: Any) -> bool:
         return not all(isinstance(item, Tensor) for item in source)
 
 
-def _check_dataset(source: Any, collate_fn: Callable[[list[Any]], Any]) -> None:
-    """Raise `ArgumentError` unless ``source`` is a map-style Dataset whose first item can be collated."""
+def _check_dataset(source: Any, collate_fn: Callable[[list[Any]], Any] | None) -> None:
+    """Raise `ArgumentError` unless ``source`` is a map-style Dataset and any ``collate_fn`` accepts its first item."""
     type_name = type(source).__name__
     if isinstance(source, IterableDataset):
         raise ArgumentError(
@@ -262,7 +286,7 @@ def _check_dataset(source: Any, collate_fn: Callable[[list[Any]], Any]) -> None:
             "__len__ and __getitem__. Convert arrays with torch.as_tensor(array)."
         )
 
-    if len(source) == 0:
+    if collate_fn is None or len(source) == 0:
         return
     try:
         collate_fn([source[0]])
@@ -271,6 +295,13 @@ def _check_dataset(source: Any, collate_fn: Callable[[list[Any]], Any]) -> None:
             f"The items of {type_name} cannot be collated into a batch ({error}). "
             "Return tensors or numbers from __getitem__."
         ) from error
+
+
+def _convert_batch(convert: Callable[[Any], Any], items: list[Any]) -> Any:
+    """Collate for a loader with ``batch_size=None``, whose ``collate_fn`` receives a single item."""
+    if len(items) != 1:
+        raise ArgumentError(f"With batch_size=None, each item is a batch. Pass one index, not {len(items)}.")
+    return convert(items[0])
 
 
 def _collate(items: list[Any], collate_fn: Callable[[list[Any]], Any] | None) -> Any:

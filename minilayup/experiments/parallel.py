@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import io
-import mmap
 import os
 import signal
-import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor
-from multiprocessing import get_all_start_methods, reduction
+from multiprocessing import get_all_start_methods
+from pathlib import Path
 from queue import Empty, SimpleQueue
 from threading import Thread
 from typing import Any
@@ -23,8 +22,6 @@ from ..runtime.engines.spawning import get_context, hide_main_module
 from ..runtime.engines.torch_settings import get_torch_settings, set_torch_settings
 from ..runtime.limits import cores
 
-_work: Callable[[Any], Any]  # In a pool process, the function that it calls for each job.
-
 
 def map_in_processes(work: Callable[[Any], Any], jobs: Sequence[Any]) -> Iterator[tuple[int, Any]]:
     """Call ``work(job)`` for each job in a process pool and yield ``(index, result)`` in order of completion.
@@ -32,8 +29,7 @@ def map_in_processes(work: Callable[[Any], Any], jobs: Sequence[Any]) -> Iterato
     A job's exception propagates. The pool is always terminated, also on Ctrl-C or if the iterator is closed early.
 
     Args:
-        work: A module-level function of this library, or a partial of one. It is sent once, when a process starts, and
-            must return plain data.
+        work: A module-level function of this library. It must return plain data.
         jobs: The argument of each call, as plain data.
 
     Raises:
@@ -48,12 +44,10 @@ def map_in_processes(work: Callable[[Any], Any], jobs: Sequence[Any]) -> Iterato
     for core in pool_cores:
         free_cores.put(core)
 
-    pool = ProcessPoolExecutor(
-        len(pool_cores), mp_context=context, initializer=init_process, initargs=(free_cores, work)
-    )
+    pool = ProcessPoolExecutor(len(pool_cores), mp_context=context, initializer=init_process, initargs=(free_cores,))
     try:
         with hide_main_module(True):
-            indices = {pool.submit(_call_work, job): index for index, job in enumerate(jobs)}
+            indices = {pool.submit(work, job): index for index, job in enumerate(jobs)}
         for future in iter_completed(indices):
             yield indices[future], future.result()
     finally:
@@ -63,40 +57,19 @@ def map_in_processes(work: Callable[[Any], Any], jobs: Sequence[Any]) -> Iterato
         pool.shutdown(cancel_futures=True)
 
 
-class InheritedFile:
-    """A `tempfile.TemporaryFile` for processes that receive it when they start. No signal can leave it behind.
-
-    Args:
-        name: The file's ``name``: its descriptor, or on Windows a path that is deleted with the last handle.
-    """
-
-    def __init__(self, name: Any) -> None:
-        self._name = name.detach() if hasattr(name, "detach") else name
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return InheritedFile, (reduction.DupFd(self._name) if os.name == "posix" else self._name,)
-
-    def map(self) -> mmap.mmap:
-        """Return the contents as a readable file. Unlike the descriptor, it has a position of its own."""
-        descriptor = self._name
-        if sys.platform == "win32":
-            descriptor = os.open(self._name, os.O_RDONLY | os.O_TEMPORARY)
-        return mmap.mmap(descriptor, 0, access=mmap.ACCESS_READ)
-
-
-def save_for_pool(value: Any, file: Any) -> None:
+def save_for_pool(value: Any, path: Path) -> None:
     """Write an object that may contain lambdas, hooks and notebook classes. A file has no shared memory limit."""
     pickled = io.BytesIO()
     pickler = PayloadPickler(pickled)
     with hide_main_module(True):  # Pool processes do not import the script, so its code has to be copied.
         pickler.dump((value, get_torch_settings()))
     data = {key: torch.empty(0, dtype=torch.uint8).set_(storage) for key, storage in pickler.storages.items()}
-    torch.save((pickled.getvalue(), data, pickler.gpu_tensors, RemovableHandle.next_id), file)
+    torch.save((pickled.getvalue(), data, pickler.gpu_tensors, RemovableHandle.next_id), path)
 
 
-def load_in_pool(file: Any) -> Any:
+def load_in_pool(path: Path) -> Any:
     """Read an object that `save_for_pool` wrote, and adopt the PyTorch settings of the process that wrote it."""
-    pickled, data, gpu_tensors, next_hook_id = torch.load(file, weights_only=False)
+    pickled, data, gpu_tensors, next_hook_id = torch.load(path, weights_only=False)
     RemovableHandle.next_id = max(RemovableHandle.next_id, next_hook_id)  # New hooks must not replace loaded ones.
     by_key = {key: tensor.untyped_storage() for key, tensor in data.items()} | gpu_tensors
     value, settings = PayloadUnpickler(io.BytesIO(pickled), by_key.__getitem__).load()
@@ -123,14 +96,8 @@ def iter_completed(futures: Iterable[Future[Any]]) -> Iterator[Future[Any]]:
         yield future
 
 
-def _call_work(job: Any) -> Any:
-    return _work(job)
-
-
-def init_process(free_cores: Any, work: Callable[[Any], Any]) -> None:
+def init_process(free_cores: Any) -> None:
     """Pin a new pool process to a core from the queue ``free_cores`` and make it exit when its parent does."""
-    global _work
-    _work = work
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C and terminates the pool.
     if hasattr(os, "sched_setaffinity"):
         os.sched_setaffinity(0, {free_cores.get()})

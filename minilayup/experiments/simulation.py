@@ -18,6 +18,7 @@ from ..runtime.engines.costs import BUCKET_BYTES, HostCosts
 from ..runtime.engines.in_process import Virtual
 from ..runtime.links import Link, Links, find_worst_link
 from ..runtime.memory import count_bytes
+from ..runtime.results.score import split_test_set
 from ..runtime.results.table import Table
 from ..runtime.results.trace import Event, Trace
 from ..runtime.run import Run
@@ -169,7 +170,7 @@ def predict(
     elif isinstance(model, Task) and batch_size:
         module = initialize_model(model, 0, [torch.device("cpu")])
         scale = narrow_resnet(module) * batch_size / tiny_batch
-        task = replace(model, model=module, test=model.test.batch(torch.arange(2)))
+        task = replace(model, model=module, test=model.test.batch(split_test_set(model, 2)[0]))
         steps = max(2, 8 // method.threads)  # Every thread takes part in every batch, so about 8 batches in all.
     else:
         raise ArgumentError(f"{method} sends activations, which a stand-in lacks. Use lu.train with engine='virtual'.")

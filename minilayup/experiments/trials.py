@@ -26,6 +26,7 @@ import torch
 from ..errors import DataError, choose, ignore_warnings, warn
 from ..methods.base import Method
 from ..runtime.checkpoint.config import serialize
+from ..runtime.engines.children import make_temporary_folder
 from ..runtime.engines.in_process import Virtual
 from ..runtime.engines.process_state import seeded
 from ..runtime.results.result import Result
@@ -37,7 +38,7 @@ from ..task import Task
 from ..train import ENGINES, Engine, initialize_model, train
 from .fingerprint import fingerprint
 from .offload import release_state
-from .parallel import InheritedFile, load_in_pool, map_in_processes, save_for_pool
+from .parallel import load_in_pool, map_in_processes, save_for_pool
 
 Key = TypeVar("Key")
 Outcome = Result | Diverged
@@ -145,9 +146,8 @@ def _hash_task(task: Task) -> str:
     for rows in (task.train, task.test):
         if rows.is_dataset:
             with RNG_LOCK, seeded(0, [CPU]):  # For random transforms.
-                for start in range(0, len(rows), 64):
-                    samples = [rows.source[index] for index in range(start, min(start + 64, len(rows)))]
-                    digest.update(fingerprint(samples, "the samples").encode())
+                for indices in torch.split(torch.arange(len(rows)), rows._batch_sizes or 64):
+                    digest.update(fingerprint(rows._read(indices), "the samples").encode())
 
     # The model is hashed once it is built, which also covers weights that the factory loads from a file.
     attributes = {name: value for name, value in vars(task).items() if name not in ("model", "recipe")}
@@ -205,25 +205,12 @@ def run_all(trials: Sequence[Trial], cache: str | Path | None = None) -> Iterato
                 f"cache='{cache}' cannot be written to ({error.strerror}). Choose another folder."
             ) from None
 
-    for index, entry in _compute_entries({index: trials[index] for index in pending}, hasher):
-        yield index, _store(pending[index], entry)
-
-
-def run_in_parallel(trials: Sequence[Trial]) -> Iterator[tuple[int, Outcome]]:
-    """Run trials as `run_all` does with an empty cache, but store nothing."""
-    for index, entry in _compute_entries(dict(enumerate(trials)), TrialHasher()):
-        yield index, _parse_entry(json.dumps(entry))
-
-
-def _compute_entries(pending: dict[int, Trial], hasher: TrialHasher) -> Iterator[tuple[int, dict[str, Any]]]:
-    """Yield ``(index, cache entry)`` for each trial, first for those that can run in parallel."""
-    virtual = {index: trial for index, trial in pending.items() if trial.virtual}
+    virtual = {index: trials[index] for index in pending if trials[index].virtual}
     for index, entry in _compute_in_processes(virtual, hasher):
-        del pending[index]
-        yield index, entry
+        yield index, _store(pending.pop(index), entry)
 
-    for index, trial in pending.items():
-        yield index, compute_entry(trial)
+    for index, path in pending.items():
+        yield index, _store(path, compute_entry(trials[index]))
 
 
 def run_groups(
@@ -273,18 +260,17 @@ def _compute_in_processes(trials: dict[int, Trial], hasher: TrialHasher) -> Iter
     """
     if not trials:
         return
-    with tempfile.TemporaryFile() as file:  # One file for all trials, which usually share their data.
+    with make_temporary_folder() as folder:
+        path = Path(folder) / "trials.pt"  # One file for all trials, which usually share their data.
         try:
-            save_for_pool(trials, file)
-            file.flush()
+            save_for_pool(trials, path)
         except Exception as error:
-            file.raw.close()  # On a full disk, closing the buffered file would fail again.
             _warn_sequential(f"{type(error).__name__}: {error}")
             return
 
         indices = list(trials)
-        jobs = [(index, hasher.hash(trials[index])) for index in indices]
-        for job, entry in map_in_processes(partial(_run_job, InheritedFile(file.name)), jobs):
+        jobs = [(path, index, hasher.hash(trials[index])) for index in indices]
+        for job, entry in map_in_processes(_run_job, jobs):
             if isinstance(entry, str):
                 _warn_sequential(entry)
                 continue
@@ -297,11 +283,11 @@ def _warn_sequential(reason: str) -> None:
     warn(f"Runs that cannot be copied to another process execute one after another ({reason}).")
 
 
-def _run_job(file: InheritedFile, job: tuple[int, str]) -> dict[str, Any] | str:
+def _run_job(job: tuple[Path, int, str]) -> dict[str, Any] | str:
     """Run a trial in a pool process, and return its cache entry or the reason why it cannot run here."""
-    index, expected_hash = job
+    path, index, expected_hash = job
     try:
-        trials, hasher = _load_trials(file)
+        trials, hasher = _load_trials(path)
         with warnings.catch_warnings(record=True):  # The run repeats the warnings of building the model.
             if hasher.hash(trials[index]) != expected_hash:
                 return "their code or global variables differ there"
@@ -311,9 +297,8 @@ def _run_job(file: InheritedFile, job: tuple[int, str]) -> dict[str, Any] | str:
 
 
 @lru_cache(maxsize=1)
-def _load_trials(file: InheritedFile) -> tuple[dict[int, Trial], TrialHasher]:
-    with file.map() as contents:
-        return load_in_pool(contents), TrialHasher()
+def _load_trials(path: Path) -> tuple[dict[int, Trial], TrialHasher]:
+    return load_in_pool(path), TrialHasher()
 
 
 _RECORDING_LOCK = threading.RLock()  # Recording replaces state of the whole process, so threads must take turns.

@@ -260,7 +260,7 @@ def dry_run(plan: Plan) -> Plan:
     check_masks(method, traits.initial_magnitudes)
     size = eval_batch_size(plan.task, plan.batch_size // plan.micro_batches)
     if not traits.collects_features:  # Otherwise the probe has checked the score, and left no features behind.
-        if not plan.task.test.loader_options and (enlarged := enlarge_eval_batch(plan.task, plan.model, size)):
+        if not plan.task.test._batch_sizes and (enlarged := enlarge_eval_batch(plan.task, plan.model, size)):
             traits = replace(traits, eval_batch_size=enlarged)  # That trial has scored a batch.
         else:
             check_score(plan.task, plan.model, size)

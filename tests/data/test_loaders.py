@@ -73,8 +73,8 @@ class EveryOther(data.SequentialSampler):
     ],
 )
 def test_other_samplers_are_rejected_by_name(options, name):
-    with pytest.raises(lu.ArgumentError, match=f"test: .*{name}"):
-        make_task(PAIRS, DataLoader(PAIRS, **options))
+    with pytest.raises(lu.ArgumentError, match=f"train: .*{name}"):
+        make_task(DataLoader(PAIRS, **options))
 
 
 @pytest.mark.parametrize("options", [{}, {"batch_size": 4, "shuffle": True}])
@@ -178,3 +178,13 @@ def test_unused_num_workers_warns_and_names_the_alternatives(split, recwarn):
     (warning,) = recwarn
     assert all(word in str(warning.message) for word in ("num_workers", "lu.layup", "core.train", "augment="))
     assert warning.filename == __file__
+
+
+class Centered(TensorDataset):
+    def __getitems__(self, indices):
+        return list(zip(X[indices] - X[indices].mean(0), Y[indices]))
+
+
+def test_training_loader_reads_whole_batches_if_its_dataset_does():
+    loader = DataLoader(Centered(X, Y), 4)
+    torch.testing.assert_close(make_task(loader).train.batch(ALL[:4]), next(iter(loader)))

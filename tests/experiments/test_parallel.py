@@ -60,6 +60,7 @@ def test_killed_comparison_leaves_no_data(kill, name, tmp_path, tmp_path_factory
     with subprocess.Popen([sys.executable, "-c", STALLED_COMPARISON], start_new_session=True, **options) as job:
         line = job.stdout.readline()
         getattr(os, kill)(job.pid, getattr(signal, name))
+        job.stdout.read()  # The process that deletes the temporary folder holds the pipe until it is done.
     assert line.startswith("training")
     assert not [path for path in folder.rglob("*") if path.is_file()]
     assert not list(Path("/dev/shm").glob(f"torch_{job.pid}_*"))

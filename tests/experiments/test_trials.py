@@ -1,6 +1,5 @@
 """Tests for the run cache: keys, reuse, interrupts and errors."""
 
-import io
 import multiprocessing
 import os
 import signal
@@ -142,14 +141,12 @@ def test_uncacheable_trials_and_corrupt_entries_fail_before_training(
         list(run_all([trial], tmp_path))
 
 
-class FullDisk(io.BytesIO):
-    def write(self, data):
+def test_trials_run_one_after_another_if_the_temporary_folder_is_full(monkeypatch, tmp_path) -> None:
+    def fail(*_):
         raise OSError("No space left on device")
 
-
-def test_trials_run_one_after_another_if_the_temporary_folder_is_full(monkeypatch) -> None:
-    monkeypatch.setattr(trials.tempfile, "TemporaryFile", lambda: io.BufferedRandom(FullDisk(), 2**20))
+    monkeypatch.setattr(trials, "save_for_pool", fail)
     trial = Trial(QUADRATIC, lu.SGD(), {"samples": 64, "engine": "virtual"})
     with pytest.warns(UserWarning, match="one after another"):
-        ((_, result),) = trials.run_in_parallel([trial])
+        ((_, result),) = run_all([trial], tmp_path)
     assert result.samples == 64

@@ -6,13 +6,14 @@ Each run stops when the averaged model reaches the target accuracy. A bar shows 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from statistics import geometric_mean
 
 from ...data.datasets import shipped_folder
 from ...methods import SGD, LayUp, Method, SyncSGD
 from ...rules import SGD as SGDRule
 from ...rules import Rule, WarmUp
+from ...runtime.engines.children import make_temporary_folder
 from ...runtime.engines.watch import Watch
 from ...task import Task
 from ...tasks import fashion_mnist
@@ -20,7 +21,7 @@ from ..compare import record_outcome, trial
 from ..comparison import Comparison
 from ..findings import CONDITION_LABELS, SLOWDOWN, format_headline, label_method
 from ..sweep import Sweep
-from ..trials import Outcome, Trial, run_all, run_in_parallel
+from ..trials import Outcome, Trial, run_all
 from .runner import RATES
 from .tuned import read_tuned
 
@@ -84,16 +85,17 @@ def run_preview(preview: Sweep, echo: Callable[[str], object] = lambda text: Non
     # Single-worker SGD has no straggler.
     cases = [(condition, name) for condition in tuned for name in methods if (condition, name) != ("slowed", "SGD")]
 
-    def run_seeds(seeds: Sequence[int], run: Callable[[Sequence[Trial]], Iterable[tuple[int, Outcome]]]) -> None:
+    def run_seeds(seeds: Sequence[int], cache: str | None) -> None:
         keys = [(condition, name, seed) for seed in seeds for condition, name in cases]
         trials = [make_trial(task, *tuned[condition][name], condition, seed) for condition, name, seed in keys]
-        for index, outcome in run(trials):
+        for index, outcome in run_all(trials, cache):
             condition, name, seed = keys[index]
             _record(preview, condition, name, outcome, seed=seed)
             echo(".")
 
-    run_seeds([0], run_all)  # The replay needs this seed's trace, which a parallel run drops.
-    run_seeds(range(1, SEEDS), run_in_parallel)
+    run_seeds([0], cache=None)  # The replay needs this seed's trace, which a cache drops.
+    with make_temporary_folder() as cache:  # Only cached trials run in parallel.
+        run_seeds(range(1, SEEDS), cache)
 
     echo(f"\n\nEach # is {SECONDS_PER_MARK:g} virtual seconds, averaged over {SEEDS} seeds. Shorter is better.\n")
     for condition, label in CONDITION_LABELS.items():

@@ -24,7 +24,7 @@ from ..gpu.formats import AUTOCAST_DTYPES, Loss
 from ..hooks import graph_nodes
 from ..modes import call_train, get_modes
 from ..plan import Plan
-from ..results.score import call_metric, device_of, eval_mode, score_batch, split_test_set
+from ..results.score import call_metric, device_of, eval_mode, load_test_batch, score_batch, split_test_set
 from .process_state import SharedContext, preserve_global_state
 
 _FORCE_EAGER = SharedContext(lambda: torch.compiler.set_stance("force_eager"))
@@ -145,11 +145,8 @@ def check_data(task: Task, model: nn.Module, batch_size: int) -> None:
         # Form a full batch that starts with the affected samples.
         indices = is_nonfinite.to(torch.uint8).argsort(descending=True, stable=True)[:batch_size]
         first = indices[0]
-        if split == "test" and samples.loader_options:  # The loss may work only on the loader's own batches.
-            affected = [indices for indices in split_test_set(task, batch_size) if is_nonfinite[indices.tolist()].any()]
-            if not affected:
-                continue
-            indices = affected[0]
+        if split == "test" and samples._batch_sizes:  # The loss may work only on the loader's own batches.
+            indices = next(indices for indices in split_test_set(task, batch_size) if first in indices)
         batch = to_device(samples.batch(indices), device)
 
         with _trial_call(f"the loss of {split} samples with NaN or infinite values", batch, device):
@@ -254,8 +251,8 @@ def check_score(task: Task, model: nn.Module, batch_size: int) -> None:
         selected.append(test_batches[-1])
 
     for indices in selected:
-        batch = to_device(task.test.batch(indices), device)
-        with _trial_call(f"the {metric} of {len(indices)} test samples", batch, device), eval_mode(model_copy):
+        batch, count = load_test_batch(task, indices, device)
+        with _trial_call(f"the {metric} of {count} test samples", batch, device), eval_mode(model_copy):
             score_batch(task, model_copy, batch)
 
 

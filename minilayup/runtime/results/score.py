@@ -9,8 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...data.batches import to_device
-from ...data.loaders import permute
+from ...data.batches import count_samples, describe_batch, to_device
 from ...errors import ArgumentError
 from ...task import Task
 from ..modes import get_modes, set_modes
@@ -45,15 +44,33 @@ def split_indices(rows: int, size: int) -> list[Tensor]:
     Returns:
         One sorted int64 tensor of sample indices per batch.
     """
-    batches = permute(rows).tensor_split(max(1, round(rows / size)))
+    order = torch.randperm(rows, generator=torch.Generator().manual_seed(0))
+    batches = order.tensor_split(max(1, round(rows / size)))
     return [indices.sort().values for indices in batches]
 
 
 def split_test_set(task: Task, size: int) -> Sequence[Tensor]:
     """Return the indices of a test loader's own batches, or of batches of about ``size`` samples for other data."""
-    if task.test._loader_batches is None:
-        return split_indices(len(task.test), size)
-    return torch.split(*task.test._loader_batches)
+    if task.test._batch_sizes:
+        return torch.split(torch.arange(len(task.test)), task.test._batch_sizes)
+    return split_indices(len(task.test), size)
+
+
+def load_test_batch(task: Task, indices: Tensor, device: torch.device) -> tuple[Any, int]:
+    """Return a batch of `split_test_set` on ``device``, and its number of samples.
+
+    Raises:
+        ArgumentError: If the loader has ``batch_size=None`` and the batch's fields do not tell that number.
+    """
+    batch = to_device(task.test.batch(indices), device)
+    try:
+        return batch, count_samples(batch) if task.test._is_prebatched else len(indices)
+    except ArgumentError:
+        raise ArgumentError(
+            f"The test DataLoader has batch_size=None, and the size of its batch {describe_batch(batch)} is unknown. "
+            "Return only tensors whose first dimension indexes the samples. Or, to weight all items equally, pass "
+            "batch_size=1 and collate_fn=lambda items: items[0]."
+        ) from None
 
 
 def device_of(model: nn.Module) -> torch.device:
@@ -67,12 +84,14 @@ def score(model: nn.Module, task: Task, size: int) -> float:
     The model runs in evaluation mode on the batches of `split_test_set`. Each batch is weighted by its size.
     """
     device = device_of(model)
-    batches = split_test_set(task, size)
     total = 0.0
+    samples = 0
     with eval_mode(model):
-        for indices in batches:
-            total += len(indices) * score_batch(task, model, to_device(task.test.batch(indices), device))
-    return total / sum(map(len, batches))
+        for indices in split_test_set(task, size):
+            batch, count = load_test_batch(task, indices, device)
+            total += count * score_batch(task, model, batch)
+            samples += count
+    return total / samples
 
 
 @contextmanager

@@ -6,12 +6,38 @@ import pytest
 import torch
 from recipes import ENGINES, X, Y, loss, mlp, train
 from torch import nn
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, SequentialSampler, TensorDataset
+from torch.utils.data import BatchSampler, DataLoader, Dataset, DistributedSampler, SequentialSampler, TensorDataset
 
 import minilayup as lu
 from minilayup.runtime.results.score import score
 
 PAIRS = TensorDataset(X[:90], Y[:90])
+QUERIES = [[0, 1, 2], [9, 8, 7, 6, 5, 4, 3], [20, 21]]
+
+
+class Centered(Dataset):
+    """A dataset with a transform of whole batches, as from Hugging Face's ``with_transform``."""
+
+    def __len__(self):
+        return 90
+
+    def __getitem__(self, index):
+        return X[index], Y[index]
+
+    def __getitems__(self, indices):
+        return list(zip(X[indices] - X[indices].mean(0), Y[indices]))
+
+
+def make_loaders():
+    return [
+        DataLoader(PAIRS, 16, drop_last=True),
+        DataLoader(Centered(), batch_sampler=QUERIES, collate_fn=square),
+        DataLoader(Centered(), batch_size=None, sampler=QUERIES, collate_fn=lambda batch: square(zip(*batch))),
+    ]
+
+
+def square(items):
+    return torch.utils.data.default_collate([(x**2, y) for x, y in items])
 
 
 def ranking_loss(model, batch):
@@ -30,9 +56,10 @@ def reverse(items):
 
 
 def train_on_loader(engine):
-    loader = DataLoader(PAIRS, 16, drop_last=True)
-    result = train(lu.Task(mlp, (X, Y), loader, ranking_loss), lu.SyncSGD(2), samples=32, engine=engine)
-    return result.score == score_plain(result.model, loader)
+    for loader in make_loaders():
+        result = train(lu.Task(mlp, (X, Y), loader, ranking_loss), lu.SyncSGD(2), samples=32, engine=engine)
+        assert result.score == score_plain(result.model, loader)
+    return True
 
 
 @pytest.mark.parametrize("engine", ENGINES)
@@ -55,6 +82,11 @@ def test_torchrun_scores_the_loaders_batches():
         {"batch_size": 1000},
         {"batch_size": 32, "collate_fn": reverse},
         {"batch_sampler": BatchSampler(SequentialSampler(PAIRS), 16, drop_last=True)},
+        {"batch_sampler": QUERIES},
+        {"batch_sampler": torch.arange(50).split(16)},
+        {"batch_size": 16, "sampler": range(10, 50)},
+        {"batch_size": None, "sampler": QUERIES},
+        {"batch_size": 16, "shuffle": True, "generator": torch.Generator().manual_seed(5)},
     ],
 )
 @pytest.mark.filterwarnings("error")
@@ -122,3 +154,36 @@ def test_loader_reads_its_dataset_as_pytorch_does(dataset, collate_fn):
     batches = []
     score(mlp(), lu.Task(mlp, X, loader, lambda model, batch: batches.append(batch) or 0.0), 8)
     torch.testing.assert_close(batches, list(loader))
+
+
+def test_listing_the_batches_changes_neither_the_rng_nor_the_sampler():
+    sampler = DistributedSampler(PAIRS, 4, 1)
+    state = torch.get_rng_state()
+    lu.Task(mlp, X, DataLoader(PAIRS, sampler=sampler), loss)
+    lu.Task(mlp, X, DataLoader(PAIRS, shuffle=True), loss)
+    assert sampler.rank == 1
+    assert torch.equal(torch.get_rng_state(), state)
+
+
+def test_sampler_may_yield_keys_that_are_not_integers():
+    loader = DataLoader({"a": (X[:3], Y[:3]), "b": (X[3:9], Y[3:9])}, batch_size=None, sampler=["b", "a"])
+    model = mlp()
+    assert score(model, lu.Task(mlp, X, loader, ranking_loss), 8) == score_plain(model, loader)
+
+
+def test_batch_of_unknown_size_is_rejected_before_training():
+    task = lu.Task(mlp, (X, Y), DataLoader([(X[:3], 0), (X[3:9], 1)], batch_size=None), ranking_loss)
+    with pytest.raises(lu.ArgumentError, match="batch_size=1"):
+        train(task, on_evaluation=lambda *_: pytest.fail("trained"))
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("error:Runs that cannot be copied")
+def test_cache_tells_loaders_apart(tmp_path):
+    options = {"samples": 32, "batch_size": 8, "lr": 0.1, "engine": "virtual", "progress": False}
+    regrouped = DataLoader(Centered(), batch_sampler=[[0, 1, 2, 9], [8, 7, 6, 5, 4, 3], [20, 21]], collate_fn=square)
+    for loader in [*make_loaders(), regrouped, make_loaders()[1]]:
+        task = lu.Task(mlp, (X[:32], Y[:32]), loader, ranking_loss)
+        cached = lu.compare(task, [lu.SGD()], seeds=1, cache=tmp_path, **options).first_run
+        assert cached.score == score_plain(lu.train(task, lu.SGD(), **options).model, loader)
+    assert len(list(tmp_path.glob("*.json"))) == 4
