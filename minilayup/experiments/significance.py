@@ -42,8 +42,8 @@ class Verdict:
 
 
 def is_competitive(verdict: Verdict | None) -> bool:
-    """Return whether a method was tested and is not significantly behind the best method."""
-    return verdict is not None and not verdict.is_behind
+    """Return whether a method was ranked by time and is not significantly slower than the fastest method."""
+    return verdict is not None and verdict.by_time and not verdict.is_behind
 
 
 def half_width(deviation: float, seeds: int) -> float:

@@ -32,6 +32,11 @@ TABLE_NOTE = (
     f"* Fastest, or not significantly slower (p >= {SIGNIFICANCE_LEVEL}, paired by seed). In the geometric mean, a run "
     "that missed the target counts with the duration of the longest run under the same condition."
 )
+COMPETITIVE = "fastest, or not significantly slower"
+BEHIND = "significantly slower, or some runs missed"
+MISSED = "runs that missed the target"
+UNRANKED = "not ranked"
+BOUNDED = "upper bound"
 
 
 @dataclass
@@ -93,26 +98,28 @@ class Sweep:
         from ..runtime.results.plotting import COLORS
 
         names = self._list_methods()
-        figure = Figure(figsize=(2.0 + 1.5 * len(self.comparisons), 1.5 + 0.22 * len(names)), layout="constrained")
+        figure = Figure(figsize=(2.0 + 1.5 * len(self.comparisons), 2.0 + 0.22 * len(names)), layout="constrained")
         (panels,) = figure.subplots(1, len(self.comparisons), sharex=True, sharey=True, squeeze=False)
-        competitive = {"color": COLORS[0], "marker": "o"}
-        behind = {**competitive, "fillstyle": "none"}
-        missed = {"color": COLORS[1], "marker": "x"}
-        bounded = {"color": COLORS[0], "marker": "<"}
+        styles: dict[str, dict[str, Any]] = {
+            COMPETITIVE: {"color": COLORS[0], "marker": "o"},
+            BEHIND: {"color": COLORS[0], "marker": "o", "fillstyle": "none"},
+            MISSED: {"color": COLORS[1], "marker": "x"},
+            UNRANKED: {"color": "gray", "marker": "s"},
+            BOUNDED: {"color": "gray", "marker": "<"},
+        }
+        legend = {}
 
         for axes, (condition, comparison) in zip(panels, self.comparisons.items()):
-            verdicts = comparison.rank()
             for row, name in enumerate(names):
                 times = comparison.to_target(name)
                 reached = [seconds for seconds in times if 0 < seconds < math.inf]  # A log scale cannot show 0.
-                if reached and comparison.has_upper_bound(name):
-                    axes.plot(fmean(reached), row, **bounded)
-                elif reached:
-                    style = competitive if is_competitive(verdicts.get(name)) else behind
-                    axes.plot([min(reached), max(reached)], [row, row], color=COLORS[0], linewidth=1)
-                    axes.plot(fmean(reached), row, **style)
+                if reached:
+                    label = _classify_time(comparison, name)
+                    if label != BOUNDED:
+                        axes.plot([min(reached), max(reached)], [row, row], color=styles[label]["color"], linewidth=1)
+                    (legend[label],) = axes.plot(fmean(reached), row, linestyle="", **styles[label])
                 if math.inf in times:
-                    axes.plot(comparison.longest(), row, **missed)
+                    (legend[MISSED],) = axes.plot(comparison.longest(), row, linestyle="", **styles[MISSED])
 
             axes.set(xscale="log", xlabel=comparison.aim())
             axes.set_title(condition.replace(", ", "\n"))
@@ -124,12 +131,7 @@ class Sweep:
         first_panel = panels[0]
         first_panel.set_yticks(range(len(names)), names)
         first_panel.set_ylim(len(names) - 0.5, -0.5)
-        first_panel.plot([], [], linestyle="", label="fastest, or not significantly slower", **competitive)
-        first_panel.plot([], [], linestyle="", label="significantly slower, or some runs missed", **behind)
-        first_panel.plot([], [], linestyle="", label="runs that missed the target", **missed)
-        if any(comparison.list_bound_notes() for comparison in self.comparisons.values()):
-            first_panel.plot([], [], linestyle="", label="upper bound", **bounded)
-        figure.legend(loc="outside upper left", ncols=3)
+        figure.legend(legend.values(), legend.keys(), loc="outside upper left", ncols=(len(panels) + 1) // 2)
         return figure
 
     def rows(self) -> list[dict[str, Any]]:
@@ -226,3 +228,15 @@ def _make_experiment(condition: str, shared: Mapping[str, Any], overrides: Mappi
     if arguments["into"] is None and arguments["title"] is None:
         experiment.comparison.title = f"{experiment.task.name}: {condition}"
     return experiment
+
+
+def _classify_time(comparison: Comparison, name: str) -> str:
+    """Return the legend entry for a method's time to the target."""
+    if comparison.has_upper_bound(name):
+        return BOUNDED
+    if not comparison.has_reached_target(name):
+        return BEHIND
+    verdict = comparison.rank().get(name)
+    if verdict is None or not verdict.by_time:
+        return UNRANKED
+    return BEHIND if verdict.is_behind else COMPETITIVE

@@ -297,3 +297,20 @@ def test_display_without_a_target_compares_throughput_and_states_the_step_time()
 )
 def test_note_on_updates_counts_them_per_replica(method, differs) -> None:
     assert ("learn less" in str(compare([lu.DDP(4), method], seeds=1).table())) == differs
+
+
+@pytest.mark.parametrize(
+    ("rival", "labels"),
+    [
+        ([[0.1, 0.6, 0.7]] * 2, ["not ranked", "upper bound"]),
+        ([[0.1, 0.2, 0.3]] * 2, ["not ranked", "runs that missed the target"]),
+        ([[0.1, 0.2, 0.9]], ["not ranked"]),
+        ([[0.1, 0.2, 0.5]] * 2, ["fastest, or not significantly slower", "significantly slower, or some runs missed"]),
+    ],
+    ids=["bound", "ranked by final score", "one seed", "ranked by time"],
+)
+def test_sweep_shows_only_verdicts_on_measured_times(rival, labels) -> None:
+    results = {"timed": runs_with_scores(*[[0.1, 0.4, 0.6]] * len(rival)), "rival": runs_with_scores(*rival)}
+    sweep = lu.Sweep("sweep", {"only": lu.Comparison("title", results, target=0.5)})
+    assert [text.get_text() for text in sweep.plot().legends[0].texts] == labels
+    assert [name for name, cell, _ in sweep.table().rows if "*" in cell] == ["timed"] * ("not ranked" not in labels)
