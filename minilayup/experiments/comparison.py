@@ -38,8 +38,8 @@ VERDICT_NOTE = (
     f"not significant (p >= {SIGNIFICANCE_LEVEL})."
 )
 BOUND_NOTE = (
-    "A run had met the target by its first evaluation, so its time is only an upper bound ('≤') and the methods are "
-    "not ranked. Pass a harder target=, or a smaller evaluate_every= if you have set one."
+    "A run had only its untrained score before it met the target, so its time is an upper bound ('≤') and the methods "
+    "are not ranked. Pass a harder target=, or a smaller evaluate_every=."
 )
 DISPLAY_WIDTH = 120
 

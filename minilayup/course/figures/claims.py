@@ -262,7 +262,7 @@ def measure_comparison(claim: Claim, race: Comparison) -> tuple[float | None, ..
         raise ArgumentError(f"The comparison lacks finished runs for seeds {missing}. Run it with seeds={claim.seeds}.")
 
     if race.has_upper_bound(claim.better) or race.has_upper_bound(claim.than):
-        raise ArgumentError("A run met the target by its first evaluation, so it has no time. Choose a harder target.")
+        raise ArgumentError("A run met the target too early to be timed. Choose a harder target.")
 
     target = race.target
     return _compute_ratios(claim, lambda method, seed: runs[method][seed].to_target(target, claim.metric))

@@ -186,7 +186,7 @@ class Result:
             return math.inf
         if index == 0:  # A run that stops there has still taken a moment on the wall clock.
             return 0.0
-        if index == 1 or math.isinf(positions[index]):
+        if self.is_upper_bound(target, hold) or math.isinf(positions[index]):
             return positions[index]
 
         fraction = min(1.0, (target - scores[index - 1]) / (scores[index] - scores[index - 1]))
@@ -197,11 +197,16 @@ class Result:
         return start + fraction * (end - start)
 
     def is_upper_bound(self, target: float, hold: int = 1) -> bool:
-        """Return whether `to_target` is only an upper bound, because no trained model was seen short of the target.
+        """Return whether `to_target` is only an upper bound, because only the untrained score precedes the target.
 
         The untrained model's score says nothing about when the target was met, because early progress is not linear.
+        Later evaluations can repeat that score, as during a warm-up from a learning rate of 0.
         """
-        return self._find_target(target, hold) in (0, 1)
+        index = self._find_target(target, hold)
+        if index is None:
+            return False
+        # Averaging equal replicas can round their weights.
+        return all(math.isclose(point.score, self.points[0].score, rel_tol=1e-6) for point in self.points[1:index])
 
     def _find_target(self, target: float, hold: int) -> int | None:
         """Return the index of the first of ``hold`` consecutive points that meet a target, or None."""

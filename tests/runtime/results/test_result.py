@@ -54,6 +54,19 @@ def test_target_met_at_the_first_evaluation_gives_an_upper_bound(untrained: floa
     assert not result.is_upper_bound(0.45, hold=2)
 
 
+def test_evaluation_before_any_weight_has_changed_gives_an_upper_bound() -> None:
+    warm_up = partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=lambda step: min(1, step))
+    result = train(lu.SGD(), has_accuracy=False, scheduler=warm_up, evaluate_every=[8, 96])
+    untrained, unchanged, trained = (point.score for point in result.points)
+    assert untrained == unchanged > trained
+    target = (untrained + trained) / 2
+    assert (result.to_target(target, "samples"), result.is_upper_bound(target)) == (96, True)
+
+
+def test_untrained_score_that_returns_by_chance_is_interpolated() -> None:
+    assert make_result(0.2, 0.3, 0.2, 0.6).to_target(0.4, "samples") == pytest.approx(250)
+
+
 def test_to_target_treats_lower_loss_as_better() -> None:
     result = make_result(2.0, 1.0, 1.0, 0.5, metric="loss")
     assert result.to_target(0.75, "samples") == pytest.approx(250)
