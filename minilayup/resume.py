@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -25,11 +26,12 @@ from .runtime.engines.assembly import Assembly
 from .runtime.engines.devices import select_devices
 from .runtime.engines.in_process import Threads
 from .runtime.engines.process_state import seeded
+from .runtime.engines.processes import Processes
 from .runtime.engines.segments import Segment
 from .runtime.engines.watch import Watch
 from .runtime.from_core import resolve_method
 from .runtime.gpu.formats import model_to_channels_last
-from .runtime.multinode.engine import report_startup_errors
+from .runtime.multinode.engine import Torchrun, report_startup_errors
 from .runtime.plan import Plan
 from .runtime.replica import get_frozen_parameters
 from .runtime.results.evaluate import EvaluationCallback
@@ -38,6 +40,13 @@ from .runtime.results.score import is_target_met
 from .runtime.threads import RNG_LOCK
 from .task import Task
 from .train import ENGINES, Engine, describe_run, get_engine_name, initialize_model, run_plan
+
+# The default timeouts before checkpoint format 3, and today's. An explicit patience=60 is stored without a fraction.
+OLD_TIMEOUTS = {
+    "start=120.0": f"start={Torchrun.start}",
+    "silence=6.0": f"silence={Torchrun.silence}",
+    "patience=60.0": f"patience={Processes.patience}",
+}
 
 
 @answering({"epochs": "samples=, the number of epochs times len(task.train)"})
@@ -113,6 +122,8 @@ def resume(
     with report_startup_errors():
         state = read_run(path)
     config = state["what"]
+    if "model" not in state:  # The format is older than 3.
+        config["engine"] = re.sub(r"\w+=[\d.]+", lambda match: OLD_TIMEOUTS.get(match[0], match[0]), config["engine"])
     if task is None:
         task = make_task(config["task"], config["task_name"])
     check_type("task", task, Task, "the Task that the checkpoint was trained on")

@@ -1,6 +1,7 @@
 """Checkpoints of each release give the model, and resume to the result, that the release itself computed."""
 
 import re
+import sys
 from collections import Counter
 from pathlib import Path
 
@@ -10,6 +11,8 @@ import torch
 import minilayup as lu
 from minilayup import gossip
 from minilayup.core.gossip import merge_weights
+from minilayup.errors import DataError
+from minilayup.runtime.checkpoint.file import read, write
 from tests.compat import make_jobs
 from tests.compat.make_checkpoints import resume_copy
 
@@ -60,3 +63,34 @@ def test_checkpoint_of_format_3_gives_its_frozen_weights_and_attributes(folder, 
     for state_dict in (lu.load_state_dict(path), model.state_dict()):
         torch.testing.assert_close(state_dict, expected[path.stem])
     torch.testing.assert_close([model.steps, model.statistics], expected[f"{engine}-attributes"])
+
+
+@pytest.mark.parametrize(
+    ("release", "stored", "expected"),
+    [
+        ("c9b27ae9", "Processes(start=None, patience=60.0)", lu.Processes()),
+        ("c9b27ae9", "Processes(start=None, patience=60)", lu.Processes(patience=60)),
+        ("c9b27ae9", "Torchrun(start=120.0, silence=6.0, patience=60.0)", lu.Torchrun()),
+        ("c9b27ae9", "Torchrun(start=120.0, silence=6.05, patience=160.0)", lu.Torchrun(silence=6.05, patience=160.0)),
+        ("format3", "Processes(start=None, patience=60.0)", lu.Processes(patience=60.0)),
+    ],
+)
+def test_only_default_timeouts_of_an_old_checkpoint_are_replaced(release, stored, expected, tmp_path, monkeypatch):
+    state = read(Path(__file__).parent / "jobs" / release / "processes.pt")
+    state["what"]["engine"] = stored
+    write(tmp_path / "old.pt", state)
+    lu.resume(tmp_path / "old.pt", samples=0, task=make_jobs.task()).save(tmp_path / "converted.pt")
+    assert read(tmp_path / "converted.pt")["what"]["engine"] == repr(expected)
+
+    if isinstance(expected, lu.Processes):  # Torchrun needs a launcher.
+        monkeypatch.setattr(sys.modules["minilayup.resume"], "run_plan", lambda plan, engine, *_, **__: engine)
+        assert lu.resume(tmp_path / "old.pt", samples=10**6, task=make_jobs.task()) == expected
+
+
+@pytest.mark.parametrize("release", ["c9b27ae9", "format3"])
+def test_state_dict_of_a_single_rank_points_to_the_leaders_file(release, tmp_path):
+    state = read(Path(__file__).parent / "jobs" / release / "torchrun.pt")
+    del state["ranks"]["0"]
+    write(tmp_path / "rank1.pt", state)
+    with pytest.raises(DataError, match="file that the leader saved"):
+        lu.load_state_dict(tmp_path / "rank1.pt")

@@ -90,6 +90,11 @@ def build_state_dict(path: str | Path, state: dict[str, Any]) -> dict[str, Any]:
     Raises:
         DataError: If the checkpoint has none, or its frozen weights cannot be read.
     """
+    if state["ranks"] and len({*map(int, state["ranks"]), *state["lost"]}) < len(state["workers"]):
+        raise DataError(
+            f"The checkpoint {path} has no averaged model, because Result.save was called on a rank other than the "
+            "leader. Use the file that the leader saved."
+        )
     fix = f"use lu.resume({str(path)!r}, samples=0).model.state_dict(), with the run's task= and other custom objects"
     model = state.get("model", "it is from a release before 0.14, which did not store the names of the weights")
     if isinstance(model, str):
