@@ -19,11 +19,11 @@ FILES = {
 DEPENDENCY_ORDER = """
     core _version errors theory
     runtime.limits runtime.packing runtime.copying runtime.modes runtime.traits runtime.schedules runtime.memory
-    runtime.queues data models task tasks
-    runtime.threads runtime.clocks runtime.budget runtime.hooks runtime.gradients runtime.replica runtime.model_state
+    runtime.queues runtime.threads runtime.engines.process_state data models task tasks
+    runtime.clocks runtime.budget runtime.hooks runtime.gradients runtime.replica runtime.model_state
     rules optimizers topology gossip runtime.links runtime.transport runtime.stragglers runtime.view runtime.run
     runtime.gpu runtime.comm methods runtime.plan
-    runtime.engines.process_state runtime.checkpoint runtime.results runtime.engines runtime.multinode
+    runtime.checkpoint runtime.results runtime.engines runtime.multinode
     runtime.from_core runtime.validation train resume runtime
     experiments course course.grading experiments.benchmarks commands cli
     one_page one_page_pd_asgd one_page_pd_asgd_gpus one_page_bll __init__ __main__
