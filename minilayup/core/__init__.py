@@ -17,7 +17,7 @@ Read the files in this order:
 
 1. ``methods``: synchronous SGD, Hogwild!, PD-ASGD and LayUp, one function each.
 2. ``run``: the operations that these functions call, and `train`.
-3. ``replica``, ``view``, ``hooks`` and ``state``: shared weights, updates during the backward pass, and attributes.
+3. ``replica``, ``view`` and ``hooks``: shared weights, and updates during the backward pass.
 4. ``threads``: how threads start, wait and stop.
 5. ``all_reduce`` and ``gossip``: synchronous and asynchronous communication.
 6. ``gpu`` and ``batches``: the CUDA streams that let all of this overlap, and moving data to a GPU.

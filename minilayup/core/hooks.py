@@ -103,9 +103,11 @@ def copy_hooks(model: nn.Module, copied: nn.Module) -> nn.Module:
 def is_checkpointed(loss: Tensor) -> bool:
     """Return whether the backward pass of a loss recomputes activations, with or without ``use_reentrant``."""
     nodes: list[Any] = [loss.grad_fn]
-    for node in filter(None, nodes):
+    seen = {None}
+    for node in (node for node in nodes if node not in seen):
+        seen.add(node)
         saved = [getattr(node, name) for name in dir(node) if name.startswith("_raw_saved_")]
         if "Checkpoint" in node.name() or any(getattr(tensor, "unpack_hook", None) for tensor in saved):
             return True
-        nodes += {child for child, _ in node.next_functions}.difference(nodes)
+        nodes += [child for child, _ in node.next_functions]
     return False

@@ -22,9 +22,8 @@ from .all_reduce import AllReduce
 from .batches import to_device
 from .hooks import Grads, copy_hooks
 from .replica import Layer, Replica, create_layers
-from .state import State
 from .threads import Queue, ThreadFunction, ThreadGroup
-from .view import LayerCallback, Loss, View
+from .view import LayerCallback, Loss, State, View
 
 
 def train(
@@ -152,14 +151,14 @@ class Run:
     def average(self) -> nn.Module:
         """Return a new model with the mean weights and BatchNorm statistics, and all other state from worker 0."""
         modules = [replica.module for replica in self.replicas]
-        averaged = copy.deepcopy(modules[0])
-        if states := self.replicas[0].states:
-            State(averaged).take(states[min(states)])
-        for module in averaged.modules():
-            for name, buffer in module.named_buffers(recurse=False):
-                setattr(module, name, buffer.detach().clone())
-        for mean, *tensors in zip(*map(_list_averaged_tensors, [averaged, *modules])):
-            mean.copy_(torch.stack(to_device(tensors, mean.device)).mean(dim=0))
+        states = self.replicas[0].states or {"0": State(modules[0])}
+        averaged: nn.Module = states[min(states)].copy_model()
+        for name, module in modules[0].named_modules():
+            vars(averaged.get_submodule(name)).pop("flatten_parameters", None)  # See View.
+            for key, tensor in (*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)):
+                if tensor.requires_grad or (hasattr(module, "track_running_stats") and key.startswith("running_")):
+                    mean, *tensors = (getattr(each.get_submodule(name), key).data for each in [averaged, *modules])
+                    mean.copy_(torch.stack(to_device(tensors, mean.device)).mean(dim=0))
         return averaged
 
     # Batches
@@ -246,12 +245,6 @@ class Run:
             layer.gossip_scale.fill_(0.5)  # An exchange that crosses this one counts half.
             gossip.average(layer.flat, theirs.flat, theirs.gossip_scale)
             layer.gossip_scale.fill_(1)
-
-
-def _list_averaged_tensors(module: nn.Module) -> list[Tensor]:
-    parameters = [parameter.detach() for parameter in module.parameters() if parameter.requires_grad]
-    norms: Any = [norm for norm in module.modules() if getattr(norm, "track_running_stats", False)]
-    return parameters + [tensor for norm in norms for tensor in (norm.running_mean, norm.running_var)]
 
 
 # Checks

@@ -23,6 +23,8 @@ from torch.nn.parameter import is_lazy
 from ..core.gpu import is_gpu
 from ..errors import ArgumentError
 
+is_alias = torch._C._is_alias_of  # type: ignore[attr-defined]
+
 _LAZY_CLONE_LOCK = threading.Lock()  # The first lazy clone modifies its source's storage object.
 
 

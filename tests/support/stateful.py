@@ -1,9 +1,12 @@
 """Models whose forward pass changes state outside the weights, in every place where people keep it."""
 
+import logging
 import random
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
 from dataclasses import dataclass
+from datetime import datetime, timezone
 from enum import Enum
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -39,6 +42,9 @@ class Stateful(nn.Module):
         self.hidden = Hidden(torch.zeros(6), torch.zeros(6))
         self.generator = torch.Generator().manual_seed(0)
         self.rngs = [random.Random(0), np.random.default_rng(0)]
+        self.views = {"table": self.statistics["table"], "row": self.statistics["table"][:2]}
+        self.classes = [torch.zeros(()) for _ in range(70)]
+        self.teacher = [nn.PReLU().requires_grad_(False)]
         self.identity = nn.Identity()
         self.register_buffer("mean", torch.zeros(6))
         self.register_buffer("grown", torch.zeros(0, 6))
@@ -128,6 +134,27 @@ def new_objects(self, mean):
     return self.meter.total / 10 + self.log[-min(2, len(self.log))].mean[0]
 
 
+def aliased_tensor(self, mean):
+    self.statistics["table"] += mean.cpu()
+    return (self.views["table"].sum() + self.views["row"].sum()) / 100
+
+
+def table_of_tensors(self, mean):
+    for index in (0, 69):
+        self.classes[index] += float(mean[0])
+    return self.classes[69]
+
+
+def teacher_in_a_list(self, mean):
+    return self.teacher[0].weight.lerp_(mean[:1].cpu(), 0.1).sum()
+
+
+def stamps(self, mean):
+    self.log.append((datetime(2020, 1, self.steps, tzinfo=timezone.utc), Path(f"step {self.steps}")))
+    self.logger = logging.getLogger("stateful")
+    return self.log[-min(2, len(self.log))][0].day / 10
+
+
 def generators(self, mean):
     return torch.rand((), generator=self.generator) + sum(float(rng.random()) for rng in self.rngs)
 
@@ -182,6 +209,10 @@ FUNCTIONS = [
     named_tuple,
     new_containers,
     new_objects,
+    aliased_tensor,
+    table_of_tensors,
+    teacher_in_a_list,
+    stamps,
     generators,
     new_hook,
     buffer_in_place,
@@ -212,6 +243,8 @@ def describe(value):
         return type(value), [(key, describe(item)) for key, item in value.items()]
     if isinstance(value, (list, tuple, deque)):
         return type(value), list(map(describe, value))
+    if isinstance(value, nn.Module):
+        return describe(dict(value.named_parameters()))
     if isinstance(value, (SimpleNamespace, Entry)):
         return type(value), describe(vars(value))
     if isinstance(value, torch.Generator):

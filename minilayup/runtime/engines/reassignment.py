@@ -15,10 +15,9 @@ import torch
 from torch import Tensor, nn
 
 from ...errors import ArgumentError
+from ..copying import is_alias
 from ..gpu.formats import Loss
 from ..memory import is_compatible
-
-_is_alias = torch._C._is_alias_of  # type: ignore[attr-defined]
 
 
 class _BufferSlot(NamedTuple):
@@ -55,14 +54,14 @@ class ReassignmentGuard:
             self.record_slots(model)
         loss = self._loss(model, data)
 
-        if not all(map(_is_alias, self._originals, self._originals.values())):
+        if not all(map(is_alias, self._originals, self._originals.values())):
             for parameter, original in self._originals.items():
                 if has_moved(parameter, original):
                     _restore_parameter(parameter, original, self._watched.get(parameter))
                     self._watch(model, parameter)
         self._watched = dict.fromkeys(self._watched)
 
-        if not all(map(_is_alias, self._buffer_data, self._buffer_data.values())):
+        if not all(map(is_alias, self._buffer_data, self._buffer_data.values())):
             moved = {buffer: buffer.data for buffer, data in self._buffer_data.items() if has_moved(buffer, data)}
             for module, name, buffer in self._buffers:
                 if buffer in moved:
@@ -139,7 +138,7 @@ class _SkipFlattening:
 
 def has_moved(parameter: Tensor, original: Tensor) -> bool:
     """Return whether a parameter no longer uses the storage of ``original``."""
-    return not _is_alias(parameter, original)
+    return not is_alias(parameter, original)
 
 
 def _restore_parameter(parameter: nn.Parameter, original: Tensor, before: Tensor | None) -> None:

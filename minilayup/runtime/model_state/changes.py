@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import copy
 import inspect
+import io
+import logging
 import random
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Sequence, Set
@@ -22,7 +24,7 @@ import torch
 from torch import Tensor, nn
 
 from ...core.gpu import get_current_stream, is_gpu
-from ..copying import copy_model, rebind
+from ..copying import copy_model, is_alias, rebind
 
 LOG_LENGTH = 64  # A longer container may be a log, so its copies share their items.
 LARGE = 4096  # Elements from which a quick comparison skips a tensor, or the earlier items of a growing list.
@@ -39,7 +41,8 @@ GENERATORS: dict[type, tuple[Callable[..., Any], Callable[..., Any]]] = {
 
 _VALUES = (Number, str, bytes, bytearray, range, np.generic, torch.device, PurePath, date, timedelta)
 _SINGLETONS = (Enum, type, ModuleType, torch.dtype)
-_NOT_OBJECTS = (Tensor, np.ndarray, partial, tuple, set, *CONTAINERS, *GENERATORS, *_VALUES, *_SINGLETONS)
+RESOURCES = (logging.Logger, io.IOBase)  # All copies of a model share these.
+_NOT_OBJECTS = (Tensor, np.ndarray, partial, tuple, set, *CONTAINERS, *GENERATORS, *RESOURCES, *_VALUES, *_SINGLETONS)
 _HOOK_TABLES = [key for key in vars(nn.Module()) if key.startswith("_forward")]
 # The weights belong to the replica, and the runtime installs hooks and these methods in each view.
 _NOT_STATE = {*vars(nn.Module()), "forward", "flatten_parameters", "_compiled_call_impl"}
@@ -58,8 +61,8 @@ class Change(NamedTuple):
     """One difference between two copies of a model.
 
     Attributes:
-        kind: "set" or "delete" for an attribute or an item, "extend" or "refill" for the items of a container, or
-            "hooks" for the forward hooks of a module.
+        kind: "set" or "delete" for an attribute or an item, "copy" for the values of a tensor, "extend" or "refill"
+            for the items of a container, or "hooks" for the forward hooks of a module.
         path: The location of the attribute, item or container.
         value: The new value, the new items or the module with the hooks. It is not a copy.
     """
@@ -76,6 +79,8 @@ class ModelCopy:
         parts: The modules, parameters and buffers by name.
         names: The `Part` of each of them, by ``id``.
         modules: The modules whose attributes can be compared, by name.
+        originals: The objects that the attributes had before any pass, by ``id``, with each tensor's version. Only
+            these belong to this copy alone. A later tensor may be a slice of the dataset, for example.
         device: The device that it computes on. Default: that of the first parameter.
     """
 
@@ -89,6 +94,24 @@ class ModelCopy:
             if not isinstance(module, torch.jit.ScriptModule) and "_orig_mod" not in module._modules
         }
         self.device = device or next(model.parameters()).device
+        self.originals = self._find_originals()
+
+    def _find_originals(self) -> dict[int, tuple[Any, int]]:
+        found: dict[int, tuple[Any, int]] = {}
+        pending = [vars(m)[key] for m in self.modules.values() for key in vars(m).keys() - _NOT_STATE]
+        for value in pending:
+            if not isinstance(value, _VALUES) and id(value) not in found and id(value) not in self.names:
+                found[id(value)] = value, _get_version(value)
+                if isinstance(value, (tuple, *CONTAINERS)):
+                    pending += value.values() if isinstance(value, dict) else value
+                elif has_attributes(value):
+                    pending += vars(value).values()
+        return found
+
+    def is_weight_view(self, value: Any) -> bool:
+        """Return whether a value shares the memory of a trainable parameter. A copy of it would become stale."""
+        weights = (part for part in self.parts.values() if isinstance(part, nn.Parameter) and part.requires_grad)
+        return is_plain_tensor(value) and any(is_alias(value, each) for each in weights)
 
     def duplicate(self, device: torch.device) -> ModelCopy:
         """Return a copy of an unchanged model that shares its weights and buffers, to hold state only."""
@@ -122,9 +145,13 @@ class ModelCopy:
         return value
 
 
+def _get_version(value: Any) -> int:
+    return int(value._version) if isinstance(value, Tensor) and not value.is_inference() else 0
+
+
 def is_plain_tensor(value: Any) -> bool:
     """Return whether a value is an ordinary dense tensor. One that a pass has stored inside ``vmap`` cannot be read."""
-    if type(value) is not Tensor or torch._C._functorch.is_functorch_wrapped_tensor(value):
+    if type(value) not in (Tensor, nn.Parameter) or torch._C._functorch.is_functorch_wrapped_tensor(value):
         return False
     return value.layout == torch.strided and not (value.is_quantized or value.is_meta or value.is_nested)
 
@@ -192,7 +219,7 @@ class _Comparison:
             self._set_unless(old_part == new_part, new, path)
         elif type(old) is not type(new):
             self._set_unless(False, new, path)
-        elif isinstance(new, CONTAINERS) or has_attributes(new):
+        elif isinstance(new, CONTAINERS) or has_attributes(new) or self._is_in_place(old, new):
             self._add_mutable(old, new, path)
         elif isinstance(new, tuple):
             self._add_tuple(old, new, path)
@@ -200,8 +227,15 @@ class _Comparison:
             self._set_unless(self._is_equal(old, new), new, path)
 
     def _set_unless(self, is_equal: bool, new: Any, path: Path) -> None:
-        if not is_equal:
+        if not is_equal and not (len(path) == 2 and self._after.is_weight_view(new)):  # Each copy builds its own view.
             self.changes.append(Change("set", path, new))
+
+    def _are_originals(self, old: Any, new: Any) -> bool:
+        return id(old) in self._before.originals and id(new) in self._after.originals
+
+    def _is_in_place(self, old: Any, new: Any) -> bool:
+        """Return whether two tensors can differ only through in-place operations, which other attributes see too."""
+        return is_plain_tensor(new) and self._are_originals(old, new) and _get_format(old) == _get_format(new)
 
     def _add_mutable(self, old: Any, new: Any, path: Path) -> None:
         """Compare the contents of two objects once, although several attributes may refer to them."""
@@ -210,6 +244,11 @@ class _Comparison:
         self._partners[id(old)], self._partners[id(new)] = new, old
         if isinstance(new, CONTAINERS):
             return self._add_items(old, new, path) if old or new else None
+        if isinstance(new, Tensor):
+            is_untouched = self._after.originals[id(new)][1] == _get_version(new)
+            if not (self.is_quick and is_untouched and new.numel() > LARGE) and not self._is_equal(old, new):
+                self.changes.append(Change("copy", path, new))
+            return None
         olds, news = vars(old), vars(new).copy()
         for key in olds | news:
             self.add(olds.get(key, MISSING), news.get(key, MISSING), (*path, key))
@@ -228,10 +267,15 @@ class _Comparison:
         if is_continued and is_long and olds:
             # A shared item hides its changes. Those of a growing log are not looked for, which keeps this cheap.
             is_hidden = start == len(news) and _has_mutable_item(list(compress(news, map(is_, olds, news))))
-            is_continued = not is_hidden and self._has_same_state(olds[0], news[0])  # Otherwise, it may be a window.
+            is_window = not self._are_originals(olds[0], news[0]) and not self._has_same_state(olds[0], news[0])
+            is_continued = not is_hidden and not is_window
         if is_continued:
             for index in compress(count(), map(is_not, olds, news)):
-                self.add(olds[index], news[index], (*path, keys[index]))
+                pair, item_path = (olds[index], news[index]), (*path, keys[index])
+                if not is_long or self._are_originals(*pair):
+                    self.add(*pair, item_path)
+                else:  # The old item may be shared, so it must not be changed in place.
+                    self._set_unless(self._has_same_state(*pair), pair[1], item_path)
         else:
             start = 0
         if start < len(news) or not is_continued:
@@ -253,13 +297,9 @@ class _Comparison:
         return not comparison.changes
 
     def _is_equal(self, old: Any, new: Any) -> bool:
-        """Compare two values of one type. Those that cannot be read count as equal."""
+        """Compare two values of one type. Those that cannot be read are equal unless one has been replaced."""
         if is_plain_tensor(old) and is_plain_tensor(new):
-            if (old.shape, old.dtype, old.device) != (new.shape, new.dtype, new.device):
-                return False
-            return (self.is_quick and new.numel() > LARGE) or torch.equal(_get_bits(old), _get_bits(new))
-        if isinstance(new, Tensor):
-            return is_plain_tensor(old) == is_plain_tensor(new)
+            return _get_format(old) == _get_format(new) and torch.equal(_get_bits(old), _get_bits(new))
         if isinstance(new, np.ndarray):
             if (old.shape, old.dtype) != (new.shape, new.dtype):
                 return False
@@ -273,7 +313,9 @@ class _Comparison:
             return all(getattr(old, key, None) == getattr(new, key, None) for key in ("__name__", "__code__"))
         if isinstance(new, Set):
             return self._before.get_keys(old) == self._after.get_keys(new)
-        return not isinstance(new, _VALUES) or bool(old == new) or str(old) == str(new) == "nan"
+        if isinstance(new, _VALUES):
+            return bool(old == new) or str(old) == str(new) == "nan"
+        return self._are_originals(old, new)
 
 
 def _has_mutable_item(items: list[Any]) -> bool:
@@ -281,10 +323,19 @@ def _has_mutable_item(items: list[Any]) -> bool:
     return any(isinstance(item, (Tensor, np.ndarray, *CONTAINERS)) or has_attributes(item) for item in one_per_type)
 
 
+def _get_format(tensor: Tensor) -> tuple[Any, ...]:
+    return tensor.shape, tensor.dtype, tensor.device
+
+
 def _get_bits(tensor: Tensor) -> Tensor:
     """Return a tensor's memory as integers, in which a NaN equals itself."""
     values = tensor.detach().resolve_conj().resolve_neg().contiguous().view(-1)
     return values.view(torch.int32 if tensor.itemsize % 4 == 0 else torch.uint8)
+
+
+def wrap_tensor(values: Tensor, is_parameter: bool, requires_grad: bool) -> Tensor:
+    """Return a leaf tensor or a parameter with the given values."""
+    return nn.Parameter(values, requires_grad) if is_parameter else values.requires_grad_(requires_grad)
 
 
 class Copier:
@@ -306,7 +357,7 @@ class Copier:
             if is_gpu(value.device):  # Another view's stream owns this memory.
                 value.record_stream(get_current_stream(value.device))
             result = value.detach().to(value.device if value.is_cpu else self._target.device, copy=True)
-            return result.requires_grad_(value.requires_grad and value.is_leaf)
+            return wrap_tensor(result, type(value) is nn.Parameter, value.requires_grad and value.is_leaf)
         if isinstance(value, (np.ndarray, bytearray, *GENERATORS)):
             return copy.deepcopy(value)
         if isinstance(value, (set, frozenset)):
@@ -345,6 +396,9 @@ class Copier:
             owner, key = self._target.find(path[:-1]), path[-1]
             if kind == "hooks":
                 self._replace_hooks(owner, value)
+            elif kind == "copy":
+                with torch.no_grad():  # Unlike .data, this increments the version.
+                    self._target.get(owner, key).copy_(self(value))
             elif kind in ("extend", "refill"):
                 container = self._target.get(owner, key)
                 if kind == "refill":
@@ -353,7 +407,7 @@ class Copier:
             else:
                 members = owner if isinstance(owner, CONTAINERS) else vars(owner)
                 if kind == "delete":
-                    del members[key]
+                    members.pop(key, None)  # type: ignore[call-arg]
                 else:
                     members[self(key) if type(key) is Part else key] = self(value)
 

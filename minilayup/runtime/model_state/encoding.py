@@ -10,11 +10,14 @@ The text cannot hold a class or a function. They come from an *example*, a copy 
 from __future__ import annotations
 
 import json
+from base64 import b64decode, b64encode
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
+from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
+from pathlib import PosixPath
 from typing import Any
 
 import numpy as np
@@ -25,6 +28,7 @@ from ...errors import warn
 from .changes import (
     GENERATORS,
     MISSING,
+    RESOURCES,
     Change,
     Copier,
     ModelCopy,
@@ -33,12 +37,15 @@ from .changes import (
     has_attributes,
     is_plain_tensor,
     list_hooks,
+    wrap_tensor,
 )
 
 Record = dict[str, Any]
 
 _JSON_TYPES = {type(None), bool, int, float, str}
-_TEXT_TYPES = {cls.__name__: cls for cls in (complex, Decimal, Fraction, torch.device)}
+_TEXT_TYPES: dict[str, Any] = {
+    cls.__name__: cls for cls in (complex, Decimal, Fraction, torch.device, PosixPath, date, datetime)
+}
 _SEQUENCES = {cls.__name__: cls for cls in (list, tuple, set, frozenset, torch.Size, bytes, bytearray)}
 _MAPPINGS = {cls.__name__: cls for cls in (dict, OrderedDict, Counter)}
 _FACTORIES = {cls.__name__: cls for cls in (int, float, list, set, dict)}
@@ -56,20 +63,27 @@ def encode(changes: list[Change], source: ModelCopy) -> Record:
         if part := value if cls is Part else source.names.get(id(value)):
             return ["part", part.name]
         if is_plain_tensor(value):
-            key = (value.shape, value.dtype, value.device, value.requires_grad and value.is_leaf)
+            key = (value.shape, value.dtype, value.device, cls is not Tensor, value.requires_grad and value.is_leaf)
             index, tensors = groups.get(key) or groups.setdefault(key, (len(groups), []))
             tensors.append(value)
             return ["tensor", index]
-        if id(value) in enclosing:  # A reference cycle.
+        if id(value) in enclosing:  # A reference cycle, or an object that has occurred before.
             return ["other", _get_name(value)]
         enclosing.add(id(value))
         node = convert_object(value, cls, cls.__name__)
-        enclosing.remove(id(value))
+        if node[0] != "object":
+            enclosing.remove(id(value))
         return node
 
     def convert_object(value: Any, cls: type, name: str) -> list[Any]:
         if isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind not in "OV":
-            return ["array", value.dtype.str, value.shape, value.tobytes().hex(), isinstance(value, np.generic)]
+            return [
+                "array",
+                value.dtype.str,
+                value.shape,
+                b64encode(value.tobytes()).decode(),
+                isinstance(value, np.generic),
+            ]
         if _TEXT_TYPES.get(name) is cls:
             return ["text", name, str(value)]
         if cls is torch.dtype:
@@ -94,7 +108,7 @@ def encode(changes: list[Change], source: ModelCopy) -> Record:
     with torch.no_grad():
         stacks = [torch.stack(tensors).cpu() for _, tensors in groups.values()]
     # A tensor that was on the model's device follows the model to another one.
-    flags = [[device == source.device or device.type != "cpu", is_leaf] for _, _, device, is_leaf in groups]
+    flags = [[device == source.device or device.type != "cpu", *others] for _, _, device, *others in groups]
     return {"changes": json.dumps(rows), "tensors": stacks, "flags": flags}
 
 
@@ -114,7 +128,7 @@ def apply_record(record: Record, target: ModelCopy, get_example: Callable[[], Mo
             decoder.copy_hooks(path, node)
             continue
         value = decoder.decode(node, path)
-        location = path if kind in ("extend", "refill", "delete") else path[:-1]
+        location = path if kind in ("extend", "refill", "copy") else path[:-1]
         if value is MISSING or target.find(location) is MISSING:
             decoder.lost.append(path)
         else:
@@ -137,9 +151,9 @@ class _Decoder:
         self._target = target
         self._get_example = get_example
         self._tensors = []
-        for stack, (is_on_device, requires_grad) in zip(record["tensors"], record["flags"]):
+        for stack, (is_on_device, *flags) in zip(record["tensors"], record["flags"]):
             tensors = stack.to(target.device if is_on_device else "cpu", copy=True).unbind()
-            self._tensors.append((t.detach().requires_grad_() for t in tensors) if requires_grad else iter(tensors))
+            self._tensors.append(iter([wrap_tensor(t.detach(), *flags) for t in tensors] if any(flags) else tensors))
 
     def decode_key(self, node: Any) -> Any:
         return Part(node[1]) if isinstance(node, list) and node[0] == "part" else self.decode(node, ("",))
@@ -160,10 +174,10 @@ class _Decoder:
             case ["part", name]:
                 return self._target.parts.get(name, MISSING)
             case ["array", dtype, shape, data, is_scalar]:
-                array = np.frombuffer(bytearray.fromhex(data), dtype).reshape(shape)
+                array = np.frombuffer(bytearray(b64decode(data)), dtype).reshape(shape)
                 return array[()] if is_scalar else array
             case ["text", name, text]:
-                return _TEXT_TYPES[name](text)
+                return getattr(_TEXT_TYPES[name], "fromisoformat", _TEXT_TYPES[name])(text)
             case ["dtype", name]:
                 return next(value for key, value in vars(torch).items() if key == name and type(value) is torch.dtype)
             case ["items", name, nodes, maxlen]:
@@ -184,7 +198,10 @@ class _Decoder:
                     GENERATORS[type(example)][1](example, state)
                 return example
             case ["other", name]:
-                return self._find_example(name, path)
+                example = self._find_example(name, path)
+                if not callable(example) and not isinstance(example, (Tensor, *RESOURCES)):
+                    self.lost.append(path)  # It has the value of the example's batch at best.
+                return example
         return node
 
     def _decode_item(self, node: Any, path: Path) -> Any:

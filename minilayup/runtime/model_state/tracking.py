@@ -60,7 +60,9 @@ class ThreadState:
             self._moves |= previous is not None and previous is not view
             self._passes += 1
             is_thorough = self._passes.bit_count() == 1
-            if not (is_thorough or (self._is_virtual and (is_read or self._moves)) or (self._moves and self.held)):
+            if not (is_read and self._is_virtual) and not self._moves and self._passes > 1:
+                return compute()
+            if not (is_thorough or self._is_virtual or self.held):
                 return compute()
 
             watched = None if is_thorough else self._watched
@@ -68,7 +70,7 @@ class ThreadState:
                 self._watched.update(change.path[:2] for change in find_changes(self._initial, self.held))
             if previous is not view and self.held:
                 Copier(self.held, view).apply(find_changes(view, self.held, self._watched.__contains__, watched))
-            if self._moves or is_thorough:  # What a backward pass has changed stays with its view.
+            if self._moves:  # What a backward pass has changed stays with its view.
                 self._record(self._is_unwatched, watched)
             loss = compute()
             self._watched.update(self._record(bool, watched))

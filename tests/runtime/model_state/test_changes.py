@@ -31,6 +31,9 @@ def edit(rng, value):
         if keys and choice < 0.5:
             key = rng.choice(keys)
             value[key] = edit(rng, value[key])
+        elif keys and choice < 0.55:
+            first, second = rng.choice(keys), rng.choice(keys)
+            value[first], value[second] = value[second], value[first]
         elif keys and choice < 0.6:
             del value[rng.choice(keys)]
         elif isinstance(value, dict):
@@ -62,6 +65,7 @@ def test_random_edits_arrive(seed):
     for _ in range(25):
         view.model.first = edit(rng, view.model.first)
         view.model.helper.second = edit(rng, view.model.helper.second)
+        expected = get_state(view)
         direct, decoded = ModelCopy(copy.deepcopy(model)), ModelCopy(copy.deepcopy(model))
         transfer(initial, view, direct)
         apply_record(unpack(pack(encode(find_changes(initial, view), view))), decoded, None)
@@ -69,7 +73,7 @@ def test_random_edits_arrive(seed):
         changes = find_changes(sent, view)
         apply_record(encode(changes, view), received, None)
         Copier(view, sent).apply(changes)
-        assert get_state(direct) == get_state(decoded) == get_state(sent) == get_state(received) == get_state(view)
+        assert [get_state(each) == expected for each in (view, direct, decoded, sent, received)] == [True] * 5
     assert get_state(initial) == get_state(ModelCopy(model))
 
 

@@ -234,6 +234,30 @@ def test_stored_activations_and_other_leftovers_do_not_cost_the_model(tmp_path):
     assert torch.equal(result.model.posterior.loc, copy.deepcopy(result.model.attention)[0])
 
 
+def test_cached_view_of_the_weights_keeps_following_them(tmp_path):
+    def use_view(model, batch):
+        if getattr(model, "transposed", None) is None:
+            model.transposed = model[0].weight.detach().T
+        return loss(model, (batch[0] + model.transposed.sum(1), batch[1]))
+
+    result = train(make_task(loss=use_view), save=tmp_path / "run.pt", save_every=4 * BATCH)
+    assert_same(result.model, train_plain(loss=use_view))
+
+
+def test_large_tensor_that_starts_to_change_late_follows_the_forward_thread():
+    def create():
+        model = create_model(attribute)
+        model.table = torch.zeros(10_000)
+        return model
+
+    def count_late(model, batch):
+        if model.training and model[0].steps >= 9:
+            model.table += 1
+        return loss(model, batch)
+
+    assert train(make_task(create, count_late), lu.PDASGD(), evaluate_every=len(X)).model.table[0] == STEPS - 9
+
+
 # Buffers
 
 
