@@ -3,7 +3,7 @@
 import logging
 import random
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from datetime import datetime, timezone
 from enum import Enum
 from pathlib import Path
@@ -17,7 +17,7 @@ Hidden = namedtuple("Hidden", "h c")
 Phase = Enum("Phase", "WARM_UP MAIN")
 
 
-@dataclass
+@dataclass(slots=True)
 class Entry:
     step: int
     mean: torch.Tensor
@@ -36,6 +36,7 @@ class Stateful(nn.Module):
         self.statistics = {"mean": torch.zeros(6), "table": torch.arange(6.0)}
         self.written = self.read = {}
         self.helper = SimpleNamespace(calls=0, history=[])
+        self.latest = Entry(0, torch.zeros(6))
         self.log = []
         self.window = deque(maxlen=3)
         self.array = np.zeros(6, np.float32)
@@ -81,6 +82,7 @@ def late_change(self, mean):
 
 def helper_object(self, mean):
     self.helper.calls += 1
+    self.latest.step = self.steps
     self.helper.history.append(float(mean[0]))
     return sum(self.helper.history) / self.helper.calls
 
@@ -246,7 +248,7 @@ def describe(value):
     if isinstance(value, nn.Module):
         return describe(dict(value.named_parameters()))
     if isinstance(value, (SimpleNamespace, Entry)):
-        return type(value), describe(vars(value))
+        return type(value), describe(asdict(value) if isinstance(value, Entry) else vars(value))
     if isinstance(value, torch.Generator):
         return value.get_state().tolist()
     if isinstance(value, random.Random):

@@ -105,7 +105,7 @@ class ModelCopy:
                 if isinstance(value, (tuple, *CONTAINERS)):
                     pending += value.values() if isinstance(value, dict) else value
                 elif has_attributes(value):
-                    pending += vars(value).values()
+                    pending += get_attributes(value).values()
         return found
 
     def is_weight_view(self, value: Any) -> bool:
@@ -134,7 +134,7 @@ class ModelCopy:
         """Return an item of a container or an attribute of another object, or `MISSING`."""
         if isinstance(owner, (list, deque, tuple)):
             return owner[key] if isinstance(key, int) and key < len(owner) else MISSING
-        members = owner if isinstance(owner, dict) else getattr(owner, "__dict__", {})
+        members = owner if isinstance(owner, dict) else get_attributes(owner)
         return members.get(self.parts[key.name] if type(key) is Part else key, MISSING)
 
     def find(self, path: Path) -> Any:
@@ -158,7 +158,24 @@ def is_plain_tensor(value: Any) -> bool:
 
 def has_attributes(value: Any) -> bool:
     """Return whether an object consists of its attributes, as a dataclass does, but not a function or a tensor."""
-    return hasattr(value, "__dict__") and not isinstance(value, _NOT_OBJECTS) and not inspect.isroutine(value)
+    is_object = hasattr(value, "__dict__") or hasattr(value, "__slots__")
+    return is_object and not isinstance(value, _NOT_OBJECTS) and not inspect.isroutine(value)
+
+
+def get_attributes(owner: Any) -> dict[str, Any]:
+    """Return a new dict with an object's attributes."""
+    if hasattr(owner, "__dict__"):
+        return dict(vars(owner))
+    slots = [key for key in getattr(owner, "__slots__", ()) if key != "__weakref__"]
+    return {key: getattr(owner, key) for key in slots if hasattr(owner, key)}
+
+
+def set_attribute(owner: Any, key: str, value: Any) -> None:
+    """Set an attribute without calling the code of the object's class."""
+    if hasattr(owner, "__dict__"):
+        vars(owner)[key] = value
+    else:
+        object.__setattr__(owner, key, value)
 
 
 def find_changes(
@@ -249,7 +266,7 @@ class _Comparison:
             if not (self.is_quick and is_untouched and new.numel() > LARGE) and not self._is_equal(old, new):
                 self.changes.append(Change("copy", path, new))
             return None
-        olds, news = vars(old), vars(new).copy()
+        olds, news = get_attributes(old), get_attributes(new)
         for key in olds | news:
             self.add(olds.get(key, MISSING), news.get(key, MISSING), (*path, key))
 
@@ -377,7 +394,8 @@ class Copier:
             result.clear()
             self._extend(result, value)
         elif result is not value and has_attributes(value):
-            vars(result).update({key: self(item) for key, item in vars(value).copy().items()})
+            for key, item in get_attributes(value).items():
+                set_attribute(result, key, self(item))
         return result
 
     def _extend(self, container: Any, items: Any) -> None:
@@ -404,12 +422,12 @@ class Copier:
                 if kind == "refill":
                     container.clear()
                 self._extend(container, value)
+            elif kind == "delete":
+                getattr(owner, "__dict__", {}).pop(key, None)
+            elif isinstance(owner, CONTAINERS):
+                owner[self(key) if type(key) is Part else key] = self(value)
             else:
-                members = owner if isinstance(owner, CONTAINERS) else vars(owner)
-                if kind == "delete":
-                    members.pop(key, None)  # type: ignore[call-arg]
-                else:
-                    members[self(key) if type(key) is Part else key] = self(value)
+                set_attribute(owner, key, self(value))
 
     def _replace_hooks(self, module: nn.Module, source: nn.Module) -> None:
         removed, added = list_hooks(module), list_hooks(source)

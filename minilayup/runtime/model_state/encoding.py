@@ -34,9 +34,11 @@ from .changes import (
     ModelCopy,
     Part,
     Path,
+    get_attributes,
     has_attributes,
     is_plain_tensor,
     list_hooks,
+    set_attribute,
     wrap_tensor,
 )
 
@@ -98,7 +100,7 @@ def encode(changes: list[Change], source: ModelCopy) -> Record:
         if cls in GENERATORS:
             return ["generator", name, convert(GENERATORS[cls][0](value))]
         if has_attributes(value):
-            return ["object", name, {key: convert(item) for key, item in vars(value).copy().items()}]
+            return ["object", name, {key: convert(item) for key, item in get_attributes(value).items()}]
         return ["other", _get_name(value)]
 
     rows = [
@@ -232,8 +234,11 @@ class _Decoder:
     def _build_object(self, name: str, attributes: dict[str, Any], path: Path) -> Any:
         if (result := self._find_example(name, path)) is MISSING:
             return MISSING
-        self.lost += [(*path, key) for key, value in attributes.items() if value is MISSING]
-        vars(result).update({key: value for key, value in attributes.items() if value is not MISSING})
+        for key, value in attributes.items():
+            if value is MISSING:
+                self.lost.append((*path, key))
+            else:
+                set_attribute(result, key, value)
         return result
 
     def _find_example(self, name: str, path: Path) -> Any:
