@@ -10,7 +10,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from ...errors import ArgumentError, Diverged, number, positive_int
+from ...errors import Diverged, number, positive_int
 from ...methods import Method
 from ...runtime.engines.progress import progress_bar
 from ...runtime.results.result import Result
@@ -132,13 +132,7 @@ class Measurement:
 
     @property
     def times(self) -> Sample:
-        """The time to the target per seed. A miss counts as its run's duration, a divergence as the longest one.
-
-        Raises:
-            ArgumentError: If a time is only an upper bound.
-        """
-        if any(run.is_upper_bound(self.target, HOLD) for run in self.runs):
-            raise ArgumentError(f"A run met the target of {self.target} too early to be timed. Pass a harder target.")
+        """The time to the target per seed. A miss counts as its run's duration, a divergence as the longest one."""
         longest = max((run.seconds for run in self.runs), default=math.nan)
         values = []
         misses = 0
@@ -148,7 +142,7 @@ class Measurement:
                 misses += 1
                 seconds = longest if isinstance(outcome, Diverged) else outcome.seconds
             values.append(seconds)
-        return Sample(tuple(values), misses)
+        return Sample(tuple(values), misses, sum(run.is_upper_bound(self.target, HOLD) for run in self.runs))
 
     @property
     def megabytes(self) -> float:
@@ -264,6 +258,7 @@ class Study:
                 "mean": measurement.times.mean,
                 "seconds": list(measurement.times.values),
                 "misses": measurement.times.misses,
+                "upper_bounds": measurement.times.upper_bounds,
                 "megabytes": measurement.megabytes,
             }
             for (condition, method), measurement in self.measurements.items()

@@ -20,10 +20,12 @@ class Sample:
     Attributes:
         values: The values, in seed order.
         misses: How many of them are only lower bounds, because their runs did not reach the target.
+        upper_bounds: How many are only upper bounds, because their runs met the target by the first evaluation.
     """
 
     values: tuple[float, ...]
     misses: int = 0
+    upper_bounds: int = 0
 
     @property
     def logs(self) -> list[float]:
@@ -41,7 +43,7 @@ class Ratio:
     """The geometric mean of paired ratios with its 95% confidence interval. Above 1 favors the method under test.
 
     Attributes:
-        value: The geometric mean.
+        value: The geometric mean. It and the interval are NaN if either sample has upper bounds.
         low: Lower end of the interval.
         high: Upper end of the interval.
         may_be_higher: Whether the numerator contains lower bounds.
@@ -60,6 +62,8 @@ class Ratio:
     def of(cls, numerator: Sample, denominator: Sample, sets: int = 1) -> Ratio:
         """Compute a Student's t interval on the log ratios of two samples with the same seeds, in ``sets`` sets."""
         logs = [above - below for above, below in zip(numerator.logs, denominator.logs, strict=True)]
+        if numerator.upper_bounds or denominator.upper_bounds:
+            logs = [math.nan] * len(logs)
         size = len(logs) // sets
         parts = [logs, *(logs[index * size : (index + 1) * size] for index in range(sets))]
         (value, low, high), *intervals = (tuple(map(math.exp, estimate_mean(part))) for part in parts)

@@ -42,7 +42,8 @@ def measure_regimes(study: Study) -> list[dict[str, Any]]:
         best, *others = sorted(times, key=lambda name: (times[name].misses, times[name].mean))
         ties = [name for name in others if not Ratio.of(times[name], times[best]).low > 1]
         cell = {"slowdown": slowdown, "all_reduce_steps": steps, "fastest": best, "ties": ties}
-        cells.append(cell | {"seconds": times[best].mean, "misses": times[best].misses})
+        cell |= {"seconds": times[best].mean, "misses": times[best].misses, "upper_bounds": times[best].upper_bounds}
+        cells.append(cell)
     return cells
 
 
@@ -70,7 +71,8 @@ def plot_regimes(cells: list[dict[str, Any]]) -> Figure:
                 Rectangle(corner, 0.96, 0.94, fill=False, edgecolor=colors[rivals[0]], hatch="//", alpha=0.3)
             )
 
-        time = f"{'≥ ' * bool(cell['misses'])}{cell['seconds']:.0f} s"
+        bound = "≥ " if cell["misses"] else "≤ " if cell.get("upper_bounds") else ""
+        time = f"{bound}{cell['seconds']:.0f} s"
         axes.text(x, y + 0.4, f"{cell['fastest']}, {time}", ha="center", va="top", weight="bold")
         ties = "\n".join(", ".join(cell["ties"][k : k + 2]) for k in range(0, len(cell["ties"]), 2))
         axes.text(x, y + 0.2, f"no clear lead over\n{ties}" if ties else "a clear lead", ha="center", va="top", size=9)

@@ -94,12 +94,16 @@ def render_report(parts: Parts) -> str:
     for name, part in parts.items():
         title = "Four workers on the virtual clock" if name == SIMULATED else WORKLOADS[name].title
         lines = [
-            [each["condition"], each["method"], each["configuration"], str(each["mean"] or "–"), str(each["misses"])]
+            [each["condition"], each["method"], each["configuration"], _format_seconds(each), str(each["misses"])]
             for each in part["measurements"]
         ]
         columns = ["condition", "method", "tuned configuration", "seconds to the target", "misses"]
         blocks += [f"## {title}", part["protocol"], render_markdown(columns, lines)]
     return "\n\n".join(blocks) + "\n"
+
+
+def _format_seconds(measurement: dict[str, Any]) -> str:
+    return "≤ " * bool(measurement.get("upper_bounds")) + str(measurement["mean"] or "–")
 
 
 def render_text(parts: Parts) -> str:

@@ -83,6 +83,8 @@ def _label(name: str, measurement: Measurement) -> str:
     details = [f"p = {best.values['probability']:g}"] if "probability" in best.values else []
     if misses := measurement.times.misses:
         details.append(f"{misses} missed")
+    if early := measurement.times.upper_bounds:
+        details.append(f"{early} met the target too early to be timed")
     return f"{name}{'†' * bool(best.edges)}" + (f" ({', '.join(details)})" if details else "")
 
 
