@@ -216,7 +216,7 @@ class View(core.View):
     def accumulate(self, loss: Any) -> None:
         """Run the backward pass of a micro-batch other than the last, accumulating gradients without an update."""
         self._hooks.accumulating = True
-        self._backpropagate(loss, is_last=False)
+        self._backpropagate(loss, self._accumulate_gradients)
         self._hooks.accumulating = False
         self._hooks.rewind()
 
@@ -231,20 +231,21 @@ class View(core.View):
             loss: Result of `forward`, or any object with a ``backward()`` method, which must then apply
                 ``transform.scale`` itself.
         """
-        self._backpropagate(loss, is_last=True)
+        self._backpropagate(loss, super().backward)
         self._finish_batch()
 
-    def _backpropagate(self, loss: Any, is_last: bool) -> None:
+    def _accumulate_gradients(self, loss: Any) -> None:
+        with self.pass_lock:
+            loss.backward()
+
+    def _backpropagate(self, loss: Any, backward: Callable[[Any], None]) -> None:
         self.observer.on_pass_start(self, "backward")
         if isinstance(loss, Tensor):
             loss = self.transform.scale_loss(loss)
         self._is_open = False
         self._in_backward = True
         try:
-            with self.pass_lock:
-                loss.backward()
-                if is_last:
-                    self._hooks.finish()
+            backward(loss)
         finally:
             self._in_backward = False
         self.observer.on_pass_end(self, "backward")
@@ -263,20 +264,16 @@ class View(core.View):
 
     def _on_remaining_gradients(self, by_index: dict[int, Grads]) -> None:
         """Pass on the gradients that remain after the backward pass, last layer first."""
-        self.pass_lock.release()
-        try:
-            if self.update != "manual":
-                self.transform([by_index[index] for index in sorted(by_index)])
-            if self.on_all_layers is None:
-                for index, grads in by_index.items():
-                    super()._on_gradients(index, grads)
-                return
-            by_layer = {self.layers[index]: grads for index, grads in by_index.items()}
-            if self._heap_anchor is None:
-                self._heap_anchor = _choose_heap_anchor(by_layer)
-            self.on_all_layers(self, by_layer)
-        finally:
-            self.pass_lock.acquire()
+        if self.update != "manual":
+            self.transform([by_index[index] for index in sorted(by_index)])
+        if self.on_all_layers is None:
+            for index, grads in by_index.items():
+                super()._on_gradients(index, grads)
+            return
+        by_layer = {self.layers[index]: grads for index, grads in by_index.items()}
+        if self._heap_anchor is None:
+            self._heap_anchor = _choose_heap_anchor(by_layer)
+        self.on_all_layers(self, by_layer)
 
     def _finish_batch(self) -> None:
         """Report that the batch is complete."""

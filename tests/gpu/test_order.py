@@ -66,7 +66,8 @@ def test_without_record_stream_batch_memory_is_reused_too_early(races, monkeypat
 def test_without_final_synchronization_evaluation_races_with_merges(races, monkeypatch):
     for module in (in_process, streams):
         monkeypatch.setattr(module, "synchronize", lambda devices: None)
-    monkeypatch.setattr("minilayup.runtime.results.evaluate.synchronize", lambda devices: None)
+    for name in ("results.evaluate", "model_state.tracking"):
+        monkeypatch.setattr(f"minilayup.runtime.{name}.synchronize", lambda devices: None)
     lu.train(small_task(), lu.LayUp(2, probability=1.0), devices=ONE_GPU, **{**OPTIONS, "evaluate_every": 10**6})
     assert count_races(races, "the default stream") > 0
 

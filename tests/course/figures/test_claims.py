@@ -106,7 +106,7 @@ def test_comparison_must_match_claim(comparison):
     for other, pattern in (
         (replace(comparison, title="another"), r"condition='mine'.*title='another'"),
         (replace(comparison, target=None), "target="),
-        (replace(comparison, target=1e9), "first evaluation"),
+        (replace(comparison, target=1e9), "too early to be timed"),
         (replace(comparison, results={**comparison.results, "b": comparison.results["b"][:2]}), r"seeds \[2\]"),
     ):
         with pytest.raises(ArgumentError, match=pattern):
