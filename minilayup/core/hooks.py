@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
-from typing import Any
 
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
@@ -88,26 +87,3 @@ class GradientHooks:
         """Return the indices of the layers that have a gradient in ``.grad``, last layer first."""
         found = {index for index, leaves in enumerate(self._leaves) for leaf in leaves if leaf.grad is not None}
         return sorted(found, reverse=True)
-
-
-def copy_hooks(model: nn.Module, copied: nn.Module) -> nn.Module:
-    """Give a copy of a model the user's gradient hooks, which ``deepcopy`` omits, and return the copy."""
-    for original, parameter in zip(model.parameters(), copied.parameters()):
-        for method in ("register_hook", "register_post_accumulate_grad_hook") if original.requires_grad else ():
-            with getattr(original, method)(lambda _: None) as handle:  # A handle is the public way to the other hooks.
-                for hook in list(handle.hooks_dict_ref().values())[:-1]:
-                    getattr(parameter, method)(hook)
-    return copied
-
-
-def is_checkpointed(loss: Tensor) -> bool:
-    """Return whether the backward pass of a loss recomputes activations, with or without ``use_reentrant``."""
-    nodes: list[Any] = [loss.grad_fn]
-    seen = {None}
-    for node in (node for node in nodes if node not in seen):
-        seen.add(node)
-        saved = [getattr(node, name) for name in dir(node) if name.startswith("_raw_saved_")]
-        if "Checkpoint" in node.name() or any(getattr(tensor, "unpack_hook", None) for tensor in saved):
-            return True
-        nodes += [child for child, _ in node.next_functions]
-    return False

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
-from typing import Any
 
 from torch import Tensor, nn
 
@@ -64,14 +63,12 @@ class Replica:
         module: The model, whose trainable parameters share the memory of the layers.
         worker: Index of the worker whose device stores the replica.
         layers: The layers, in the order of ``module.parameters()``, which usually starts at the input.
-        states: For each thread, by name, the `State` of the view of its latest forward pass.
     """
 
     def __init__(self, module: nn.Module, worker: int, layers: Iterable[Layer]) -> None:
         self.module = module
         self.worker = worker
         self.layers: Sequence[Layer] = list(map(_move_parameters_into, layers))
-        self.states: dict[str, Any] = {}
 
 
 def _move_parameters_into(layer: Layer) -> Layer:

@@ -8,22 +8,24 @@ import random
 import sys
 import threading
 import warnings
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
 from . import gossip, gpu
 from .all_reduce import AllReduce
 from .batches import to_device
-from .hooks import Grads, copy_hooks
+from .hooks import Grads
 from .replica import Layer, Replica, create_layers
 from .threads import Queue, ThreadFunction, ThreadGroup
-from .view import LayerCallback, Loss, State, View
+from .view import LayerCallback, Loss, View
 
 
 def train(
@@ -66,6 +68,8 @@ def train(
     """
     run = Run(model, loss, batches, workers, _parse_devices(devices), lr, momentum, seed, on_batch)
     check_argument("method", method, callable(method), "a function of a Run, such as layup")
+    if any(_list_hooks(model, Tensor.register_post_accumulate_grad_hook)):
+        raise ValueError("A post-accumulate-grad hook would run after the update. Use register_hook(), or lu.train.")
     functions = method(run)
     if not functions or not run.replicas:
         raise ValueError("The method must create replicas with run.replica(), and return one function per thread.")
@@ -115,6 +119,9 @@ class Run:
         self._assigned: list[deque[Any]] = [deque() for _ in range(self.workers)]
         self._momentum_buffers: dict[Layer, list[Tensor]] = {}
         self._rngs = [random.Random(f"worker {worker} of seed {self.seed}") for worker in range(self.workers)]
+        self._gradient_hooks = list(_list_hooks(self.model, Tensor.register_hook))
+        self._states: dict[nn.Module, State] = {}  # By the module of each view.
+        self._thread_states: dict[tuple[int, str], State] = {}  # The latest one, by replica and thread.
         self._side_streams = gpu.SideStreams()
         self._all_reduce = AllReduce(self.threads, self.workers)
 
@@ -126,7 +133,7 @@ class Run:
 
     def replica(self, worker: int = 0) -> Replica:
         """Copy the initial weights to a worker's device. Call this in worker order, before the threads start."""
-        module = copy_hooks(self.model, copy.deepcopy(self.model).to(self.device(worker)))
+        module = copy.deepcopy(self.model).to(self.device(worker))
         replica = Replica(module, worker, create_layers(module))
         if self.momentum:
             for layer in replica.layers:
@@ -139,10 +146,25 @@ class Run:
         check_argument("update", update, update in ("layer", "block"), "'layer' or 'block'")
         check_argument("weights", weights, weights in ("live", "stashed"), "'live' or 'stashed'")
         device = self.device(replica.worker)
-        kind = partial(gpu.GPUView, gpu.create_stream(device), self._side_streams) if gpu.is_gpu(device) else View
-        view = kind(replica, self.loss, on_layer, update, weights)
+        args = replica, self._compute_loss, on_layer, update, weights
+        view = gpu.GPUView(gpu.create_stream(device), self._side_streams, *args) if gpu.is_gpu(device) else View(*args)
         view.pass_lock = self.threads.lock  # A thread releases this lock while it waits for another one.
+        self._states[view.module] = State(view)
+        for name, hook in self._gradient_hooks:  # deepcopy omits them.
+            view.module.get_parameter(name).register_hook(hook)
         return view
+
+    def _compute_loss(self, module: nn.Module, batch: Any) -> Tensor:
+        state = self._states[module]
+        key = self.replicas.index(state.view.replica), threading.current_thread().name
+        if self._thread_states.get(key, state) is not state:  # The thread has changed views, as in PD-ASGD.
+            state.take(self._thread_states[key])
+        self._thread_states[key] = state
+        with state.view.pass_lock, state.lock:
+            loss = self.loss(module, batch)
+        if next(state.passes) == 0 and not _is_checkpointed(loss):
+            state.view.pass_lock = nullcontext()  # From now on, the view's passes overlap with those of others.
+        return loss
 
     def queue(self, producers: int = 1) -> Queue[Any]:
         """Create a queue between threads, which ends once each of its ``producers`` has closed it."""
@@ -150,9 +172,8 @@ class Run:
 
     def average(self) -> nn.Module:
         """Return a new model with the mean weights and BatchNorm statistics, and all other state from worker 0."""
-        modules = [replica.module for replica in self.replicas]
-        states = self.replicas[0].states or {"0": State(modules[0])}
-        averaged: nn.Module = states[min(states)].copy_model()
+        modules, states = [replica.module for replica in self.replicas], self._thread_states
+        averaged = states[min(states)].copy_model() if states else copy.deepcopy(modules[0])
         for name, module in modules[0].named_modules():
             vars(averaged.get_submodule(name)).pop("flatten_parameters", None)  # See View.
             for key, tensor in (*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)):
@@ -245,6 +266,66 @@ class Run:
             layer.gossip_scale.fill_(0.5)  # An exchange that crosses this one counts half.
             gossip.average(layer.flat, theirs.flat, theirs.gossip_scale)
             layer.gossip_scale.fill_(1)
+
+
+class State:
+    """What a view's passes change outside the weights, such as a step counter. A forward pass holds ``lock``."""
+
+    def __init__(self, view: View) -> None:
+        self.model = model = view.module
+        self.view: View = weakref.proxy(view)  # A reference cycle would keep the replica alive.
+        self.lock = threading.RLock()
+        self.passes = itertools.count()
+        self.owners: list[Any] = list(map(vars, _find_objects([model, *map(vars, model.modules())])))
+        self._parts = [{k for k, v in owner.items() if callable(v) or _find_objects(v)} for owner in self.owners]
+
+    def take(self, source: State) -> None:
+        """Adopt the data of another view. Containers are new, but their items are not, because a log can be long."""
+        copies: dict[int, Any] = {}  # Two attributes may refer to one container.
+        with source.lock:
+            for mine, theirs, parts in zip(self.owners, source.owners, self._parts):
+                for key, value in (item for item in theirs.items() if item[0] not in parts):
+                    mine[key] = copies.setdefault(id(value), value.copy()) if isinstance(value, dict | list) else value
+
+    def copy_model(self) -> nn.Module:
+        """Return a copy of the view's model, which shares only the items of long lists."""
+        with self.lock, _DetachActivations():
+            logs = [v for owner in self.owners for v in owner.values() if type(v) is list and len(v) > 1000]
+            return copy.deepcopy(self.model, {id(log): log.copy() for log in logs})
+
+
+class _DetachActivations(TorchFunctionMode):
+    """A mode in which ``deepcopy`` accepts a tensor that is part of a graph, such as a stored attention map."""
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        return args[0].detach().clone() if function is Tensor.__deepcopy__ else function(*args, **kwargs or {})
+
+
+def _find_objects(value: Any) -> list[Any]:
+    """Return the modules, parameters and other objects in a value that each copy of a model has for itself."""
+    if isinstance(value, (dict, list, tuple)):
+        return [x for item in (value.values() if isinstance(value, dict) else value) for x in _find_objects(item)]
+    is_object = hasattr(value, "__dict__") and type(value) is not Tensor
+    return [value] if is_object and (isinstance(value, nn.Module) or copy.copy(value) is not value) else []
+
+
+def _list_hooks(model: nn.Module, register: Callable[..., Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the hooks of one kind with the names of their parameters. The handle of a new hook leads to the others."""
+    for name, parameter in filter(lambda pair: pair[1].requires_grad, model.named_parameters()):
+        (handle := register(parameter, print)).remove()
+        yield from ((name, hook) for hook in handle.hooks_dict_ref().values())
+
+
+def _is_checkpointed(loss: Any) -> bool:
+    """Return whether the backward pass of a loss recomputes activations, with or without ``use_reentrant``."""
+    nodes, seen = [loss.grad_fn], {None}
+    for node in (node for node in nodes if node not in seen):
+        seen.add(node)
+        saved = [getattr(node, name) for name in dir(node) if name.startswith("_raw_saved_")]
+        if "Checkpoint" in node.name() or any(getattr(tensor, "unpack_hook", None) for tensor in saved):
+            return True
+        nodes += [child for child, _ in node.next_functions]
+    return False
 
 
 # Checks

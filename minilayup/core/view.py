@@ -8,17 +8,14 @@ as ``Tensor.view`` returns a new tensor on the same memory.
 from __future__ import annotations
 
 import copy
-import threading
 import weakref
 from collections.abc import Callable
 from contextlib import nullcontext
-from functools import partial
 from typing import Any
 
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
 
-from .hooks import GradientHooks, Grads, copy_hooks, is_checkpointed
+from .hooks import GradientHooks, Grads
 from .replica import Layer, Replica
 
 Loss = Callable[[nn.Module, Any], Tensor]
@@ -43,14 +40,12 @@ class View:
         pass_lock: Lock for the passes of a model with activation checkpointing, which rewinds the RNG of all threads.
     """
 
-    pass_lock: Any = nullcontext()
-    _state: State | None = None
-
     def __init__(
         self, replica: Replica, loss: Loss, on_layer: LayerCallback, update: str = "layer", weights: str = "live"
     ) -> None:
         self.replica = replica
         self.layers = replica.layers
+        self.pass_lock: Any = nullcontext()
         self._loss = loss
         self._on_layer = on_layer
         self._stash = [layer.flat.clone() for layer in self.layers] if weights == "stashed" else []
@@ -68,22 +63,13 @@ class View:
             for name, tensor in module.named_parameters(recurse=False):
                 self._locations.append((module, name, tensor, tensor.data_ptr() if tensor.requires_grad else None))
             if isinstance(module, nn.RNNBase):  # With cuDNN, this method would move the weights out of the replica.
-                module.flatten_parameters = partial(bool)  # type: ignore[assignment]  # Does nothing.
+                module.flatten_parameters = nullcontext  # type: ignore[assignment]  # Calling it does nothing.
 
     def forward(self, batch: Any) -> Tensor:
         """Run the forward pass of a batch, and return the loss to pass to `backward`."""
         self._hooks.rewind()
         self._copy_to_stash()
-        is_first = self._state is None
-        self._state = self._state or State(self.module)
-        thread = threading.current_thread().name
-        if (latest := self.replica.states.get(thread, self._state)) is not self._state:
-            self._state.take(latest)  # The thread has changed views, as in PD-ASGD.
-        self.replica.states[thread] = self._state
-        with self.pass_lock, self._state.lock:
-            loss = self._loss(self.module, batch)
-        if is_first and not is_checkpointed(loss):
-            self.pass_lock = nullcontext()  # From now on, the passes overlap with those of other views.
+        loss = self._loss(self.module, batch)
         self._check_locations()
         return loss
 
@@ -104,7 +90,7 @@ class View:
 
     def _copy_module(self, replacements: dict[int, Tensor]) -> nn.Module:
         """Copy the replica's module. A tensor whose ``id`` is in ``replacements`` is replaced instead of copied."""
-        return copy_hooks(self.replica.module, copy.deepcopy(self.replica.module, memo=replacements))
+        return copy.deepcopy(self.replica.module, memo=replacements)
 
     def _register_hooks(self, update: str) -> GradientHooks:
         view = weakref.proxy(self)  # A reference cycle would keep the replica alive.
@@ -126,42 +112,3 @@ class View:
                     f"The forward pass moved {type(module).__name__}.{name} out of the replica's memory, so its new "
                     "values are lost. Change it in place, with .data.copy_(), instead of assigning to it."
                 )
-
-
-class State:
-    """What a view's passes change outside the weights, such as a step counter. A forward pass holds ``lock``."""
-
-    def __init__(self, model: nn.Module) -> None:
-        self.model, self.lock = model, threading.RLock()
-        self.owners: list[Any] = list(map(vars, _find_objects([model, *map(vars, model.modules())])))
-        self._parts = [{k for k, v in owner.items() if callable(v) or _find_objects(v)} for owner in self.owners]
-
-    def take(self, source: State) -> None:
-        """Adopt the data of another view. Containers are new, but their items are not, because a log can be long."""
-        copies: dict[int, Any] = {}  # Two attributes may refer to one container.
-        with source.lock:
-            for mine, theirs, parts in zip(self.owners, source.owners, self._parts):
-                for key in theirs.keys() - parts:
-                    value = theirs[key]
-                    mine[key] = copies.setdefault(id(value), value.copy()) if isinstance(value, dict | list) else value
-
-    def copy_model(self) -> nn.Module:
-        """Return a copy of the view's model, which shares only the items of long lists."""
-        with self.lock, _DetachActivations():
-            logs = [v for owner in self.owners for v in owner.values() if type(v) is list and len(v) > 1000]
-            return copy.deepcopy(self.model, {id(log): log.copy() for log in logs})
-
-
-class _DetachActivations(TorchFunctionMode):
-    """A mode in which ``deepcopy`` accepts a tensor that is part of a graph, such as a stored attention map."""
-
-    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        return args[0].detach().clone() if function is Tensor.__deepcopy__ else function(*args, **kwargs or {})
-
-
-def _find_objects(value: Any) -> list[Any]:
-    """Return the modules, parameters and other objects in a value that each copy of a model has for itself."""
-    if isinstance(value, (dict, list, tuple)):
-        return [x for item in (value.values() if isinstance(value, dict) else value) for x in _find_objects(item)]
-    is_object = hasattr(value, "__dict__") and type(value) is not Tensor
-    return [value] if is_object and (isinstance(value, nn.Module) or copy.copy(value) is not value) else []

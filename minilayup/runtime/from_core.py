@@ -181,6 +181,7 @@ class _CoreRun:
     """The interface of `minilayup.core.Run` on a `Run`. Operations that already agree are forwarded."""
 
     _wraps_function = True  # The function may store its state in attributes.
+    _thread_states = ()  # For the core's average(). The runtime has its own.
 
     def __init__(self, run: Run) -> None:
         self._run = run

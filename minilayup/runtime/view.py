@@ -129,7 +129,6 @@ class View(core.View):
         self.update = update
         self.transform = GradientTransform()
         self.on_all_layers: Callable[[View, dict[Layer, Grads]], None] | None = None
-        self.pass_lock: threading.Lock | NoLock = NoLock()
         self._heap_anchor: Grads | None = None
         self._is_open = False  # Whether a forward pass still awaits its backward pass.
         self._in_backward = False
@@ -141,6 +140,7 @@ class View(core.View):
         self.program = Program(replica.worker, lambda: None)
         self._losses: list[Tensor] = []  # One per micro-batch.
         super().__init__(replica, loss, cast(core.LayerCallback, on_layer), update, weights)
+        self.pass_lock: threading.Lock | NoLock = NoLock()
 
     def _copy_module(self, replacements: dict[int, Tensor]) -> nn.Module:
         return copy_model(self.replica.module, memo=replacements)

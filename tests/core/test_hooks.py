@@ -72,19 +72,21 @@ def test_layer_that_completes_twice_is_an_error():
 
 
 @every_method
-@pytest.mark.parametrize("kind", ["register_hook", "register_post_accumulate_grad_hook"])
-def test_gradient_hook_of_the_user_keeps_pruned_weights_at_zero(kind, method, workers):
+def test_gradient_hook_of_the_user_keeps_pruned_weights_at_zero(method, workers):
     model = make_model()
     mask = torch.rand_like(model[0].weight) < 0.5
     model[0].weight.data *= mask
-    hooks = {
-        "register_hook": lambda grad: grad * mask,
-        "register_post_accumulate_grad_hook": lambda weight: setattr(weight, "grad", weight.grad * mask),
-    }
-    getattr(model[0].weight, kind)(hooks[kind])
+    model[0].weight.register_hook(lambda grad: grad * mask)
     trained = core.train(model, loss, make_batches(), method, workers=workers)
     assert not trained[0].weight[~mask].any()
     assert not torch.equal(trained[0].weight, model[0].weight)
+
+
+def test_hook_that_would_run_after_the_update_is_refused():
+    model = make_model()
+    model[0].bias.register_post_accumulate_grad_hook(lambda bias: None)
+    with pytest.raises(ValueError, match="post-accumulate-grad hook"):
+        core.train(model, loss, make_batches(), core.layup)
 
 
 @every_method
