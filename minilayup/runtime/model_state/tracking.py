@@ -175,7 +175,7 @@ class ModelStates:
         """Return the calling thread's state for the block of the model that starts at a layer."""
         key = self._clock.program.index, layer
         if key not in self._by_thread:
-            worker, position = self.positions.get(key[0], (0, len(self.positions)))
+            worker, position = self.positions.get(key[0], (0, key[0]))  # A benchmark does not call `assign`.
             self._by_thread[key] = self._get(worker, f"{position} {layer}")
         return self._by_thread[key]
 
