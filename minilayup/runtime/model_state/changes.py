@@ -211,7 +211,7 @@ def list_hooks(module: nn.Module) -> list[int]:
 
 
 def _is_runtime_hook(function: Any) -> bool:
-    return str(getattr(function, "__module__", "")).startswith("minilayup.runtime.")
+    return str(getattr(function, "__module__", "")).startswith(("minilayup.runtime.", "minilayup.methods."))
 
 
 class _Comparison:

@@ -64,6 +64,10 @@ def teacher_distance(model):
     return (model.teacher.weight - model.layer.weight).norm().item()
 
 
+def count_batches_of_worker_0(result):
+    return len({event.batch for event in result.trace.events() if event.worker == 0 and event.kind == "forward"})
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["threads", "virtual", "processes"])
 def test_result_includes_updates_to_frozen_weights(engine):
@@ -71,7 +75,7 @@ def test_result_includes_updates_to_frozen_weights(engine):
         task = make_task(partial(Student, by_assignment))
         assert teacher_distance(train(task, engine=engine).model) < 0.5 < teacher_distance(task.model())
         layup = train(task, lu.LayUp(2), engine=engine, samples=4_000)
-        assert 2 * layup.model.batches == 400  # The mean of two replicas, however they divide the batches.
+        assert layup.model.batches == count_batches_of_worker_0(layup)
         if engine == "virtual":  # On the real clock, the teacher of a worker that gets few batches lags behind.
             assert teacher_distance(layup.model) < 0.7
 
@@ -206,7 +210,8 @@ def train_on_rank(folder):
     rank = os.environ["RANK"]
     os.environ["DRAW_LOG"] = f"{folder}/{rank}"
     student = train(make_task(Student), lu.LayUp(2), engine="torchrun")
-    assert 2 * student.model.batches == student.updates >= 40
+    if rank == "0":  # Only the leader's trace has the events of all ranks.
+        assert student.model.batches == count_batches_of_worker_0(student)
     dropout = nn.Sequential(nn.Linear(6, 6), nn.Dropout(), nn.Linear(6, 3))
     train(make_task(dropout, log_random_draws), lu.SyncSGD(2), samples=80, engine="torchrun")
     conditional = train(make_task(ConditionalModel, call_step), lu.SyncSGD(2), samples=200, engine="torchrun").model
