@@ -175,11 +175,15 @@ def toggle(model, batch, wait=lambda: None):
     return value
 
 
+def observe_in(seen):
+    """Return a metric that records the state of the model that it receives."""
+    return lambda model, batch: seen.append((model.is_teacher, len(model.terms))) or 0.5
+
+
 @pytest.mark.parametrize("method", [lu.LayUp(3), lu.Hogwild(3), lu.PDASGD()], ids=str)
 def test_evaluation_does_not_see_a_forward_pass_in_flight(method):
     seen = []
-    options = {"evaluate_every": BATCH, "on_evaluation": lambda _, m: seen.append((m.is_teacher, len(m.terms)))}
-    train(make_task(Toggled, toggle), method, **options)
+    train(make_task(Toggled, toggle, accuracy=observe_in(seen)), method, evaluate_every=BATCH)
     assert len(seen) > 8
     assert set(seen) == {(False, 0)}
 
@@ -203,9 +207,9 @@ def test_evaluation_waits_for_a_forward_pass_on_the_real_clock(monkeypatch):
 
     monkeypatch.setattr(tracking, "find_changes", observe)
     seen = []
-    options = {"engine": "threads", "on_evaluation": lambda _, model: seen.append(model.is_teacher)}
-    train(make_task(Toggled, lambda model, batch: toggle(model, batch, wait)), lu.LayUp(2), **options)
-    assert set(seen) == {False}
+    task = make_task(Toggled, lambda model, batch: toggle(model, batch, wait), accuracy=observe_in(seen))
+    train(task, lu.LayUp(2), engine="threads")
+    assert set(seen) == {(False, 0)}
 
 
 @pytest.mark.parametrize("engine", ENGINES)
