@@ -269,7 +269,7 @@ class Run:
 
 
 class State:
-    """What a view's passes change outside the weights, such as a step counter. A forward pass holds ``lock``."""
+    """The attributes and buffers of a view's model, such as a step counter. A forward pass holds ``lock``."""
 
     def __init__(self, view: View) -> None:
         self.model = model = view.module

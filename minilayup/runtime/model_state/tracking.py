@@ -53,7 +53,8 @@ class ThreadState:
     def run_forward(self, view: ModelCopy, compute: Callable[[], Tensor], is_read: bool) -> Tensor:
         """Run a forward pass on a view, and record its changes if another view, or with ``is_read`` a reader, may ask.
 
-        Most models change nothing, so they are compared only in passes 1, 2, 4 and so on, and whenever they are read.
+        Most models change nothing, so they are compared in pass 1 and when read, and with several views also in
+        passes 2, 4, 8 and so on.
         """
         with self.lock:
             previous, self.view = self.view, view
