@@ -5,6 +5,7 @@ Each process gets its rank from torchrun or `minilayup.launch` and trains its ow
 
 from __future__ import annotations
 
+import itertools
 from contextlib import ExitStack
 from types import TracebackType
 from typing import Any
@@ -12,6 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 from torch.amp import GradScaler
+from torch.optim import Optimizer
 
 from ...errors import ArgumentError, number, positive_int
 from ...gossip import make_worker_rng
@@ -28,6 +30,8 @@ from ..transport import warn_about_skipped_sends
 from .bindings import HOW_TO_CHANGE
 from .layerwise import layerwise
 from .step_mode import StepMode, reject_options, wrap_optimizers
+
+_SEEDS = itertools.count()  # With one seed for all contexts, every epoch would draw the same peers.
 
 
 class layup(layerwise):
@@ -70,7 +74,7 @@ class layup(layerwise):
         rule: The optimizer, from `minilayup.rules` or in any form that ``optimizer`` takes. Default: ``rules.SGD()``.
         exchange: Name of the exchange rule that merges replicas. See `minilayup.methods.LayUp`.
         probability: Probability that a step sends its layers to a peer.
-        seed: Seed for peer selection.
+        seed: Seed for peer selection. By default, each context of a process has another one.
         average: Whether to average the replicas on exit. If False, each rank keeps its own weights.
         silence: Heartbeat timeout: seconds without a message before a rank counts as lost. The default is long because
             loading or sorting data can hold the GIL, and so block heartbeats, for many seconds. A process that exits
@@ -85,6 +89,7 @@ class layup(layerwise):
         total_steps: The second argument of ``scheduler``, if it has one.
         update: When to update and send the layers: "layer" during the backward pass, "block" at its end, or "step" in
             the loop's ``optimizer.step()``. "step" needs a ``torch.optim`` optimizer, which may be of any kind.
+            Default: "step" if you pass optimizer instances and no option of the other modes, and otherwise "layer".
         max_grad_norm: Limit on the L2 norm of all of this rank's gradients. Requires ``update="block"``.
         max_layer_grad_norm: Limit on the L2 norm of each layer's gradients.
         scaler: This rank's ``GradScaler``. See `layerwise`.
@@ -107,8 +112,8 @@ class layup(layerwise):
         rule: Any = None,
         *,
         exchange: str = "average",
-        probability: float = 0.5,
-        seed: int = 0,
+        probability: float = 1.0,
+        seed: int | None = None,
         average: bool = True,
         silence: float = 60.0,
         schedule: Schedule | None = None,
@@ -118,46 +123,38 @@ class layup(layerwise):
         optimizer: Any = None,
         scheduler: Any = None,
         total_steps: int | None = None,
-        update: str = "layer",
+        update: str | None = None,
         max_grad_norm: float | None = None,
         max_layer_grad_norm: float | None = None,
         scaler: GradScaler | None = None,
     ) -> None:
         from .peer_group import PeerGroup  # Deferred because it loads ZeroMQ.
 
+        options: dict[str, Any] = {  # The options of the modes that update inside backward().
+            "schedule": schedule,
+            "batch_size": batch_size,
+            "micro_batches": None if micro_batches == 1 else micro_batches,
+            "scheduler": scheduler,
+            "total_steps": total_steps,
+            "max_grad_norm": max_grad_norm,
+            "max_layer_grad_norm": max_layer_grad_norm,
+            "scaler": scaler,
+        }
+        options = {name: value for name, value in options.items() if value is not None}
+        if update is None:
+            given = rule if optimizer is None else optimizer
+            items = given if isinstance(given, (list, tuple)) else [given]
+            update = "step" if not options and all(isinstance(item, Optimizer) for item in items) else "layer"
         if update == "step":
-            reject_options(
-                schedule=schedule,
-                batch_size=batch_size,
-                micro_batches=None if micro_batches == 1 else micro_batches,
-                scheduler=scheduler,
-                total_steps=total_steps,
-                max_grad_norm=max_grad_norm,
-                max_layer_grad_norm=max_layer_grad_norm,
-                scaler=scaler,
-            )
-        super().__init__(
-            model,
-            rule,
-            schedule=schedule,
-            batch_size=batch_size,
-            micro_batches=micro_batches,
-            layers=layers,
-            optimizer=optimizer,
-            scheduler=scheduler,
-            total_steps=total_steps,
-            update=update,
-            max_grad_norm=max_grad_norm,
-            max_layer_grad_norm=max_layer_grad_norm,
-            scaler=scaler,
-        )
+            reject_options(options)
+        super().__init__(model, rule, layers=layers, optimizer=optimizer, update=update, **options)
         reject_mps(device_of(model), "lu.layup, which merges layers in a second thread")
         self._group = PeerGroup()
         self.rank = self._group.rank
         self.ranks = self._group.world_size
         self._method = LayUp(self.ranks, exchange=exchange, probability=probability)
         self._silence = number("silence", silence, 0, open_low=True)
-        self._seed = positive_int("seed", seed, at_least=0)
+        self._seed = next(_SEEDS) if seed is None else positive_int("seed", seed, at_least=0)
         self._rng = make_worker_rng(self.rank, self._seed)
         self._average = average
         self._has_resumed = False

@@ -320,11 +320,10 @@ ALTERNATIVES = {
 }
 
 
-def reject_options(**options: object) -> None:
-    """Raise `ArgumentError` if any of the options in `ALTERNATIVES` is set."""
-    for name, value in options.items():
-        if value is not None:
-            raise ArgumentError(
-                f"{name}= has no effect with update='step', which leaves the update to your loop. "
-                f"Remove it, and {ALTERNATIVES[name]} as in plain PyTorch."
-            )
+def reject_options(names: Iterable[str]) -> None:
+    """Raise `ArgumentError` for the first of these keys of `ALTERNATIVES`."""
+    for name in names:
+        raise ArgumentError(
+            f"{name}= has no effect with update='step', which leaves the update to your loop. "
+            f"Remove it, and {ALTERNATIVES[name]} as in plain PyTorch."
+        )
