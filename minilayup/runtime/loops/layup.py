@@ -1,6 +1,6 @@
 """LayUp for a custom training loop: each rank updates its layers and sends them to a peer.
 
-Each process gets its rank from torchrun or `minilayup.launch` and trains its own replica.
+Each process is one rank, and trains its own replica.
 """
 
 from __future__ import annotations
@@ -99,8 +99,7 @@ class layup(layerwise):
         ranks: Number of ranks.
 
     Raises:
-        ArgumentError: If this process has no rank, the ranks have different models or settings, or another job
-            uses ``MASTER_PORT``.
+        ArgumentError: If the ranks have different models or settings, or another job uses ``MASTER_PORT``.
         WorkerLost: If a rank fails to join, or this rank misses the heartbeat timeout.
     """
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import secrets
 import socket
 from collections.abc import Container, Mapping
 from contextlib import ExitStack
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.constants import default_pg_timeout
 
@@ -16,14 +19,15 @@ from ...errors import ArgumentError
 from ...gossip import Exchange
 from ..checkpoint.config import serialize
 from ..clocks import RealClock
+from ..engines.process_state import LOOPBACK
 from ..engines.shared_payload import identify_shared_memory
 from ..gpu.streams import SideStreams, synchronize
 from ..memory import Memory
 from ..multinode.evaluation import combine_snapshots
 from ..multinode.mesh import Mesh
-from ..multinode.rendezvous import Ranks, connect_ranks, find_local_address
+from ..multinode.rendezvous import TOKEN_BYTES, Ranks, connect_ranks, find_local_address
 from ..multinode.serialization import find_differences, hash_tensors, list_weights
-from ..multinode.sockets import Frame, FrameType
+from ..multinode.sockets import Frame, FrameType, Listener
 from ..multinode.startup import synchronize_ranks
 from ..multinode.transport import MeshTransport
 from ..replica import Layer, Replica
@@ -38,6 +42,9 @@ _LIVENESS: dict[Ranks, Liveness] = {}  # From the latest context.
 class PeerGroup:
     """One rank's link to the other ranks of a `minilayup.layup` context.
 
+    The ranks are those of the default process group, or else those of torchrun's environment variables. A process with
+    neither is the only rank.
+
     Attributes:
         rank: This process's rank.
         world_size: Number of ranks.
@@ -46,7 +53,7 @@ class PeerGroup:
         transport: The transport for layers, available after `attach`.
 
     Raises:
-        ArgumentError: If neither torchrun nor `minilayup.launch` started this process.
+        ArgumentError: If there is no process group, and only some of torchrun's environment variables are set.
     """
 
     WRITERS = 2  # Threads that update a replica: the training loop, and the mesh thread that merges incoming layers.
@@ -55,23 +62,31 @@ class PeerGroup:
     transport: MeshTransport
 
     def __init__(self) -> None:
-        try:
-            self._environment = Ranks.from_environment()
-        except ArgumentError:
-            raise ArgumentError(
-                "lu.layup needs a launcher, but this process has no rank. Put the training loop in a function in a "
-                "file and call lu.launch(my_loop.loop, 2), or run 'torchrun --nproc-per-node 2 my_loop.py'. "
-                "With mp.spawn, set the environment variables RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT."
-            ) from None
+        self._environment = Ranks(rank=0, ranks=1, local=0, here=1, address=LOOPBACK, port=0)
+        if dist.is_initialized():
+            self._environment = Ranks.from_group()
+        elif "RANK" in os.environ or "WORLD_SIZE" in os.environ:
+            try:
+                self._environment = Ranks.from_environment()
+            except ArgumentError:
+                raise ArgumentError(
+                    "lu.layup cannot find the other ranks, because RANK, WORLD_SIZE, MASTER_ADDR or MASTER_PORT is "
+                    "missing or invalid. Call torch.distributed.init_process_group first, or set all four variables."
+                ) from None
         self.rank = self._environment.rank
         self.world_size = self._environment.ranks
         self.peer_steps = [0] * self.world_size
 
     def connect(self, silence: float) -> None:
         """Connect to all other ranks, with a heartbeat timeout of ``silence`` seconds."""
-        previous = _LIVENESS.get(self._environment)
-        # The store closes here. If it stayed open, the user's next process group would read the last one's addresses.
-        _, self.mesh = connect_ranks(self._environment, START_TIMEOUT, silence, previous.check if previous else None)
+        if self.world_size == 1:
+            self.mesh = Mesh(0, Listener(LOOPBACK), {}, secrets.token_bytes(TOKEN_BYTES), silence)
+        else:
+            previous = _LIVENESS.get(self._environment)
+            # The store closes here. Otherwise the user's next process group would read the last one's addresses.
+            _, self.mesh = connect_ranks(
+                self._environment, START_TIMEOUT, silence, previous.check if previous else None
+            )
         self.mesh.on[FrameType.PROGRESS] = self._on_progress
 
     def announce_steps(self, steps: int) -> None:

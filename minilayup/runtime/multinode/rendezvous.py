@@ -7,6 +7,9 @@ The store can contain stale entries from earlier runs and from processes that to
 (``--max-restarts``). The restart count cannot identify them, because each node counts separately. Rank 0 therefore
 creates a randomly named namespace for each run and publishes the list of ranks that have joined it.
 
+`minilayup.layup` prefers the ranks and the store of an initialized process group, because a script that starts its own
+processes may have no such variables, or those of its node.
+
 Another job may use the same port. The name of a job's first namespace therefore prefixes all its later ones. It is kept
 in an environment variable, so that ranks which the job starts later belong to it as well.
 """
@@ -35,6 +38,7 @@ from .mesh import EXIT_SECONDS, GRACE_SECONDS, Mesh
 from .sockets import Listener
 
 TOKEN_BYTES = 16  # Length of the random token that names a run's namespace and identifies its frames.
+DEFAULT_PORT = 29500  # PyTorch's. A store without a port needs some number to select a route.
 RETRY_SECONDS = 0.02
 LISTENER_SECONDS = 0.1
 CHECK_SECONDS = 0.5
@@ -60,6 +64,7 @@ class Ranks:
         here: Number of ranks on this node (``LOCAL_WORLD_SIZE``).
         address: Host of the rendezvous store (``MASTER_ADDR``).
         port: Port of the rendezvous store (``MASTER_PORT``).
+        is_group: Whether the values come from the default process group, whose store is then used.
     """
 
     rank: int
@@ -68,6 +73,7 @@ class Ranks:
     here: int
     address: str
     port: int
+    is_group: bool = False
 
     @classmethod
     def from_environment(cls) -> Ranks:
@@ -94,6 +100,26 @@ class Ranks:
                 "On a single machine, engine='processes' needs no launcher, and neither does reading a checkpoint "
                 "with lu.resume(path, samples=0)."
             ) from None
+
+    @classmethod
+    def from_group(cls) -> Ranks:
+        """Describe the initialized default process group."""
+        rank = dist.get_rank()
+        world_size = dist.get_world_size()
+        server = store = _get_group_store()
+        while isinstance(server, PrefixStore):
+            server = server.underlying_store
+        if isinstance(server, TCPStore):
+            # The launcher's count says nothing about a group that it has not started.
+            is_launched = os.environ.get("WORLD_SIZE") == str(world_size)
+            here = int(os.environ.get("LOCAL_WORLD_SIZE", world_size)) if is_launched else world_size
+            return cls(rank, world_size, rank % here, here, server.host, server.port, is_group=True)
+
+        store.set(f"host {rank}", socket.gethostname())  # A file has no address.
+        hosts = [store.get(f"host {index}").decode() for index in range(world_size)]
+        here = hosts.count(hosts[rank])
+        address = LOOPBACK if here == world_size else os.environ.get("MASTER_ADDR", hosts[0])
+        return cls(rank, world_size, rank % here, here, address, DEFAULT_PORT, is_group=True)
 
     @property
     def store(self) -> str:
@@ -204,10 +230,11 @@ def _connect_with_retries(ranks: Ranks, deadline: Deadline, silence: float) -> t
         The rendezvous store with its keys prefixed by this run's ID, and the `Mesh` of connections to the other ranks.
     """
     while True:
-        while ranks.rank and not deadline.is_expired and not _has_listener(ranks):
+        while ranks.rank and not ranks.is_group and not deadline.is_expired and not _has_listener(ranks):
             time.sleep(LISTENER_SECONDS)  # TCPStore would wait too, but at intervals that grow to many seconds.
         try:
-            return connect_through_store(ranks, open_store(ranks, deadline.remaining), deadline, silence)
+            store = _get_group_store() if ranks.is_group else open_store(ranks, deadline.remaining)
+            return connect_through_store(ranks, store, deadline, silence)
         except dist.DistError as error:
             if deadline.is_expired:
                 raise WorkerLost(
@@ -215,6 +242,11 @@ def _connect_with_retries(ranks: Ranks, deadline: Deadline, silence: float) -> t
                     f"{deadline.limit:g} s ({error}). Check MASTER_ADDR and MASTER_PORT."
                 ) from None
             time.sleep(RETRY_SECONDS)
+
+
+def _get_group_store() -> Any:
+    """Return this library's part of the default process group's store."""
+    return PrefixStore("minilayup", dist.distributed_c10d._get_default_store())
 
 
 def open_store(ranks: Ranks, limit: float) -> Store:

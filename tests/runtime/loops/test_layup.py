@@ -202,7 +202,9 @@ def test_failure_while_entering_leaves_no_hooks(monkeypatch):
     assert not torch.nn.modules.module._global_forward_pre_hooks
 
 
-def test_error_without_a_rank_names_both_launchers(monkeypatch):
-    monkeypatch.delenv("RANK", raising=False)
-    with pytest.raises(lu.ArgumentError, match=r"lu.launch\(my_loop.loop, 2\).*'torchrun"):
+@pytest.mark.parametrize("name", ["RANK", "WORLD_SIZE", "MASTER_PORT"])
+def test_incomplete_environment_is_not_taken_for_a_single_process(name, monkeypatch):
+    set_rank(monkeypatch, 0, 2, free_port())
+    monkeypatch.delenv(name)
+    with pytest.raises(lu.ArgumentError, match="init_process_group"):
         lu.layup(nn.Linear(2, 2))
