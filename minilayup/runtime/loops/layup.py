@@ -6,6 +6,7 @@ Each process is one rank, and trains its own replica.
 from __future__ import annotations
 
 import itertools
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from types import TracebackType
 from typing import Any
@@ -28,7 +29,9 @@ from ..replica import Replica
 from ..results.score import device_of
 from ..transport import warn_about_skipped_sends
 from .bindings import HOW_TO_CHANGE
-from .layerwise import layerwise
+from .layerwise import _OPEN_CONTEXTS, layerwise
+from .loop_checks import observe_ddp
+from .shared_epoch import SharedEpoch
 from .step_mode import StepMode, reject_options, wrap_optimizers
 
 _SEEDS = itertools.count()  # With one seed for all contexts, every epoch would draw the same peers.
@@ -157,6 +160,8 @@ class layup(layerwise):
         self._rng = make_worker_rng(self.rank, self._seed)
         self._average = average
         self._has_resumed = False
+        self._epoch: SharedEpoch | None = None
+        self._position = 0
         self._shared_settings = {
             "method": self._method,
             # Ranks may train for different numbers of steps, so their schedulers may differ.
@@ -172,6 +177,66 @@ class layup(layerwise):
     def global_steps(self) -> int:
         """The sum of ``steps`` over all ranks. Reading it never waits, so other ranks' latest steps may be missing."""
         return self.steps + sum(self._group.peer_steps)
+
+    @property
+    def position(self) -> int:
+        """The number of batches per rank in the steps for which the latest `enumerate` has called ``on_step``.
+
+        To resume within an epoch, save it together with the scheduler, and pass it as ``start``. After the context, it
+        is the same on all ranks.
+        """
+        return self._position if self._epoch is None else self._epoch.position
+
+    def enumerate(
+        self,
+        loader: Iterable[Any],
+        *,
+        on_step: Callable[[], object] | None = None,
+        accumulation: int = 1,
+        start: int = 0,
+        stop: int | None = None,
+    ) -> Iterator[tuple[int, Any]]:
+        """Yield ``(index, batch)`` for this rank's part of an epoch, in which a faster rank takes more batches.
+
+        The index is the one that DDP has for the batch. It never decreases, but a fast rank repeats indices and a
+        straggler skips them. No rank waits for another's training. If a rank is lost, the others finish the epoch, and
+        only the batches that were claimed at that moment can be skipped or repeated. All ranks must call this method
+        equally often, with the same options.
+
+        Args:
+            loader: A ``DataLoader`` or any other iterable with a length, which may be wrapped in ``tqdm``. With a
+                ``DistributedSampler``, the ranks together get each of DDP's batches once, so they need the same
+                dataset. Otherwise they get as many items as with DDP, and each rank repeats its own as needed.
+            on_step: Function without arguments that every rank calls once for each step of DDP, between two batches.
+                If the loop ends with ``break``, the context makes the missing calls on exit.
+            accumulation: Batches per step of DDP. A rank gets these with consecutive indices. Fewer batches at the end
+                of the epoch count as a step if the loop steps an optimizer after them.
+            start: The first index, such as a saved `position`.
+            stop: The index before which all ranks stop, if that is before the end of the epoch.
+
+        Raises:
+            ArgumentError: If the context is not open, the loader has no length, or the model runs collectives.
+        """
+        if self not in _OPEN_CONTEXTS:
+            raise ArgumentError("context.enumerate needs an open context. Call it inside 'with lu.layup(...)'.")
+        if self._epoch is not None:
+            self._epoch.advance(self._epoch.trained_position)
+        elif self.ranks > 1:
+            observe_ddp(torch.compiler.disable(self._reject_collectives), self._hooks)
+        for module in self._model.modules():
+            if self.ranks > 1 and isinstance(module, nn.SyncBatchNorm):
+                self._reject_collectives(module)
+        self._epoch = SharedEpoch(self._group, lambda: self.steps, loader, on_step, accumulation, start, stop)
+        return iter(self._epoch)
+
+    def _reject_collectives(self, module: nn.Module) -> None:
+        """Reject a part of the model, or a wrapper of it, that waits for all ranks in each training step."""
+        is_ours = not {*module.modules()}.isdisjoint(self._model.modules())
+        if is_ours and module.training and torch.is_grad_enabled():
+            raise ArgumentError(
+                f"{type(module).__name__} runs a collective in every step, which hangs if the ranks take different "
+                "numbers of batches from context.enumerate. Remove the DDP wrapper, and use ordinary BatchNorm."
+            )
 
     def __enter__(self) -> layup:
         select_device(device_of(self._model))
@@ -195,15 +260,24 @@ class layup(layerwise):
     ) -> None:
         try:
             if error is None:
+                self._finish_epoch()
                 self._finish()
             else:
                 self._group.mesh.close_with_error(error)
         finally:
+            self._position = self.position
+            self._epoch = None
             self._group.mesh.close()
             super().__exit__(kind, error, where)
         if error is None:
             transport = self._group.transport
             warn_about_skipped_sends(sum(transport.sent + transport.skipped), sum(transport.sent))
+
+    def _finish_epoch(self) -> None:
+        """Call ``on_step`` up to the same step on all ranks, which may have left their loops at different ones."""
+        positions = self._group.mesh.all_gather(0 if self._epoch is None else self._epoch.trained_position)
+        if self._epoch is not None:
+            self._epoch.advance(max(positions.values()))
 
     def _finish(self) -> None:
         """Wait for the last merges, and write the final weights into the model."""

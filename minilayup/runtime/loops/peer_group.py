@@ -32,6 +32,7 @@ from ..multinode.startup import synchronize_ranks
 from ..multinode.transport import MeshTransport
 from ..replica import Layer, Replica
 from ..results.snapshot import Snapshot, mean_buffers, mean_layers
+from .counter import SharedCounters
 from .liveness import Liveness
 
 START_TIMEOUT = default_pg_timeout.total_seconds()  # One rank may validate or save while the others wait.
@@ -50,6 +51,7 @@ class PeerGroup:
         world_size: Number of ranks.
         peer_steps: The number of steps that each other rank has last announced. This rank's entry is 0.
         mesh: The connections, available after `connect`.
+        counters: The counters that all ranks share, available after `connect`.
         transport: The transport for layers, available after `attach`.
 
     Raises:
@@ -88,6 +90,7 @@ class PeerGroup:
                 self._environment, START_TIMEOUT, silence, previous.check if previous else None
             )
         self.mesh.on[FrameType.PROGRESS] = self._on_progress
+        self.counters = SharedCounters(self.mesh)
 
     def announce_steps(self, steps: int) -> None:
         """Send this rank's step count to all other ranks, without blocking."""

@@ -244,7 +244,7 @@ def _connect_with_retries(ranks: Ranks, deadline: Deadline, silence: float) -> t
             time.sleep(RETRY_SECONDS)
 
 
-def _get_group_store() -> Any:
+def _get_group_store() -> Store:
     """Return this library's part of the default process group's store."""
     return PrefixStore("minilayup", dist.distributed_c10d._get_default_store())
 

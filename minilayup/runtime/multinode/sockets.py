@@ -43,6 +43,8 @@ class FrameType(IntEnum):
     PART = 11  # A leading part of a large payload. The number is the type of the frame that completes it.
     RECEIPT = 12  # The number is how many more bytes of bulk data have arrived.
     RELOADED = 13  # The sender's loop has replaced exploded weights.
+    CLAIM = 14  # Asks for the next number of a shared counter. The number identifies the counter.
+    GRANT = 15  # Answers a CLAIM.
 
 
 PRIORITY_TYPES = {
@@ -53,6 +55,8 @@ PRIORITY_TYPES = {
     FrameType.HEARTBEAT,
     FrameType.EVICTED,
     FrameType.CLOSE_ACK,
+    FrameType.CLAIM,
+    FrameType.GRANT,
 }
 
 

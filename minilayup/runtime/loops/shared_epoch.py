@@ -1,0 +1,189 @@
+"""The iterator of `minilayup.layup.enumerate`, which hands the batches of DDP's epoch to whichever rank is free.
+
+In each step of DDP, every rank trains on ``accumulation`` batches of its shard. Here a rank claims the next such group
+of batches from a shared counter, whichever shard it belongs to.
+
+Two steps are not shared. Each rank makes its own first step, so that a script can rely on having trained. It also takes
+its own incomplete last step, because only the loop can show whether DDP would have stepped the optimizer there.
+"""
+
+from __future__ import annotations
+
+import copy
+import threading
+from collections.abc import Callable, Iterator, Sized
+from itertools import chain, islice, repeat, tee
+from operator import eq
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
+
+from torch.utils.data import DataLoader, DistributedSampler
+from tqdm import tqdm
+
+from ...errors import ArgumentError, positive_int
+
+if TYPE_CHECKING:
+    from .peer_group import PeerGroup
+
+Claim = tuple[int, int]  # The index of a batch within a shard, and that shard's rank.
+
+_PERSISTENT: WeakKeyDictionary[DataLoader[Any], Any] = WeakKeyDictionary()  # Copies that keep their workers.
+
+
+class SharedEpoch:
+    """One rank's part of an epoch. See `minilayup.layup.enumerate` for the other arguments.
+
+    Args:
+        group: The connections to the other ranks.
+        count_steps: Returns the number of optimizer steps that this rank has made.
+
+    Attributes:
+        position: The index up to which ``on_step`` has been called.
+    """
+
+    def __init__(
+        self,
+        group: PeerGroup,
+        count_steps: Callable[[], int],
+        loader: Any,
+        on_step: Callable[[], object] | None,
+        accumulation: int,
+        start: int,
+        stop: int | None,
+    ) -> None:
+        self._bar = loader if isinstance(loader, tqdm) else None
+        self._loader = loader if self._bar is None else loader.iterable
+        try:
+            self._length = len(self._loader)
+        except TypeError:
+            raise ArgumentError(
+                f"context.enumerate needs the number of batches, but this {type(self._loader).__name__} has no length. "
+                "Pass range(steps) instead, and call next() on your own iterator in the loop."
+            ) from None
+        if on_step is not None and not callable(on_step):
+            raise ArgumentError(f"on_step={on_step!r} is not a function. Pass one, such as on_step=scheduler.step.")
+        self._accumulation = positive_int("accumulation", accumulation)
+        self.position = positive_int("start", start, at_least=0)
+        if start > self._length or (start % accumulation and start != self._length):
+            raise ArgumentError(
+                f"start={start} does not begin a step of {accumulation} batches in an epoch of {self._length}. "
+                "Pass the context.position that you have saved."
+            )
+        stop = self._length if stop is None else min(positive_int("stop", stop, at_least=0), self._length)
+
+        self._indices = range(start, stop)
+        self._whole_steps = len(self._indices) // accumulation
+        self._numbers = group.counters.claim((self._whole_steps - 1) * group.world_size)
+        self._group = group
+        self._count_steps = count_steps
+        self._on_step = on_step
+        self._latest = (start, 0)  # The end of the latest batch's step, and the count of steps before that batch.
+
+    def __iter__(self) -> Iterator[tuple[int, Any]]:
+        lock = threading.Lock()  # A subclass of DataLoader may load in a thread.
+        claims, loaded = (_iterate_with_lock(each, lock) for each in tee(self._claim()))
+        batches = self._load(loaded)
+        for index, _ in claims:
+            first = index - index % self._accumulation
+            self.advance(first)
+            for batch in islice(batches, 1):
+                self._latest = (min(first + self._accumulation, self._indices.stop), self._count_steps())
+                yield index, batch
+        self.advance(self._indices.start + self._whole_steps * self._accumulation)
+        self.advance(self.trained_position)
+        self.position = max(self.position, self._indices.stop)
+        if self._group.world_size == 1 and self.position == self._length:
+            next(batches, None)  # As in a plain loop, because a sampler may advance its generator after its last batch.
+        if self._bar is not None:
+            self._bar.close()
+
+    @property
+    def trained_position(self) -> int:
+        """The `position`, including the latest batch's step if the loop has stepped an optimizer since that batch."""
+        end, steps = self._latest
+        return max(self.position, end if self._count_steps() > steps else 0)
+
+    def advance(self, position: int) -> None:
+        """Call ``on_step`` for each step of DDP that ends by a position."""
+        while self.position < min(position, self._indices.stop):
+            self.position = min(self.position + self._accumulation, self._indices.stop)
+            if self._bar is not None:
+                self._bar.update(self.position - self._bar.n)
+            if self._on_step is not None:
+                self._on_step()
+
+    def _claim(self) -> Iterator[Claim]:
+        def list_batches(step: int, shard: int) -> Iterator[Claim]:
+            return zip(self._indices[step * self._accumulation :][: self._accumulation], repeat(shard))
+
+        mesh = self._group.mesh
+        if self._whole_steps:
+            yield from list_batches(0, mesh.rank)
+        for number in self._numbers:
+            yield from list_batches(*divmod(mesh.ranks + number, mesh.ranks))
+        for shard in [mesh.rank, *(mesh.lost if mesh.rank == mesh.leader else ())]:
+            yield from list_batches(self._whole_steps, shard)
+
+    def _load(self, claims: Iterator[Claim]) -> Iterator[Any]:
+        """Return the claimed batches. Without a ``DistributedSampler``, return this rank's own items, repeatedly."""
+        loader = self._loader
+        ranks = self._group.world_size
+        if isinstance(loader, DataLoader):
+            name = "sampler" if loader.batch_sampler is None else "batch_sampler"
+            shards = [_copy_for_rank(getattr(loader, name), rank, ranks) for rank in range(ranks)]
+            if None not in shards:
+                clone = _replace(loader, _iterator=None, **{name: ClaimedSampler()})
+                if loader.persistent_workers:  # They keep their first sampler.
+                    clone = _PERSISTENT.setdefault(loader, clone)
+                getattr(clone, name).assign(shards, claims, self._length)
+                return iter(clone)
+        return islice(chain.from_iterable(repeat(loader, ranks)), self._indices.start, None)
+
+
+class ClaimedSampler:
+    """A batch sampler that yields the claimed batches of all ranks' batch samplers."""
+
+    def assign(self, shards: list[Any], claims: Iterator[Claim], length: int) -> None:
+        """Set each rank's batch sampler, the claims for the next pass, and the number of batches in a shard."""
+        self._length = length
+        iterators = list(map(enumerate, shards))
+        self._batches = (next(batch for at, batch in iterators[shard] if at == index) for index, shard in claims)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._batches
+
+    def __len__(self) -> int:
+        return self._length
+
+
+def _copy_for_rank(sampler: Any, rank: int, ranks: int) -> Any:
+    """Return the sampler that a rank has, or None if it is not based on a ``DistributedSampler`` for all ranks."""
+    if isinstance(sampler, DistributedSampler):
+        if sampler.num_replicas != ranks:
+            return None
+        if sampler.rank == rank:  # A subclass may advance its epoch whenever it is iterated.
+            return sampler
+        if type(sampler) is not DistributedSampler:  # A subclass may have selected its shard in advance.
+            ours, theirs = (islice(_replace(sampler, rank=each), len(sampler)) for each in (sampler.rank, rank))
+            if all(map(eq, ours, theirs)):
+                return None
+        return _replace(sampler, rank=rank)
+    if not isinstance(sampler, Sized) or not hasattr(sampler, "sampler"):
+        return None
+    inner = _copy_for_rank(sampler.sampler, rank, ranks)
+    return None if inner is None else _replace(sampler, sampler=inner)
+
+
+def _replace(original: Any, **attributes: Any) -> Any:
+    """Return a shallow copy with other attributes, which a ``DataLoader`` does not allow to be assigned."""
+    clone = copy.copy(original)
+    vars(clone).update(attributes)
+    return clone
+
+
+def _iterate_with_lock(claims: Iterator[Claim], lock: threading.Lock) -> Iterator[Claim]:
+    def take() -> Claim | None:
+        with lock:
+            return next(claims, None)
+
+    return iter(take, None)
