@@ -25,7 +25,8 @@ from ..engines.devices import reject_mps
 from ..engines.reassignment import disable_flattening
 from ..gpu.streams import select_device, wait_for
 from ..hooks import Grads
-from ..replica import Replica
+from ..multinode.serialization import name_weights
+from ..replica import Replica, trainable
 from ..results.score import device_of
 from ..transport import warn_about_skipped_sends
 from .bindings import HOW_TO_CHANGE
@@ -130,7 +131,8 @@ class layup(layerwise):
         max_layer_grad_norm: float | None = None,
         scaler: GradScaler | None = None,
     ) -> None:
-        from .peer_group import PeerGroup  # Deferred because it loads ZeroMQ.
+        from ..multinode.startup import WEIGHT_ORDER  # Both are deferred because they load ZeroMQ.
+        from .peer_group import PeerGroup
 
         options: dict[str, Any] = {  # The options of the modes that update inside backward().
             "schedule": schedule,
@@ -171,6 +173,10 @@ class layup(layerwise):
             "max_grad_norm=": max_grad_norm,
             "max_layer_grad_norm=": max_layer_grad_norm,
         }
+        if update != "step":
+            names = {tensor: name for name, tensor in name_weights(model).items()}
+            order = [[names[parameter] for parameter in parameters] for *_, parameters in trainable(model, layers)]
+            self._shared_settings |= {"set of trainable layers": sorted(map(sorted, order)), WEIGHT_ORDER: order}
         self._checks.other_mode = "update='step', or "
 
     @property
@@ -286,8 +292,10 @@ class layup(layerwise):
         self._bindings.rebind()
         self._group.transport.finish()
         if self._average:
-            self._group.average(self._replica.layers, self._replica.buffers())
+            self._group.average(self._replica.layers)
         self._bindings.update_converted()
+        if self._average:
+            self._group.combine_model(self._model)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`, and continue this rank's sequence of peers from that step."""

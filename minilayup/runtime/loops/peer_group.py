@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import secrets
-import socket
-from collections.abc import Container, Mapping
+from collections import defaultdict
+from collections.abc import Container, Iterable, Mapping
 from contextlib import ExitStack
+from functools import reduce
 from typing import Any
 
 import torch
@@ -20,18 +21,16 @@ from ...gossip import Exchange
 from ..checkpoint.config import serialize
 from ..clocks import RealClock
 from ..engines.process_state import LOOPBACK
-from ..engines.shared_payload import identify_shared_memory
 from ..gpu.streams import SideStreams, synchronize
 from ..memory import Memory
-from ..multinode.evaluation import combine_snapshots
 from ..multinode.mesh import Mesh
 from ..multinode.rendezvous import TOKEN_BYTES, Ranks, connect_ranks, find_local_address
-from ..multinode.serialization import find_differences, hash_tensors, list_weights
+from ..multinode.serialization import find_differences, hash_by_name, name_weights
 from ..multinode.sockets import Frame, FrameType, Listener
 from ..multinode.startup import synchronize_ranks
 from ..multinode.transport import MeshTransport
-from ..replica import Layer, Replica
-from ..results.snapshot import Snapshot, mean_buffers, mean_layers
+from ..replica import Layer, Replica, find_statistics
+from ..results.snapshot import Snapshot, mean_layers
 from .counter import SharedCounters
 from .liveness import Liveness
 
@@ -103,23 +102,7 @@ class PeerGroup:
         """Check that all ranks have the same model and settings, and give them the same initial weights."""
         _LIVENESS[self._environment] = Liveness(self.mesh, find_local_address(self._environment))
         descriptions = {name: repr(serialize(value)) for name, value in settings.items()}
-        synchronize_ranks(self.mesh, descriptions, list_weights(model), START_TIMEOUT)
-
-    def copy_common_memory(self, model: nn.Module) -> None:
-        """Give a model a private copy of any weights' memory that another rank has too. This is a collective."""
-        host = socket.gethostname()
-        storages = {tensor.untyped_storage() for tensor in list_weights(model) if torch._C._has_storage(tensor)}
-        ids = {storage: (host, name) for storage in storages if (name := identify_shared_memory(storage))}
-        reports = self.mesh.all_gather(list(ids.values()))
-        foreign = {item for rank, report in reports.items() if rank != self.rank for item in report}
-        common = [storage for storage in ids if ids[storage] in foreign]
-
-        # GPU memory that this rank has allocated can stay. It is resizable, unlike memory opened through CUDA IPC.
-        copies = {item: item.clone() for item in common if item.device.type == "cpu" or not item.resizable()}
-        attributes = [item for module in model.modules() for item in vars(module).values() if isinstance(item, Tensor)]
-        for tensor in (*model.parameters(), *model.buffers(), *attributes):  # Any of them may be tied to a weight.
-            if torch._C._has_storage(tensor) and (copy := copies.get(tensor.untyped_storage())) is not None:
-                tensor.data = tensor.data.set_(copy, tensor.storage_offset(), tensor.shape, tensor.stride())
+        synchronize_ranks(self.mesh, descriptions, model, START_TIMEOUT)
 
     def attach(self, replica: Replica, exchange: Exchange, until: ExitStack, cls: Any = MeshTransport) -> None:
         """Create the transport that sends the layers of ``replica`` and merges into them, until a stack is closed."""
@@ -137,36 +120,69 @@ class PeerGroup:
         """Block until every rank is ready to receive layers."""
         self.mesh.barrier(START_TIMEOUT)
 
-    def average(self, layers: list[Layer], tensors: list[Tensor], excluded: Container[int] = ()) -> None:
-        """Overwrite layers and other tensors with their averages over all live ranks.
+    def average(self, layers: list[Layer], excluded: Container[int] = ()) -> None:
+        """Overwrite layers with the weighted average that the exchange rule conserves. This is a collective.
 
         Args:
-            layers: Layers, which get the weighted average that the exchange rule conserves.
-            tensors: Tensors that gossip does not send, such as buffers, which get the plain average.
-            excluded: Ranks that receive the averages, but do not contribute to them.
+            layers: The layers.
+            excluded: Ranks that receive the average, but do not contribute to it.
         """
-        flats = [layer.flat for layer in layers]
-        buffers = self._select_different(tensors)
-        local_snapshot = Snapshot(
-            samples=0,
-            updates=0,
-            seconds=0.0,
-            loss=0.0,
-            layers=[flats],
-            buffers=[buffers],
-            weights=[[self.transport.exchange.weight(layer.index, self.rank) for layer in layers]],
-        )
 
         def compute_average(reports: dict[int, Any]) -> list[Tensor]:
-            included = [report for rank, report in reports.items() if rank not in excluded] or reports.values()
-            snapshot = combine_snapshots([Snapshot(**to_device(report, "cpu")) for report in included])
-            return [*mean_layers(snapshot), *mean_buffers(snapshot)]
+            flats, weights = map(list, zip(*to_device(_select(reports, excluded), "cpu")))
+            return mean_layers(Snapshot(0, 0, 0.0, 0.0, layers=flats, buffers=[], weights=weights))
 
-        means = self.mesh.agree(vars(local_snapshot), compute_average)
-        for tensor, mean in zip([*flats, *buffers], means, strict=True):
-            tensor.data.copy_(mean)
+        flats = [layer.flat for layer in layers]
+        weights = [self.transport.exchange.weight(layer.index, self.rank) for layer in layers]
+        for flat, mean in zip(flats, self.mesh.agree((flats, weights), compute_average), strict=True):
+            flat.copy_(mean)
 
-    def _select_different(self, tensors: list[Tensor]) -> list[Tensor]:
-        """Return the tensors that differ between ranks. Averaging a frozen base would only add rounding errors."""
-        indices = self.mesh.agree(hash_tensors(tensors), lambda digests: find_differences(list(digests.values())))
-        return [tensors[index].detach() for index in indices]
+    def combine_model(self, model: nn.Module, trained: Iterable[Tensor] = (), excluded: Container[int] = ()) -> None:
+        """Average trainable parameters and the statistics of normalization, and `combine` the model's other tensors.
+
+        Args:
+            model: The model.
+            trained: Parameters that are averaged even if they are frozen by now.
+            excluded: As in `average`.
+        """
+        trainable = (parameter for parameter in model.parameters() if parameter.requires_grad)
+        self.combine(name_weights(model), {*find_statistics(model), *trainable, *trained}, excluded)
+
+    def combine(self, tensors: dict[str, Tensor], averaged: Container[Tensor], excluded: Container[int] = ()) -> None:
+        """Make the ranks' tensors of the same name equal. This is a collective.
+
+        Args:
+            tensors: The tensors. Those that are equal already, such as a frozen base, are not sent.
+            averaged: The tensors that get the mean. The others get the lowest rank's values, as buffers do with DDP.
+            excluded: As in `average`.
+        """
+
+        def combine_copies(reports: dict[int, Any]) -> dict[str, Tensor]:
+            copies = defaultdict(list)
+            is_averaged: dict[str, bool] = defaultdict(bool)
+            for report in _select(reports, excluded):
+                for name, (values, flag) in report.items():
+                    copies[name].append(values)
+                    is_averaged[name] |= flag
+            return {name: _compute_mean(each) if is_averaged[name] else each[0] for name, each in copies.items()}
+
+        different = self.mesh.agree(hash_by_name(tensors), find_differences)
+        own = {name: tensors[name] for name in different if name in tensors}
+        report = {name: (tensor.detach().to("cpu", copy=True), tensor in averaged) for name, tensor in own.items()}
+        results = self.mesh.agree(report, combine_copies) if different else {}
+        for name in own.keys() & results:
+            if own[name].shape == results[name].shape:
+                own[name].data.copy_(results[name])
+            else:  # A buffer may grow during training.
+                own[name].data = results[name].to(own[name].device)
+
+
+def _select(reports: dict[int, Any], excluded: Container[int]) -> list[Any]:
+    """Return the reports of the ranks that are not excluded, or all reports if that leaves none."""
+    return [report for rank, report in reports.items() if rank not in excluded] or list(reports.values())
+
+
+def _compute_mean(copies: list[Tensor]) -> Tensor:
+    """Return the mean of tensors, in a dtype in which a mask of ``finfo.min`` does not overflow."""
+    dtype = torch.promote_types(copies[0].dtype, torch.float64)
+    return (reduce(torch.add, (copy.to(dtype) for copy in copies)) / len(copies)).to(copies[0].dtype)

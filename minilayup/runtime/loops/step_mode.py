@@ -39,7 +39,7 @@ from ...rules import Rule
 from ..engines.preflight import check_model
 from ..gpu.streams import record_completion
 from ..memory import count_bytes
-from ..multinode.serialization import list_weights
+from ..multinode.serialization import name_weights
 from ..replica import Layer, Replica, trainable
 from .bindings import HOW_TO_CHANGE, Binding, find_mismatch
 from .loop_checks import DDP_WRAPPER, OUTSIDE_MODEL, SHARDED_OPTIMIZER, get_parameters, observe_ddp
@@ -78,15 +78,17 @@ class StepMode:
         self._stepped = set(self._optimizers)  # In the latest step. The first call of step() begins a new one.
         self._published: dict[Layer, bool] = {}  # Buckets to adopt, and whether they had merges when published.
         self._trained_norms: dict[Layer, Tensor] = {}  # Of each bucket after its latest update, before any merges.
+        self._unfrozen: set[Tensor] = set()  # Parameters that the loop may have trained outside the buckets.
         self._previous_step = time.perf_counter()
         self._timeout = 0.0  # Seconds that this step may still wait for replies.
 
     def start(self, exchange: Exchange, layers: str | list[str], until: ExitStack) -> None:
         """Copy the weights and hook the optimizers, until a stack is closed. This is a collective."""
-        from .step_transport import StepTransport  # Deferred because it loads ZeroMQ.
+        from .private_memory import copy_common_memory  # Both are deferred because they load ZeroMQ.
+        from .step_transport import StepTransport
 
         # A model that was an argument of the launcher is one set of tensors for all ranks and the caller.
-        self._group.copy_common_memory(self._model)
+        copy_common_memory(self._model, self._group.mesh)
 
         # A user's exchange rule may treat each layer differently.
         size = BUCKET_BYTES if type(exchange) in EXCHANGES.values() else 0
@@ -170,6 +172,7 @@ class StepMode:
         if not bindings:  # There is only one rank.
             return
         if mismatch := find_mismatch(self._model, bindings):
+            self._unfrozen.update(parameter for parameter in self._model.parameters() if parameter.requires_grad)
             return self._warn_once(
                 f"{mismatch} It trains, but the ranks do not exchange it inside this context. {HOW_TO_CHANGE}"
             )
@@ -228,11 +231,11 @@ class StepMode:
         # with them must pass them on, or the script would save that rank's optimizer state as if it were intact.
         excluded = transport.find_late_explosions(self._trained_norms) if transport.drops_explosions else ()
         if average:
-            self._group.average(self._replica.layers, [], excluded)
+            self._group.average(self._replica.layers, excluded)
         for bucket in self._buckets:
             torch._foreach_copy_(self._get_weights(bucket), bucket.tensors)
         if average:  # Besides buffers, this finds the parameters that the loop has trained outside the buckets.
-            self._group.average([], list_weights(self._model), excluded)
+            self._group.combine_model(self._model, self._unfrozen, excluded)
 
     def _get_weights(self, bucket: Layer) -> list[Tensor]:
         """Return the data of a bucket's parameters. One that the loop has resized or converted counts as unchanged."""
@@ -252,24 +255,31 @@ class StepMode:
 
         A layer is split only if its parameters differ in their optimizers, dtype or device.
         """
+        model_layers = list(trainable(self._model, layers))
+        weights = name_weights(self._model)
+        names = {tensor: name for name, tensor in weights.items()}
         members = [set(get_parameters(optimizer)) for optimizer in self._optimizers]
-        owners = [tuple(parameter in member for member in members) for parameter in self._model.parameters()]
-        # All ranks need the same buckets, even if their optimizers have different parameters.
-        all_owners = dict(zip(self._model.parameters(), zip(*self._group.mesh.all_gather(owners).values())))
+        owners = {name: tuple(tensor in member for member in members) for name, tensor in weights.items()}
 
-        buckets = []
-        latest: dict[object, list[nn.Parameter]] = {}
-        for name, _, parameters in trainable(self._model, layers):
-            parts = defaultdict(list)
-            for parameter in parameters:
-                parts[all_owners[parameter], parameter.dtype, parameter.device].append(parameter)
-            for kind, part in parts.items():
-                if kind in latest and count_bytes(latest[kind] + part) <= size:
-                    latest[kind] += part
-                else:
-                    latest[kind] = part
-                    buckets.append((name, part))
-        return buckets if self._group.world_size > 1 else []
+        def divide(reports: dict[int, dict[str, tuple[bool, ...]]]) -> list[tuple[str, list[str]]]:
+            buckets = []
+            latest: dict[object, list[nn.Parameter]] = {}
+            for name, _, parameters in model_layers:
+                parts = defaultdict(list)
+                for parameter in parameters:
+                    all_owners = tuple(report[names[parameter]] for report in reports.values())
+                    parts[all_owners, parameter.dtype, parameter.device].append(parameter)
+                for kind, part in parts.items():
+                    if kind in latest and count_bytes(latest[kind] + part) <= size:
+                        latest[kind] += part
+                    else:
+                        latest[kind] = part
+                        buckets.append((name, part))
+            return [(name, [names[parameter] for parameter in part]) for name, part in buckets]
+
+        # All ranks need the same buckets, even if their optimizers or the orders of their parameters differ.
+        buckets = self._group.mesh.agree(owners, divide) if self._group.world_size > 1 else []
+        return [(layer, [cast(nn.Parameter, weights[name]) for name in part]) for layer, part in buckets]
 
 
 def _compare_weights(weights: dict[int, Tensor]) -> Tensor:

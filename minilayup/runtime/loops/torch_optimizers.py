@@ -54,8 +54,10 @@ class TorchOptimizers(Rule):
 
     def __repr__(self) -> str:
         """Describe what all ranks must agree on. Ranks that resume training differ in their state and rates."""
+        layout = self.get_layout()
+        shapes = sorted(map(sorted, layout["shapes"]))  # Their order may come from a set.
         defaults = [optimizer.defaults for optimizer in self.optimizers]
-        return f"{' + '.join(self.get_layout()['classes'])} #{fingerprint([self.get_layout(), defaults])}"
+        return f"{' + '.join(layout['classes'])} #{fingerprint([shapes, defaults])}"
 
     @property
     def has_step_hooks(self) -> bool:

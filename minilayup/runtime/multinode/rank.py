@@ -30,7 +30,6 @@ from .process_group import ensure_process_group
 from .rank_state import Counts, assemble_rank, save_rank_state, update_peer_counts
 from .rejoin import rejoin_lost_ranks
 from .rendezvous import Deadline, Ranks, connect_ranks
-from .serialization import list_weights
 from .sockets import Frame, FrameType
 from .startup import (
     announce_error,
@@ -93,7 +92,7 @@ def start_rank(
         mesh.patience = max(patience, UNREACHABLE_SECONDS)
     try:
         settings = describe_shared_settings(plan, save_every, state)
-        synchronize_ranks(mesh, settings, list_weights(plan.model), start_timeout)
+        synchronize_ranks(mesh, settings, plan.model, start_timeout)
         runner = RankRunner(plan, mesh, start_timeout=start_timeout, patience=patience, progress=progress, watch=watch)
         with (
             seeded(seed, plan.devices),

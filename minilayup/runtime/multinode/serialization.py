@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
+from operator import itemgetter
+
 from torch import Tensor, nn
 
-from ..copying import hash_tensors as hash_tensors
+from ..copying import hash_tensors
 
 
-def find_differences(digests_by_rank: list[list[str]]) -> list[int]:
-    """Return the indices of the tensors that differ between ranks, given each rank's result of `hash_tensors`."""
-    return [index for index, digests in enumerate(zip(*digests_by_rank, strict=True)) if len(set(digests)) > 1]
+def name_weights(model: nn.Module) -> dict[str, Tensor]:
+    """Return a model's parameters and buffers, by names that do not depend on the order of their registration."""
+    pairs = [*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)]
+    names = {tensor: name for name, tensor in sorted(pairs, key=itemgetter(0))}  # A tied tensor has several.
+    return {name.replace("_orig_mod.", ""): tensor for tensor, name in names.items()}  # One rank may be compiled.
 
 
-def list_weights(model: nn.Module) -> list[Tensor]:
-    """Return a model's parameters and buffers, detached but sharing their storage."""
-    return [tensor.detach() for tensor in (*model.parameters(), *model.buffers())]
+def hash_by_name(tensors: dict[str, Tensor]) -> dict[str, str]:
+    """Return a digest of each tensor's values."""
+    return dict(zip(tensors, hash_tensors(list(tensors.values()))))
+
+
+def find_differences(digests: dict[int, dict[str, str]]) -> list[str]:
+    """Return the names of the tensors that differ between ranks, given each rank's result of `hash_by_name`."""
+    names = sorted(set().union(*digests.values()))
+    return [name for name in names if len({report[name] for report in digests.values() if name in report}) > 1]

@@ -98,21 +98,6 @@ def normalize_weights(weights: list[list[float]]) -> list[list[float]]:
     return [[weight / total for weight, total in zip(row, totals)] for row in weights]
 
 
-def mean_buffers(snapshot: Snapshot) -> list[Tensor]:
-    """Average buffers, such as BatchNorm statistics, and frozen parameters over the replicas with equal weights.
-
-    Tensors that are not floating point, or that all replicas share, are taken from worker 0.
-    """
-    means = []
-    for copies in zip(*snapshot.buffers):
-        first = copies[0]
-        if not first.is_floating_point() or all(buffer is first for buffer in copies):
-            means.append(first)
-        else:
-            means.append(torch.stack(copies).mean(0))
-    return means
-
-
 def combine_buffers(buffers: list[list[Any]], model: nn.Module, device: torch.device) -> list[Tensor | None]:
     """Return the first replica's buffers and frozen parameters, but all replicas' mean statistics of normalization.
 
