@@ -245,10 +245,16 @@ class layup(layerwise):
             )
 
     def __enter__(self) -> layup:
+        from .state_gossip import StateGossip  # Deferred because it loads ZeroMQ.
+
         select_device(device_of(self._model))
         self._group.connect(self._silence)
         try:
             self._group.synchronize(self._model, self._shared_settings)
+            self._state = StateGossip(self._model, self._group)
+            for optimizer in self.optimizers:
+                self._state.add(optimizer)
+            self._state.combine(average=False)  # Master weights may be copies of the weights that were just replaced.
             super().__enter__()
         except BaseException as error:
             self._group.mesh.close_with_error(error)
@@ -287,15 +293,18 @@ class layup(layerwise):
 
     def _finish(self) -> None:
         """Wait for the last merges, and write the final weights into the model."""
+        self._state.flush()
         if self._update == "step":
             return self._step_mode.finish(self._average)
         self._bindings.rebind()
         self._group.transport.finish()
+        self._state.adopt()
         if self._average:
             self._group.average(self._replica.layers)
         self._bindings.update_converted()
         if self._average:
             self._group.combine_model(self._model)
+            self._state.combine(average=True)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`, and continue this rank's sequence of peers from that step."""
@@ -312,9 +321,10 @@ class layup(layerwise):
 
     def _start(self, until: ExitStack) -> None:
         exchange = self._method.exchange_rule()
+        until.callback(self._state.release)
         if self._update == "step":
             self._parameters = [parameter for parameter in self._model.parameters() if parameter.requires_grad]
-            self._step_mode = StepMode(self._model, self.optimizers, self._group, self._count_step)
+            self._step_mode = StepMode(self._model, self.optimizers, self._group, self._state, self._count_step)
             until.callback(delattr, self, "_step_mode")
             self._step_mode.start(exchange, self._layers, until)
         else:
@@ -357,6 +367,9 @@ class layup(layerwise):
 
     def _on_step_end(self) -> None:
         super()._on_step_end()
+        if self._update != "step":
+            self._state.publish(self._peer)
+            self._state.adopt()
         self._group.mesh.check()
         self._group.announce_steps(self.steps)
         self._peer = self._choose_peer()

@@ -28,10 +28,12 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from functools import cache
 from typing import TYPE_CHECKING, Any, cast
+from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from ...errors import ArgumentError, warn
 from ...gossip import EXCHANGES, Exchange
@@ -43,10 +45,11 @@ from ..multinode.serialization import name_weights
 from ..replica import Layer, Replica, trainable
 from .bindings import HOW_TO_CHANGE, Binding, find_mismatch
 from .loop_checks import DDP_WRAPPER, OUTSIDE_MODEL, SHARDED_OPTIMIZER, get_parameters, observe_ddp
-from .torch_optimizers import TorchOptimizers
+from .torch_optimizers import TorchOptimizers, get_inner_optimizers
 
 if TYPE_CHECKING:
     from .peer_group import PeerGroup
+    from .state_gossip import StateGossip
 
 BUCKET_BYTES = 1 << 22
 # The largest share of its time that a rank waits for replies. Without them, it would compute the next gradient before
@@ -60,22 +63,30 @@ class StepMode:
 
     Args:
         model: The model, which the loop trains itself.
-        optimizers: The optimizers that the loop steps.
+        optimizers: The optimizers that the context was given. Any other one of the model is found when it is stepped.
         group: The connections to the other ranks.
+        state: The exchange of the optimizers' state.
         count_step: Function that counts a step, and returns the peer for it, or None to send nothing.
     """
 
     def __init__(
-        self, model: nn.Module, optimizers: list[Optimizer], group: PeerGroup, count_step: Callable[[], int | None]
+        self,
+        model: nn.Module,
+        optimizers: list[Optimizer],
+        group: PeerGroup,
+        state: StateGossip,
+        count_step: Callable[[], int | None],
     ) -> None:
         self._model = model
         self._given = optimizers
-        self._optimizers = list(unwrap(optimizers))
+        self._state = state
+        self._known: WeakSet[Optimizer] = WeakSet()  # Every optimizer that has been passed or stepped, for any model.
+        self._hooked: WeakSet[Optimizer] = WeakSet()
         self._group = group
         self._count_step = count_step
         self._warn_once = cache(warn)
         self._running: set[Optimizer] = set()  # Optimizers whose step() has begun and not ended.
-        self._stepped = set(self._optimizers)  # In the latest step. The first call of step() begins a new one.
+        self._stepped: WeakSet[Optimizer] = WeakSet()  # Optimizers whose next step() begins a new step.
         self._published: dict[Layer, bool] = {}  # Buckets to adopt, and whether they had merges when published.
         self._trained_norms: dict[Layer, Tensor] = {}  # Of each bucket after its latest update, before any merges.
         self._unfrozen: set[Tensor] = set()  # Parameters that the loop may have trained outside the buckets.
@@ -112,11 +123,29 @@ class StepMode:
         # A mask of -inf among the trainable weights would turn into NaN in every merge.
         self._transport.drops_explosions = any(bucket.flat.isinf().any() for bucket in self._buckets)
 
-        for optimizer in self._optimizers:  # The loop may compile optimizer.step().
-            until.enter_context(optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)))
-            until.enter_context(optimizer.register_step_post_hook(torch.compiler.disable(self._after_step)))
+        self._until = ExitStack()
+        until.callback(self._until.close)
+        for optimizer in self._given:
+            self._add_hooks(optimizer)
+        # The loop may compile optimizer.step().
+        until.enter_context(register_optimizer_step_pre_hook(torch.compiler.disable(self._before_any_step)))
         observe_ddp(torch.compiler.disable(self._check_wrapper), until)
         self._check_parameters()
+
+    def _before_any_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        """Hook an optimizer of the model that was not passed. PyTorch runs its own hooks after this global one."""
+        if optimizer not in self._known:
+            self._known.add(optimizer)
+            if not set(self._model.parameters()).isdisjoint(get_parameters(optimizer)):
+                self._add_hooks(optimizer)
+
+    def _add_hooks(self, optimizer: Optimizer) -> None:
+        self._state.add(optimizer)
+        for inner in set(unwrap([optimizer])).difference(self._hooked):
+            self._hooked.add(inner)
+            self._stepped.add(inner)
+            self._until.enter_context(inner.register_step_pre_hook(torch.compiler.disable(self._before_step)))
+            self._until.enter_context(inner.register_step_post_hook(torch.compiler.disable(self._after_step)))
 
     def _check_wrapper(self, wrapper: nn.Module) -> None:
         if not set(wrapper.parameters()).isdisjoint(self._model.parameters()):
@@ -143,6 +172,7 @@ class StepMode:
         if not self._transport.drops_explosions and self._transport.has_reloaded(norms):
             self._transport.announce_reload()
         try:
+            self._state.publish(self._peer)  # First, so that its reply arrives before those that the rank waits for.
             for bucket in due:
                 self._publish(bucket)
                 if self._peer is not None and bucket not in self._sent:
@@ -154,6 +184,7 @@ class StepMode:
                 self._timeout -= time.perf_counter() - start
         finally:
             self._adopt()
+            self._state.adopt(self._transport.should_drop)
 
     def _begin_step(self) -> None:
         """Begin a step, in which each optimizer is stepped at most once and each bucket is sent at most once."""
@@ -230,8 +261,10 @@ class StepMode:
         # A rank that has adopted exploded weights in its last step has had no chance to reload. One that has trained
         # with them must pass them on, or the script would save that rank's optimizer state as if it were intact.
         excluded = transport.find_late_explosions(self._trained_norms) if transport.drops_explosions else ()
+        self._state.adopt(transport.should_drop)
         if average:
             self._group.average(self._replica.layers, excluded)
+            self._state.combine(average, excluded)
         for bucket in self._buckets:
             torch._foreach_copy_(self._get_weights(bucket), bucket.tensors)
         if average:  # Besides buffers, this finds the parameters that the loop has trained outside the buckets.
@@ -258,7 +291,7 @@ class StepMode:
         model_layers = list(trainable(self._model, layers))
         weights = name_weights(self._model)
         names = {tensor: name for name, tensor in weights.items()}
-        members = [set(get_parameters(optimizer)) for optimizer in self._optimizers]
+        members = [set(get_parameters(optimizer)) for optimizer in unwrap(self._given)]
         owners = {name: tuple(tensor in member for member in members) for name, tensor in weights.items()}
 
         def divide(reports: dict[int, dict[str, tuple[bool, ...]]]) -> list[tuple[str, list[str]]]:
@@ -268,7 +301,10 @@ class StepMode:
                 parts = defaultdict(list)
                 for parameter in parameters:
                     all_owners = tuple(report[names[parameter]] for report in reports.values())
-                    parts[all_owners, parameter.dtype, parameter.device].append(parameter)
+                    # Optimizers that were not passed may divide the rest of the model in any way.
+                    parts[all_owners if any(map(any, all_owners)) else name, parameter.dtype, parameter.device].append(
+                        parameter
+                    )
                 for kind, part in parts.items():
                     if kind in latest and count_bytes(latest[kind] + part) <= size:
                         latest[kind] += part
@@ -297,7 +333,7 @@ def unwrap(optimizers: list[Optimizer]) -> Iterator[Optimizer]:
         zero = sys.modules.get("torch.distributed.optim")  # Importing it is slow, and issues warnings.
         if zero and isinstance(optimizer, zero.ZeroRedundancyOptimizer) and optimizer.world_size > 1:
             warn(SHARDED_OPTIMIZER.format(name=type(optimizer.optim).__name__))
-        inner = [value for value in vars(optimizer).values() if isinstance(value, Optimizer)]
+        inner = get_inner_optimizers(optimizer)
         yield from unwrap(inner) if inner else [optimizer]
 
 

@@ -167,6 +167,11 @@ class TorchOptimizers(Rule):
         return True
 
 
+def get_inner_optimizers(optimizer: Optimizer) -> list[Optimizer]:
+    """Return the optimizers that a wrapper holds, such as Accelerate's, Lookahead or SAM."""
+    return [value for value in vars(optimizer).values() if isinstance(value, Optimizer)]
+
+
 def _step_subset(
     optimizer: Optimizer, step: Callable[[], Any], due: Groups, settings: list[dict[str, Any]], multiplier: float
 ) -> None:

@@ -45,6 +45,8 @@ class FrameType(IntEnum):
     RELOADED = 13  # The sender's loop has replaced exploded weights.
     CLAIM = 14  # Asks for the next number of a shared counter. The number identifies the counter.
     GRANT = 15  # Answers a CLAIM.
+    STATE = 16  # Optimizer state to merge.
+    STATE_REPLY = 17  # The differences that merging a STATE has found.
 
 
 PRIORITY_TYPES = {
