@@ -16,7 +16,7 @@ from torch import nn
 from torch.amp import GradScaler
 from torch.optim import Optimizer
 
-from ...errors import ArgumentError, number, positive_int
+from ...errors import ArgumentError, check_type, number, positive_int
 from ...gossip import make_worker_rng
 from ...methods.layup import LayUp
 from ...optimizers.schedulers import Scheduled
@@ -151,6 +151,7 @@ class layup(layerwise):
             update = "step" if not options and all(isinstance(item, Optimizer) for item in items) else "layer"
         if update == "step":
             reject_options(options)
+        _reject_sharded_model(model)
         super().__init__(model, rule, layers=layers, optimizer=optimizer, update=update, **options)
         reject_mps(device_of(model), "lu.layup, which merges layers in a second thread")
         self._group = PeerGroup()
@@ -377,3 +378,14 @@ class layup(layerwise):
     def _choose_peer(self) -> int | None:
         """Return the rank that receives the next step's layers, or None if that step sends nothing."""
         return self._method.choose_or_skip(self._group.mesh.live_peers, self._rng)
+
+
+def _reject_sharded_model(model: nn.Module) -> None:
+    """Raise `ArgumentError` if each rank has only a part of the weights. Importing the classes would be slow."""
+    check_type("model", model, nn.Module, "an nn.Module")
+    classes = {cls.__name__ for item in (*model.modules(), *model.parameters()) for cls in type(item).__mro__}
+    if sharded := classes & {"DTensor", "FSDPModule", "FullyShardedDataParallel"}:
+        raise ArgumentError(
+            f"The model is sharded ({', '.join(sorted(sharded))}), but gossip needs the whole model on every rank. "
+            "Remove the sharding. If the model does not fit on one device, stay with FSDP."
+        )

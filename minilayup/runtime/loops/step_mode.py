@@ -141,7 +141,14 @@ class StepMode:
 
     def _add_hooks(self, optimizer: Optimizer) -> None:
         self._state.add(optimizer)
-        for inner in set(unwrap([optimizer])).difference(self._hooked):
+        innermost = set(unwrap([optimizer]))
+        trained = {parameter for inner in innermost for parameter in get_parameters(inner)}
+        if self._buckets and trained.isdisjoint(get_parameters(optimizer)) and trained:
+            raise ArgumentError(
+                f"{type(optimizer).__name__} wraps an optimizer that trains copies of the parameters, which would "
+                "undo every merge. Optimize a float32 model directly, and use torch.autocast."
+            )
+        for inner in innermost.difference(self._hooked):
             self._hooked.add(inner)
             self._stepped.add(inner)
             self._until.enter_context(inner.register_step_pre_hook(torch.compiler.disable(self._before_step)))
@@ -325,14 +332,14 @@ def _compare_weights(weights: dict[int, Tensor]) -> Tensor:
 
 
 def unwrap(optimizers: list[Optimizer]) -> Iterator[Optimizer]:
-    """Yield the innermost optimizers, and warn about a wrapper that shards them.
+    """Yield the innermost optimizers, and reject a wrapper that shards them.
 
     A wrapper, such as Accelerate's, Lookahead or SAM, may run no step hooks.
     """
     for optimizer in optimizers:
         zero = sys.modules.get("torch.distributed.optim")  # Importing it is slow, and issues warnings.
         if zero and isinstance(optimizer, zero.ZeroRedundancyOptimizer) and optimizer.world_size > 1:
-            warn(SHARDED_OPTIMIZER.format(name=type(optimizer.optim).__name__))
+            raise ArgumentError(SHARDED_OPTIMIZER.format(name=type(optimizer.optim).__name__))
         inner = get_inner_optimizers(optimizer)
         yield from unwrap(inner) if inner else [optimizer]
 
