@@ -104,6 +104,7 @@ class layup(layerwise):
 
     Raises:
         ArgumentError: If the ranks have different models or settings, or another job uses ``MASTER_PORT``.
+        Diverged: On exit, on all ranks, if the weights are not finite although some rank's last update was.
         WorkerLost: If a rank fails to join, or this rank misses the heartbeat timeout.
     """
 
@@ -306,6 +307,8 @@ class layup(layerwise):
         if self._average:
             self._group.combine_model(self._model)
             self._state.combine(average=True)
+        is_finite = all(flat.isfinite().all() for flat in self._replica.flats)
+        self._group.check_divergence(self.ranks > 1 and not self._last_gradient.isnan(), is_finite)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`, and continue this rank's sequence of peers from that step."""
@@ -329,6 +332,13 @@ class layup(layerwise):
             until.callback(delattr, self, "_step_mode")
             self._step_mode.start(exchange, self._layers, until)
         else:
+            for name, parameter in self._model.named_parameters():
+                if self.ranks > 1 and parameter.requires_grad and parameter.isinf().any():
+                    raise ArgumentError(
+                        f"Parameter '{name}' has infinite values, which a merge with update='{self._update}' would turn "
+                        "into NaN. Use update='step', or a mask of -1e9."
+                    )
+            self._last_gradient = torch.zeros(())  # The sum of one of the latest step's gradients.
             super()._start(until)
             self._group.attach(self._replica, exchange, until)
             until.callback(disable_flattening(self._model))
@@ -351,6 +361,9 @@ class layup(layerwise):
     def _update_layers(self, grads: dict[int, Grads]) -> None:
         if not self._has_seen_forward and self._lr is None:
             self._wait_for_sends()
+        if self._lr is None:  # A NaN in the loss reaches the step's first gradient.
+            first = next((grad for layer in grads.values() for grad in layer if grad is not None), self._last_gradient)
+            self._last_gradient = first.detach().sum()
         super()._update_layers(grads)
         if self._peer is not None:
             with torch.no_grad():

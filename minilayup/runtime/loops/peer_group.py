@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.distributed.constants import default_pg_timeout
 
 from ...core.batches import to_device
-from ...errors import ArgumentError
+from ...errors import ArgumentError, Diverged
 from ...gossip import Exchange
 from ..checkpoint.config import serialize
 from ..clocks import RealClock
@@ -176,6 +176,21 @@ class PeerGroup:
             else:  # A buffer may grow during training.
                 own[name].data = results[name].to(own[name].device)
 
+    def check_divergence(self, was_finite: bool, is_finite: bool) -> None:
+        """Raise `Diverged` on all ranks if one has a NaN that its loop could not have noticed. This is a collective.
+
+        Args:
+            was_finite: Whether this rank's last update was finite.
+            is_finite: Whether its final weights are.
+        """
+        reports = self.mesh.all_gather(was_finite and not is_finite)
+        if ranks := [rank for rank, is_unseen in reports.items() if is_unseen]:
+            raise Diverged(
+                f"The model has weights that are NaN or infinite, although the last update of ranks {ranks} was "
+                "finite, so checking the loss would not have shown it. Resume from the previous checkpoint, and look "
+                "for a corrupt sample or too high a learning rate."
+            )
+
 
 def _select(reports: dict[int, Any], excluded: Container[int]) -> list[Any]:
     """Return the reports of the ranks that are not excluded, or all reports if that leaves none."""
@@ -183,6 +198,8 @@ def _select(reports: dict[int, Any], excluded: Container[int]) -> list[Any]:
 
 
 def _compute_mean(copies: list[Tensor]) -> Tensor:
-    """Return the mean of tensors, in a dtype in which a mask of ``finfo.min`` does not overflow."""
+    """Return the mean of tensors, leaving out those with a NaN. It is computed so that masks do not overflow."""
+    # Such as the statistics of a batch whose step was skipped. With DDP, rank 0's buffers would replace them.
+    copies = [copy for copy in copies if (copy.real < torch.inf).all()] or copies
     dtype = torch.promote_types(copies[0].dtype, torch.float64)
     return (reduce(torch.add, (copy.to(dtype) for copy in copies)) / len(copies)).to(copies[0].dtype)

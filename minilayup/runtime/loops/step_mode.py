@@ -21,12 +21,14 @@ The copy is divided into *buckets* of several layers, each of which is one `Laye
 
 from __future__ import annotations
 
+import math
 import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from functools import cache
+from itertools import repeat
 from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakSet
 
@@ -35,6 +37,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from ...data.batches import tensors
 from ...errors import ArgumentError, warn
 from ...gossip import EXCHANGES, Exchange
 from ...rules import Rule
@@ -43,8 +46,9 @@ from ..gpu.streams import record_completion
 from ..memory import count_bytes
 from ..multinode.serialization import name_weights
 from ..replica import Layer, Replica, trainable
-from .bindings import HOW_TO_CHANGE, Binding, find_mismatch
+from .bindings import HOW_TO_CHANGE, find_mismatch
 from .loop_checks import DDP_WRAPPER, OUTSIDE_MODEL, SHARDED_OPTIMIZER, get_parameters, observe_ddp
+from .loop_weights import LoopWeights, compute_norm
 from .torch_optimizers import TorchOptimizers, get_inner_optimizers
 
 if TYPE_CHECKING:
@@ -88,8 +92,7 @@ class StepMode:
         self._running: set[Optimizer] = set()  # Optimizers whose step() has begun and not ended.
         self._stepped: WeakSet[Optimizer] = WeakSet()  # Optimizers whose next step() begins a new step.
         self._published: dict[Layer, bool] = {}  # Buckets to adopt, and whether they had merges when published.
-        self._trained_norms: dict[Layer, Tensor] = {}  # Of each bucket after its latest update, before any merges.
-        self._unfrozen: set[Tensor] = set()  # Parameters that the loop may have trained outside the buckets.
+        self._trained = {parameter for parameter in model.parameters() if parameter.requires_grad}  # At any time.
         self._previous_step = time.perf_counter()
         self._timeout = 0.0  # Seconds that this step may still wait for replies.
 
@@ -108,20 +111,18 @@ class StepMode:
         aliases = nn.ModuleList(nn.ParameterList(p.detach() for p in parameters) for _, parameters in buckets)
         self._replica = Replica(aliases, self._group.rank, self._group.WRITERS, is_placed=True)
         names = {parameter: name for name, parameter in self._model.named_parameters()}
-        self._buckets: dict[Layer, list[Binding]] = {}
         for bucket, (name, parameters) in zip(self._replica.layers, buckets):
             bucket.name = name
             bucket.names = [names[parameter] for parameter in parameters]
             bucket.parameters = parameters
-            self._buckets[bucket] = list(map(Binding, bucket.names, parameters, bucket.tensors))
 
         self._group.attach(self._replica, exchange, until, StepTransport)
         self._transport = cast(StepTransport, self._group.transport)
-        for bucket in self._buckets:
+        self._buckets: dict[Layer, LoopWeights] = {}
+        for bucket in self._replica.layers:
             with self._transport.lock(bucket):
+                self._buckets[bucket] = LoopWeights(bucket, self._transport.baselines)
                 self._transport.set_baseline(bucket)
-        # A mask of -inf among the trainable weights would turn into NaN in every merge.
-        self._transport.drops_explosions = any(bucket.flat.isinf().any() for bucket in self._buckets)
 
         self._until = ExitStack()
         until.callback(self._until.close)
@@ -174,8 +175,7 @@ class StepMode:
 
         parameters = set(get_parameters(optimizer))
         due = [bucket for bucket in self._buckets if not parameters.isdisjoint(bucket.parameters)]
-        norms = self._compute_norms(due)
-        self._trained_norms |= norms
+        norms = self._inspect(due, is_update=True)
         if not self._transport.drops_explosions and self._transport.has_reloaded(norms):
             self._transport.announce_reload()
         try:
@@ -206,11 +206,11 @@ class StepMode:
 
     def _check_parameters(self) -> None:
         """Warn about a trainable parameter of the model or an optimizer that no bucket exchanges."""
-        bindings = {id(item.parameter): item for items in self._buckets.values() for item in items}
+        bindings = {id(item.parameter): item for weights in self._buckets.values() for item in weights.bindings}
         if not bindings:  # There is only one rank.
             return
         if mismatch := find_mismatch(self._model, bindings):
-            self._unfrozen.update(parameter for parameter in self._model.parameters() if parameter.requires_grad)
+            self._trained.update(parameter for parameter in self._model.parameters() if parameter.requires_grad)
             return self._warn_once(
                 f"{mismatch} It trains, but the ranks do not exchange it inside this context. {HOW_TO_CHANGE}"
             )
@@ -219,8 +219,10 @@ class StepMode:
                 if parameter.requires_grad and id(parameter) not in bindings:
                     return self._warn_once(OUTSIDE_MODEL.format(shape=list(parameter.shape)))
 
-    def _compute_norms(self, buckets: Iterable[Layer]) -> dict[Layer, Tensor]:
-        return {bucket: self._transport.compute_norm(self._get_weights(bucket)) for bucket in buckets}
+    def _inspect(self, buckets: Iterable[Layer], is_update: bool) -> dict[Layer, Tensor]:
+        """Return the result of `LoopWeights.inspect` for each bucket. A GPU gets all the work before the first wait."""
+        norms = {bucket: compute_norm(self._buckets[bucket].get_data()) for bucket in buckets}
+        return {bucket: self._buckets[bucket].inspect(norm, is_update) for bucket, norm in norms.items()}
 
     def _publish(self, bucket: Layer) -> None:
         """Add everything that the loop has changed since the bucket was last adopted."""
@@ -228,10 +230,10 @@ class StepMode:
             baseline = self._transport.baselines[bucket]
             has_merges = self._transport.has_changed(bucket)
             if bucket.steps is not None:  # The exchange rule sends these changes instead of the weights.
-                bucket.steps += (self._flatten_weights(bucket) - baseline).nan_to_num_(0, 0, 0)
+                bucket.steps += (self._buckets[bucket].flatten() - baseline).nan_to_num_(0, 0, 0)
             if has_merges:
                 bucket.flat -= baseline  # Only the merges remain.
-            weights = self._get_weights(bucket)
+            weights = self._buckets[bucket].read()
             # Merges that suited exploded weights do not suit a checkpoint that the loop has reloaded since.
             if has_merges and not self._transport.should_drop(bucket.flat, weights):
                 torch._foreach_add_(bucket.tensors, weights)
@@ -248,47 +250,50 @@ class StepMode:
                 if has_new_merges := self._transport.has_changed(bucket):
                     self._transport.set_baseline(bucket)
                 if had_merges or has_new_merges:
-                    torch._foreach_copy_(self._get_weights(bucket), bucket.tensors)
+                    self._buckets[bucket].adopt()
 
     def finish(self, average: bool) -> None:
-        """Apply the remaining merges, and average the ranks' models if requested. This is a collective."""
+        """Apply the remaining merges, and average the ranks' models if requested. This is a collective.
+
+        Raises:
+            Diverged: As in `PeerGroup.check_divergence`.
+        """
         transport = self._transport
         transport.finish()
         mesh = self._group.mesh
+        norms = self._inspect(self._buckets, is_update=False)
         # Not announced earlier, because a rank that reloads and stops relies on the other ranks meeting its NaN too.
-        has_reloaded = transport.drops_explosions or transport.has_reloaded(self._compute_norms(self._buckets))
+        has_reloaded = transport.drops_explosions or transport.has_reloaded(norms)
         transport.drops_explosions = any(mesh.all_gather(has_reloaded).values())
-        is_edited = [not self._flatten_weights(b).equal(transport.baselines[b]) for b in self._buckets]
+        is_edited = [not item.flatten().equal(transport.baselines[bucket]) for bucket, item in self._buckets.items()]
         for bucket, edits in zip(self._buckets, zip(*mesh.all_gather(is_edited).values())):
             self._publish(bucket)
             if any(edits):  # If all ranks have set a weight to the same value, such as 0, merges must not move it.
-                weights = self._flatten_weights(bucket)
-                is_common = mesh.agree(weights.cpu(), _compare_weights).to(weights.device)
-                bucket.flat.copy_(weights.where(is_common, bucket.flat))
-        # A rank that has adopted exploded weights in its last step has had no chance to reload. One that has trained
+                flat = self._buckets[bucket].flatten()
+                is_common = mesh.agree(flat.cpu(), _compare_weights).to(flat.device)
+                bucket.flat.copy_(flat.where(is_common, bucket.flat))
+        # A rank that has adopted exploded weights without using them has had no chance to reload. One that has trained
         # with them must pass them on, or the script would save that rank's optimizer state as if it were intact.
-        excluded = transport.find_late_explosions(self._trained_norms) if transport.drops_explosions else ()
+        trained_norms = [weights.trained_norm for weights in self._buckets.values()]
+        excluded: set[int] = set()
+        if transport.drops_explosions:
+            excluded = transport.find_late_explosions(trained_norms if self._has_intact_state() else repeat(math.nan))
         self._state.adopt(transport.should_drop)
         if average:
             self._group.average(self._replica.layers, excluded)
             self._state.combine(average, excluded)
-        for bucket in self._buckets:
-            torch._foreach_copy_(self._get_weights(bucket), bucket.tensors)
-        if average:  # Besides buffers, this finds the parameters that the loop has trained outside the buckets.
-            self._group.combine_model(self._model, self._unfrozen, excluded)
+        for weights in self._buckets.values():
+            weights.adopt()
+        if average:  # Besides buffers, this finds masks, and parameters that the loop has trained outside the buckets.
+            self._group.combine_model(self._model, self._trained, excluded)
 
-    def _get_weights(self, bucket: Layer) -> list[Tensor]:
-        """Return the data of a bucket's parameters. One that the loop has resized or converted counts as unchanged."""
-        baseline = self._transport.baselines[bucket]
-        return [
-            item.parameter.data if item.is_compatible else bucket.unflatten(baseline)[index].clone()
-            for index, item in enumerate(self._buckets[bucket])
-        ]
+        was_finite = any(all(map(math.isfinite, each)) for each in (trained_norms, norms.values()))
+        self._group.check_divergence(was_finite, all(weights.is_copy_finite for weights in self._buckets.values()))
 
-    def _flatten_weights(self, bucket: Layer) -> Tensor:
-        flat = torch.zeros_like(bucket.flat)
-        torch._foreach_copy_(bucket.unflatten(flat), self._get_weights(bucket))
-        return flat
+    def _has_intact_state(self) -> bool:
+        """Return whether the optimizers' state is finite. Weight decay can carry even an unused NaN into it."""
+        state = tensors([list(optimizer.state.values()) for optimizer in self._hooked])
+        return all(tensor.to_dense().isfinite().all() for tensor in state if type(tensor) is Tensor)
 
     def _divide_parameters(self, layers: str | list[str], size: int) -> list[tuple[str, list[nn.Parameter]]]:
         """Join layers into buckets of up to ``size`` bytes, and return each one's first layer name and parameters.

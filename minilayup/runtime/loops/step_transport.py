@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
@@ -15,6 +15,7 @@ from ..gpu.streams import SideStreams, Streams, wait_for
 from ..multinode.sockets import Frame, FrameType
 from ..multinode.transport import MeshTransport
 from ..replica import Layer
+from .loop_weights import compute_norm
 
 EXPLOSION_RATIO = 1000  # Between the norms of a layer's merges and weights. Ranks that train together stay far below.
 MAX_NORM = 1e19  # A larger norm can overflow float32, although the weights are finite.
@@ -63,19 +64,12 @@ class StepTransport(MeshTransport):
         """Return whether the exchange rule has changed a layer since its latest `set_baseline`."""
         return self._versions[layer] != _get_version(layer)
 
-    @staticmethod
-    def compute_norm(tensors: list[Tensor]) -> Tensor:
-        """Return the L2 norm of a bucket's tensors."""
-        dtype = torch.float32 if tensors[0].dtype == torch.float16 else None  # Ordinary norms would overflow float16.
-        norm: Tensor = torch.stack(torch._foreach_norm(tensors, 2, dtype)).norm()
-        return norm
-
     def has_reloaded(self, norms: dict[Layer, Tensor]) -> bool:
         """Return whether a layer's baseline has exploded in comparison with the given norm of the loop's weights."""
         flags = []
         for layer, norm in norms.items():
             with self.lock(layer):
-                baseline_norm = self.compute_norm([self.baselines[layer]]).clamp(max=MAX_NORM)
+                baseline_norm = compute_norm([self.baselines[layer]]).clamp(max=MAX_NORM)
                 flags.append(has_exploded(baseline_norm, norm) & ~norm.isnan())
         return any(flags)  # Only this waits for a GPU, and it does not hold the lock.
 
@@ -86,15 +80,15 @@ class StepTransport(MeshTransport):
 
     def should_drop(self, merged: Tensor, own: list[Tensor]) -> bool:
         """Return whether to drop values from gossip, given this rank's own weights."""
-        return self.drops_explosions and bool(has_exploded(self.compute_norm([merged]), self.compute_norm(own)))
+        return self.drops_explosions and bool(has_exploded(compute_norm([merged]), compute_norm(own)))
 
-    def find_late_explosions(self, trained_norms: dict[Layer, Tensor]) -> set[int]:
+    def find_late_explosions(self, trained_norms: Iterable[Tensor | float]) -> set[int]:
         """Return the ranks whose weights have exploded only since their last update. This is a collective.
 
         Args:
-            trained_norms: The norm of each layer after this rank's last update, before it adopted any merges.
+            trained_norms: The `LoopWeights.trained_norm` of each layer.
         """
-        own = [(float(trained_norms.get(layer, 0)), float(self.compute_norm([layer.flat]))) for layer in self.baselines]
+        own = [(float(norm), float(compute_norm([layer.flat]))) for norm, layer in zip(trained_norms, self.baselines)]
         reports = self._mesh.all_gather(own)
         norms = torch.tensor(list(reports.values()), dtype=torch.float64)  # Indexed [rank, layer, trained or final].
         smallest = norms[..., 1:].nan_to_num(nan=math.inf, posinf=math.inf).amin(dim=0)
