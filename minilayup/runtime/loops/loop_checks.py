@@ -1,4 +1,4 @@
-"""Warnings for a loop that trains differently inside `minilayup.layerwise` than it does with plain ``torch.optim``."""
+"""Checks for a loop that trains differently inside `minilayup.layerwise` than it does with plain ``torch.optim``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from ...errors import warn
+from ...errors import ArgumentError, warn
 from ..engines.preflight import warn_about_evaluation_mode
 from ..engines.process_state import SharedContext
 
@@ -40,7 +40,9 @@ SHARDED_OPTIMIZER = (
 
 @dataclass(eq=False)
 class LoopChecks:
-    """A comparison of what a loop does with the options of its context. Each kind of difference is reported once.
+    """A comparison of what a loop does with the options of its context.
+
+    Clipping and accumulation that certainly have no effect raise `ArgumentError`. Any other difference warns once.
 
     Attributes:
         model: The context's model.
@@ -48,7 +50,7 @@ class LoopChecks:
         micro_batches: The context's option.
         max_grad_norm: The context's option.
         has_scaler: Whether the context has an enabled ``scaler=``.
-        other_mode: Text that precedes the advice to raise ``micro_batches``, if the context has a better way.
+        other_mode: Text that precedes other advice, if the context has a better way.
     """
 
     model: nn.Module
@@ -58,13 +60,17 @@ class LoopChecks:
     has_scaler: bool
     other_mode: str = ""
     _passes: int = 0  # Backward passes since the loop last called step().
+    _total_passes: int = 0
     _rates: list[float] | None = None  # Learning rates after the latest backward pass.
     _has_discarded: bool = False  # Whether zero_grad() has removed a micro-batch since the last step().
     _has_stepped: bool = False  # Whether the loop calls step() at all, which is optional.
-    _unstepped: set[Tensor] = field(default_factory=set)  # Updated since the loop last stepped their optimizer.
+    # The parameters that were updated since the loop last stepped their optimizer, with `_total_passes` at that time.
+    _unstepped: dict[Tensor, int] = field(default_factory=dict)
+    _repeated: set[Tensor] = field(default_factory=set)  # Those among them that were updated more than once.
     _is_skipped: bool = False  # Whether, since the latest pass, the loop has stepped only other optimizers.
     _was_skipped: bool = False  # Whether another pass has begun in that state since the loop last called step().
-    _clipped: set[frozenset[Tensor]] = field(default_factory=set)  # The parameters of each clipping call.
+    _clipped: set[frozenset[Tensor]] = field(default_factory=set)  # Of each clipping call since the last step().
+    _ever_clipped: set[Tensor] = field(default_factory=set)
     _reported: set[str] = field(default_factory=set)
 
     def on_forward(self) -> None:
@@ -78,6 +84,7 @@ class LoopChecks:
         if self._rates is None:  # The loop may call model.train() only inside the context.
             warn_about_evaluation_mode(self.model)
         self._passes += 1
+        self._total_passes += 1
         self._rates = self._get_rates()
 
     def check_skipped_steps(self) -> None:
@@ -103,15 +110,8 @@ class LoopChecks:
             )
 
     def on_step(self, has_assignments: bool = False) -> None:
-        """Check that the loop's call of ``optimizer.step()`` ends the same step as the context has made."""
-        if self._passes > self.micro_batches:
-            self._report(
-                "steps",
-                f"The loop calls optimizer.step() after {self._passes} backward passes, but the context updates the "
-                f"model after every {self.micro_batches}. Pass micro_batches={self._passes} to accumulate them, if "
-                "all of them should train it.",
-            )
-        elif self._passes == self.micro_batches and self._rates != self._get_rates():
+        """Check that the loop has changed nothing between the context's update and its own ``optimizer.step()``."""
+        if self._passes == self.micro_batches and self._rates != self._get_rates():
             self._report(
                 "rate",
                 "The learning rate changed between backward() and optimizer.step(), but backward() has already "
@@ -124,13 +124,13 @@ class LoopChecks:
                 f"the previous ones. Pass {self.other_mode}micro_batches={self._passes + 1}, so that the update waits "
                 "for step().",
             )
-        self._passes = 0
         self._has_discarded = False
 
     def check_assigned_grads(self) -> None:
         """Report gradients for parameters that this step has already updated, or remove them if they are zero."""
-        for parameter in self._unstepped:
+        for parameter in list(self._unstepped):
             if parameter.grad is not None and parameter.grad.any():
+                del self._unstepped[parameter]  # Its next update is not that of another backward pass.
                 self.on_split_step("some parameters are now updated twice")
             else:
                 parameter.grad = None  # A loop that fills in missing gradients takes the applied ones for missing.
@@ -151,24 +151,66 @@ class LoopChecks:
             "requires_grad_(True) on it before entering the context.",
         )
 
-    def can_clip(self, parameters: list[Tensor]) -> bool:
-        """Return whether ``clip_grad_norm_`` finds the unscaled gradients of these parameters of the context."""
-        has_grads = any(parameter.grad is not None for parameter in parameters)
-        return has_grads and self._unstepped.isdisjoint(parameters) and not self.has_scaler
-
     def on_step_end(self, optimizer: Optimizer) -> None:
-        """Record the loop's call of ``optimizer.step()``, and check that the loop has clipped the update as a whole."""
-        if self._clipped and not any(map(self._unstepped.issubset, self._clipped)):
-            self.on_other_clipping(self.max_grad_norm or math.inf)
-        self._unstepped.difference_update(get_parameters(optimizer))
-        self._has_stepped = True
-        self._is_skipped = bool(self._unstepped)
-        self._was_skipped = False
+        """Record the loop's call of ``optimizer.step()``, and check that it ends the same step as the context made."""
+        stepped = self._unstepped.keys() & get_parameters(optimizer)
+        try:
+            self._check_passes(stepped)
+            self._check_replaced_clipping(stepped)
+        finally:  # The loop may catch the error and continue.
+            for parameter in stepped:
+                del self._unstepped[parameter]
+            self._repeated -= stepped
+            self._clipped.clear()
+            self._passes = 0
+            self._has_stepped = True
+            self._is_skipped = bool(self._unstepped)
+            self._was_skipped = False
+
+    def _check_passes(self, stepped: set[Tensor]) -> None:
+        """Reject several updates of a parameter where plain PyTorch makes one."""
+        if self._passes > self.micro_batches and not self._was_skipped:
+            message = (
+                f"The loop calls optimizer.step() after {self._passes} backward passes, but the context updates the "
+                f"model after every {self.micro_batches}. Pass {self.other_mode}micro_batches={self._passes} to "
+                "accumulate them, if all of them should train it."
+            )
+            if self._repeated:
+                raise ArgumentError(message)
+            self._report("steps", message)  # Passes for disjoint parameters differ only if one reads another's update.
+        elif not self._repeated.isdisjoint(stepped):
+            raise ArgumentError(
+                "The context has updated this optimizer's parameters more than once before its step(), because the "
+                "backward pass for another optimizer has reached them, as a generator's loss reaches a critic. "
+                f"Use {self.other_mode}requires_grad_(False) on them while you compute that loss. If their gradients "
+                "should accumulate instead, give them their own context with micro_batches=."
+            )
+
+    def _check_replaced_clipping(self, stepped: set[Tensor]) -> None:
+        """Check that each call which ``max_grad_norm`` replaces has clipped exactly one update."""
+        advice = (
+            f"Pass {self.other_mode}max_grad_norm={self.max_grad_norm} to a context around exactly the parameters that "
+            "the call clips, with their own optimizer, and with micro_batches= if it clips several backward passes."
+        )
+        for clipped in self._clipped:
+            updates = {self._unstepped[parameter] for parameter in self._unstepped.keys() & clipped}
+            others = {self._unstepped[parameter] for parameter in self._unstepped.keys() - clipped}
+            if len(updates) > 1 or updates & others:
+                raise ArgumentError(
+                    "clip_grad_norm_ has no effect, and max_grad_norm= does not replace it, because that option clips "
+                    f"each update of the context as a whole. {advice}"
+                )
+        if stepped and self._ever_clipped and self._ever_clipped.isdisjoint(stepped):
+            self._report("clipping", f"max_grad_norm= also clips an update that clip_grad_norm_ leaves out. {advice}")
 
     def on_any_step(self, optimizer: Optimizer, is_for_model: bool = True) -> None:
         """Record an update by any optimizer in the process. One for this model must belong to the context."""
         if optimizer in self.optimizers:
-            self._unstepped.update(get_parameters(optimizer))  # During an update, it lists only those that are due.
+            for parameter in get_parameters(optimizer):  # During an update, it lists only those that are due.
+                # PyTorch reports one update twice if step() calls super().step().
+                if self._unstepped.get(parameter, self._total_passes) != self._total_passes:
+                    self._repeated.add(parameter)
+                self._unstepped[parameter] = self._total_passes
         elif is_for_model:
             self._report(
                 "optimizer",
@@ -181,16 +223,40 @@ class LoopChecks:
     def on_clipping(self, parameters: list[Tensor]) -> None:
         """Record a call of ``clip_grad_norm_`` that ``max_grad_norm`` replaces."""
         self._clipped.add(frozenset(parameters))
+        self._ever_clipped.update(parameters)
 
-    def on_other_clipping(self, max_norm: float) -> None:
-        """Report a call of ``clip_grad_norm_`` that the context does not replace. An infinite limit only measures."""
+    def check_norm_clipping(self, parameters: list[Tensor], max_norm: float) -> None:
+        """Check a call of ``clip_grad_norm_`` that the context does not replace. An infinite limit only measures."""
         if max_norm < math.inf:
-            self._report(
-                "clipping",
-                "clip_grad_norm_ has no effect, because backward() has already applied the gradients. Pass "
-                f"max_grad_norm={max_norm} and update='block' to a context around exactly the parameters that the call "
-                "clips, with their own optimizer. Or replace it by max_layer_grad_norm=.",
+            advice = (
+                f"Pass {self.other_mode}max_grad_norm={max_norm} and update='block' to a context around exactly the "
+                "parameters that the call clips, with their own optimizer. Or replace it by max_layer_grad_norm=."
             )
+            self._check_clipping("clip_grad_norm_", parameters, advice)
+
+    def check_value_clipping(self, parameters: list[Tensor], clip_value: float) -> None:
+        """Check a call of ``clip_grad_value_``."""
+        if clip_value < math.inf:
+            advice = (
+                f"Use {self.other_mode}tensor hooks, which clip in each backward pass: before entering the context, "
+                f"call p.register_hook(lambda grad: grad.clamp(-{clip_value}, {clip_value})) for each parameter p."
+            )
+            self._check_clipping("clip_grad_value_", parameters, advice)
+
+    def _check_clipping(self, function: str, parameters: list[Tensor], advice: str) -> None:
+        """Reject the clipping of applied gradients. A parameter that no backward pass has reached has none to clip."""
+        has_grads = any(parameter.grad is not None for parameter in parameters)
+        if self.optimizers:
+            is_waiting = self._passes % self.micro_batches > 0
+            is_applied = any(p in self._unstepped and (p.grad is None or not is_waiting) for p in parameters)
+        else:  # A `Rule` does not report which parameters it updates.
+            is_applied = self._passes >= self.micro_batches and not has_grads
+        if is_applied:
+            raise ArgumentError(
+                f"{function} has no effect, because the context has already applied the gradients. {advice}"
+            )
+        if has_grads and self.has_scaler:  # The loop may have scaled the limit too.
+            self._report("clipping", f"{function} clips gradients that scaler= has not yet unscaled. {advice}")
 
     def on_unfinished_step(self, passes: int) -> None:
         """Report the backward passes whose gradients are discarded when the context exits."""
@@ -198,7 +264,7 @@ class LoopChecks:
         self._report(
             "steps",
             f"The gradients of the last {passes} of micro_batches={self.micro_batches} backward passes were never "
-            "applied. Call optimizer.step() after the last one, or end the loop on a whole step.",
+            "applied. End every step with optimizer.step(), or end the loop on a whole step.",
         )
 
     def _get_rates(self) -> list[float]:

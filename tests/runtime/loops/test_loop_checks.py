@@ -1,4 +1,4 @@
-"""A loop that keeps ``optimizer.step()`` matches torch, or gets one warning that names the fix."""
+"""A loop that keeps ``optimizer.step()`` matches torch, or gets an error or one warning that names the fix."""
 
 import warnings
 from contextlib import nullcontext
@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 import torch
 from torch import nn, optim
-from torch.nn.utils import clip_grad_norm_
+from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 
 import minilayup as lu
 from tests.runtime.loops.common import assert_same_weights, compute_loss, make_batches, make_mlp, make_twins, train
@@ -97,23 +97,11 @@ def halve_rate(model, optimizer):
 @pytest.mark.parametrize(
     ("options", "loop", "message"),
     [
-        ({}, {}, "Pass micro_batches=4"),
-        ({"micro_batches": 3}, {"batches": 12}, "Pass micro_batches=4"),
         ({"micro_batches": 4}, {"has_step": False}, r"zero_grad\(\).*micro_batches=4.*optimizer.step\(\)"),
         ({"micro_batches": 3}, {"has_step": False, "every": 1, "batches": 1}, "zero_grad.*micro_batches=3"),
         ({"optimizer": None}, {"every": 1}, "its own Adam.*optimizer="),
         ({"optimizer": optim.Adam}, {"every": 1}, "its own Adam.*optimizer="),
         ({}, {"every": 1, "before_step": halve_rate}, r"Set the rate before backward\(\)"),
-        (
-            {"update": "block", "max_grad_norm": 0.5},
-            {"every": 1, "before_step": lambda model, _: clip_grad_norm_(model[0].parameters(), 0.5)},
-            "exactly the parameters that the call clips",
-        ),
-        *(
-            (options, {"every": 1, "before_step": lambda model, _: clip_grad_norm_(model.parameters(), 0.5)}, message)
-            for options in ({}, {"update": "block"}, {"update": "block", "max_grad_norm": 2})
-            for message in ["max_grad_norm=0.5 and update='block'"]
-        ),
     ],
 )
 def test_difference_from_torch_is_reported_once(options, loop, message):
@@ -125,6 +113,127 @@ def test_difference_from_torch_is_reported_once(options, loop, message):
         with lu.layerwise(model, **{"optimizer": optimizer, **options}):
             train_epochs(model, optimizer, **{**loop, "before_step": before_step})
     assert len(caught) == 1
+
+
+def clip_norm(model, limit=0.5):
+    clip_grad_norm_(model.parameters(), limit)
+
+
+def clip_value(model, limit=0.01):
+    clip_grad_value_(parameters=model.parameters(), clip_value=limit)
+
+
+def clip_filled_grads(model):
+    for parameter in model.parameters():
+        parameter.grad = torch.zeros_like(parameter)
+    clip_norm(model)
+
+
+REFUSED = [  # The context's options, backward passes per step, the loop's clipping, and the advice.
+    ({"update": "layer"}, 4, None, "Pass {}micro_batches=4"),
+    ({"update": "block", "micro_batches": 3}, 4, None, "Pass {}micro_batches=4"),
+    ({"update": "layer"}, 1, clip_norm, "Pass {}max_grad_norm=0.5 and update='block'"),
+    ({"update": "block"}, 1, clip_filled_grads, "Pass {}max_grad_norm=0.5 and update='block'"),
+    ({"update": "block", "max_grad_norm": 2}, 1, clip_norm, "Pass {}max_grad_norm=0.5 and update='block'"),
+    ({"update": "block", "max_grad_norm": 0.5}, 1, lambda model: clip_norm(model[0]), "Pass {}max_grad_norm.*exactly"),
+    ({"update": "layer"}, 1, clip_value, r"clip_grad_value_ has no effect.*Use {}tensor hooks.*\(-0.01, 0.01\)"),
+    ({"update": "block", "micro_batches": 2}, 2, clip_value, "Use {}tensor hooks"),
+]
+
+
+def check_refusals(context, other_mode):
+    for options, passes, clip, advice in REFUSED:
+        model, reference = make_twins()
+        optimizer = optim.SGD(model.parameters(), lr=0.1)
+        with (
+            pytest.raises(lu.ArgumentError, match=advice.format(other_mode)),
+            context(model, optimizer, **options),
+        ):
+            train(model, make_batches(passes))
+            if clip:
+                clip(model)
+            optimizer.step()
+
+        # The context has left no gradient, hook or patch behind.
+        reference.load_state_dict(model.state_dict())
+        for each, stepper in [(model, optimizer), (reference, optim.SGD(reference.parameters(), lr=0.1))]:
+            train_epochs(each, stepper, batches=4, before_step=partial(clip_value, each))
+        assert_same_weights(model, reference)
+        with context(model, optimizer, **options):
+            pass
+
+
+def test_clipping_or_accumulation_without_effect_is_refused_in_the_first_step():
+    check_refusals(lu.layerwise, "")
+
+
+def test_layup_first_advises_step_mode():
+    lu.launch(check_refusals, 1, lu.layup, "update='step', or ")
+
+
+def test_value_clipping_is_refused_with_a_rule():
+    model = make_mlp()
+    with pytest.raises(lu.ArgumentError, match="tensor hooks"), lu.layerwise(model):
+        train(model, make_batches(1))
+        clip_value(model)
+
+
+def test_loop_can_continue_after_a_refusal():
+    model = make_mlp()
+    optimizer = optim.SGD(model.parameters())
+    with lu.layerwise(model, optimizer) as context:
+        with pytest.raises(lu.ArgumentError):
+            train(model, make_batches(2), optimizer=optimizer, micro_batches=2)
+        train(model, make_batches(2), optimizer=optimizer)
+    assert context.steps == 4
+
+
+@pytest.mark.parametrize(
+    ("micro_batches", "clip"),
+    [(3, clip_value), (3, partial(clip_norm, limit=0.01)), (2, partial(clip_value, limit=torch.inf))],
+)
+def test_clipping_that_finds_its_gradients_or_has_no_limit_matches_torch(micro_batches, clip):
+    model, reference = make_twins()
+    optimizer = optim.SGD(model.parameters(), lr=0.1)
+    expected = optim.SGD(reference.parameters(), lr=0.1)
+    with lu.layerwise(model, optimizer, micro_batches=micro_batches):
+        train_epochs(model, optimizer, every=2, before_step=partial(clip, model))
+    train_epochs(reference, expected, every=2, before_step=partial(clip, reference))
+    assert_same_weights(model, reference)
+
+
+def test_clipping_of_a_branch_that_no_pass_has_reached_is_accepted():
+    models = nn.ModuleList([make_mlp(), make_mlp()])
+    optimizer = optim.SGD(models.parameters())
+    with lu.layerwise(models, optimizer):
+        train(models[0], make_batches(1))
+        clip_norm(models[1])
+        clip_value(models[1])
+        optimizer.step()
+
+
+def test_clipping_of_scaled_gradients_is_reported_but_not_refused():
+    model = make_mlp()
+    scaler = torch.amp.GradScaler("cpu", 4.0)
+    optimizer = optim.SGD(model.parameters())
+    with lu.layerwise(model, optimizer, micro_batches=2, scaler=scaler):
+        scaler.scale(compute_loss(model, *make_batches(1)[0])).backward()
+        with pytest.warns(UserWarning, match="not yet unscaled"):
+            clip_value(model, 0.01 * scaler.get_scale())
+        optimizer.step()
+
+
+def test_optimizer_that_calls_its_base_class_makes_one_update():
+    class Subclass(optim.SGD):
+        def step(self, closure=None):
+            return super().step(closure)
+
+    model, reference = make_twins()
+    train(reference, make_batches(3), optimizer=optim.SGD(reference.parameters(), lr=0.1))
+    optimizer = Subclass(model.parameters(), lr=0.1)
+    with lu.layerwise(model, optimizer):
+        train(model, make_batches(3), optimizer=optimizer)
+    assert_same_weights(model, reference)
 
 
 def test_gradients_that_remain_on_exit_are_reported_unless_the_loop_has_failed():
@@ -144,8 +253,8 @@ def test_gradient_outside_the_model_does_not_hide_useless_clipping(is_first, has
     outer = lu.layerwise(other, optim.SGD(other.parameters()), micro_batches=2) if has_own_context else nullcontext()
     with outer, lu.layerwise(model):
         (model(torch.ones(2)).sum() + other(torch.ones(2)).sum()).backward()
-        clip_grad_norm_(other.parameters(), 0.1)  # This one works, and gets no warning.
-        with pytest.warns(UserWarning, match="clip_grad_norm_ has no effect"):
+        clip_grad_norm_(other.parameters(), 0.1)  # This one works.
+        with pytest.raises(lu.ArgumentError, match="clip_grad_norm_ has no effect"):
             clip_grad_norm_(parameters, 0.01)
         other(torch.ones(2)).sum().backward()
 
@@ -154,7 +263,7 @@ def test_leftover_gradient_of_a_frozen_layer_does_not_hide_useless_clipping():
     model = make_mlp()
     train(model, make_batches(1))
     model[0].requires_grad_(False)
-    with pytest.warns(UserWarning, match="clip_grad_norm_ has no effect"), lu.layerwise(model):
+    with pytest.raises(lu.ArgumentError, match="clip_grad_norm_ has no effect"), lu.layerwise(model):
         train(model, make_batches(1))
         assert model[0].weight.grad is not None
         clip_grad_norm_(model.parameters(), 0.01)
@@ -171,6 +280,8 @@ def test_other_models_and_later_code_use_plain_torch():
         train(other, make_batches(1))
         clip_grad_norm_(other.parameters(), 0.01)
         assert nn.utils.get_total_norm([p.grad for p in other.parameters()]) == pytest.approx(0.01, rel=1e-3)
+        clip_value(other, 1e-4)
+        assert max(p.grad.abs().max() for p in other.parameters()) == pytest.approx(1e-4)
         optim.Adam(other.parameters()).step()
     assert (optimizer.step, nn.utils.clip_grads_with_norm_, nn.utils.clip_grad._clip_grads_with_norm_) == originals
 

@@ -1,7 +1,7 @@
-"""A loop with several optimizers equals plain PyTorch, or gets a warning whose advice makes it equal."""
+"""A loop with several optimizers equals plain PyTorch, or gets an error or a warning whose advice makes it equal."""
 
 import warnings
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 
 import pytest
@@ -11,6 +11,7 @@ from torch import nn, optim
 from torch.nn.utils import clip_grad_norm_
 
 import minilayup as lu
+from minilayup.runtime.loops.loop_checks import SKIPPED_STEP
 from tests.runtime.loops.common import assert_same_weights
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")
@@ -111,12 +112,13 @@ def test_loop_that_freezes_the_critic_is_exact_and_quiet(loop, contexts):
 @pytest.mark.parametrize("contexts", ["one", "critic"])
 @pytest.mark.parametrize("loop", LOOPS.values(), ids=LOOPS)
 @pytest.mark.parametrize("iterations", [1, 4])
-def test_loop_that_does_not_freeze_is_told_to_and_nothing_else(loop, contexts, iterations):
-    with pytest.warns(UserWarning, match=FREEZE) as caught:
+def test_loop_that_does_not_freeze_is_told_to(loop, contexts, iterations):
+    is_updated_twice = iterations > 1 or loop[0] is train_actor
+    refusal = pytest.raises(lu.ArgumentError, match=f"more than once.*{FREEZE}") if is_updated_twice else nullcontext()
+    with warnings.catch_warnings(record=True) as caught, refusal:
         warnings.simplefilter("always")
         run(loop, contexts, iterations=iterations, micro_batches=count_micro_batches(loop))
-    [warning] = caught
-    assert "micro_batches" not in str(warning.message)
+    assert [str(warning.message) for warning in caught] == [SKIPPED_STEP] or (is_updated_twice and not caught)
 
 
 @pytest.mark.parametrize("name", ["actor first", "critic first"])
@@ -174,16 +176,43 @@ def clip_both_together(actor, critic, optimizers, *_):
         optimizer.zero_grad()
 
 
+def train_in_disjoint_passes(actor, critic, optimizers, freezes, clip):
+    for model, width in [(actor, 4), (critic, 2)]:
+        model(torch.randn(8, width)).square().mean().backward()
+        clip(model)
+    for optimizer in optimizers:
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+@pytest.mark.parametrize(("run_ported", "clipped"), [(run, []), (run_clipped, [0, 1])])
+def test_passes_for_disjoint_parameters_are_not_refused(run_ported, clipped):
+    loop = [train_in_disjoint_passes]
+    with pytest.warns(UserWarning, match="after 2 backward passes"):
+        model = run_ported(loop, "one", clipped=clipped)
+    assert_same_weights(model, run(loop, clipped=clipped))
+
+
+def clip_two_updates_together(actor, critic, optimizers, *_):
+    actor(torch.randn(8, 4)).sum().backward()
+    critic(torch.randn(8, 2)).sum().backward()
+    clip_grad_norm_([*critic.parameters(), *actor.parameters()], 0.01)
+    optimizers[0].step()
+
+
 @pytest.mark.parametrize(
-    ("loop", "contexts", "clipped"),
-    [
-        (LOOPS["critic first"], "one", [1]),
-        (LOOPS["actor first"], "one", [1]),
-        ([train_both_on_one_loss], "one", [0, 1]),
-        ([clip_both_together], "critic", []),
-    ],
+    ("step", "contexts"),
+    [(train_both_on_one_loss, "one"), (clip_both_together, "critic"), (clip_two_updates_together, "one")],
 )
-def test_clipping_of_other_parameters_than_the_contexts_is_reported(loop, contexts, clipped):
-    with pytest.warns(UserWarning, match="exactly the parameters that the call clips"):
-        model = run_clipped(loop, contexts, clipped=clipped)
+def test_clipping_of_other_parameters_than_those_of_an_update_is_refused(step, contexts):
+    with pytest.raises(lu.ArgumentError, match="exactly the parameters that the call clips"), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", ".*after 2 backward passes")
+        run_clipped([step], contexts, clipped=[0, 1], iterations=1)
+
+
+@pytest.mark.parametrize("name", ["critic first", "actor first"])
+def test_update_that_only_the_context_clips_is_reported(name):
+    loop, clipped = LOOPS[name], [1]
+    with pytest.warns(UserWarning, match="also clips an update.*exactly the parameters that the call clips"):
+        model = run_clipped(loop, "one", clipped=clipped)
     assert not all(map(torch.equal, model.parameters(), run(loop, clipped=clipped).parameters()))
