@@ -221,10 +221,10 @@ class StartArgument:
     Args:
         value: The argument. The script is imported unless it is hidden when this object is created.
         environment: The environment variables for the process.
-        seed: PyTorch's seed until the script or the argument sets another.
+        seed: PyTorch's seed until the script or the argument sets another. If None, each process draws its own.
     """
 
-    def __init__(self, value: Any, environment: dict[str, str], seed: int = CHILD_SEED) -> None:
+    def __init__(self, value: Any, environment: dict[str, str], seed: int | None = CHILD_SEED) -> None:
         self._seed = seed
         self._value = value
         self._environment = environment
@@ -236,8 +236,8 @@ class StartArgument:
         return _load_argument, (pickled, self._environment, self._preparation, self._seed)
 
 
-def _load_argument(pickled: bytes, environment: dict[str, str], preparation: dict[str, Any], seed: int) -> Any:
-    torch.default_generator.manual_seed(seed)
+def _load_argument(pickled: bytes, environment: dict[str, str], preparation: dict[str, Any], seed: int | None) -> Any:
+    torch.default_generator.manual_seed(secrets.randbits(63) if seed is None else seed)
     inherit_environment(environment)
     spawn.prepare(preparation)
     inherit_environment(environment)  # The script may have set variables that the parent has changed since.

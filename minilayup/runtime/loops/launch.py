@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import secrets
 import signal
 import socket
 import sys
@@ -47,9 +46,13 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
 
     Inside the function, `minilayup.layup` and ``torch.distributed.init_process_group`` find the other ranks. Each
     process uses one intra-op thread and starts its subprocesses, such as ``DataLoader`` workers, with the platform's
-    default method. NumPy and ``random`` are seeded differently on each rank. The ranks share one PyTorch seed,
-    which is new for each call. They inherit PyTorch's precision, cuDNN and determinism settings. They listen
-    only on loopback, whatever ``GLOO_SOCKET_IFNAME`` and ``NCCL_SOCKET_IFNAME`` say.
+    default method. The ranks inherit PyTorch's precision, cuDNN and determinism settings. They listen only on
+    loopback, whatever ``GLOO_SOCKET_IFNAME`` and ``NCCL_SOCKET_IFNAME`` say.
+
+    PyTorch, NumPy and ``random`` are seeded differently on each rank and in each call. For a model or a data split that
+    must be equal on all ranks, call ``torch.manual_seed`` inside the function, or at the top level of its file. With
+    ``start="fork"``, the ranks do not import that file again. Their PyTorch seed is then a number from the caller's
+    generator plus the rank, so a seeded caller is reproducible.
 
     Ctrl-C and SIGTERM are passed on to the ranks, which then have 30 seconds to save a checkpoint and exit. A second
     Ctrl-C kills them at once. If the calling process is killed, the ranks receive SIGTERM.
@@ -90,6 +93,7 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
         error_files = []
         try:
             with hide_main_module(not needs_main), explain_shared_memory_errors("load the data inside the function"):
+                is_pickled = start != "fork"
                 run_rank = partial(
                     _run_rank,
                     world_size=ranks,
@@ -97,15 +101,13 @@ def launch(function: Callable[..., Any], ranks: int = 2, *arguments: Any, start:
                     payload=SharedPayload((function, arguments), move_weights=True),
                     result_paths=result_paths,
                     has_own_session=signals.is_active,
+                    fork_seed=None if is_pickled else int(torch.randint(2**62, (), device="cpu")),
                 )
-                is_pickled = start != "fork"
-                target = StartArgument(run_rank, dict(os.environ), secrets.randbits(63)) if is_pickled else run_rank
+                target = StartArgument(run_rank, dict(os.environ), seed=None) if is_pickled else run_rank
                 with hide_main_module(is_pickled):
                     context = start_processes(target, nprocs=ranks, join=False, start_method=start)
             processes = context.processes
             error_files = context.error_files
-            if not is_pickled:  # Forked ranks continue this RNG stream, which the next call must not repeat.
-                torch.default_generator.manual_seed(int(torch.randint(2**62, (), device="cpu")))
             while not signals.received:
                 # After a failure, `join` waits for the other ranks for up to 30 s, so it must not hold `START_LOCK`.
                 if _poll_ranks(processes) and context.join(POLL_SECONDS):
@@ -168,6 +170,7 @@ def _run_rank(
     payload: SharedPayload,
     result_paths: list[Path],
     has_own_session: bool,
+    fork_seed: int | None,
 ) -> None:
     """Set up a child process as torchrun would, call the user's function and save its return value."""
     from ..multinode.rendezvous import Ranks  # Deferred because it loads ZeroMQ.
@@ -179,6 +182,8 @@ def _run_rank(
     threading.Thread(target=_stop_after_parent, name="parent-watcher", daemon=True).start()
 
     reset_start_method()
+    if fork_seed is not None:  # A forked rank has copies of the parent's generators.
+        torch.manual_seed(fork_seed + rank)
     function, arguments = payload.open()
     torch.set_num_threads(1)
     numpy.random.seed()  # Every rank inherits the forkserver's NumPy RNG state. Python's `random` reseeds itself.

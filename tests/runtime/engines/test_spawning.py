@@ -212,7 +212,7 @@ def test_workers_import_few_modules_with_any_optimizer(tmp_path):
 
 @pytest.mark.slow
 def test_workers_and_ranks_avoid_the_fork_server_of_a_data_loader(tmp_path):
-    assert run_script(LOADER_SCRIPT, tmp_path) == "True True True"
+    assert run_script(LOADER_SCRIPT, tmp_path) == "True True False"
 
 
 @pytest.mark.slow
@@ -331,5 +331,4 @@ def test_fork_server_is_used_only_if_its_imports_are_known(server, expected, mon
 def test_ranks_do_not_repeat_the_random_numbers_of_their_parent():
     torch.manual_seed(0)
     first, second = lu.launch(torch.rand, 2, 4)
-    assert torch.equal(first, second)
-    assert not torch.equal(first, torch.rand(4))
+    assert torch.rand(4).tolist() not in (first.tolist(), second.tolist())

@@ -2,6 +2,8 @@
 
 import multiprocessing
 import signal
+import subprocess
+import sys
 from contextlib import contextmanager
 
 import launch_job
@@ -31,11 +33,55 @@ def test_ranks_have_independent_rngs_and_can_start_data_loader_workers():
 
 
 @pytest.mark.parametrize("start", ["forkserver", pytest.param("spawn", marks=slow), pytest.param("fork", marks=slow)])
-def test_ranks_share_a_seed_but_calls_do_not(start):
-    first, second = (lu.launch(torch.rand, 2, 8, start=start) for _ in range(2))
-    assert torch.equal(*first)
-    assert torch.equal(*second)
-    assert set(first[0].tolist()).isdisjoint(second[0].tolist())
+def test_ranks_and_calls_draw_different_numbers(start):
+    draws = [tuple(draw.tolist()) for _ in range(2) for draw in lu.launch(torch.rand, 2, 8, start=start)]
+    assert len(set(draws)) == 4
+
+
+def test_forked_ranks_of_a_seeded_parent_are_reproducible():
+    def draw(seed):
+        torch.manual_seed(seed)
+        return torch.stack(lu.launch(torch.rand, 2, 8, start="fork"))
+
+    first = draw(0)
+    assert not torch.equal(*first)
+    assert torch.equal(first, draw(0))
+    assert not torch.equal(first, draw(1))
+
+
+def draw_with_seed(seed):
+    torch.manual_seed(seed)
+    return torch.rand(8).tolist()
+
+
+@pytest.mark.parametrize("start", ["forkserver", pytest.param("spawn", marks=slow), pytest.param("fork", marks=slow)])
+def test_seed_inside_the_function_stays_in_force(start):
+    assert lu.launch(draw_with_seed, 2, 5, start=start) == [draw_with_seed(5)] * 2
+
+
+SEEDED_SCRIPT = """
+import sys
+import torch
+import minilayup as lu
+
+UNSEEDED = torch.rand(8).tolist()
+torch.manual_seed(5)
+
+def draw():
+    return UNSEEDED, torch.rand(8).tolist()
+
+if __name__ == "__main__":
+    unseeded, seeded = zip(*lu.launch(draw, 2, start=sys.argv[1]))
+    assert unseeded[0] != unseeded[1]
+    assert seeded[0] == seeded[1] == torch.rand(8).tolist()
+"""
+
+
+@slow
+@pytest.mark.parametrize("start", ["forkserver", "spawn"])
+def test_ranks_differ_until_the_imported_script_sets_a_seed(start, tmp_path):
+    (tmp_path / "script.py").write_text(SEEDED_SCRIPT, encoding="utf-8")
+    subprocess.run([sys.executable, "script.py", start], cwd=tmp_path, check=True, timeout=100)
 
 
 def test_invalid_arguments_are_rejected():
