@@ -32,7 +32,7 @@ def compute_loss(model, batch):
 
 def read_timed_script(method):
     """Return the source of the guide's script for DDP or for a value of ``update``."""
-    update = {} if method == "DDP" else {'update="step"': f'update="{method}"'}
+    update = {} if method == "DDP" else {"lu.layup(model, optimizer": f'lu.layup(model, optimizer, update="{method}"'}
     source = read_script(method != "DDP", {"batch_size=32": "batch_size=128", **update})
     return re.sub(r".*clip_grad_norm_.*\n", "", source)
 

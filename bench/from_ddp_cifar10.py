@@ -11,14 +11,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import cifar10
 import cifar10_study as study
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from guide_runs import read_guide
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
@@ -46,8 +44,6 @@ def train(
     checkpoint: Path,
 ) -> study.Run | None:
     """Train one rank, or continue from the checkpoint if it exists. Rank 0 returns the results."""
-    guide: dict[str, Any] = {}
-    exec(read_guide()["shared_epoch"], guide)
     dist.init_process_group("gloo")
     rank, task = dist.get_rank(), cifar10.make_task(make_model, *data)
     images, labels = data[0]
@@ -68,9 +64,9 @@ def train(
 
     for epoch in range(start, epochs):
         sampler.set_epoch(epoch)
-        with lu.layup(model, optimizer, update="step", probability=1.0, seed=100 * seed + epoch) as context:
+        with lu.layup(model, optimizer, seed=100 * seed + epoch) as context:
             epoch_start = time.perf_counter()
-            for _, indices in guide["enumerate_epoch"](loader, context, steps, scheduler):
+            for _, indices in context.enumerate(loader, on_step=scheduler.step):
                 step_start = time.perf_counter()
                 (inputs,) = task.augment([images[indices]], 1000 * seed + rank, 10_000 * epoch + context.steps)
                 F.cross_entropy(model(inputs.contiguous(memory_format=torch.channels_last)), labels[indices]).backward()

@@ -146,9 +146,7 @@ def read_guide() -> dict[str, str]:
 
 def read_script(is_ported: bool, replacements: Mapping[str, str]) -> str:
     """Return the guide's DDP or LayUp script without its evaluation, and with some of its text replaced."""
-    files = read_guide()
-    source = files["with_layup" if is_ported else "with_ddp"]
-    source = source.replace("from shared_epoch import enumerate_epoch\n", files["shared_epoch"])
+    source = read_guide()["with_layup" if is_ported else "with_ddp"]
     source = re.sub(r".*(print\(|with torch.no_grad).*\n", "", source)
     for old, new in replacements.items():
         if old not in source:
@@ -227,7 +225,7 @@ def train(setting: Setting, folder: str, launched: float) -> Run:
     if setting.method == "exact":
         replacements["torch.nn.parallel.DistributedDataParallel(model)"] = "average_after_steps(model, optimizer)"
     if setting.method == "port":
-        replacements["seed=epoch"] = f"seed={100 * setting.seed} + epoch"
+        replacements["lu.layup(model, optimizer"] = f"lu.layup(model, optimizer, seed={100 * setting.seed} + epoch"
     sys.modules["script"] = SimpleNamespace(compute_loss=compute_loss, make_model=workload.make_model, test_set=None)
     script = {"make_optimizer": workload.make_optimizer, "make_scheduler": make_scheduler}
     script["average_after_steps"] = average_after_steps

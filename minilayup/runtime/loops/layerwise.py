@@ -51,7 +51,7 @@ class layerwise:
     layer's gradient exists at a time. On exit, hooks and gradients are removed.
 
     ``optimizer.step()`` is optional. It applies the gradients of a step that has fewer than ``micro_batches`` backward
-    passes, and those that the loop has assigned to ``.grad``. It also lets the context warn about some common
+    passes, and those that the loop has assigned to ``.grad``. It also lets the context report some common
     mistakes. Compare a short run with one in plain PyTorch.
 
     When ``backward()`` returns, the gradients have been applied and freed. If your loop needs them between

@@ -39,31 +39,32 @@ _SEEDS = itertools.count()  # With one seed for all contexts, every epoch would 
 
 
 class layup(layerwise):
-    """A `layerwise` context that also gossips updated layers to other ranks, as `minilayup.methods.LayUp` does.
+    """A context manager in which the ranks of a training loop gossip, in place of ``DistributedDataParallel``.
 
     Example::
 
-        with lu.layup(model, optimizer, update="step", probability=1.0) as context:
-            sampler = DistributedSampler(dataset, num_replicas=context.ranks, rank=context.rank)
-            loader = DataLoader(dataset, batch_size=64, sampler=sampler)
-            for x, y in chain.from_iterable(repeat(loader, context.ranks)):  # A faster rank repeats its shard.
-                optimizer.zero_grad()
-                F.cross_entropy(model(x), y).backward()
-                optimizer.step()
-                if context.global_steps >= context.ranks * len(loader):
-                    break
+        for epoch in range(epochs):
+            sampler.set_epoch(epoch)
+            with lu.layup(model, optimizer) as context:
+                for index, (x, y) in context.enumerate(loader, on_step=scheduler.step):
+                    optimizer.zero_grad()
+                    F.cross_entropy(model(x), y).backward()
+                    optimizer.step()
 
-    With ``update="step"``, the context stays out of the backward pass. A parameter keeps its memory, and changes only
-    in its own optimizer's ``step()``, and on entry and exit, because gossip works on two copies of the weights. The
-    loop accumulates, clips, scales and schedules as in plain PyTorch, so the options for those raise an error. With
-    several optimizers, a new step begins when one is stepped for the second time.
+    The ranks are those of the initialized process group, or else those of torchrun or `minilayup.launch`. A process
+    without either is the only rank.
+
+    With ``update="step"``, as in the example, the context stays out of the backward pass. A parameter keeps its memory,
+    and changes only in its own optimizer's ``step()``, and on entry and exit, because gossip works on two copies of the
+    weights. The loop accumulates, clips, scales and schedules as in plain PyTorch, so the options for those raise an
+    error. With several optimizers, a new step begins when one is stepped for the second time.
 
     The other modes update the layers inside ``backward()`` and merge on arrival, as the paper does. The loop may then
     need the changes in `layerwise`, and a merge can break a mixture of experts with activation checkpointing.
 
     All ranks start from the same weights. No rank waits for another's training until the context exits, when every
-    rank receives the averaged model. A loop that gives every rank the same number of batches therefore still waits for
-    a straggler. With ``update="step"``, a rank also waits briefly for the reply of its peer's network thread.
+    rank receives the averaged model. Without `enumerate`, a loop therefore still waits there for a straggler's batches.
+    With ``update="step"``, a rank also waits briefly for the reply of its peer's network thread.
 
     To validate or save the averaged model during training, use one context per epoch. Ranks wait 30 minutes for each
     other to enter it. Use no collective inside the context, because the ranks make different numbers of steps.
@@ -335,8 +336,8 @@ class layup(layerwise):
             for name, parameter in self._model.named_parameters():
                 if self.ranks > 1 and parameter.requires_grad and parameter.isinf().any():
                     raise ArgumentError(
-                        f"Parameter '{name}' has infinite values, which a merge with update='{self._update}' would turn "
-                        "into NaN. Use update='step', or a mask of -1e9."
+                        f"Parameter '{name}' has infinite values, which a merge with update='{self._update}' would "
+                        "turn into NaN. Use update='step', or a mask of -1e9."
                     )
             self._last_gradient = torch.zeros(())  # The sum of one of the latest step's gradients.
             super()._start(until)

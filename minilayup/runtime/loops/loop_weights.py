@@ -29,6 +29,7 @@ class LoopWeights:
         self.bindings = list(map(Binding, bucket.names, bucket.parameters, bucket.tensors))
         self._bucket = bucket
         self._baselines = baselines
+        self._mask: Tensor | None = None
         self._set_mask(_overflows(bucket.flat))
         bucket.flat.copy_(self._fill(bucket.flat, 0))
         self.trained_norm = compute_norm([bucket.flat])

@@ -136,7 +136,8 @@ class SharedEpoch:
                 if loader.persistent_workers:  # They keep their first sampler.
                     clone = _PERSISTENT.setdefault(loader, clone)
                 getattr(clone, name).assign(shards, claims, self._length)
-                return iter(clone)
+                batches: Iterator[Any] = iter(clone)
+                return batches
         return islice(chain.from_iterable(repeat(loader, ranks)), self._indices.start, None)
 
 

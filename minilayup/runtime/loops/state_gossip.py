@@ -134,7 +134,7 @@ class StateGossip:
 
 def _can_be_copy(value: Any, parameter: Tensor) -> bool:
     """Return whether a value of a parameter's state is a separate, ordinary tensor that could hold its weights."""
-    if type(value) not in (Tensor, nn.Parameter) or value.layout != torch.strided:
+    if not isinstance(value, Tensor) or type(value) not in (Tensor, nn.Parameter) or value.layout != torch.strided:
         return False
     return value.is_floating_point() and value.shape == parameter.shape and value.data_ptr() != parameter.data_ptr()
 
