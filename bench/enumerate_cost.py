@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 import minilayup as lu
 from minilayup.data import load_fashion_mnist
 
-ROUNDS = 24
+ROUNDS = 40
 
 
 def make_mlp():

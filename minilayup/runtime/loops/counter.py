@@ -1,22 +1,41 @@
 """Counters from which the ranks claim consecutive numbers, and which survive the loss of any rank.
 
 The leader's mesh thread answers the claims, however slowly the leader trains. Every claim also tells all other ranks
-the number that its sender has begun to work on. If the leader is lost, its successor therefore continues from there,
-and repeats only numbers that no rank has announced yet.
+how far its sender has seen the counter advance. If the leader is lost, its successor therefore continues from there, and
+repeats only numbers that no rank has announced yet.
 """
 
 from __future__ import annotations
 
 import itertools
 import struct
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 
 from ..multinode.mesh import Mesh
 from ..multinode.sockets import Frame, FrameType
 
-CLAIM = struct.Struct("<qq")  # The sender's latest number, and the rank that must answer.
+CLAIM = struct.Struct("<qq")  # The sender's `Counter.next`, and the rank that must answer.
 GRANT = struct.Struct("<q")
+AHEAD = 2  # Numbers that a rank holds at the end of a step. The second has the next step's time to arrive.
+
+
+@dataclass
+class Counter:
+    """What one rank knows about a counter.
+
+    Attributes:
+        next: The lowest number that no rank is known to have.
+        granted: This rank's numbers that it has yet to use.
+        asked: The rank that must answer each of this rank's open claims.
+        has_time: Whether the end is so far away that the other ranks will not have to wait for numbers claimed ahead.
+    """
+
+    next: int = 0
+    granted: deque[int] = field(default_factory=deque)
+    asked: list[int] = field(default_factory=list)
+    has_time: bool = False
 
 
 class SharedCounters:
@@ -24,51 +43,63 @@ class SharedCounters:
 
     def __init__(self, mesh: Mesh) -> None:
         self._mesh = mesh
-        self._keys = itertools.count()
-        self._next: defaultdict[int, int] = defaultdict(int)  # For each counter, as far as this rank knows.
-        self._granted: dict[int, int] = {}  # For each counter, this rank's number that it has not used yet.
+        self._counters: defaultdict[int, Counter] = defaultdict(Counter)
+        self._keys = itertools.count(1)
+        self._key = 0  # Of the latest counter.
         mesh.on[FrameType.CLAIM] = self._on_claim
         mesh.on[FrameType.GRANT] = self._on_grant
 
     def claim(self, total: int) -> Iterator[int]:
         """Return this rank's share of ``range(total)``. The n-th calls of all ranks use the same counter."""
-        return self._claim(next(self._keys), total)
+        self._key = next(self._keys)
+        return self._claim(self._key, total)
+
+    def claim_ahead(self) -> None:
+        """Claim the next numbers without waiting. That costs least together with the other messages of a step."""
+        with self._mesh.changed:
+            if self._counters[self._key].has_time:
+                self._ask(self._key, AHEAD)
 
     def _claim(self, key: int, total: int) -> Iterator[int]:
         number = -1
-        asked = None
         while number < total - 1:
-            while key not in self._granted:
-                if asked is None or asked in self._mesh.lost:
-                    asked = self._ask(key, number)
-                self._mesh.wait(lambda asked=asked: key in self._granted or asked in self._mesh.lost)  # type: ignore[misc]
-            previous = number
-            number = self._granted.pop(key)
-            # A claim in advance hides the latency. Near the end, the others would have to wait for that number.
-            asked = self._ask(key, number) if number + 2 * (number - previous) < total else None
+            with self._mesh.changed:
+                counter = self._counters[key]
+                self._mesh.wait(lambda: self._ask(key, 1))
+                previous, number = number, counter.granted.popleft()
+                counter.has_time = number + (1 + AHEAD) * (number - previous) < total
             if number < total:
                 yield number
 
-    def _ask(self, key: int, latest: int) -> int:
-        """Claim a number without waiting for it, and return the rank that will answer."""
-        leader = self._mesh.leader
-        frame = Frame(FrameType.CLAIM, key, data=CLAIM.pack(latest, leader))
-        self._mesh.send_all(frame)
-        self._on_claim(self._mesh.rank, frame)
-        return leader
+    def _ask(self, key: int, count: int) -> bool:
+        """Claim until this rank has or expects ``count`` numbers, and return whether it has one. Hold the lock."""
+        counter = self._counters[key]
+        counter.asked = [rank for rank in counter.asked if rank not in self._mesh.lost]
+        while len(counter.asked) + len(counter.granted) < count:
+            leader = self._mesh.leader
+            counter.asked.append(leader)
+            frame = Frame(FrameType.CLAIM, key, data=CLAIM.pack(counter.next, leader))
+            self._mesh.send_all(frame)
+            self._on_claim(self._mesh.rank, frame)
+        return bool(counter.granted)
 
     def _on_claim(self, sender: int, frame: Frame) -> None:
-        key = frame.number
-        latest, leader = CLAIM.unpack(frame.data)
+        lowest, leader = CLAIM.unpack(frame.data)
         with self._mesh.changed:
-            number = self._next[key] = max(self._next[key], latest + 1)
-            if leader != self._mesh.rank:  # The sender decides, because it may be the first to notice a loss.
-                return
-            self._next[key] += 1
-        if sender == leader:
-            self._granted[key] = number
-        else:
-            self._mesh.send(sender, Frame(FrameType.GRANT, key, data=GRANT.pack(number)))
+            counter = self._counters[frame.number]
+            counter.next = max(counter.next, lowest)
+            if leader == self._mesh.rank:  # The sender decides, because it may be the first to notice a loss.
+                grant = Frame(FrameType.GRANT, frame.number, data=GRANT.pack(counter.next))
+                counter.next += 1
+                if sender == leader:
+                    self._on_grant(leader, grant)
+                else:
+                    self._mesh.send(sender, grant)
 
     def _on_grant(self, sender: int, frame: Frame) -> None:
-        [self._granted[frame.number]] = GRANT.unpack(frame.data)
+        [number] = GRANT.unpack(frame.data)
+        with self._mesh.changed:
+            counter = self._counters[frame.number]
+            counter.next = max(counter.next, number + 1)
+            counter.asked.remove(sender)
+            counter.granted.append(number)

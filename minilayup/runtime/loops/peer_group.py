@@ -92,7 +92,8 @@ class PeerGroup:
         self.counters = SharedCounters(self.mesh)
 
     def announce_steps(self, steps: int) -> None:
-        """Send this rank's step count to all other ranks, without blocking."""
+        """Send this rank's step count to all other ranks, and any claims that are due, without blocking."""
+        self.counters.claim_ahead()
         self.mesh.send_all(Frame(FrameType.PROGRESS, steps))
 
     def _on_progress(self, peer: int, frame: Frame) -> None:

@@ -128,8 +128,8 @@ class StepMode:
         until.callback(self._until.close)
         for optimizer in self._given:
             self._add_hooks(optimizer)
-        # The loop may compile optimizer.step().
-        until.enter_context(register_optimizer_step_pre_hook(torch.compiler.disable(self._before_any_step)))
+        if self._buckets:  # The loop may compile optimizer.step().
+            until.enter_context(register_optimizer_step_pre_hook(torch.compiler.disable(self._before_any_step)))
         observe_ddp(torch.compiler.disable(self._check_wrapper), until)
         self._check_parameters()
 

@@ -79,7 +79,7 @@ def make_contexts(monkeypatch, models, make_options):
     contexts = []
     for rank, model in enumerate(models):
         set_rank(monkeypatch, rank, len(models), port)
-        contexts.append(lu.layup(model, **make_options(rank)))
+        contexts.append(lu.layup(model, **{"seed": 0} | make_options(rank)))
     return contexts
 
 
