@@ -52,4 +52,6 @@ if __name__ == "__main__":
     for name, make_model, batch_size in (("CNN", lu.models.cnn, 128), ("MLP", make_mlp, 32)):
         ratios, seconds = lu.launch(measure, 2, make_model, batch_size)[0]
         low, middle, high = quantiles(ratios)
-        print(f"{name}, {1000 * seconds:.1f} ms per step: {middle:.3f} (quartiles {low:.3f} and {high:.3f})", flush=True)
+        print(
+            f"{name}, {1000 * seconds:.1f} ms per step: {middle:.3f} (quartiles {low:.3f} and {high:.3f})", flush=True
+        )

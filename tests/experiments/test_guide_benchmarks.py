@@ -183,7 +183,7 @@ def test_converged_run_resumes_from_its_checkpoint_and_is_stored_once(tmp_path, 
     stored = study.read()
     [run] = stored["own_loop"].values()
     assert run["steps_of_ddp"] == 8
-    assert sum(run["steps"]) >= 3 * 7  # No rank repeats the last step of an epoch.
+    assert sum(run["steps"]) == 3 * 8
 
     study.RESULTS.unlink()
     from_ddp_cifar10.run_own_loop(data, data)

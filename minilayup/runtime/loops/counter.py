@@ -1,8 +1,8 @@
 """Counters from which the ranks claim consecutive numbers, and which survive the loss of any rank.
 
 The leader's mesh thread answers the claims, however slowly the leader trains. Every claim also tells all other ranks
-how far its sender has seen the counter advance. If the leader is lost, its successor therefore continues from there, and
-repeats only numbers that no rank has announced yet.
+how far its sender has seen the counter advance. If the leader is lost, its successor therefore continues from there,
+and repeats only numbers that no rank has announced yet.
 """
 
 from __future__ import annotations

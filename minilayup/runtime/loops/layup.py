@@ -275,7 +275,6 @@ class layup(layerwise):
     ) -> None:
         try:
             if error is None:
-                self._finish_epoch()
                 self._finish()
             else:
                 self._group.mesh.close_with_error(error)
@@ -296,11 +295,13 @@ class layup(layerwise):
 
     def _finish(self) -> None:
         """Wait for the last merges, and write the final weights into the model."""
+        if self._update != "step":
+            self._bindings.rebind()
         self._state.flush()
+        self._group.transport.finish()
+        self._finish_epoch()
         if self._update == "step":
             return self._step_mode.finish(self._average)
-        self._bindings.rebind()
-        self._group.transport.finish()
         self._state.adopt()
         if self._average:
             self._group.average(self._replica.layers)

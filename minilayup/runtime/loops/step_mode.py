@@ -253,13 +253,12 @@ class StepMode:
                     self._buckets[bucket].adopt()
 
     def finish(self, average: bool) -> None:
-        """Apply the remaining merges, and average the ranks' models if requested. This is a collective.
+        """Apply the merges of a finished transport, and average the ranks' models if requested. This is a collective.
 
         Raises:
             Diverged: As in `PeerGroup.check_divergence`.
         """
         transport = self._transport
-        transport.finish()
         mesh = self._group.mesh
         norms = self._inspect(self._buckets, is_update=False)
         # Not announced earlier, because a rank that reloads and stops relies on the other ranks meeting its NaN too.

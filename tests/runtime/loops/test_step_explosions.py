@@ -40,6 +40,11 @@ def has_exploded(model):
     return not flatten(model).abs().max() < 1e3
 
 
+def expect_divergence(value, is_unseen=True):
+    """Expect `lu.Diverged` if a value that is not finite reaches a rank whose loop cannot have seen it."""
+    return pytest.raises(lu.Diverged) if is_unseen and not math.isfinite(value) else nullcontext()
+
+
 # Loops that do not reload
 
 
@@ -76,7 +81,10 @@ def test_weights_that_shrink_until_their_norm_no_longer_overflows_are_no_reload(
     models = make_zeros(dtype=dtype)
     for model in models:
         load_value(model, value)
-    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE) as contexts:
+    with (
+        expect_divergence(math.nan, dtype == torch.float16),
+        enter_ranks(monkeypatch, models, optimizer=UNIT_RATE) as contexts,
+    ):
         for amount in (-value / 2, math.nan):
             raise_weights(models[0], contexts[0], amount)
         raise_weights(models[1], contexts[1], 0)
@@ -176,7 +184,7 @@ def test_rank_that_adopts_an_explosion_in_its_last_step_is_left_out_of_the_avera
     models = make_zeros()
     for model in models:
         model.register_buffer("mean", torch.zeros(1))
-    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE) as contexts:
+    with expect_divergence(value, not reloads), enter_ranks(monkeypatch, models, optimizer=UNIT_RATE) as contexts:
         raise_weights(models[0], contexts[0], value)
         raise_weights(models[1], contexts[1], 0)
         models[1].mean.fill_(value)
@@ -192,10 +200,10 @@ def test_rank_that_adopts_an_explosion_in_its_last_step_is_left_out_of_the_avera
 def test_rank_that_has_trained_with_an_explosion_passes_it_on_exit(value, monkeypatch):
     """Its optimizer's state is lost too, which a script that checks the averaged weights would otherwise save."""
     models = make_zeros()
-    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE) as contexts:
+    with expect_divergence(value), enter_ranks(monkeypatch, models, optimizer=UNIT_RATE) as contexts:
         raise_weights(models[0], contexts[0], value)
         for _ in range(2):
-            raise_weights(models[1], contexts[1], 0)
+            raise_weights(models[1], contexts[1], 1)
         load_value(models[0], 6)
     assert all(map(has_exploded, models))
 
@@ -220,7 +228,7 @@ def test_reload_is_noticed_even_if_the_norm_of_the_checkpoint_overflows(dtype, c
 @pytest.mark.parametrize("is_late", [False, True], ids=["in the last step", "after the last step"])
 def test_nan_is_kept_on_exit_if_all_ranks_have_one_after_a_reload(is_late, monkeypatch):
     models = make_zeros()
-    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE) as contexts:
+    with expect_divergence(math.nan, is_late), enter_ranks(monkeypatch, models, optimizer=UNIT_RATE) as contexts:
         raise_weights(models[0], contexts[0], math.nan)
         load_value(models[0], 0)
         for model, context in zip(models, contexts):
@@ -235,7 +243,10 @@ def test_nan_is_kept_on_exit_if_all_ranks_have_one_after_a_reload(is_late, monke
 def test_reload_of_one_bucket_keeps_exploded_merges_out_of_an_earlier_one(monkeypatch):
     monkeypatch.setattr(step_mode, "BUCKET_BYTES", 0)
     models = make_zeros()
-    with enter_ranks(monkeypatch, models, optimizer=UNIT_RATE, layers="parameter") as contexts:
+    with (
+        expect_divergence(math.nan),
+        enter_ranks(monkeypatch, models, optimizer=UNIT_RATE, layers="parameter") as contexts,
+    ):
         take_step(models[0], contexts[0], (), lambda model: math.nan * model.bias.sum())
         raise_weights(models[1], contexts[1], math.nan)
         load_value(models[0], 4)
@@ -266,8 +277,7 @@ def run_script(reaction, wrapper):
     torch.manual_seed(dist.get_rank())
     for epoch in range(3):
         total = 0.0
-        options = {"update": "step", "probability": 1.0, "seed": epoch}
-        with nullcontext() if wrapper == "DDP" else lu.layup(model, optimizer, **options):
+        with nullcontext() if wrapper == "DDP" else lu.layup(model, optimizer):
             for index, x in enumerate(torch.randn(20, 32, 4)):
                 dist.barrier()  # Otherwise one rank might finish before another has met the NaN.
                 if (dist.get_rank(), epoch, index) == (1, 1, 2):

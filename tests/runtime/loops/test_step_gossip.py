@@ -1,7 +1,6 @@
 """With ``update="step"`` and several ranks, parameters change only in their ``step()``, and no merge is lost."""
 
 import copy
-import warnings
 from contextlib import contextmanager
 from functools import partial
 from types import SimpleNamespace
@@ -372,30 +371,31 @@ def test_ranks_whose_optimizers_have_different_parameters_agree_on_the_buckets(m
     assert get_values(models[0]) == get_values(models[1]) == [2, 4, 0]
 
 
-def train_sharded(is_wrapped):
-    """Return the weights of a `ZeroRedundancyOptimizer` after its last step and after the exit, and its warnings."""
+def train_sharded(kind):
+    """Return the error of a loop with a `ZeroRedundancyOptimizer`, or None, and whether its weights have changed."""
     from torch.distributed.optim import ZeroRedundancyOptimizer
 
     torch.distributed.init_process_group("gloo")
-    model = make_mlp()
+    model, initial = make_twins()
     optimizer = ZeroRedundancyOptimizer(model.parameters(), optim.SGD, lr=0.1)
     wrapper = optim.Optimizer(optimizer.param_groups, {})  # As Accelerate wraps it.
     wrapper.optimizer = optimizer
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        with lu.layup(model, wrapper if is_wrapped else optimizer, update="step", probability=1.0):
+    passed = {"passed": optimizer, "wrapped": wrapper, "not passed": optim.SGD([model[0].bias])}
+    message = None
+    try:
+        with lu.layup(model, passed[kind]):
             train(model, make_batches(), optimizer=optimizer)
-            last = flatten(model)
-    return last, flatten(model), [str(item.message) for item in caught if "ZeroRedundancy" in str(item.message)]
+    except lu.ArgumentError as error:
+        message = str(error)
+    return message, not flatten(model).equal(flatten(initial))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("ranks", "is_wrapped"), [(2, False), (2, True), (1, False)])
-def test_sharded_optimizer_gets_a_warning_with_several_ranks_and_keeps_its_weights_on_exit(ranks, is_wrapped):
-    for last, final, messages in lu.launch(train_sharded, ranks, is_wrapped):
-        assert torch.equal(last, final)
-        assert len(messages) == (ranks > 1)
-        assert all("unsharded optimizer instead: SGD(" in message for message in messages)
+@pytest.mark.parametrize(("ranks", "kind"), [(2, "passed"), (3, "wrapped"), (2, "not passed"), (1, "passed")])
+def test_sharded_optimizer_is_rejected_before_its_first_step_with_several_ranks(ranks, kind):
+    for message, has_trained in lu.launch(train_sharded, ranks, kind):
+        assert has_trained == (ranks == 1)
+        assert message is None if ranks == 1 else "unsharded optimizer instead: SGD(" in message
 
 
 class ScheduleFree(optim.Optimizer):
@@ -418,7 +418,7 @@ class ScheduleFree(optim.Optimizer):
 
 
 @pytest.mark.parametrize("is_inside", [True, False])
-def test_schedule_free_ranks_evaluate_the_same_model_only_after_eval_inside_the_context(monkeypatch, is_inside):
+def test_schedule_free_ranks_evaluate_the_same_model(monkeypatch, is_inside):
     models = make_zeros()
     with enter_ranks(monkeypatch, models, optimizer=lambda model: ScheduleFree(model.parameters(), {})) as contexts:
         optimizers = [context.optimizers[0] for context in contexts]
@@ -428,7 +428,7 @@ def test_schedule_free_ranks_evaluate_the_same_model_only_after_eval_inside_the_
             optimizer.eval()
     for optimizer in [] if is_inside else optimizers:
         optimizer.eval()
-    assert len(set(get_values(models))) == (1 if is_inside else 2)
+    assert get_values(models) == [4, 4]
 
 
 def test_parameter_that_joins_an_optimizer_later_is_exchanged(monkeypatch):

@@ -162,7 +162,9 @@ def test_unchanged_loop_equals_plain_pytorch(body):
 
 @pytest.mark.parametrize("body", [Loop.divide, Loop.drop_head, Loop.skip_nan], ids=lambda body: body.__name__)
 def test_same_loop_differs_if_backward_makes_the_update(body):
-    assert not torch.equal(run_loop(body, lu.layup)[-1].bias, run_loop(body, do_nothing)[-1].bias)
+    assert not torch.equal(
+        run_loop(body, partial(lu.layup, update="layer"))[-1].bias, run_loop(body, do_nothing)[-1].bias
+    )
 
 
 def test_one_rank_trains_a_model_in_its_shared_memory():

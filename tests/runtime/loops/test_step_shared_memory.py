@@ -95,6 +95,21 @@ def test_copies_keep_their_values_and_ties_and_other_attributes_stay_shared(monk
             torch.testing.assert_close(replica.state_dict(), kept, rtol=0, atol=0)
 
 
+def test_rank_copies_only_the_bytes_that_its_model_covers(monkeypatch):
+    data = torch.randn(1000, 4).share_memory_()
+    views = {"first": data[100:116], "overlapping": data[110:120], "strided": data[200::100], "last": data[-2:, 1:]}
+    models = [nn.ParameterDict({name: nn.Parameter(view) for name, view in views.items()}) for _ in range(2)]
+    for model in models:
+        model.samples = data[:50]
+    with enter_ranks(monkeypatch, models, optimizer=lambda model: UNIT_RATE(model.parameters())):
+        for model in models:
+            sizes = {name: model[name].untyped_storage().nbytes() // 4 for name in views}
+            assert sizes == {"first": 80, "overlapping": 80, "strided": 32, "last": 6}
+            assert all(model[name].equal(view) and not model[name].is_shared() for name, view in views.items())
+            assert model["first"][10:].is_set_to(model["overlapping"][:6])
+            assert model.samples.is_shared()
+
+
 # Real ranks
 
 
