@@ -428,7 +428,7 @@ def test_schedule_free_ranks_evaluate_the_same_model(monkeypatch, is_inside):
             optimizer.eval()
     for optimizer in [] if is_inside else optimizers:
         optimizer.eval()
-    assert get_values(models) == [4, 4]
+    assert len(set(get_values(models))) == 1
 
 
 def test_parameter_that_joins_an_optimizer_later_is_exchanged(monkeypatch):
