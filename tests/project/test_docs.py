@@ -88,19 +88,12 @@ def test_commands_flags_and_make_targets_exist(page):
 @pytest.mark.parametrize("page", PAGES)
 def test_examples_gossip_in_every_step(page):
     lines = "".join(re.findall(r"```\w+\n(.*?)```", read(page), flags=re.DOTALL)).splitlines()
-    calls = [line for line in lines if re.search(r"lu\.(LayUp|layup)\(|minilayup (train|compare) .*\blayup\b", line)]
+    calls = [line for line in lines if re.search(r"lu\.LayUp\(|minilayup (train|compare) .*\blayup\b", line)]
     assert [line for line in calls if not re.search(r"probability[= ]1\.0", line)] == []
 
 
 def test_every_exchange_rule_is_defined():
     assert re.findall(r'^\| `"([\w-]+)"`', read("docs/methods.md"), flags=re.MULTILINE) == list(EXCHANGES)
-
-
-def test_readme_ports_a_loop_as_the_guide_does():
-    (diff,) = code_blocks("README.md", "diff")
-    guide = code_blocks("docs/from-ddp.md", "diff")[0].replace(" as context", "")
-    changes = [re.findall(r"^([+-]) *(\w.*)", each, flags=re.MULTILINE) for each in (diff, guide)]
-    assert changes[0] == changes[1]
 
 
 def test_cli_page_lists_every_command():

@@ -5,7 +5,6 @@ import doctest
 import re
 import textwrap
 from importlib import import_module
-from itertools import chain, repeat
 
 import pytest
 import torch
@@ -41,15 +40,17 @@ def make_namespace():
     labels = inputs[:, :10].argmax(1)
     dataset = TensorDataset(inputs, labels)
     model = lu.models.mlp(8, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     return {
         **{"lu": lu, "core": lu.core, "torch": torch, "F": torch.nn.functional, "mlp": lu.models.mlp},
-        **{"chain": chain, "repeat": repeat, "DataLoader": DataLoader, "DistributedSampler": DistributedSampler},
+        **{"epochs": 1, "sampler": DistributedSampler(dataset, 1, 0), "DataLoader": DataLoader},
         **dict.fromkeys(("inputs", "train_x", "test_x"), inputs),
         **dict.fromkeys(("labels", "train_y", "test_y"), labels),
         "dataset": dataset,
         "loader": DataLoader(dataset, batch_size=64),
         "model": model,
-        "optimizer": torch.optim.SGD(model.parameters(), lr=0.1),
+        "optimizer": optimizer,
+        "scheduler": torch.optim.lr_scheduler.LinearLR(optimizer),
         "task": lu.Task(model, dataset, dataset, lu.tasks.classification_loss),
     }
 

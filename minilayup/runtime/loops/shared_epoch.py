@@ -12,7 +12,7 @@ from __future__ import annotations
 import copy
 import threading
 from collections.abc import Callable, Iterator, Sized
-from itertools import chain, islice, repeat, tee
+from itertools import islice, repeat, tee
 from operator import eq
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
@@ -58,7 +58,8 @@ class SharedEpoch:
         except TypeError:
             raise ArgumentError(
                 f"context.enumerate needs the number of batches, but this {type(self._loader).__name__} has no length. "
-                "Pass range(steps) instead, and call next() on your own iterator in the loop."
+                "If it wraps a DataLoader, pass that DataLoader, and wrap the result of context.enumerate instead. "
+                "For an endless stream of batches, pass range(steps), and call next() on the stream in the loop."
             ) from None
         if on_step is not None and not callable(on_step):
             raise ArgumentError(f"on_step={on_step!r} is not a function. Pass one, such as on_step=scheduler.step.")
@@ -80,6 +81,9 @@ class SharedEpoch:
         self._latest = (start, 0)  # The end of the latest batch's step, and the count of steps before that batch.
 
     def __iter__(self) -> Iterator[tuple[int, Any]]:
+        return SizedIterator(self._enumerate(), len(self._indices))
+
+    def _enumerate(self) -> Iterator[tuple[int, Any]]:
         lock = threading.Lock()  # A subclass of DataLoader may load in a thread.
         claims, loaded = (_iterate_with_lock(each, lock) for each in tee(self._claim()))
         batches = self._load(loaded)
@@ -138,7 +142,21 @@ class SharedEpoch:
                 getattr(clone, name).assign(shards, claims, self._length)
                 batches: Iterator[Any] = iter(clone)
                 return batches
-        return islice(chain.from_iterable(repeat(loader, ranks)), self._indices.start, None)
+        return islice(loader if ranks == 1 else _cycle(loader), self._indices.start, None)
+
+
+class SizedIterator(Iterator[Any]):
+    """An iterator with the length that it has with DDP, which loggers ask for. A rank may get more or fewer items."""
+
+    def __init__(self, items: Iterator[Any], length: int) -> None:
+        self._items = items
+        self._length = length
+
+    def __next__(self) -> Any:
+        return next(self._items)
+
+    def __len__(self) -> int:
+        return self._length
 
 
 class ClaimedSampler:
@@ -155,6 +173,20 @@ class ClaimedSampler:
 
     def __len__(self) -> int:
         return self._length
+
+
+def _cycle(loader: Any) -> Iterator[Any]:
+    """Iterate a loader again and again. ``itertools.cycle`` would store its batches."""
+    while True:
+        is_empty = True
+        for batch in loader:
+            is_empty = False
+            yield batch
+        if is_empty:
+            raise ArgumentError(
+                f"A fast rank needs more batches than its {type(loader).__name__} has, but iterating that again gave "
+                "none. Pass context.enumerate the DataLoader itself, or another iterable that can restart."
+            )
 
 
 def _copy_for_rank(sampler: Any, rank: int, ranks: int) -> Any:

@@ -14,6 +14,7 @@ from enumerate_epoch import enumerate_epoch
 from ranks import outcome
 from shared_epochs import make_parts, straggle, take_step
 from torch import nn
+from torch.multiprocessing import ProcessRaisedException
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, TensorDataset
 from tqdm import tqdm
 
@@ -234,6 +235,27 @@ def test_model_that_would_hang_is_rejected():
     assert lu.launch(find_collective_errors, 2) == 2 * [["DistributedDataParallel", "SyncBatchNorm"]]
 
 
+class OnePass:
+    def __init__(self):
+        self.items = iter(range(BATCHES))
+
+    def __iter__(self):
+        return self.items
+
+    def __len__(self):
+        return BATCHES
+
+
+@pytest.mark.slow
+def test_iterable_that_cannot_restart_does_not_lose_steps_silently():
+    with pytest.raises(ProcessRaisedException, match="iterating that again gave none"):
+        lu.launch(run_one_pass, 2)
+
+
+def run_one_pass():
+    run_epoch(OnePass(), straggler=1)
+
+
 # One process
 
 
@@ -292,5 +314,6 @@ def test_bad_arguments_are_rejected_by_the_call(loader, options, message):
 def test_context_must_be_open():
     with lu.layup(*make_parts()) as context:
         assert list(context.enumerate([])) == list(context.enumerate(range(4), start=4)) == []
+        assert len(context.enumerate(range(9), start=2)) == 7
     with pytest.raises(lu.ArgumentError, match="open context"):
         context.enumerate(range(4))
