@@ -100,7 +100,7 @@ def test_nothing_races_among_concurrent_ranks(exchange, wait_fraction, races, mo
 @pytest.mark.parametrize("scale", [1.0, 1e6], ids=["small weights", "large weights"])
 @pytest.mark.parametrize(("exchange", "transfers"), [("average", 4), ("push-sum", 2)])
 def test_check_for_a_reload_costs_one_host_wait_per_bucket(exchange, transfers, scale, monkeypatch):
-    """Count the host's waits in a step that sends and receives. Without the check, it has an event and transfers."""
+    """Count the host's waits in a step that sends and receives. Without the check, it has one and its transfers."""
 
     def count_waits():
         before = sum(gpu.found()["waits"].values())
@@ -117,7 +117,7 @@ def test_check_for_a_reload_costs_one_host_wait_per_bucket(exchange, transfers, 
     gpu.watch(True)
     try:
         with enter_ranks(TWO_GPUS, models, exchange=exchange) as (_, contexts):
-            counts = [count_waits() for _ in range(3)]
+            _, *counts = [count_waits() for _ in range(4)]  # The first step also looks for masks beforehand.
     finally:
         gpu.watch(False)
     assert counts == [1 + transfers * buckets + buckets] * 3
@@ -182,7 +182,7 @@ def test_merges_do_not_queue_behind_the_training_of_their_rank(synchronizes, mon
         is_blocked.set()
 
     if not synchronizes:
-        monkeypatch.setattr(step_mode, "record_completion", lambda device: lambda: None)
+        monkeypatch.setattr(step_mode.StepMode, "_inspect", lambda self, buckets, is_update: {})
     monkeypatch.setattr(step_mode, "WAIT_FRACTION", 0.0)
     is_blocked = threading.Event()
     marker = []

@@ -37,7 +37,7 @@ def make_parts():
 
 
 def main(victim, accumulation):
-    """Train one epoch, in which one rank is killed after its fifth step. Print the samples after each step."""
+    """Train one epoch, in which one rank is killed after 25 steps, while the others pause. Print the samples."""
     victim, accumulation = int(victim), int(accumulation)
     dist.init_process_group("gloo")  # Its store is lost with rank 0.
     loader = DataLoader(
@@ -51,9 +51,9 @@ def main(victim, accumulation):
             samples.append(batch.item())
             if (index + 1) % accumulation == 0 or index + 1 == len(loader):
                 take_step(model, optimizer)
-            if context.steps == 5 and context.rank == victim:
+            if context.steps == 25 and context.rank == victim:
                 print(json.dumps({"samples": samples}), flush=True)
                 signal.raise_signal(signal.SIGKILL)
-            if context.steps == 10:
+            if context.steps == 5 and context.rank != victim:
                 assert mesh.wait(lambda: victim in mesh.lost, TIMEOUT)
     print(json.dumps({"samples": samples, "calls": len(calls), "weight": model.weight.item()}))

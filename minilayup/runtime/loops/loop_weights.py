@@ -22,6 +22,7 @@ class LoopWeights:
 
     Attributes:
         bindings: Each parameter with its place in the bucket.
+        may_have_masks: False once the latest `inspect` has found only ordinary weights.
         trained_norm: The norm after the latest update, without merges that the update has not used.
     """
 
@@ -32,6 +33,7 @@ class LoopWeights:
         self._mask: Tensor | None = None
         self._set_mask(_overflows(bucket.flat))
         bucket.flat.copy_(self._fill(bucket.flat, 0))
+        self.may_have_masks = True
         self.trained_norm = compute_norm([bucket.flat])
 
     @property
@@ -71,7 +73,8 @@ class LoopWeights:
             is_update: Whether an optimizer has just applied the parameters' gradients.
         """
         trained_norm = norm
-        if norm <= torch.finfo(self._bucket.flat.dtype).max / 2:
+        self.may_have_masks = not norm <= torch.finfo(self._bucket.flat.dtype).max / 2
+        if not self.may_have_masks:
             self._mask = None
         else:
             weights = self._join(self.get_data())
@@ -79,7 +82,8 @@ class LoopWeights:
             grad = self._join(grads)
             # An infinite gradient also leaves -inf, here or on a peer. That must spread as any explosion does.
             is_set = (weights.real < 0) & grad.isfinite() & ~_overflows(self._baseline)
-            self._set_mask(_overflows(weights) & self._fill(is_set, True))
+            is_large = _overflows(weights)
+            self._set_mask(self._fill(is_large & is_set, is_large | weights.isnan()))
             weights = self.flatten()
             norm = compute_norm([weights])
             # A NaN without a gradient, as in an unused row of an embedding, has not reached the loss.

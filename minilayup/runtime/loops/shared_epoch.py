@@ -10,6 +10,7 @@ its own incomplete last step, because only the loop can show whether DDP would h
 from __future__ import annotations
 
 import copy
+import random
 import threading
 from collections.abc import Callable, Iterator, Sized
 from itertools import islice, repeat, tee
@@ -17,17 +18,21 @@ from operator import eq
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
+import numpy
+import torch
 from torch.utils.data import DataLoader, DistributedSampler
 from tqdm import tqdm
 
 from ...errors import ArgumentError, positive_int
+from ..engines.process_state import preserve_global_state
 
 if TYPE_CHECKING:
     from .peer_group import PeerGroup
 
 Claim = tuple[int, int]  # The index of a batch within a shard, and that shard's rank.
 
-_PERSISTENT: WeakKeyDictionary[DataLoader[Any], Any] = WeakKeyDictionary()  # Copies that keep their workers.
+# The attributes that each loader has while it starts a shared epoch.
+_REPLACEMENTS: WeakKeyDictionary[DataLoader[Any], dict[str, Any]] = WeakKeyDictionary()
 
 
 class SharedEpoch:
@@ -37,8 +42,6 @@ class SharedEpoch:
         group: The connections to the other ranks.
         count_steps: Returns the number of optimizer steps that this rank has made.
 
-    Attributes:
-        position: The index up to which ``on_step`` has been called.
     """
 
     def __init__(
@@ -64,7 +67,7 @@ class SharedEpoch:
         if on_step is not None and not callable(on_step):
             raise ArgumentError(f"on_step={on_step!r} is not a function. Pass one, such as on_step=scheduler.step.")
         self._accumulation = positive_int("accumulation", accumulation)
-        self.position = positive_int("start", start, at_least=0)
+        self._done = positive_int("start", start, at_least=0)
         if start > self._length or (start % accumulation and start != self._length):
             raise ArgumentError(
                 f"start={start} does not begin a step of {accumulation} batches in an epoch of {self._length}. "
@@ -75,6 +78,8 @@ class SharedEpoch:
         self._indices = range(start, stop)
         self._whole_steps = len(self._indices) // accumulation
         self._numbers = group.counters.claim((self._whole_steps - 1) * group.world_size)
+        self._is_shared = False
+        self._is_finished = False
         self._group = group
         self._count_steps = count_steps
         self._on_step = on_step
@@ -95,24 +100,30 @@ class SharedEpoch:
                 yield index, batch
         self.advance(self._indices.start + self._whole_steps * self._accumulation)
         self.advance(self.trained_position)
-        self.position = max(self.position, self._indices.stop)
-        if self._group.world_size == 1 and self.position == self._length:
-            next(batches, None)  # As in a plain loop, because a sampler may advance its generator after its last batch.
+        self._is_finished = True
+        # As in a plain loop, because a loader may advance its epoch or its generator after its last batch.
+        if self._is_shared or (self._group.world_size == 1 and self.position == self._length):
+            next(batches, None)
         if self._bar is not None:
             self._bar.close()
 
     @property
+    def position(self) -> int:
+        """The index up to which ``on_step`` has been called, or the end once the loop has had all its batches."""
+        return max(self._done, self._indices.stop if self._is_finished else 0)
+
+    @property
     def trained_position(self) -> int:
-        """The `position`, including the latest batch's step if the loop has stepped an optimizer since that batch."""
+        """The end of the steps that are done. The latest batch's is, if the loop has stepped an optimizer since."""
         end, steps = self._latest
-        return max(self.position, end if self._count_steps() > steps else 0)
+        return max(self._done, end if self._count_steps() > steps else 0)
 
     def advance(self, position: int) -> None:
         """Call ``on_step`` for each step of DDP that ends by a position."""
-        while self.position < min(position, self._indices.stop):
-            self.position = min(self.position + self._accumulation, self._indices.stop)
+        while self._done < min(position, self._indices.stop):
+            self._done = min(self._done + self._accumulation, self._indices.stop)
             if self._bar is not None:
-                self._bar.update(self.position - self._bar.n)
+                self._bar.update(self._done - self._bar.n)
             if self._on_step is not None:
                 self._on_step()
 
@@ -129,20 +140,32 @@ class SharedEpoch:
             yield from list_batches(self._whole_steps, shard)
 
     def _load(self, claims: Iterator[Claim]) -> Iterator[Any]:
-        """Return the claimed batches. Without a ``DistributedSampler``, return this rank's own items, repeatedly."""
+        """Yield the claimed batches. Without a ``DistributedSampler``, yield this rank's own items, repeatedly."""
         loader = self._loader
-        ranks = self._group.world_size
-        if isinstance(loader, DataLoader):
-            name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-            shards = [_copy_for_rank(getattr(loader, name), rank, ranks) for rank in range(ranks)]
-            if None not in shards:
-                clone = _replace(loader, _iterator=None, **{name: ClaimedSampler()})
-                if loader.persistent_workers:  # They keep their first sampler.
-                    clone = _PERSISTENT.setdefault(loader, clone)
-                getattr(clone, name).assign(shards, claims, self._length)
-                batches: Iterator[Any] = iter(clone)
-                return batches
-        return islice(loader if ranks == 1 else _cycle(loader), self._indices.start, None)
+        mesh = self._group.mesh
+        name = "sampler" if getattr(loader, "batch_sampler", None) is None else "batch_sampler"
+        sampler = vars(loader).get(name) if isinstance(loader, DataLoader) else None
+        self._is_shared = all(_copy_for_rank(sampler, rank, mesh.ranks) is not None for rank in range(mesh.ranks))
+        if not self._is_shared:
+            yield from islice(loader if mesh.ranks == 1 else _cycle(loader), self._indices.start, None)
+            return
+
+        # Persistent workers keep the sampler that they have started with.
+        attributes = _REPLACEMENTS.setdefault(loader, {name: ClaimedSampler(sampler), "_iterator": None})
+        attributes[name].batches = _select_batches(sampler, claims, mesh.ranks, seed=int(mesh.token[:3].hex(), 16))
+        originals = {key: getattr(loader, key) for key in attributes}
+        try:
+            vars(loader).update(attributes)  # A DataLoader does not allow assigning them.
+            try:
+                batches = iter(loader)
+                first = list(islice(batches, 1))  # The __iter__ of a subclass may only begin here.
+            finally:
+                attributes["_iterator"] = loader._iterator
+                vars(loader).update(originals)
+            yield from first
+            yield from batches
+        finally:
+            attributes[name].batches = iter(())
 
 
 class SizedIterator(Iterator[Any]):
@@ -159,20 +182,34 @@ class SizedIterator(Iterator[Any]):
         return self._length
 
 
-class ClaimedSampler:
-    """A batch sampler that yields the claimed batches of all ranks' batch samplers."""
+class ClaimedSampler(Iterator[Any]):
+    """A replacement for a loader's batch sampler, which has its attributes but yields ``batches``."""
 
-    def assign(self, shards: list[Any], claims: Iterator[Claim], length: int) -> None:
-        """Set each rank's batch sampler, the claims for the next pass, and the number of batches in a shard."""
-        self._length = length
-        iterators = list(map(enumerate, shards))
-        self._batches = (next(batch for at, batch in iterators[shard] if at == index) for index, shard in claims)
+    def __init__(self, original: Any) -> None:
+        self.batches: Iterator[Any] = iter(())
+        self._original = original
 
-    def __iter__(self) -> Iterator[Any]:
-        return self._batches
+    def __next__(self) -> Any:
+        return next(self.batches)
 
     def __len__(self) -> int:
-        return self._length
+        return len(self._original)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._original, name)
+
+
+def _select_batches(sampler: Any, claims: Iterator[Claim], ranks: int, seed: int) -> Iterator[Any]:
+    """Yield the sample indices of each claimed batch, given this rank's batch sampler and a seed common to all."""
+    shards = [_copy_for_rank(sampler, rank, ranks) for rank in range(ranks)]
+    if ranks > 1:  # A sampler may shuffle with a global generator, but all ranks need the same order.
+        with preserve_global_state():
+            for set_seed in (torch.default_generator.manual_seed, random.seed, numpy.random.seed):
+                set_seed(seed)
+            shards = [list(islice(shard, len(shard))) for shard in shards]
+    iterators = list(map(enumerate, shards))
+    for index, rank in claims:
+        yield from islice((batch for at, batch in iterators[rank] if at == index), 1)
 
 
 def _cycle(loader: Any) -> Iterator[Any]:
@@ -207,9 +244,9 @@ def _copy_for_rank(sampler: Any, rank: int, ranks: int) -> Any:
     return None if inner is None else _replace(sampler, sampler=inner)
 
 
-def _replace(original: Any, **attributes: Any) -> Any:
-    """Return a shallow copy with other attributes, which a ``DataLoader`` does not allow to be assigned."""
-    clone = copy.copy(original)
+def _replace(sampler: Any, /, **attributes: Any) -> Any:
+    """Return a shallow copy with other attributes."""
+    clone = copy.copy(sampler)
     vars(clone).update(attributes)
     return clone
 

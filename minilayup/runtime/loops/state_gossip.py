@@ -11,7 +11,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Container
 from typing import TYPE_CHECKING, Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
@@ -20,6 +20,7 @@ from torch.optim import Optimizer
 from ..multinode.serialization import name_weights
 from ..multinode.sockets import Frame, FrameType
 from ..packing import pack, unpack
+from .step_transport import has_exploded
 from .torch_optimizers import get_inner_optimizers
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ class StateGossip:
     def __init__(self, model: nn.Module, group: PeerGroup) -> None:
         self._group = group
         self._names = {tensor: name for name, tensor in name_weights(model).items()}
-        self._optimizers: WeakSet[Optimizer] = WeakSet()
+        self._optimizers: WeakKeyDictionary[Optimizer, None] = WeakKeyDictionary()  # A later one replaces another.
         self._lock = threading.Lock()
         self._copies: dict[Key, Tensor] = {}  # The state at its latest `publish`, plus all merges since.
         self._merges: dict[Key, Tensor] = {}  # Those that the state has yet to `adopt`.
@@ -50,7 +51,7 @@ class StateGossip:
             self.add(item)
         has_own_state = hasattr(optimizer, "state") and all(optimizer.state is not item.state for item in inner)
         if has_own_state and self._group.world_size > 1 and not type(optimizer).__module__.startswith("torch.optim."):
-            self._optimizers.add(optimizer)
+            self._optimizers[optimizer] = None
 
     def publish(self, peer: int | None) -> None:
         """Update the copy, and send it to a peer unless the previous one has yet to reply."""
@@ -112,8 +113,9 @@ class StateGossip:
         incoming = _decode(frame)
         with self._lock:
             scale = 0.5 if self._is_awaiting_reply() else 1.0  # The rule of `minilayup.core.gossip` for crossing.
-            for key in incoming.keys() & self._copies:
-                # A NaN spreads through the weights. Here it would outlast a reload, or replace a mask.
+            keys = incoming.keys() & self._copies
+            # An explosion or a NaN spreads through the weights. Here it would outlast a reload, or replace a mask.
+            for key in () if any(_is_far(incoming[key], self._copies[key]) for key in keys) else keys:
                 differences[key] = (incoming[key] - self._copies[key]).mul_(scale).nan_to_num_(0, 0, 0)
                 self._record(key, differences[key], 0.5)
         self._group.mesh.send(peer, Frame(FrameType.STATE_REPLY, data=_encode(differences)))
@@ -137,6 +139,12 @@ def _can_be_copy(value: Any, parameter: Tensor) -> bool:
     if not isinstance(value, Tensor) or type(value) not in (Tensor, nn.Parameter) or value.layout != torch.strided:
         return False
     return value.is_floating_point() and value.shape == parameter.shape and value.data_ptr() != parameter.data_ptr()
+
+
+def _is_far(first: Tensor, second: Tensor) -> bool:
+    """Return whether the finite part of one tensor has exploded in comparison with the other's."""
+    norms = [flat.nan_to_num(0, 0, 0).norm() for flat in (first, second)]
+    return bool(has_exploded(max(norms), min(norms)))
 
 
 def _encode(flats: dict[Key, Tensor]) -> bytes:

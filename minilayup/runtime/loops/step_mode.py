@@ -25,7 +25,7 @@ import math
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack
 from functools import cache
 from itertools import repeat
@@ -42,7 +42,6 @@ from ...errors import ArgumentError, warn
 from ...gossip import EXCHANGES, Exchange
 from ...rules import Rule
 from ..engines.preflight import check_model
-from ..gpu.streams import record_completion
 from ..memory import count_bytes
 from ..multinode.serialization import name_weights
 from ..replica import Layer, Replica, trainable
@@ -161,21 +160,20 @@ class StepMode:
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         self._running.add(optimizer)
+        # Weight decay may turn a mask into NaN, which the loop then masks again.
+        self._inspect([bucket for bucket, weights in self._buckets.items() if weights.may_have_masks], is_update=False)
 
     def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if optimizer not in self._running:  # PyTorch runs the hooks twice if step() calls super().step().
             return
         self._running.remove(optimizer)
-        # Merges share a stream with this hook's work. They would otherwise queue behind the backward pass.
-        for device in self._replica.devices:
-            record_completion(device)()
+        parameters = set(get_parameters(optimizer))
+        due = [bucket for bucket in self._buckets if not parameters.isdisjoint(bucket.parameters)]
+        # This waits for a GPU. Merges share a stream with the work below, and would queue behind the backward pass.
+        norms = self._inspect(due, is_update=True)
         if optimizer in self._stepped:
             self._begin_step()
         self._stepped.add(optimizer)
-
-        parameters = set(get_parameters(optimizer))
-        due = [bucket for bucket in self._buckets if not parameters.isdisjoint(bucket.parameters)]
-        norms = self._inspect(due, is_update=True)
         if not self._transport.drops_explosions and self._transport.has_reloaded(norms):
             self._transport.announce_reload()
         try:
@@ -219,10 +217,14 @@ class StepMode:
                 if parameter.requires_grad and id(parameter) not in bindings:
                     return self._warn_once(OUTSIDE_MODEL.format(shape=list(parameter.shape)))
 
-    def _inspect(self, buckets: Iterable[Layer], is_update: bool) -> dict[Layer, Tensor]:
-        """Return the result of `LoopWeights.inspect` for each bucket. A GPU gets all the work before the first wait."""
-        norms = {bucket: compute_norm(self._buckets[bucket].get_data()) for bucket in buckets}
-        return {bucket: self._buckets[bucket].inspect(norm, is_update) for bucket, norm in norms.items()}
+    def _inspect(self, buckets: Collection[Layer], is_update: bool) -> dict[Layer, Tensor]:
+        """Return the result of `LoopWeights.inspect` for each bucket. With ordinary weights, wait once for each GPU."""
+        norms = {}
+        for device in self._replica.devices:
+            if own := [bucket for bucket in buckets if bucket.flat.device == device]:
+                values = torch.stack([compute_norm(self._buckets[bucket].get_data()) for bucket in own]).cpu()
+                norms |= {bucket: self._buckets[bucket].inspect(norm, is_update) for bucket, norm in zip(own, values)}
+        return norms
 
     def _publish(self, bucket: Layer) -> None:
         """Add everything that the loop has changed since the bucket was last adopted."""

@@ -87,6 +87,7 @@ def fit_with_mask(straggler, place, value, make_optimizer):
                 straggle(context, straggler)
                 optimizer.step()
                 mask(at="after the step")
+    mask(at="before the forward pass")
     x = torch.randn(500, 4)
     return F.cross_entropy(model(x), x.argmax(1)).item(), model.bias[4:].max().item()
 
@@ -94,7 +95,7 @@ def fit_with_mask(straggler, place, value, make_optimizer):
 def fit_with_masks(straggler):
     cases = product(PLACES, (-math.inf, torch.finfo().min), [lambda weights: optim.AdamW(weights, lr=0.05)])
     # With this weight decay, the update turns -inf into NaN, so the loop has to mask again.
-    decayed = product(PLACES[2:4], [-math.inf], [lambda weights: optim.SGD(weights, 0.3, 0.5, weight_decay=1e-4)])
+    decayed = product(PLACES[1:4], [-math.inf], [lambda weights: optim.SGD(weights, 0.3, 0.5, weight_decay=1e-4)])
     return {(*case[:2], index): fit_with_mask(straggler, *case) for index, case in enumerate([*cases, *decayed])}
 
 

@@ -2,6 +2,7 @@
 
 import math
 import os
+import random
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
@@ -49,6 +50,23 @@ class Preselected(DistributedSampler):
 
     def __iter__(self):
         return iter(self.indices)
+
+
+class Reshuffling(DataLoader):
+    """A loader that sets its sampler's epoch itself."""
+
+    epoch = 0
+
+    def __iter__(self):
+        self.batch_sampler.sampler.set_epoch(self.epoch)
+        yield from super().__iter__()
+        self.epoch += 1
+
+
+class ShuffledBatches(BatchSampler):
+    def __iter__(self):
+        batches = list(super().__iter__())
+        return iter(random.sample(batches, len(batches)))
 
 
 def get_dataset():
@@ -120,6 +138,33 @@ def test_ranks_together_get_each_batch_of_ddp_once(ranks, straggler):
             assert (report["calls"], report["position"]) == (report["steps"], len(report["ddp"])), key
         if reports[0]["size"] == 1:
             assert len(reports[straggler]["seen"]) < 0.7 * len(reports[straggler]["ddp"]), key
+
+
+def run_unusual_loaders(straggler):
+    """Return two epochs of each loader with what DDP would get, and an epoch whose last step rank 0 skips."""
+    dist.init_process_group("gloo")
+    data = get_dataset()
+    reports = {}
+    for name, make_loader in {
+        "reshuffling": lambda: Reshuffling(data, 2, sampler=DistributedSampler(data), collate_fn=tuple),
+        "shuffled": lambda: DataLoader(
+            data, batch_sampler=ShuffledBatches(DistributedSampler(data), 2, False), collate_fn=tuple
+        ),
+    }.items():
+        loader, reference = make_loader(), make_loader()
+        for epoch in range(2):
+            reports[name, epoch] = [batch for _, batch, _ in run_epoch(loader, straggler)["seen"]], list(reference)
+    return reports, run_epoch(range(BATCHES), straggler, steps_last=dist.get_rank() > 0, accumulation=4)["calls"]
+
+
+@pytest.mark.slow
+@RANKS
+def test_loaders_that_shuffle_by_themselves_and_a_skipped_last_step(ranks, straggler):
+    launched, calls = zip(*lu.launch(run_unusual_loaders, ranks, straggler))
+    for key in launched[0]:
+        ported, ddp = (sorted(batch for report in launched for batch in report[key][side]) for side in (0, 1))
+        assert ported == ddp, key
+    assert set(calls) == {math.ceil(BATCHES / 4)}
 
 
 def run_other_iterables(straggler):

@@ -124,6 +124,32 @@ def test_reload_removes_a_nan_from_master_weights(monkeypatch):
     assert get_values(models) == [0, 0]
 
 
+@pytest.mark.parametrize("value", [-math.inf, 1e9], ids=["mask", "explosion"])
+def test_master_weights_take_no_mask_or_explosion_from_a_peers(value, monkeypatch):
+    models = make_zeros()
+    with enter_ranks(monkeypatch, models, optimizer=Master) as contexts:
+        for model, context in zip(models, contexts):
+            step_and_flush(model, context, 0)
+        own, theirs = (context.optimizers[0].state[model.bias]["master"] for model, context in zip(models, contexts))
+        own[0] = value
+        for model, context in zip(models, contexts):
+            step_and_flush(model, context, 0)
+        assert (own[0], theirs[0]) == (value, 0)
+
+
+def test_state_of_the_latest_optimizer_is_exchanged(monkeypatch):
+    models = make_zeros()
+    with enter_ranks(monkeypatch, models, optimizer=Master) as contexts:
+        for model, context in zip(models, contexts):
+            step_and_flush(model, context, 0)
+        latest = [Master(model.parameters()) for model in models]
+        for model, optimizer, amount in zip(models, latest, (2, 6)):
+            for parameter in model.parameters():
+                parameter.grad.fill_(-amount)
+            optimizer.step()
+    assert [optimizer.state[model.bias]["master"][0] for model, optimizer in zip(models, latest)] == [4, 4]
+
+
 @pytest.mark.parametrize("is_new_each_time", [False, True])
 def test_optimizer_that_replaces_the_passed_one_gossips(is_new_each_time, monkeypatch):
     models = make_zeros()
