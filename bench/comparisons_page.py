@@ -284,9 +284,7 @@ def render_own_loop_time() -> str:
     get = guide_runs.read().__getitem__
     runs, rows = from_ddp_time.time_rivals(get), []
     for ddp, port, *control in from_ddp_time.list_rivals(get):
-        if ddp.turn in from_ddp_time.OTHER_TURNS:
-            continue
-        straggler = "moving" if ddp.turn else "permanent" if control else "none"
+        straggler = f"turns of {ddp.turn:g} s" if ddp.turn else "permanent" if control else "none"
         losses = ", ".join(f"{fmean(run['loss'] for run in runs[each]):.3f}" for each in (ddp, port, *control))
         speedups = [format_speedup(runs[port], runs[rival]) for rival in (ddp, *control)] + ["–"] * (not control)
         rows.append([f"{ddp.workload}, {straggler}", f"{port.lr:.2g}, {port.steps}", losses, *speedups])

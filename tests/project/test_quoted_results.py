@@ -133,29 +133,24 @@ def test_port_beats_one_rank_only_if_the_straggler_moves():
     for model in timing.BASELINES:
         assert speedups[0][model][1] < 1.05  # "A permanent straggler is better dropped"
         assert all(min(speedups[turn][model]) > 1.05 for turn in (short, timing.TURN, long))
-    lowest = min(min(each) for turn in (short, long) for each in speedups[turn].values())
-    assert f"the lead fell as low as {lowest:.1f}" in read_prose("README.md")
 
 
-def test_benchmarks_quote_the_settings_and_the_other_turns():
-    short, long = timing.OTHER_TURNS
-    pairs = {(ddp.workload, ddp.turn): (ddp, port) for ddp, port in timing.tune(GET_RUN)}
-    (cnn, _), (gpt, port) = pairs["CNN", short], pairs["GPT", short]
+def test_readme_quotes_the_worst_run_with_a_moving_straggler():
+    runs = timing.time_rivals(GET_RUN)
+    moving = [rivals for rivals in timing.list_rivals(GET_RUN) if rivals[0].turn]
+    over_ddp = min(min(timing.get_speedups(runs[port], runs[ddp])) for ddp, port, _ in moving)
+    over_one_rank = min(min(timing.get_speedups(runs[port], runs[alone])) for _, port, alone in moving)
+    phrase = "{} to {} seconds, the worst runs were {:.1f} times as fast as DDP and {:.1f} times as fast as one rank"
+    assert phrase.format(*timing.OTHER_TURNS, over_ddp, over_one_rank) in read_prose("README.md")
+
+
+def test_benchmarks_quote_the_settings():
+    cnn, gpt = {ddp.workload: ddp for ddp, _ in timing.tune(GET_RUN)}.values()
     assert cnn.steps == gpt.steps
 
     text = read_prose("docs/benchmarks.md")
     assert f"turns of {WORDS[timing.TURN]} second" in text
     assert f"DDP takes {cnn.steps} steps, at a rate of {cnn.lr:.2g} for the CNN and {gpt.lr:g} for the GPT" in text
-    assert f"With turns of {short} seconds and the same rates, the GPT needs {port.steps} steps" in text
-    assert "the GPT fall to {} over DDP, and to {} over one rank".format(*quote_speedups(short)) in text
-    assert "With {} seconds, they are {} over DDP, and {} over one rank".format(long, *quote_speedups(long)) in text
-
-    runs = timing.time_rivals(GET_RUN)
-    speedups = []
-    for ddp, port in pairs["CNN", short], pairs["CNN", long]:
-        speedups += timing.get_speedups(runs[port], runs[timing.drop_rank(ddp)])
-    lost = WORDS[sum(speedup < 1 for speedup in speedups)].title()
-    assert f"{lost} of these {WORDS[len(speedups)]} CNN runs lost to one rank" in text
 
 
 def test_benchmarks_quote_the_accuracies_with_large_batches():

@@ -41,7 +41,6 @@ class SharedEpoch:
     Args:
         group: The connections to the other ranks.
         count_steps: Returns the number of optimizer steps that this rank has made.
-
     """
 
     def __init__(
