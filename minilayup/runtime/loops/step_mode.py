@@ -219,7 +219,7 @@ class StepMode:
 
     def _inspect(self, buckets: Collection[Layer], is_update: bool) -> dict[Layer, Tensor]:
         """Return the result of `LoopWeights.inspect` for each bucket. With ordinary weights, wait once for each GPU."""
-        norms = {}
+        norms: dict[Layer, Tensor] = {}
         for device in self._replica.devices:
             if own := [bucket for bucket in buckets if bucket.flat.device == device]:
                 values = torch.stack([compute_norm(self._buckets[bucket].get_data()) for bucket in own]).cpu()
