@@ -23,10 +23,10 @@ AHEAD = 2  # Numbers that a rank holds at the end of a step. The second has the 
 
 @dataclass
 class Counter:
-    """What one rank knows about a counter.
+    """The local state of a shared counter.
 
     Attributes:
-        next: The lowest number that no rank is known to have.
+        next: The lowest number that has not been granted, as far as this rank has been told.
         granted: This rank's numbers that it has yet to use.
         asked: The rank that must answer each of this rank's open claims.
         has_time: Whether the end is so far away that the other ranks will not have to wait for numbers claimed ahead.

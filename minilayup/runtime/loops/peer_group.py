@@ -200,7 +200,7 @@ def _select(reports: dict[int, Any], excluded: Container[int]) -> list[Any]:
 
 def _compute_mean(copies: list[Tensor]) -> Tensor:
     """Return the mean of tensors, leaving out those with a NaN. It is computed so that masks do not overflow."""
-    # Such as the statistics of a batch whose step was skipped. With DDP, rank 0's buffers would replace them.
+    # A batch whose step was skipped can leave a NaN in one rank's statistics. DDP would replace them by rank 0's.
     copies = [copy for copy in copies if (copy.real < torch.inf).all()] or copies
     dtype = torch.promote_types(copies[0].dtype, torch.float64)
     return (reduce(torch.add, (copy.to(dtype) for copy in copies)) / len(copies)).to(copies[0].dtype)

@@ -115,7 +115,9 @@ class StateGossip:
             scale = 0.5 if self._is_awaiting_reply() else 1.0  # The rule of `minilayup.core.gossip` for crossing.
             keys = incoming.keys() & self._copies
             # An explosion or a NaN spreads through the weights. Here it would outlast a reload, or replace a mask.
-            for key in () if any(_is_far(incoming[key], self._copies[key]) for key in keys) else keys:
+            if any(_is_far(incoming[key], self._copies[key]) for key in keys):
+                keys = set()
+            for key in keys:
                 differences[key] = (incoming[key] - self._copies[key]).mul_(scale).nan_to_num_(0, 0, 0)
                 self._record(key, differences[key], 0.5)
         self._group.mesh.send(peer, Frame(FrameType.STATE_REPLY, data=_encode(differences)))

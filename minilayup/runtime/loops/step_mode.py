@@ -83,7 +83,7 @@ class StepMode:
         self._model = model
         self._given = optimizers
         self._state = state
-        self._known: WeakSet[Optimizer] = WeakSet()  # Every optimizer that has been passed or stepped, for any model.
+        self._known: WeakSet[Optimizer] = WeakSet()  # Every optimizer that has been stepped, for any model.
         self._hooked: WeakSet[Optimizer] = WeakSet()
         self._group = group
         self._count_step = count_step
@@ -143,7 +143,7 @@ class StepMode:
         self._state.add(optimizer)
         innermost = set(unwrap([optimizer]))
         trained = {parameter for inner in innermost for parameter in get_parameters(inner)}
-        if self._buckets and trained.isdisjoint(get_parameters(optimizer)) and trained:
+        if self._buckets and trained and trained.isdisjoint(get_parameters(optimizer)):
             raise ArgumentError(
                 f"{type(optimizer).__name__} wraps an optimizer that trains copies of the parameters, which would "
                 "undo every merge. Optimize a float32 model directly, and use torch.autocast."
@@ -315,9 +315,8 @@ class StepMode:
                 for parameter in parameters:
                     all_owners = tuple(report[names[parameter]] for report in reports.values())
                     # Optimizers that were not passed may divide the rest of the model in any way.
-                    parts[all_owners if any(map(any, all_owners)) else name, parameter.dtype, parameter.device].append(
-                        parameter
-                    )
+                    owner = all_owners if any(map(any, all_owners)) else name
+                    parts[owner, parameter.dtype, parameter.device].append(parameter)
                 for kind, part in parts.items():
                     if kind in latest and count_bytes(latest[kind] + part) <= size:
                         latest[kind] += part
