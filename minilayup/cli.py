@@ -9,8 +9,9 @@ import typer
 from ._version import __version__
 from .commands.common import plain_errors
 from .commands.compare import compare, exchanges
-from .commands.course import export, grade, lab, numbers, site
+from .commands.course import export, grade, numbers, site
 from .commands.gpu_doctor.command import doctor
+from .commands.lab import lab
 from .commands.race import race
 from .commands.train import resume, train
 

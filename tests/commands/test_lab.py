@@ -214,7 +214,7 @@ def test_lab_leaves_ctrl_c_to_jupyterlab_and_keeps_its_notes_visible(course, mon
     course.release()
     git(course.clone, "pull")
     handler = signal.getsignal(signal.SIGINT)
-    monkeypatch.setattr("minilayup.commands.course.find_spec", lambda name: object())
+    monkeypatch.setattr("minilayup.commands.lab.find_spec", lambda name: object())
     monkeypatch.setattr(subprocess, "call", run_jupyterlab)
     result = CliRunner().invoke(app, ["lab"])
     assert result.exit_code == 7
@@ -326,7 +326,7 @@ def test_unwritable_folder_is_rejected(installed: Path) -> None:
 @pytest.mark.slow
 def test_lab_starts_jupyterlab_in_notebook_folder(installed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     commands: list[list[str]] = []
-    monkeypatch.setattr("minilayup.commands.course.find_spec", lambda name: object())
+    monkeypatch.setattr("minilayup.commands.lab.find_spec", lambda name: object())
     monkeypatch.setattr(subprocess, "call", lambda command, env: commands.append(command) or 0)
     result = CliRunner().invoke(app, ["lab", "mine", "--allow-root"])
     assert result.exit_code == 0
@@ -370,7 +370,7 @@ def test_every_link_in_a_student_folder_opens(installed: Path) -> None:
 def test_cells_find_the_commands_of_an_environment_that_is_not_activated(installed, monkeypatch):
     environments = []
     monkeypatch.setenv("PATH", str(installed))
-    monkeypatch.setattr("minilayup.commands.course.find_spec", lambda name: object())
+    monkeypatch.setattr("minilayup.commands.lab.find_spec", lambda name: object())
     monkeypatch.setattr(subprocess, "call", lambda command, env: environments.append(env) or 0)
     CliRunner().invoke(app, ["lab"])
     path = environments[0]["PATH"]
