@@ -14,6 +14,8 @@ from minilayup.runtime.multinode.sockets import Frame, FrameType
 DATA = torch.zeros(64, 16), torch.arange(64) % 4
 LOSS = lu.tasks.classification_loss
 OPTIONS = {"samples": 16, "batch_size": 8, "progress": False}
+# The null runtime reads every bool as true, so lu.layup would find infinite weights.
+finite_weights = mock.patch.object(torch.Tensor, "isinf", lambda _: torch.tensor(False))
 
 
 def loss_with_large_activations(model, batch):
@@ -68,6 +70,7 @@ def find_moved_models():
     return moved
 
 
+@finite_weights
 def measure_pinned_memory():
     """Return this rank's pinned memory in models, after sending every layer to all peers at once, as on a slow link."""
     model = nn.Sequential(*[nn.Linear(256, 256, bias=False) for _ in range(4)]).to("cuda:0")

@@ -70,6 +70,7 @@ def train_with_ddp(devices):
     torch.distributed.destroy_process_group()
 
 
+@memory.finite_weights
 def train_in_loop():
     """Return the merges of three steps with one layer, which is too large for one frame."""
     device = GPUS[int(os.environ["RANK"])]
