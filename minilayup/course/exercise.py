@@ -7,6 +7,7 @@ are in ``lessons/lesson_04.py``, and ``lessons/checking.py`` has their building 
 
 from __future__ import annotations
 
+import inspect
 import math
 import os
 import sysconfig
@@ -17,6 +18,7 @@ from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from numbers import Rational
 from pathlib import Path
+from types import CodeType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -123,6 +125,8 @@ class Exercise:
         asked: The parameters that an instructor can change, by name.
         numbers: Values that override the parameters' defaults, by name.
         edition: The first edition of the lesson that has this exercise. It is not graded in earlier handouts.
+        stub: The names in the body of the notebook's function, if the student must write one. An answer with exactly
+            these names has not been tried.
     """
 
     id: str
@@ -134,6 +138,7 @@ class Exercise:
     asked: Mapping[str, Asked] = field(default_factory=dict)
     numbers: Mapping[str, float] = field(default_factory=dict)
     edition: int = 1
+    stub: str = "NotImplementedError"
 
     def __post_init__(self) -> None:
         choose("kind", self.kind, KINDS)
@@ -172,6 +177,8 @@ class Exercise:
         """Check an answer. If it raises an exception, report the exception and the student's line in the verdict."""
         answer = to_builtin(answer)
         untried = Verdict(False, f"an answer to exercise {self.id}, “{self.title}”", "not tried yet", tried=False)
+        if inspect.isfunction(answer) and _find_names(answer.__code__) == set(self.stub.split()):
+            return untried
         if is_untouched(answer):
             entries = _name_entries(answer, f"answer_{self.id.replace('.', '_')}")
             missing = [name for name, entry in entries if is_untouched(entry)]
@@ -182,8 +189,6 @@ class Exercise:
 
         try:
             return self.check(answer, **self.asks)
-        except NotImplementedError:
-            return untried
         except Exception as error:
             return explain_error(error)
 
@@ -217,7 +222,7 @@ def locate_error(error: BaseException) -> tuple[str, traceback.FrameSummary]:
     student_frames = [(cause, frame) for cause, frame in frames if _is_student_code(frame)]
     cause, frame = (student_frames or frames)[-1]
     description = str(cause) if type(cause) is ArgumentError else f"{type(cause).__name__}: {cause}"
-    return description, frame
+    return description.removesuffix(": "), frame
 
 
 def locate_line(thread: threading.Thread | None = None, *, ignore: tuple[str, ...] = (), quote: str = "") -> str:
@@ -255,6 +260,13 @@ def is_untouched(answer: Any) -> bool:
     if isinstance(answer, (list, tuple)):
         return not answer or any(map(is_untouched, answer))
     return answer is ... or answer is None
+
+
+def _find_names(code: CodeType) -> set[str]:
+    """Return the variables and attributes that a function and its inner functions mention, except their arguments."""
+    # Unlike the source, the names exist without a file. Unlike the bytecode, they include the lines after a `raise`.
+    names = {*code.co_names, *code.co_varnames, *code.co_cellvars}.difference(code.co_varnames[: code.co_argcount])
+    return names.union(*map(_find_names, filter(inspect.iscode, code.co_consts)))
 
 
 def _name_entries(answer: Any, name: str) -> list[tuple[str, Any]]:

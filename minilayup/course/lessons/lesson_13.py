@@ -194,8 +194,6 @@ def _check_kappa(answer: Any) -> str | Verdict:
                 parameter.register_hook(_limit_graph_growth)
             try:
                 kappa = answer(problem.loss(*parameters), list(parameters), problem.lr, problem.tau)
-            except NotImplementedError:
-                raise
             except RuntimeError as error:
                 verdict = explain_error(error)
                 advice = [hint for message, hint in AUTOGRAD_HINTS.items() if message in str(error)]

@@ -156,8 +156,6 @@ def check_training_loop(answer: Any) -> str:
         hint = f"Let your function return normally, without ending its process. {TIMEOUT_HINT}"
         raise Problem("a rank's process ended before your function returned", hint) from None
 
-    if any(report["is_stub"] for report in reports):
-        raise NotImplementedError
     if problems := [report["problem"] for report in reports if report["problem"]]:
         # If one rank fails inside a collective, Gloo reports "Connection closed by peer" on the other.
         raise Problem(*min(problems, key=lambda problem: "by peer" in problem[0]))
@@ -301,8 +299,7 @@ def _run_answer(payload: bytes) -> dict[str, Any]:
     """Run a student's pickled function on all test cases.
 
     Returns:
-        Plain values: the final "weights" of each finished case, a "problem" as (description, hint) or None, and whether
-        the function "is_stub".
+        Plain values: the final "weights" of each finished case, and a "problem" as (description, hint) or None.
     """
 
     def on_alarm(*_: object) -> None:
@@ -319,7 +316,7 @@ def _run_answer(payload: bytes) -> dict[str, Any]:
     signal.signal(signal.SIGALRM, on_alarm)
     signal.setitimer(signal.ITIMER_REAL, TIME_LIMIT, 1)  # Repeats every second.
 
-    report: dict[str, Any] = {"weights": [], "problem": None, "is_stub": False}
+    report: dict[str, Any] = {"weights": [], "problem": None}
     try:
         train = pickle.loads(payload)
         for case in CASES:
@@ -332,7 +329,6 @@ def _run_answer(payload: bytes) -> dict[str, Any]:
     except (Exception, SystemExit) as error:
         verdict = explain_error(error)
         report["problem"] = (f"on rank {rank}, {verdict.yours}", verdict.hint)
-        report["is_stub"] = isinstance(error, NotImplementedError) and not error.args
     signal.setitimer(signal.ITIMER_REAL, 0)
 
     lockstep.close()

@@ -90,8 +90,6 @@ def check_hogwild(answer: Any) -> Verdict:
 def _to_verdict(failure: BaseException) -> Verdict:
     if isinstance(failure, Problem):
         return Verdict(False, EXPECTED, *failure.args)
-    if isinstance(failure, NotImplementedError):
-        raise failure  # `Exercise.grade` reports an unfinished stub as not tried.
     verdict = explain_error(failure)
     if "modified by an inplace operation" in str(failure):  # PyTorch has no exception class for this error.
         return replace(verdict, hint=f"{VERSION_HINT} {verdict.hint}")

@@ -179,8 +179,6 @@ def _diagnose(install: Install, case: _Case, momentum: float) -> None:
 
     try:
         model, is_late = _train(install, case.tied, case.batches, case.parts)
-    except NotImplementedError:
-        raise
     except (RuntimeError, TypeError, AttributeError) as error:
         verdict = explain_error(error)
         hint = f"{case.hint} {verdict.hint}" if case.tied or case.parts > 1 else verdict.hint

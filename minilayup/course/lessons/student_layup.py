@@ -202,8 +202,6 @@ def check_layup(answer: Any) -> str:
         except Diverged as error:
             yours, hint = diagnose_calls(method.calls) or (f"{error}", "The check expects plain, unscaled SGD steps.")
             raise Problem(yours, hint) from None
-        if not method.calls:
-            raise NotImplementedError  # The notebook's stub makes no calls.
         if problem := diagnose_calls(method.calls):
             raise Problem(*problem)
         times.append(result.to_target(TARGET))

@@ -148,8 +148,6 @@ def check_layup_step(answer: Any) -> str | Verdict:
             _check_lock_free(cluster)
         if cluster.monitor.error is not None:
             raise cluster.monitor.error
-    except NotImplementedError:
-        raise
     except Problem as mistake:
         description, hint = mistake.args
         hint = _diagnose_hook_count(cluster, initial_hooks) or hint

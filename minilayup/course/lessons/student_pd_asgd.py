@@ -348,7 +348,7 @@ def _describe_stuck(trial: Trial) -> str:
 
 def _explain(error: BaseException) -> Verdict:
     """Return the verdict for an exception in one of the student's threads."""
-    if isinstance(error, (Problem, NotImplementedError)):
+    if isinstance(error, Problem):
         raise error
     verdict = explain_error(error)
     if "modified by an inplace operation" not in str(error):

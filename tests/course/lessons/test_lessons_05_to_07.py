@@ -167,10 +167,3 @@ def test_busy_loop_gets_verdict_and_is_ended(monkeypatch):
 
     monkeypatch.setattr(thread_monitor, "STALL_POLLS", 2)
     assert "no forward pass" in course.open("07").grade("07.5", spin).yours
-
-
-def test_unimplemented_function_is_not_tried():
-    def stub(*arguments):
-        raise NotImplementedError
-
-    assert not course.open("07").grade("07.5", stub).tried

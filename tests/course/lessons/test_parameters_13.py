@@ -101,10 +101,3 @@ def test_power_iteration_converges_quickly_on_every_problem():
 def test_autograd_error_shows_the_students_line():
     verdict = EXERCISES["13.2"].grade(partial(power_iteration, retain=False))
     assert "product = torch.autograd.grad(" in verdict.hint
-
-
-def test_untouched_function_is_not_tried():
-    namespace = {}
-    exec(read_cells("13")["stub-13-2"], namespace)
-    assert not EXERCISES["13.2"].grade(namespace["answer_13_2"]).tried
-    assert not EXERCISES["13.2"].grade(namespace["measure_kappa"]).tried

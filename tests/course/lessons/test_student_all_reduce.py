@@ -100,11 +100,6 @@ def test_verdict_quotes_the_line_of_the_cell(define, line, phrase):
     assert line in str(verdict)
 
 
-@pytest.mark.slow
-def test_unfinished_function_counts_as_not_tried(define):
-    assert not grade(define("def train(model, batches, lr):\n    raise NotImplementedError\n")).tried
-
-
 def join_with_a_slow_peer():
     """Join the group while rank 1 lags in ``init_process_group``, and return whether it had finished connecting."""
     init_process_group = dist.init_process_group

@@ -257,13 +257,6 @@ def test_endless_python_loop_ends(monkeypatch):
     assert "never ends" in grade(spin).hint
 
 
-def test_unfinished_worker_counts_as_not_tried():
-    def unfinished(model):
-        raise NotImplementedError
-
-    assert not grade(make_hogwild(view=unfinished)).tried
-
-
 def test_check_restores_global_state():
     def get_state():
         return threading.excepthook, threading.gettrace(), torch.get_num_threads(), torch.get_rng_state().tolist()

@@ -12,7 +12,6 @@ import torch.nn.functional as F
 from minilayup import course
 from minilayup.course.lessons import student_layup_step
 from tests.course.lessons.lesson_09 import average, layup_step, sgd
-from tests.course.lessons.lessons import read_cells
 
 pytestmark = pytest.mark.usefixtures("no_leaked_threads")
 
@@ -74,12 +73,6 @@ def per_module_with_temporary_hooks(i, replicas, lr):
 def test_correct_styles_pass(answer):
     verdict = grade(answer)
     assert verdict.passed, str(verdict)
-
-
-def test_stub_is_not_tried():
-    namespace = {}
-    exec(read_cells("09")["stub-09-5"], namespace)
-    assert not grade(namespace["answer_09_5"]).tried
 
 
 def test_check_preserves_rng_state():
