@@ -74,7 +74,10 @@ class Table:
         head = "".join(f'<th scope="col">{html.escape(column)}</th>' for column in self.columns)
         body = ""
         for label, *values in self.rows:
-            cells = "".join(f"<td>{html.escape(value)}</td>" for value in values)
+            cells = "".join(  # A narrow page can show each cell below its own heading.
+                f'<td data-column="{html.escape(column)}">{html.escape(value)}</td>'
+                for column, value in zip(self.columns[1:], values)
+            )
             body += f'<tr><th scope="row">{html.escape(label)}</th>{cells}</tr>\n'
 
         notes = "".join(f"<p>{html.escape(note)}</p>" for note in self.notes)

@@ -23,4 +23,4 @@ def test_fitted_wraps_headings_and_drops_columns(width: int, body: list[str]) ->
 
 
 def test_html_escapes_cells() -> None:
-    assert "<td>&lt;1</td>" in TABLE._repr_html_()
+    assert f'<td data-column="{TABLE.columns[1]}">&lt;1</td>' in TABLE._repr_html_()
