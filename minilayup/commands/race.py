@@ -8,12 +8,17 @@ from typing import Annotated
 
 import typer
 
-from ..experiments.findings import SLOWDOWN, describe_race, format_headline, tabulate_race
+from ..experiments.findings import RULE, STRAGGLER_NOTE, TABLE_NOTE, format_headline, judge_race
 from ..experiments.race import preview, runner
 from ..experiments.race.cpu_headroom import check_cpu_headroom
 from ..experiments.race.replay import encode_race
 from ..experiments.sweep import Sweep
 from .common import ENGINE_HELP, FASHION_MNIST_MODELS, Device, output_folder, parse_devices, plain_errors, print_table
+
+PREVIEW_NOTE = (
+    "The preview is a separate race of three methods on a small MLP, with its own learning rates and sample budget, "
+    "so its winner can differ from that of the full race."
+)
 
 
 def race(
@@ -35,7 +40,7 @@ def race(
     ] = True,
     out: Annotated[Path, typer.Option(help="Folder to write report.html and results.json to.")] = Path("runs/race"),
 ) -> None:
-    """Time five methods on equal samples of Fashion-MNIST, with and without a straggler (a slow worker).
+    """Time five methods to 80% accuracy on Fashion-MNIST, with and without a straggler (a slow worker).
 
     The methods are single-worker SGD, synchronous SGD, Hogwild!, PD-ASGD and LayUp.
     """
@@ -60,6 +65,7 @@ def race(
         full_race = Sweep("race", arguments=arguments)
 
         def on_start() -> None:
+            _print_paragraphs([STRAGGLER_NOTE, RULE])
             if opening:
                 _run_preview(preview_race)
             _announce(full_race)
@@ -81,7 +87,7 @@ def race(
         )
 
         print_results(full_race)
-        typer.echo(f"\nPlots and full tables: {out / 'report.html'} (raw results: {out / 'results.json'})")
+        typer.echo(f"Plots and full tables: {out / 'report.html'} (raw results: {out / 'results.json'})")
         if interrupted:
             raise typer.Exit(130)
 
@@ -92,8 +98,8 @@ def _run_preview(preview_race: Sweep) -> None:
         preview.run_preview(preview_race, echo=lambda text: typer.echo(text, nl=False))
     finally:
         if preview_race.finished:
-            _print_findings(preview_race)
             typer.echo()
+            _print_paragraphs([*(standings.describe() for standings in judge_race(preview_race)), PREVIEW_NOTE])
 
 
 def _announce(full_race: Sweep) -> None:
@@ -104,8 +110,7 @@ def _announce(full_race: Sweep) -> None:
         warning = check_cpu_headroom(full_race.arguments["workers"])
         if warning:
             full_race.notes.append(warning)
-    for note in full_race.notes:
-        typer.echo(textwrap.fill(note, 100))
+    _print_paragraphs(full_race.notes)
 
 
 def format_title(full_race: Sweep) -> str:
@@ -119,28 +124,35 @@ def format_title(full_race: Sweep) -> str:
 def render_preview(preview_race: Sweep) -> str:
     """Render the `minilayup race` preview as HTML for the report: an animated replay and the findings."""
     from ..course.figures.replay import Replay
-    from ..experiments.race.report import render_paragraphs
+    from ..experiments.race.report import render_paragraphs, render_tables
 
     if not preview_race.finished:
         return ""
+    conditions = judge_race(preview_race)
     parts = [
         f"<h1>Simulated preview</h1><h2>{format_headline(preview.TARGET, preview.WORKERS)}</h2>",
-        f"<p>A straggler is a slow worker, here {SLOWDOWN:g} times slower than the others. "
-        "This preview uses a virtual clock: each worker has a simulated processor of its own, and communication is "
-        "free. Real workers share this machine, so a single worker is harder to beat. The replay shows only the first "
-        "seed, so its order can differ from the findings below it, which use all seeds.</p>",
+        f"<p>{PREVIEW_NOTE} It uses a virtual clock: each worker has a simulated processor of its own, and "
+        "communication is free. Real workers share this machine, so a single worker is harder to beat.</p>",
+        render_paragraphs(standings.describe() for standings in conditions),
+        render_tables(conditions),
+        "<p>The replay shows only the first seed, so its order can differ from the tables, which use all seeds.</p>",
         Replay(data=encode_race(preview_race)).page(),
-        render_paragraphs(describe_race(preview_race)),
     ]
     return "\n".join(parts)
 
 
-def print_results(sweep: Sweep) -> None:
-    """Print the summary table and the findings of `minilayup race`, if any run has finished."""
-    if sweep.finished:
-        print_table(tabulate_race(sweep))
-        _print_findings(sweep)
+def print_results(full_race: Sweep) -> None:
+    """Print each condition's table, and then who won."""
+    conditions = judge_race(full_race)
+    for standings in conditions:
+        if standings.contest.completed:
+            print_table(standings.tabulate())
+    typer.echo()
+    if full_race.finished:
+        _print_paragraphs([TABLE_NOTE])
+    _print_paragraphs([standings.describe() for standings in conditions])
 
 
-def _print_findings(sweep: Sweep) -> None:
-    typer.echo("\n".join(["", *describe_race(sweep)]))
+def _print_paragraphs(texts: list[str]) -> None:
+    for text in texts:
+        typer.echo(textwrap.fill(text, 100, break_on_hyphens=False) + "\n")

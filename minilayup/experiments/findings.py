@@ -1,21 +1,37 @@
-"""Plain-language summaries of comparisons and races. Their only test is the one that a `Comparison` displays.
+"""The outcome of `minilayup race`: who won under each condition, and why. `Comparison.rank` is its only test.
 
 A race is a `Sweep` with two conditions: "equal" (no straggler) and "slowed" (one straggler).
 """
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
-from statistics import geometric_mean
+from statistics import fmean, geometric_mean
 
 from ..runtime.results.table import Table
-from .comparison import Comparison, format_times
+from .comparison import format_count, format_times
+from .significance import SIGNIFICANCE_LEVEL
 from .sweep import Sweep
 
 SLOWDOWN = 4.0  # The straggler of a race, its last worker, computes this many times slower.
-CONDITION_LABELS = {"equal": "No straggler", "slowed": f"One straggler (a worker that is {SLOWDOWN:g} times slower)"}
+CONDITION_LABELS = {"equal": "No straggler", "slowed": "One straggler"}
 METHOD_LABELS = {"SGD": "single-worker SGD", "SyncSGD": "synchronous SGD"}
-TOO_FEW_SEEDS = "Too few runs finished to test for significance: that takes at least two seeds per method."
+STRAGGLER_NOTE = (
+    f"A straggler is a slow worker, here one that takes {SLOWDOWN:g} times as long per batch. Single-worker SGD never "
+    "has one, so it competes only without a straggler."
+)
+RULE = (
+    "A method wins if it reaches the target accuracy in every run, and significantly sooner than each other method "
+    f"that does (p < {SIGNIFICANCE_LEVEL}, paired by seed and corrected for the number of methods). Final accuracy "
+    "counts only if no other method does, and must then be significantly the highest."
+)
+TABLE_NOTE = (
+    "The time is the samples needed divided by the samples per second. All three are geometric means over the seeds, "
+    "with the range of times in parentheses. Without a time, the samples per second are those of whole runs. 'waiting' "
+    "is the fraction of a run in which threads waited for each other or for a batch. A small but steady gap can be "
+    "significant where a large but erratic one is not. More seeds can decide a close race."
+)
 
 
 def label_method(name: str) -> str:
@@ -28,66 +44,165 @@ def format_headline(target: float, workers: int) -> str:
     return f"Time to {target:.0%} test accuracy on Fashion-MNIST, {workers} workers"
 
 
-def describe_race(race: Sweep) -> list[str]:
-    """Return the findings of `minilayup race` as sentences, or explain why there are none."""
-    return list_findings(race) or [TOO_FEW_SEEDS]
-
-
-def list_findings(race: Sweep) -> list[str]:
-    """Return one sentence per condition of a race, on LayUp against synchronous SGD. It needs two seeds of both."""
-    findings = []
-    for condition, comparison in race.comparisons.items():
-        label = CONDITION_LABELS.get(condition, condition).partition(" (")[0]
-        pair = [comparison.results.get(name) for name in ("LayUp", "SyncSGD")]
-        if None in pair:  # A race between the user's own methods.
-            findings.append(f"{label}: {describe_comparison(comparison, caveats=False)}")
-        elif all(runs and len(runs) > 1 for runs in pair):
-            # The preview's runs stop at the target. The others train equal samples, which is the steadier measure.
-            timed = replace(comparison, target=comparison.first_run.settings.get("target"))
-            speed = timed._describe_speed("LayUp", "SyncSGD").replace("SyncSGD", label_method("SyncSGD"))
-            findings.append(f"{label}: LayUp {speed}.")
-    return findings
-
-
-def tabulate_race(race: Sweep) -> Table:
-    """Tabulate each method's time for equal samples and its final score, without and with the straggler."""
-    equal = race.comparisons.get("equal")
-    if equal is None or not equal.completed:
-        return Table("No run finished.", columns=["method"], rows=[])
-
-    first = equal.first_run
-    slowed = race.comparisons.get("slowed", Comparison("", {}))
-
-    def format_cells(comparison: Comparison, name: str) -> list[str]:
-        if name in comparison.diverged:
-            return [f"{len(comparison.diverged[name])} diverged", "–"]
-        if name not in comparison.completed:
-            return ["not run", "–"]
-        # Whole rounds can exceed the samples. The ratio of two geometric means is the ratio of `list_findings`.
-        times = [run.seconds * first.samples / run.samples for run in comparison.results[name]]
-        mean, low, high = (format_times([select(times)]) for select in (geometric_mean, min, max))
-        return [f"{mean} ({low}–{high})" if len(times) > 1 else mean, comparison.final(name)]
-
-    return Table(
-        f"{first.task}: time for {first.samples:,} samples ({first.unit_label}), and final {first.metric}",
-        columns=["method", "time", first.metric, "time with straggler", f"{first.metric} with straggler"],
-        rows=[[name, *format_cells(equal, name), *format_cells(slowed, name)] for name in equal.results],
-        notes=["Over the seeds: geometric mean time (range), mean score ± standard deviation."],
-    )
-
-
-def describe_comparison(comparison: Comparison, *, caveats: bool = True) -> str:
-    """Summarize a comparison in one paragraph: each method's speed relative to the first, and its final score.
+class Standings:
+    """The methods of a race under one condition, judged by `RULE`.
 
     Args:
-        comparison: The runs to summarize.
-        caveats: Whether to append `list_caveats`.
+        race: The runs under all conditions.
+        condition: "equal" or "slowed".
+
+    Attributes:
+        label: The condition's display name.
+        contest: The runs of the competing methods, by display name.
+        seconds: The geometric mean time to the target of each method that reached it in every run, fastest first.
+        samples: The same mean of the samples that each of these methods needed.
+        obstacle: Why the methods cannot be ranked, or "" if they can.
+        leaders: The winner, or the methods between which the race is too close to call.
     """
-    if not comparison.completed:
-        return "No run finished."
-    return " ".join(comparison._describe_methods() + (list_caveats(comparison) if caveats else []))
+
+    def __init__(self, race: Sweep, condition: str) -> None:
+        self.label = CONDITION_LABELS[condition]
+        self._reference = Standings(race, "equal") if condition == "slowed" else None
+        comparison = race.comparisons[condition]
+        names = {name: label_method(name) for name in comparison.results if (condition, name) != ("slowed", "SGD")}
+        self.contest = contest = replace(
+            comparison,
+            results={label: comparison.results[name] for name, label in names.items()},
+            diverged={label: comparison.diverged[name] for name, label in names.items() if name in comparison.diverged},
+        )
+        timed = [name for name in contest.completed if contest.has_reached_target(name)]
+        timed = [name for name in timed if not contest.has_upper_bound(name)]
+        seconds = {name: geometric_mean(contest.to_target(name)) for name in timed}
+        self.seconds = dict(sorted(seconds.items(), key=lambda item: item[1]))
+        self.samples = {name: geometric_mean(contest.to_target(name, "samples")) for name in timed}
+
+        self.obstacle = self._find_obstacle()
+        self.leaders = [] if self.obstacle else self._find_leaders()
+
+    def _find_leaders(self) -> list[str]:
+        contenders = [name for name, verdict in self.contest.rank().items() if not verdict.is_behind]
+        if len(self.seconds) == 1:  # `rank` has compared final scores, or nothing if all other methods diverged.
+            return list(dict.fromkeys([*self.seconds, *contenders]))
+        return [name for name in self.seconds if name in contenders]
+
+    def _find_obstacle(self) -> str:
+        contest = self.contest
+        seeds = {run.settings["seed"] for runs in contest.results.values() for run in runs}
+        stable = [runs for name, runs in contest.results.items() if name not in contest.diverged]
+        if any(len(runs) < max(len(seeds), 1) for runs in stable):  # `rank` would leave these methods out.
+            return "no winner, because the race stopped before every method had run with the same seeds"
+        if not contest.completed:
+            return "no winner, because every run diverged"
+        if any(map(contest.has_upper_bound, contest.results)):
+            return f"no winner, because {contest.format_target()} accuracy was reached too early to be timed"
+        if not self.seconds:
+            return f"no winner, because no method reached {contest.format_target()} accuracy in every run"
+        if len(seeds) == 1:
+            return "too close to call, because one seed cannot tell a lead from noise (use --seeds 3 or more)"
+        return ""
+
+    def describe(self) -> str:
+        """Return one sentence that says who won and why, or why no method did."""
+        sentence = self.obstacle or self._describe_leaders()
+        if self._reference and self.seconds:
+            single = label_method("SGD")
+            alone = self._reference.seconds.get(single, math.inf)
+            if alone < min(self.seconds.values()):
+                sentence += f"; {single} took only {self._format_time(alone)}, but it never has a straggler"
+        return f"{self.label}: {sentence}."
+
+    def _describe_leaders(self) -> str:
+        first, *others = self.seconds
+        reached = f"reached {self.contest.format_target()} accuracy"
+        times = {name: self._format_time(seconds) for name, seconds in self.seconds.items()}
+        is_won = len(self.leaders) == 1
+        if not others:
+            alone = f"{reached} in every run (in {times[first]})"
+            if is_won:
+                return f"{first} won, because only it {alone} before its samples ran out"
+            return f"too close to call: only {first} {alone}, but its final accuracy is not significantly the highest"
+        if is_won:
+            second = others[0]
+            reason = self._explain_lead(first, second)
+            return f"{first} won: it {reached} in {times[first]}, against {times[second]} for {second}, {reason}"
+
+        *tied, last = (f"{name} ({times[name]})" for name in self.leaders)
+        sentence = (
+            f"too close to call between {', '.join(tied)} and {last}, whose differences in time to "
+            f"{self.contest.format_target()} accuracy may be noise"
+        )
+        if losers := [name for name in others if name not in self.leaders]:
+            loser = losers[-1]
+            sentence += f"; {loser} ({times[loser]}) lost to {first}, {self._explain_lead(first, loser)}"
+        return sentence
+
+    def _explain_lead(self, name: str, rival: str) -> str:
+        """Split a lead into its two factors, throughput and samples needed, and state the larger one first."""
+        samples = self.samples[name] / self.samples[rival]
+        throughput = samples * self.seconds[rival] / self.seconds[name]
+        faster = f"trained {throughput:.2f} times as many samples per second"
+        ours, theirs = (self.contest.results[each][0].threads for each in (name, rival))
+        if (ours - theirs) * (throughput - 1) > 0:
+            faster += f" (with {format_count(ours, 'thread')} against {theirs})"
+        elif ours == theirs and self.contest.first_run.trace.on:
+            ours, theirs = (round(100 * self._get_waiting(each)) for each in (name, rival))
+            if (theirs - ours) * (throughput - 1) > 0:
+                faster += f" (waiting {ours}% of the time against {theirs}%)"
+
+        fewer = f"needed {abs(samples - 1):.0%} {'fewer' if samples < 1 else 'more'} samples"
+        (minor_gain, minor), (_, major) = sorted([(throughput, faster), (1 / samples, fewer)])
+        if round(minor_gain, 2) == 1:
+            return f"because {name} {major}"
+        return f"because {name} {major}{' and' if minor_gain > 1 else ', although it'} {minor}"
+
+    def _get_waiting(self, name: str) -> float:
+        return fmean(fmean(run.waiting) for run in self.contest.results[name])
+
+    def _format_time(self, seconds: float) -> str:
+        return f"{format_times([seconds])} {self.contest.first_run.unit_label}"
+
+    def tabulate(self) -> Table:
+        """Tabulate each method's result and the measurements behind it, fastest first. It needs a finished run."""
+        contest = self.contest
+        first = contest.first_run
+        throughput = f"samples/{first.unit_label}"
+        columns = ["result", contest.aim(), contest.aim("samples"), throughput]
+        if first.trace.on:
+            columns.append("waiting")
+        if first.settings.get("target") is None:  # The preview's runs stop at the target.
+            columns.append("final accuracy")
+
+        rows = []
+        for name in self.seconds | contest.results:
+            cells = {"result": self.format_result(name)}
+            if runs := contest.results[name]:
+                cells[throughput] = f"{fmean(run.samples_per_second for run in runs):,.0f}"
+                cells["final accuracy"] = contest.final(name)
+                if first.trace.on:
+                    cells["waiting"] = f"{self._get_waiting(name):.0%}"
+            if name in self.seconds:
+                times = contest.to_target(name)
+                spread = f" ({format_times([min(times)])}–{format_times([max(times)])})" if len(times) > 1 else ""
+                cells[contest.aim()] = format_times([self.seconds[name]]) + spread
+                cells[contest.aim("samples")] = f"{self.samples[name]:,.0f}"
+                cells[throughput] = f"{self.samples[name] / self.seconds[name]:,.0f}"
+            rows.append([name, *(cells.get(column, "–") for column in columns)])
+        return Table(self.label, columns=["method", *columns], rows=rows)
+
+    def format_result(self, name: str) -> str:
+        """Return a method's result in a few words, such as "winner" or "1 of 3 missed"."""
+        times = self.contest.to_target(name)
+        if name in self.contest.diverged:
+            return f"{len(self.contest.diverged[name])} of {len(times)} diverged"
+        if math.inf in times:
+            return f"{times.count(math.inf)} of {len(times)} missed"
+        if self.obstacle:
+            return "not ranked" if times else "not run"
+        if name in self.leaders:
+            return "winner" if len(self.leaders) == 1 else "too close to call"
+        return "slower"
 
 
-def list_caveats(comparison: Comparison) -> list[str]:
-    """Return advice for a comparison that is inconclusive because of too few seeds."""
-    return [TOO_FEW_SEEDS] if any(len(runs) < 2 for runs in comparison.results.values()) else []
+def judge_race(race: Sweep) -> list[Standings]:
+    """Return the standings under each condition that a race has started."""
+    return [Standings(race, condition) for condition in race.comparisons]

@@ -21,7 +21,7 @@ from minilayup import tasks
 from minilayup.cli import app
 from minilayup.errors import ArgumentError
 from minilayup.experiments import baselines, exchange_rules
-from minilayup.experiments.findings import TOO_FEW_SEEDS, list_findings
+from minilayup.experiments.findings import judge_race, label_method
 from minilayup.experiments.race import preview, report, runner
 from minilayup.methods import BY_NAME
 from tests.experiments.helpers import race_with_times
@@ -349,28 +349,25 @@ class Page(HTMLParser):
 def test_race_prints_its_plan_and_each_run(small_race: tuple[Path, str]) -> None:
     _, output = small_race
     lines = output.splitlines()
-    assert lines[0] == "Time to 30% test accuracy on Fashion-MNIST, 4 workers"
+    assert lines[0].startswith("A straggler is a slow worker")
+    assert "Time to 30% test accuracy on Fashion-MNIST, 4 workers" in lines
     assert "Full race: small-mlp model, 2 workers, virtual clock" in lines
     start = lines.index(
         "10 runs of 640 samples: 5 methods with 1 seed each, first without and then with a straggler (4 times slower)."
     )
     runs = [line for line in lines[start:] if re.match(r" *\d+ of 10  ", line)]
-    assert [re.split(r" of 10  |: ", line)[1] for line in runs] == METHODS * 2
-    assert all(
-        re.search(r"accuracy \d+\.\d% after [\d.]+ virtual s( with a straggler)?; about \d+ (s|min) left$", line)
-        for line in runs[:-1]
-    )
+    assert [re.split(r" of 10  |: ", line)[1] for line in runs] == [*map(label_method, METHODS)] * 2
+    status = r": missed 80%( with a straggler)?, final accuracy \d+\.\d%; about \d+ (s|min) left$"
+    assert all(re.search(status, line) for line in runs[:-1])
     assert max(map(len, lines)) <= 200
     assert "\r" not in output
 
 
-def test_race_ends_with_one_small_table_and_its_findings(small_race: tuple[Path, str]) -> None:
+def test_race_ends_with_a_table_and_a_sentence_per_condition(small_race: tuple[Path, str]) -> None:
     out, text = small_race
     end = text[text.index("10 of 10") :]
-    assert end.count(TOO_FEW_SEEDS) == 1
-    assert text.count(TOO_FEW_SEEDS) == 2  # Once for the preview and once for the full race.
-    assert all(end.count(f"\n{method}  ") == 1 for method in METHODS)
-    assert len(re.findall(r"--+", end)) <= 6
+    assert end.count("straggler: no winner, because no method reached 80% accuracy") == 2
+    assert [end.count(f"\n{label_method(method)}  ") for method in METHODS] == [1, 2, 2, 2, 2]
     assert str(out / "report.html") in end
     assert "at least three" in text.replace("\n", " ")  # The notes precede the runs.
     assert sorted(path.name for path in out.iterdir()) == ["opening.json", "report.html", "results.json"]
@@ -397,21 +394,20 @@ def test_race_reports_each_finding_once(
     monkeypatch.setattr(preview, "run_preview", run_preview)
     monkeypatch.setattr(runner, "sweep", lambda *args, into, **kwargs: into.comparisons.update(full_race.comparisons))
     for plot in ("curves", "plot_timelines", "plot_staleness"):
-        monkeypatch.setattr(report, plot, lambda runs: "")
+        monkeypatch.setattr(report, plot, lambda *arguments: "")
 
     result = invoke("race", "--engine", "virtual", "--out", tmp_path)
 
     assert result.exit_code == (130 if interrupt_preview else 0)
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
     for race in [preview_race] if interrupt_preview else [preview_race, full_race]:
-        findings = list_findings(race)
+        findings = [standings.describe() for standings in judge_race(race)]
         assert len(findings) == 2
         for finding in findings[1::2]:  # Without a straggler, the two races are equal.
             assert " ".join(result.stdout.split()).count(finding) == 1
             assert page.count(escape(finding)) == 1
-    if not interrupt_preview:
-        ending = result.stdout[result.stdout.index("toy: time for 1,000 samples") :].splitlines()
-        assert len([line for line in ending if line and "  " not in line]) == 5  # All but the table's rows.
+    assert "The preview is a separate race" in result.stdout
+    assert "The preview is a separate race" in page
     assert page.count("Time to 80% test accuracy on Fashion-MNIST, 4 workers") == 1
     assert "main job" not in result.stdout + page
 
@@ -429,14 +425,14 @@ def test_report_is_self_contained_and_accessible(small_race: tuple[Path, str]) -
     assert "@import" not in text
     assert "url(http" not in text
     plots = [attributes for tag, attributes in page.tags if tag == "svg"]
-    assert len(plots) == 2 * 3  # Curves, timelines and staleness for both conditions.
-    assert all(f"{method} " in plots[0]["aria-label"] for method in METHODS)  # The first plot shows all methods.
+    assert len(plots) == 2 * 4  # Two curves, timelines and staleness for both conditions.
+    assert all(f"{label_method(method)} " in plots[0]["aria-label"] for method in METHODS)
     body = text[text.index("<body>") :]
     order = [
         body.index(marker)
         for marker in (
-            TOO_FEW_SEEDS,
-            "time for 640 samples",
+            "No straggler: no winner",
+            "samples to 80%",
             'role="img" aria-label="Fash',
             'class="minilayup-living"',
             "<details>",
@@ -444,6 +440,9 @@ def test_report_is_self_contained_and_accessible(small_race: tuple[Path, str]) -
         )
     ]
     assert order == sorted(order)  # The answer, its table, the curves, the replay, then the collapsed full tables.
+    # A page of 390 pixels shrinks no plot by more than a tenth, and shows each cell's heading beside it.
+    assert all(int(re.search(r"max-width:(\d+)px", plot["style"])[1]) < 400 for plot in plots)
+    assert all(attributes["data-column"] for tag, attributes in page.tags if tag == "td")
     assert all(a["role"] == "img" and len(a["aria-label"]) > 20 for a in plots)
     identifiers = [attributes["id"] for tag, attributes in page.tags if tag == "svg" and "id" in attributes]
     assert len(identifiers) == len(set(identifiers))

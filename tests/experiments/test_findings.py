@@ -1,4 +1,4 @@
-"""Tests for the plain-language summaries of comparisons and races."""
+"""Tests for the outcome of a race: who won, and why."""
 
 import random
 import re
@@ -7,68 +7,134 @@ from dataclasses import replace
 import pytest
 
 import minilayup as lu
-from minilayup.experiments.findings import (
-    TOO_FEW_SEEDS,
-    describe_comparison,
-    describe_race,
-    list_findings,
-    tabulate_race,
-)
-from minilayup.experiments.race import report, runner
-from minilayup.experiments.significance import Verdict
+from minilayup.experiments.findings import Standings, judge_race
+from minilayup.experiments.race import preview, runner
 from tests.experiments.helpers import race_with_times, runs_with_scores, runs_with_times
 
-
-def test_summary_explains_missing_seeds_and_runs() -> None:
-    one_seed = lu.Comparison(
-        "race", {"A": runs_with_times(1.0, unit="virtual s"), "B": runs_with_times(2.0, unit="virtual s")}, 0.5
-    )
-    assert describe_comparison(one_seed).endswith(TOO_FEW_SEEDS)
-    assert describe_comparison(lu.Comparison("race", {"A": []}, 0.5)) == "No run finished."
+FAST, SLOW = [4.0, 4.1, 4.2], [8.0, 8.3, 8.4]
+MISSES = [[0.0, 0.2, 0.3], [0.0, 0.2, 0.31], [0.0, 0.2, 0.32]]
 
 
-def test_too_few_seeds_to_tell_is_no_tie() -> None:
-    race = race_with_times(SyncSGD=([4.0, 9.0], [16.0, 16.1]), LayUp=([9.0, 4.0], [4.0, 4.1]))
-    assert list_findings(race) == [
-        "No straggler: LayUp against synchronous SGD is inconclusive: 1.00 times the throughput "
-        "(95% interval 0.00–29847.17).",
-        "One straggler: LayUp has 3.96 times the throughput of synchronous SGD (95% interval 3.52–4.46).",
+def judge(diverged: dict[str, int] | None = None, **results: list[lu.Result]) -> Standings:
+    errors = {name: ["seed 2: far"] * count for name, count in (diverged or {}).items()}
+    return Standings(lu.Sweep("race", {"equal": lu.Comparison("title", results, 0.5, diverged=errors)}), "equal")
+
+
+def get_results(standings: Standings) -> list[tuple[str, str]]:
+    return [(name, result) for name, result, *_ in standings.tabulate().rows]
+
+
+def make_runs(times: list[float], samples: float = 1.0, **fields: object) -> list[lu.Result]:
+    """Return runs that reach the target at the given times, after 500 times ``samples`` samples."""
+    return [
+        replace(run, points=[replace(point, samples=samples * point.samples) for point in run.points], **fields)
+        for run in runs_with_times(*times)
     ]
-    assert describe_race(race_with_times(SyncSGD=([4.0], [9.0]), LayUp=([4.0], [9.0]))) == [TOO_FEW_SEEDS]
-    assert list_findings(lu.Sweep("race")) == []
-    assert tabulate_race(lu.Sweep("race")).rows == []
+
+
+@pytest.mark.parametrize("winner", runner.contestants(2))
+def test_any_method_can_win(winner) -> None:
+    standings = judge(**{name: make_runs(FAST if name == winner else SLOW) for name in runner.contestants(2)})
+    (first, result), *others = get_results(standings)
+    assert first == {"SGD": "single-worker SGD", "SyncSGD": "synchronous SGD"}.get(winner, winner)
+    assert [result, *{result for _, result in others}] == ["winner", "slower"]
+    assert standings.describe().startswith(
+        f"No straggler: {first} won: it reached 50% accuracy in 4.10 s, against 8.23"
+    )
+
+
+@pytest.mark.parametrize(
+    ("ours", "reason"),
+    [
+        ({}, "trained 2.01 times as many samples per second"),
+        ({"waiting": [0.02]}, "trained 2.01 times as many samples per second (waiting 2% of the time against 40%)"),
+        ({"waiting": [0.9]}, "trained 2.01 times as many samples per second"),
+        ({"threads": 3}, "trained 2.01 times as many samples per second (with 3 threads against 1)"),
+        ({"samples": 0.498}, "needed 50% fewer samples"),
+        ({"samples": 0.6}, "needed 40% fewer samples and trained 1.20 times as many samples per second"),
+        ({"samples": 0.25}, "needed 75% fewer samples, although it trained 0.50 times as many samples per second"),
+        ({"samples": 1.5}, "trained 3.01 times as many samples per second, although it needed 50% more samples"),
+    ],
+)
+def test_reason_follows_the_measurements(ours, reason) -> None:
+    standings = judge(B=make_runs(SLOW, waiting=[0.4]), A=make_runs(FAST, **{"waiting": [0.4], **ours}))
+    assert standings.describe().endswith(f" for B, because A {reason}.")
+
+
+@pytest.mark.parametrize("close", [FAST, [4.3, 3.9, 4.4]], ids=["tie", "noise"])
+def test_lead_within_the_noise_is_too_close_to_call(close) -> None:
+    standings = judge(C=make_runs(SLOW), A=make_runs(FAST), B=make_runs(close))
+    assert get_results(standings) == [("A", "too close to call"), ("B", "too close to call"), ("C", "slower")]
+    assert re.match(
+        r"No straggler: too close to call between A \(4.10 s\) and B .*; C \(8.23 s\) lost to A, because A trained",
+        standings.describe(),
+    )
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_each_speedup_is_the_ratio_of_two_times_in_the_table(seed) -> None:
+def test_table_bars_and_sentence_agree_with_the_significance_test(seed) -> None:
     draw = random.Random(seed).uniform
-    race = race_with_times(**{name: [[draw(1, 9) for _ in range(3)] for _ in "ab"] for name in ("SyncSGD", "LayUp")})
-    race.comparisons["slowed"].results["LayUp"][0].samples += 500
-    rival, ours = tabulate_race(race).rows
-    for sentence, column in zip(list_findings(race), (1, 3), strict=True):
-        ratio = float(rival[column].split()[0]) / float(ours[column].split()[0])
-        assert float(re.search(r"([\d.]+) times", sentence)[1]) == pytest.approx(ratio, abs=0.015)
+    standings = judge(**{name: make_runs([draw(1, 1.3) * 100 * 1.2**k for _ in "abc"]) for k, name in enumerate("ABC")})
+    results = get_results(standings)
+    behind = {name for name, verdict in standings.contest.rank().items() if verdict.is_behind}
+    assert {name for name, result in results if result == "slower"} == behind
+    assert (" won: " in standings.describe()) == (len(behind) == 2)
+    assert re.findall(r"(\w) +#+ \d+ s, (.+)", preview.format_bars(standings)) == results
 
 
-def test_runs_that_stop_at_the_target_are_compared_by_their_time_to_it() -> None:
-    race = race_with_times(SyncSGD=([4.0, 4.0],) * 2, LayUp=([8.0, 8.0],) * 2)
-    race.comparisons["equal"].first_run.settings["target"] = 0.5
-    assert "0.50 times as fast as synchronous SGD to 50%" in list_findings(race)[0]
+def test_time_in_the_table_is_samples_over_throughput() -> None:
+    (row,) = judge(A=make_runs([1.0, 4.0], samples=2, waiting=[0.1, 0.3])).tabulate().rows
+    assert row[2:] == ["2.00 (1.00–4.00)", "1,000", "500", "20%", "100.0% ± 0.0"]
 
 
-def test_table_shows_diverged_and_missing_runs() -> None:
-    race = race_with_times(SyncSGD=([1.0, 4.0], []), LayUp=([1.0, 1.0], []))
-    race.comparisons["equal"].diverged["LayUp"] = ["seed 2: far"]
-    assert tabulate_race(race).rows == [
-        ["SyncSGD", "4.00 (2.00–8.00)", "100.0% ± 0.0", "not run", "–"],
-        ["LayUp", "1 diverged", "–", "not run", "–"],
-    ]
-    assert "some runs diverged" in list_findings(race)[0]
+def test_method_that_misses_or_diverges_once_cannot_win_and_shows_no_time() -> None:
+    unsteady = [*make_runs([1.0, 1.0]), runs_with_scores(*MISSES)[2]]
+    standings = judge({"D": 1}, C=unsteady, D=make_runs([1.0, 1.0]), A=make_runs(FAST), B=make_runs(SLOW))
+    assert "A won" in standings.describe()
+    rows = standings.tabulate().rows
+    assert [row[:3] for row in rows[2:]] == [["C", "1 of 3 missed", "–"], ["D", "1 of 3 diverged", "–"]]
+    assert rows[3][3:5] == ["–", "500"]  # The throughput is still known.
 
 
-def test_other_methods_are_compared_with_the_first() -> None:
-    race = race_with_times(A=([4.0, 9.0], [16.0, 36.1]), B=([9.0, 4.0], [4.0, 9.0]))
-    assert "B is 4.01 times as fast as A" in list_findings(race)[1]
+@pytest.mark.parametrize(
+    ("results", "diverged", "sentence"),
+    [
+        ({"A": [4.0], "B": [9.0]}, {}, "too close to call, because one seed"),
+        ({"A": FAST, "B": SLOW, "C": [1.0, 1.0]}, {}, "no winner, because the race stopped"),
+        ({"A": FAST, "B": SLOW, "C": []}, {}, "no winner, because the race stopped"),
+        ({"A": FAST, "B": SLOW[:2], "C": FAST[:2]}, {"A": 1}, "no winner, because the race stopped"),
+        ({"A": [], "B": []}, {}, "no winner, because the race stopped"),
+        ({"A": [], "B": []}, {"A": 3, "B": 3}, "no winner, because every run diverged"),
+        ({"A": FAST[:2], "B": []}, {"A": 1, "B": 3}, "no winner, because no method reached 50% accuracy in every run"),
+        ({"A": [], "B": SLOW}, {"A": 3}, "B won, because only it reached 50% accuracy in every run (in 8.23 s)"),
+    ],
+)
+def test_incomplete_races(results, diverged, sentence) -> None:
+    standings = judge(diverged, **{name: make_runs(times) for name, times in results.items()})
+    assert standings.describe().startswith(f"No straggler: {sentence}")
+    assert ("winner" in map(standings.format_result, results)) == (" won" in sentence)
+
+
+def test_only_method_on_target_needs_a_significantly_higher_accuracy() -> None:
+    on_target = runs_with_scores(*([0.0, 0.2, score] for score in (0.51, 0.52, 0.5)))
+    almost = runs_with_scores(*([0.0, 0.2, score] for score in (0.52, 0.49, 0.51)))
+    assert "A won, because only it" in judge(B=runs_with_scores(*MISSES), A=on_target).describe()
+    assert "too close to call: only A" in judge(B=almost, A=on_target).describe()
+    assert "no method reached 50%" in judge(B=almost, A=runs_with_scores(*MISSES)).describe()
+
+
+def test_upper_bound_names_no_winner() -> None:
+    standings = judge(A=runs_with_scores(*[[0.0, 0.9]] * 3), B=make_runs(FAST), C=make_runs(SLOW))
+    assert "too early to be timed" in standings.describe()
+    assert {result for _, result in get_results(standings)} == {"not ranked"}
+
+
+@pytest.mark.parametrize("single", [[1.0] * 3, [20.0] * 3], ids=["faster", "slower"])
+def test_single_worker_does_not_compete_with_a_straggler(single) -> None:
+    _, slowed = judge_race(race_with_times(SGD=(single, single), A=(FAST, FAST), B=(FAST, SLOW)))
+    assert get_results(slowed) == [("A", "winner"), ("B", "slower")]
+    remark = "; single-worker SGD took only 1.00 s, but it never has a straggler."
+    assert slowed.describe().endswith(remark) == ("SGD" in slowed.describe()) == (single[0] == 1)
 
 
 @pytest.mark.parametrize("workers", [2, 3, 4, 8])
@@ -76,33 +142,3 @@ def test_straggler_of_pd_asgd_is_one_of_several_backward_threads(workers) -> Non
     (method,) = (each for each in runner.contestants(workers).values() if isinstance(each, lu.PDASGD))
     assert method.backward > method.forward
     assert method.forward <= workers - 1 < method.threads
-
-
-def test_curves_emphasize_layup_and_leave_out_the_untrained_model(monkeypatch: pytest.MonkeyPatch) -> None:
-    (low,), (high,) = (runs_with_scores([0.1, *[score] * 10]) for score in (0.8, 0.85))
-    monkeypatch.setattr(report.plotting, "render", lambda figure, description: figure)
-    figure = report.curves(lu.Comparison("title", {"SGD": [low], "mine": [replace(high, method="LayUp()")]}))
-    for axes in figure.axes:
-        layup, other = axes.lines
-        assert layup.get_label() == "mine"
-        assert layup.get_linewidth() > other.get_linewidth()
-        assert layup.get_zorder() > other.get_zorder()
-        assert axes.get_ylim() == pytest.approx((0.8, 0.85), abs=0.01)
-
-
-def test_summaries_do_not_depend_on_display_text(monkeypatch: pytest.MonkeyPatch) -> None:
-    race = race_with_times(A=([4.0, 4.1, 4.2], [16.0, 16.1, 16.5]), B=([4.0, 4.1, 4.2], [4.8, 5.0, 5.1]))
-
-    def summarize() -> list[object]:
-        return [
-            list_findings(race),
-            describe_comparison(race.comparisons["slowed"]),
-            tabulate_race(race),
-            race.table().rows,
-        ]
-
-    before = summarize()
-    monkeypatch.setattr(Verdict, "__str__", lambda verdict: "reworded")
-    monkeypatch.setattr(lu.Comparison, "aim", lambda comparison: "reworded")
-    race.comparisons["equal"].title = "reworded: title"
-    assert summarize() == before

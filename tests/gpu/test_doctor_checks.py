@@ -14,7 +14,7 @@ from minilayup.commands.gpu_doctor import communication, isolation
 from minilayup.commands.gpu_doctor.agreement import check_resume
 from minilayup.commands.gpu_doctor.checks import list_checks
 from minilayup.commands.gpu_doctor.outcome import WrongResult
-from minilayup.experiments.findings import tabulate_race
+from minilayup.experiments.findings import Standings
 from minilayup.experiments.race.report import curves
 
 CHECKS = {check.name: check for check in list_checks()}
@@ -81,6 +81,6 @@ def test_experiments_label_simulated_gpus():
     race = lu.sweep(small_task(), [lu.SGD()], {"equal": {}}, **options)
     comparison = race.comparisons["equal"]
     run = lu.Result.from_dict(comparison.first_run.to_dict())
-    tables = [comparison.table(), race.table(), tabulate_race(race)]
+    tables = [comparison.table(), race.table(), Standings(race, "equal").tabulate()]
     for output in (run.summary(), comparison.to_dict(), race.rows(), curves(comparison), *tables):
         assert "simulated GPUs" in str(output)

@@ -7,7 +7,6 @@ Each run stops when the averaged model reaches the target accuracy. A bar shows 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from statistics import geometric_mean
 
 from ...data.datasets import shipped_folder
 from ...methods import SGD, LayUp, Method, SyncSGD
@@ -19,7 +18,7 @@ from ...task import Task
 from ...tasks import fashion_mnist
 from ..compare import record_outcome, trial
 from ..comparison import Comparison
-from ..findings import CONDITION_LABELS, SLOWDOWN, format_headline, label_method
+from ..findings import CONDITION_LABELS, SLOWDOWN, Standings, format_headline, judge_race
 from ..sweep import Sweep
 from ..trials import Outcome, Trial, run_all
 from .runner import RATES
@@ -80,6 +79,8 @@ def run_preview(preview: Sweep, echo: Callable[[str], object] = lambda text: Non
     methods = {name: method for name, (method, _) in contestants().items()}
     tuned = {key: read_tuned(shipped_folder() / RATES, methods, None, key)[0] for key in CONDITION_LABELS}
     for condition, label in CONDITION_LABELS.items():
+        if condition == "slowed":  # The title is the only label of a condition in opening.json.
+            label += f" (a worker that is {SLOWDOWN:g} times slower)"
         preview.comparisons[condition] = Comparison(f"{task.name}: {label}", {name: [] for name in methods}, TARGET)
 
     # Single-worker SGD has no straggler.
@@ -98,8 +99,8 @@ def run_preview(preview: Sweep, echo: Callable[[str], object] = lambda text: Non
         run_seeds(range(1, SEEDS), cache)
 
     echo(f"\n\nEach # is {SECONDS_PER_MARK:g} virtual seconds, averaged over {SEEDS} seeds. Shorter is better.\n")
-    for condition, label in CONDITION_LABELS.items():
-        echo(f"\n{label}\n{format_bars(preview.comparisons[condition])}")
+    for standings in judge_race(preview):
+        echo(format_bars(standings))
 
 
 def _record(preview: Sweep, condition: str, name: str, outcome: Outcome, seed: int) -> None:
@@ -109,10 +110,11 @@ def _record(preview: Sweep, condition: str, name: str, outcome: Outcome, seed: i
         record_outcome(preview.comparisons[key], name, outcome, seed=seed, seed_order=range(SEEDS))
 
 
-def format_bars(comparison: Comparison) -> str:
-    """Draw each method's time to the target as a bar. Like the findings, it is the geometric mean over all seeds."""
-    lines = []
-    for name, runs in comparison.completed.items():
-        seconds = geometric_mean(min(run.to_target(TARGET), run.seconds) for run in runs)
-        lines.append(f"  {label_method(name):<19}{'#' * round(seconds / SECONDS_PER_MARK)} {seconds:,.0f} s\n")
+def format_bars(standings: Standings) -> str:
+    """Draw each method's time to the target as a bar, beside its result."""
+    lines = [f"\n{standings.label}\n"]
+    for name in standings.seconds | standings.contest.results:
+        seconds = standings.seconds.get(name)
+        bar = f"{'#' * round(seconds / SECONDS_PER_MARK)} {seconds:,.0f} s, " if seconds else ""
+        lines.append(f"  {name:<19}{bar}{standings.format_result(name)}\n")
     return "".join(lines)

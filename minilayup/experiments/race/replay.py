@@ -17,17 +17,17 @@ from ..sweep import Sweep
 def encode_race(race: Sweep) -> dict[str, Any]:
     """Encode each method's first run per condition for the HTML report's animation, in a few tens of kB of JSON."""
     return {
-        condition: {"goal": comparison.target, "teams": encode_methods(comparison)}
+        condition: {"goal": comparison.target, "teams": encode_methods(comparison, condition)}
         for condition, comparison in race.comparisons.items()
         if comparison.completed
     }
 
 
-def encode_methods(comparison: Comparison) -> list[dict[str, Any]]:
+def encode_methods(comparison: Comparison, condition: str) -> list[dict[str, Any]]:
     """Encode the first run of each method of a comparison for the HTML report's animation."""
     return [
         {
-            "name": label_method(name),
+            "name": "SGD (no straggler)" if (condition, name) == ("slowed", "SGD") else label_method(name),
             "waits": name == "SyncSGD",  # Whether the workers wait at a barrier.
             "slow": next(map(int, run.settings["slow"]), None),  # The straggler's index.
             "there": replace_non_finite(run.to_target(comparison.target or 0)),  # Seconds to target.

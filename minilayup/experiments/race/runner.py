@@ -7,6 +7,7 @@ does not use. ``bench/tune_race.py`` runs this search and writes ``data/results/
 from __future__ import annotations
 
 import itertools
+import math
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -26,7 +27,7 @@ from ...runtime.run import Diverged
 from ...tasks import fashion_mnist
 from ...train import ENGINES
 from ..comparison import Comparison, format_count, format_times
-from ..findings import SLOWDOWN
+from ..findings import SLOWDOWN, label_method
 from ..sweep import Sweep, sweep
 from ..trials import Outcome
 from .tuned import read_tuned
@@ -35,8 +36,8 @@ TARGET = 0.80
 WARM_UP = 2_000  # Samples, for all methods. Stale gradients do the most harm right after initialization.
 RATES = "results/race_rates.json"
 METHODS_NOTE = (
-    "SGD has one worker and never a straggler. LayUp averages two-way in every batch (probability=1.0). F and B count "
-    "the forward and backward threads of PD-ASGD, which has at least three. Its straggler is a backward thread."
+    "LayUp averages two-way in every batch (probability=1.0). F and B count the forward and backward threads of "
+    "PD-ASGD, which has at least three. Its straggler is a backward thread."
 )
 
 
@@ -175,16 +176,19 @@ def make_run_logger(runs: int, echo: Callable[[str], object]) -> Callable[[str, 
         if isinstance(outcome, Diverged):
             status = "diverged"
         else:
-            duration = f"{format_times([outcome.seconds])} {outcome.unit_label}"
-            status = f"{outcome.metric} {outcome.score:.1%} after {duration}"
+            seconds = outcome.to_target(TARGET)
+            status = f"{TARGET:.0%} after {format_times([seconds])} {outcome.unit_label}"
+            if math.isinf(seconds):
+                status = f"missed {TARGET:.0%}"
             if outcome.settings["slow"]:
                 status += " with a straggler"
+            status += f", final accuracy {outcome.score:.1%}"
 
         remaining = (time.monotonic() - start) / count * (runs - count)
         if remaining >= 60:
             status += f"; about {remaining / 60:.0f} min left"
         elif remaining:
             status += f"; about {remaining:.0f} s left"
-        echo(f"{count:>3} of {runs}  {name}: {status}")
+        echo(f"{count:>3} of {runs}  {label_method(name)}: {status}")
 
     return on_run_end

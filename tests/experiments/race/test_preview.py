@@ -10,6 +10,7 @@ import node
 import pytest
 
 import minilayup as lu
+from minilayup.experiments.findings import label_method
 from minilayup.experiments.race import preview
 from minilayup.experiments.race.replay import encode_race
 
@@ -18,7 +19,7 @@ from minilayup.experiments.race.replay import encode_race
 def preview_race() -> Iterator[tuple[lu.Sweep, str]]:
     """Yield a short preview race and its terminal output."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(preview, "TARGET", 0.3)
+        patch.setattr(preview, "TARGET", 0.6)
         patch.setattr(preview, "SEEDS", 2)
         patch.setattr(preview, "SECONDS_PER_MARK", 5.0)
         race = lu.Sweep("preview")
@@ -30,9 +31,13 @@ def preview_race() -> Iterator[tuple[lu.Sweep, str]]:
 @pytest.mark.slow
 def test_bars_show_the_mean_over_all_seeds(preview_race: tuple[lu.Sweep, str]) -> None:
     race, output = preview_race
-    bars = re.findall(r"^  (.+?) +(#+) ([\d.]+) s$", output, re.MULTILINE)
-    assert [name for name, _, _ in bars] == ["single-worker SGD", "synchronous SGD", "LayUp"] * 2
-    means = [geometric_mean(each.to_target(name)) for each in race.comparisons.values() for name in each.results]
+    bars = re.findall(r"^  (.+?) +(#+) ([\d.]+) s, ", output, re.MULTILINE)
+    expected = []
+    for condition, comparison in race.comparisons.items():
+        names = ["SyncSGD", "LayUp"] if condition == "slowed" else comparison.results
+        expected += sorted((geometric_mean(comparison.to_target(name)), label_method(name)) for name in names)
+    means = [mean for mean, _ in expected]
+    assert [name for name, _, _ in bars] == [name for _, name in expected]
     assert [(len(bar), int(seconds)) for _, bar, seconds in bars] == [(round(mean / 5), round(mean)) for mean in means]
     assert "\r" not in output
     assert all("probability=1.0" in each.results["LayUp"][0].method for each in race.comparisons.values())
@@ -49,8 +54,9 @@ def test_replay_data_contains_every_traced_batch(preview_race: tuple[lu.Sweep, s
             assert sum(map(len, encoded["workers"])) == 2 * run.samples / preview.BATCH_SIZE
             assert max(sum(durations) for durations in encoded["workers"]) == pytest.approx(10 * run.seconds, abs=1)
             assert min(min(durations) for durations in encoded["workers"]) >= 0
-            assert encoded["there"] == run.to_target(0.3)
+            assert encoded["there"] == run.to_target(0.6)
     synchronous = data["slowed"]["teams"][1]
+    assert data["slowed"]["teams"][0]["name"] == "SGD (no straggler)"
     assert synchronous["waits"]
     assert synchronous["slow"] == 3
     assert sum(synchronous["workers"][0][::2]) > sum(synchronous["workers"][3][::2])
@@ -66,9 +72,9 @@ def test_figure_replays_the_race_to_the_end(preview_race: tuple[lu.Sweep, str]) 
     race, _ = preview_race
     frames = node.node("replay", f"{run}({json.dumps(encode_race(race))})")
     assert not re.search("undefined|NaN|Infinity|null", str(frames))
-    assert "Training to 30% test accuracy" in frames[0]["status"]
+    assert "Training to 60% test accuracy" in frames[0]["status"]
     for name in ("SyncSGD", "LayUp"):
-        seconds = race.comparisons["slowed"].results[name][0].to_target(0.3)
+        seconds = race.comparisons["slowed"].results[name][0].to_target(0.6)
         assert f" after {math.floor(seconds + 0.5)} s" in frames[-1]["status"]
         assert f">{math.floor(seconds + 0.5)} s<" in frames[-1]["svg"]
     assert "no run to replay" in node.node("replay", f"{run}(null)")[0]["status"]
