@@ -92,7 +92,6 @@ def tune(model: str, methods: Mapping[str, lu.Method], kind: type[Search], **opt
 
 
 def tune_all() -> dict[str, Any]:
-    preview_methods = {name: method for name, (method, _) in preview.contestants().items()}
     preview_options = {"samples": preview.MAX_SAMPLES, "batch_size": preview.BATCH_SIZE, "evaluate_every": 1_000}
     preview_options["schedule"] = lu.rules.WarmUp(preview.WARM_UP_SAMPLES)
     options = {"samples": SAMPLES, "schedule": runner.make_schedule(SAMPLES)}
@@ -100,7 +99,7 @@ def tune_all() -> dict[str, Any]:
         "configurations": CONFIGURATIONS,
         "seeds": SEEDS,
         "machine": machine_info(),
-        "preview": tune(preview.MODEL, preview_methods, Search, **preview_options),
+        "preview": tune(preview.MODEL, preview.contestants(), Search, **preview_options),
         "workers": {str(n): tune("cnn", runner.contestants(n), SearchWithMargin, **options) for n in WORKERS},
     }
 

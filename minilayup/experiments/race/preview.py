@@ -10,17 +10,15 @@ from collections.abc import Callable, Sequence
 
 from ...data.datasets import shipped_folder
 from ...methods import SGD, LayUp, Method, SyncSGD
-from ...rules import SGD as SGDRule
 from ...rules import Rule, WarmUp
 from ...runtime.engines.children import make_temporary_folder
-from ...runtime.engines.watch import Watch
 from ...task import Task
 from ...tasks import fashion_mnist
 from ..compare import record_outcome, trial
 from ..comparison import Comparison
 from ..findings import CONDITION_LABELS, SLOWDOWN, Standings, format_headline, judge_race
 from ..sweep import Sweep
-from ..trials import Outcome, Trial, run_all
+from ..trials import Trial, run_all
 from .runner import RATES
 from .tuned import read_tuned
 
@@ -34,18 +32,13 @@ SEEDS = 6  # The most that fit into half a minute.
 SECONDS_PER_MARK = 40.0  # Virtual seconds per character of a bar.
 
 
-def contestants() -> dict[str, tuple[Method, float]]:
-    """Return the methods of the preview by name, untuned, each with a learning rate that suits it without momentum."""
-    return {"SGD": (SGD(), 0.1), "SyncSGD": (SyncSGD(WORKERS), 0.2), "LayUp": (LayUp(WORKERS, probability=1.0), 0.2)}
+def contestants() -> dict[str, Method]:
+    """Return the methods of the preview by name, untuned."""
+    return {"SGD": SGD(), "SyncSGD": SyncSGD(WORKERS), "LayUp": LayUp(WORKERS, probability=1.0)}
 
 
-def make_trial(
-    task: Task, method: Method, lr: float | Rule, condition: str, seed: int, **options: Callable[[Watch], None]
-) -> Trial:
-    """Create a `Trial` of the `minilayup race` preview, with a straggler if ``condition`` is "slowed".
-
-    The other condition is "equal". ``lr`` is a learning rate or an optimizer. ``watch=`` is passed on to `train`.
-    """
+def make_trial(task: Task, method: Method, rule: Rule, condition: str, seed: int) -> Trial:
+    """Create a `Trial` of the `minilayup race` preview, with a straggler if ``condition`` is "slowed"."""
     return trial(
         task,
         method,
@@ -54,11 +47,10 @@ def make_trial(
         batch_size=BATCH_SIZE,
         evaluate_every=1_000,
         seed=seed,
-        rule=lr if isinstance(lr, Rule) else SGDRule(lr=lr),
+        rule=rule,
         schedule=WarmUp(WARM_UP_SAMPLES),
         engine="virtual",
         slow={WORKERS - 1: SLOWDOWN} if condition == "slowed" else {},
-        **options,
     )
 
 
@@ -76,14 +68,14 @@ def run_preview(preview: Sweep, echo: Callable[[str], object] = lambda text: Non
         "LayUp exchanges its layers in every batch (probability=1.0).\n"
     )
     task = fashion_mnist(model=MODEL)
-    methods = {name: method for name, (method, _) in contestants().items()}
+    methods = contestants()
     tuned = {key: read_tuned(shipped_folder() / RATES, methods, None, key)[0] for key in CONDITION_LABELS}
     for condition, label in CONDITION_LABELS.items():
         if condition == "slowed":  # The title is the only label of a condition in opening.json.
             label += f" (a worker that is {SLOWDOWN:g} times slower)"
         preview.comparisons[condition] = Comparison(f"{task.name}: {label}", {name: [] for name in methods}, TARGET)
 
-    # Single-worker SGD has no straggler.
+    # Single-worker SGD has no straggler, so its runs are stored under both conditions.
     cases = [(condition, name) for condition in tuned for name in methods if (condition, name) != ("slowed", "SGD")]
 
     def run_seeds(seeds: Sequence[int], cache: str | None) -> None:
@@ -91,7 +83,8 @@ def run_preview(preview: Sweep, echo: Callable[[str], object] = lambda text: Non
         trials = [make_trial(task, *tuned[condition][name], condition, seed) for condition, name, seed in keys]
         for index, outcome in run_all(trials, cache):
             condition, name, seed = keys[index]
-            _record(preview, condition, name, outcome, seed=seed)
+            for key in CONDITION_LABELS if name == "SGD" else [condition]:
+                record_outcome(preview.comparisons[key], name, outcome, seed=seed, seed_order=range(SEEDS))
             echo(".")
 
     run_seeds([0], cache=None)  # The replay needs this seed's trace, which a cache drops.
@@ -101,13 +94,6 @@ def run_preview(preview: Sweep, echo: Callable[[str], object] = lambda text: Non
     echo(f"\n\nEach # is {SECONDS_PER_MARK:g} virtual seconds, averaged over {SEEDS} seeds. Shorter is better.\n")
     for standings in judge_race(preview):
         echo(format_bars(standings))
-
-
-def _record(preview: Sweep, condition: str, name: str, outcome: Outcome, seed: int) -> None:
-    """Add a run to the preview's `Sweep`. Single-worker SGD runs count both with and without a straggler."""
-    conditions = list(CONDITION_LABELS) if name == "SGD" else [condition]
-    for key in conditions:
-        record_outcome(preview.comparisons[key], name, outcome, seed=seed, seed_order=range(SEEDS))
 
 
 def format_bars(standings: Standings) -> str:

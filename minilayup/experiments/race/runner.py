@@ -89,7 +89,6 @@ def run_race(
     devices: Sequence[str] | None = None,
     equal_rate: float | None = None,
     first: Callable[[], object] = lambda: None,
-    finished: Callable[[Comparison], None] = lambda comparison: None,
     say: Callable[[str], object] = lambda line: None,
 ) -> None:
     """Train the five methods of `minilayup race`, first without and then with a straggler.
@@ -105,7 +104,6 @@ def run_race(
         equal_rate: One learning rate for all methods instead of the tuned rates. This handicaps synchronous SGD, which
             makes N times fewer updates from the same samples with N workers.
         first: Callback invoked after argument validation and before the first run.
-        finished: Callback that receives each condition's completed comparison.
         say: Function that prints a line: first an overview of the runs, then the outcome of each run.
     """
     positive_int("samples", samples)
@@ -153,7 +151,6 @@ def run_race(
         methods,
         conditions,
         into=race,
-        finished=finished,
         target=TARGET,
         samples=samples,
         seeds=seeds,
