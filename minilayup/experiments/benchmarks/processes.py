@@ -63,26 +63,6 @@ def time_training(task: Task, model: str, method: Method, tiny: bool, slow: floa
     return result.seconds
 
 
-def make_exchange_pair(task: Task, model: str, tiny: bool) -> Pair:
-    """Create the benchmark workloads for two LayUp workers without and with gossip."""
-    independent = partial(time_training, task, model, LayUp(2, probability=0.0), tiny)
-    gossiping = partial(time_training, task, model, LayUp(2), tiny)
-    return independent, gossiping
-
-
-def make_ddp_pair(task: Task, model: str, tiny: bool, slow: float = 1.0) -> Pair:
-    """Create the workloads for DistributedDataParallel and LayUp, with worker 0 slowed down by ``slow``."""
-    ddp = partial(time_training, task, model, DDP(2), tiny, slow)
-    layup = partial(time_training, task, model, LayUp(2), tiny, slow)
-    return ddp, layup
-
-
-def make_straggler_pair(task: Task, model: str, tiny: bool, slow: float) -> Pair:
-    """Create the benchmark workloads for LayUp without and with a straggler that is ``slow`` times slower."""
-    layup = partial(time_training, task, model, LayUp(2), tiny)
-    return layup, partial(layup, slow=slow)
-
-
 def make_hogwild_pair(task: Task, model: str, tiny: bool) -> Pair:
     """Create the workloads for PyTorch's Hogwild recipe and minilayup's `Hogwild`.
 
@@ -160,19 +140,13 @@ def make_send_pair(tiny: bool) -> Pair:
         transport.put(first, second, 0, 0, rng)
         transport.put(second, first, 0, 1, rng)
 
-    merges = make_cpu_timer(lambda: x.lerp_(y, 0.5), repeats)
-    sends = make_cpu_timer(send_both_ways, repeats // 2)
-    return partial(time_single_threaded, merges), partial(time_single_threaded, sends)
+    merges = partial(time_single_threaded, lambda: x.lerp_(y, 0.5), repeats)
+    return merges, partial(time_single_threaded, send_both_ways, repeats // 2)
 
 
-def make_cpu_timer(step: Callable[[], object], count: int) -> Timed:
-    """Create a workload that calls ``step`` ``count`` times and returns the thread's CPU seconds."""
-    return partial(time_steps, lambda _: step(), range(count))
-
-
-def time_single_threaded(timed: Timed) -> float:
-    """Run a workload with one intra-op thread and return its duration in seconds."""
-    return run_in_thread(lambda clock: timed())
+def time_single_threaded(step: Callable[[], object], count: int) -> float:
+    """Call ``step`` ``count`` times with one intra-op thread, and return that thread's CPU seconds."""
+    return run_in_thread(lambda clock: time_steps(lambda _: step(), range(count)))
 
 
 def measure_throughput(model: str, other: str, pairs: int, tiny: bool = False, slow: float = 1.0) -> BenchmarkResult:
@@ -185,24 +159,24 @@ def measure_throughput(model: str, other: str, pairs: int, tiny: bool = False, s
         tiny: Use a minimal workload as a smoke test.
         slow: Slowdown factor of worker 0.
     """
-    task = make_task(model)
+    time_method = partial(time_training, make_task(model), model, tiny=tiny, slow=slow)
     if other == "alone":
         name = f"processes-{model}"
         baseline = "LayUp without gossip"
-        workloads = make_exchange_pair(task, model, tiny)
+        time_baseline = partial(time_method, LayUp(2, probability=0.0))
         bound = NO_EXCHANGE_BOUNDS[model]
     elif other == "ddp":
         name = f"ddp-{model}" if slow == 1 else f"ddp-slow-{slow:g}"
         baseline = "torch DDP on gloo"
-        workloads = make_ddp_pair(task, model, tiny, slow)
+        time_baseline = partial(time_method, DDP(2))
         bound = DDP_BOUNDS[model] if slow == 1 else DDP_STRAGGLER_BOUNDS[slow]
     else:
         name = f"slow-{slow:g}"
         baseline = "LayUp without a straggler"
-        workloads = make_straggler_pair(task, model, tiny, slow)
+        time_baseline = partial(time_method, LayUp(2), slow=1.0)
         bound = 0.95 * (1 + 1 / slow) / 2  # 95% of the throughput of two workers that never wait.
 
-    values = ratios(*workloads, min(pairs, MAX_PAIRS))
+    values = ratios(time_baseline, partial(time_method, LayUp(2)), min(pairs, MAX_PAIRS))
     return BenchmarkResult.of(name, f"samples/s, {describe_workers(slow)}: LayUp / {baseline}", values, bound, ">=")
 
 
