@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -73,10 +73,7 @@ class Saved:
 
     def outside(self, known: Iterable[Tensor]) -> saved_tensors_hooks:
         """Return a context manager that counts saved activations, excluding the storage of the ``known`` tensors."""
-        return self.excluding({_get_storage_address(tensor) for tensor in known})
-
-    def excluding(self, addresses: Container[int]) -> saved_tensors_hooks:
-        """Return a context manager that counts saved activations, excluding a growing set of storage addresses."""
+        addresses = set(map(_get_storage_address, known))
         return self.unless(lambda tensor: _get_storage_address(tensor) in addresses)
 
     def unless(self, is_excluded: Callable[[Tensor], bool]) -> saved_tensors_hooks:
