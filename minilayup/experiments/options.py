@@ -6,6 +6,7 @@ import inspect
 import warnings
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from ..errors import ArgumentError, UnknownArgument, choose, ignore_warnings, warn
@@ -135,15 +136,10 @@ def _hide_repeated_warnings() -> Iterator[None]:
 _HIDE_REPEATED_WARNINGS = SharedContext(_hide_repeated_warnings)
 
 
-@contextmanager
-def show_warnings_once() -> Iterator[None]:
+def show_warnings_once() -> SharedContext:
     """Show each distinct warning once, however many runs issue it."""
-    with _HIDE_REPEATED_WARNINGS:
-        yield
+    return _HIDE_REPEATED_WARNINGS
 
 
-@contextmanager
-def expect_skipped_sends() -> Iterator[None]:
-    """Hide the warning about skipped gossip in an experiment whose subject is a slow link. It is also a decorator."""
-    with ignore_warnings("Gossip skipped"):
-        yield
+# Hides the warning about skipped gossip in an experiment whose subject is a slow link. It is also a decorator.
+expect_skipped_sends = partial(ignore_warnings, "Gossip skipped")

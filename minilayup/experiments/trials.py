@@ -14,7 +14,6 @@ import tempfile
 import threading
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from operator import itemgetter
@@ -155,11 +154,8 @@ def _hash_task(task: Task) -> str:
     return digest.hexdigest()
 
 
-@contextmanager
-def expect_divergence() -> Iterator[None]:
-    """Hide the warning about divergence where unstable learning rates are tried on purpose. It is also a decorator."""
-    with ignore_warnings("Training may have diverged"):
-        yield
+# Hides the warning about divergence where unstable learning rates are tried on purpose. It is also a decorator.
+expect_divergence = partial(ignore_warnings, "Training may have diverged")
 
 
 def run_all(trials: Sequence[Trial], cache: str | Path | None = None) -> Iterator[tuple[int, Outcome]]:
