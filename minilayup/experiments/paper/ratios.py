@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 from statistics import fmean
 
-from ..significance import estimate_mean as estimate_mean
+from ..significance import estimate_mean
 
 REACHED = "reaches the claimed size"
 UNDECIDED = "no clear difference"

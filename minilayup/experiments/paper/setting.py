@@ -32,10 +32,10 @@ def get_task(skew: float = 0.0) -> Task:
     return fashion_mnist("small-mlp") if skew == 0 else get_task().skewed(skew)
 
 
-def get_bandwidth(all_reduce_steps: float, workers: int = WORKERS) -> float:
+def get_bandwidth(all_reduce_steps: float) -> float:
     """Return the bandwidth at which an all-reduce of the model takes as long as ``all_reduce_steps`` batches."""
     size = count_bytes(get_task().model().parameters())
-    return Link(bandwidth=1.0).all_reduce_time(size, workers) / (all_reduce_steps * STEP_SECONDS)
+    return Link(bandwidth=1.0).all_reduce_time(size, WORKERS) / (all_reduce_steps * STEP_SECONDS)
 
 
 def make_condition(all_reduce: float = 0.0, delay: float = 0.0, slowdown: float = 1.0, skew: float = SKEW) -> Condition:
