@@ -168,7 +168,7 @@ def _make_batches(sizes: Sizes, dtype: torch.dtype = torch.float64) -> list[list
 
 
 def _train(worker: Worker, case: _Case, dtype: torch.dtype) -> tuple[list[nn.Module], Any]:
-    """Run a student's worker function on the virtual clock, where a forward pass takes one second.
+    """Run a student's worker function on the virtual clock, where a backward pass takes one second.
 
     Args:
         worker: The student's function.
@@ -194,8 +194,12 @@ def _train(worker: Worker, case: _Case, dtype: torch.dtype) -> tuple[list[nn.Mod
         barrier.wait()
         clock.sleep(case.delays[i])
 
+    def on_forward(module: nn.Module, inputs: Any, output: Tensor) -> None:
+        if output.requires_grad:  # An evaluation takes no time, so it does not change the order of the workers.
+            output.register_hook(lambda gradient: clock.sleep(1.0))
+
     for replica in replicas:
-        replica.register_forward_pre_hook(lambda module, inputs: clock.sleep(1.0))
+        replica.register_forward_hook(on_forward)
 
     bodies = [partial(worker, i, replicas[i], batches[i], board, partial(meet, i), LR) for i in range(count)]
     clock.run([Program(i, body, index=i) for i, body in enumerate(bodies)])

@@ -8,6 +8,9 @@ from collections.abc import Callable, Iterator
 from statistics import fmean
 from typing import Any, NamedTuple
 
+import torch
+from torch import Tensor
+
 from ...runtime.clocks import VirtualClock
 from ...runtime.threads import Deadlock, Program, ProgramError
 from ..exercise import Asked, Exercise, has_length
@@ -174,8 +177,11 @@ class SiteView:
         self._site = site
         self._held = -1
 
-    def forward(self, batch: int) -> int:
+    def forward(self, batch: int) -> Tensor:
         """Simulate a forward pass of one virtual second, and return the batch index in place of a loss."""
+        loss = torch.tensor(batch)
+        if not torch.is_grad_enabled():  # An evaluation keeps no activations.
+            return loss
         if self._held >= 0:
             raise ViewReused(f"a view received batch {batch} while it still held the activations of batch {self._held}")
         self._held = batch
@@ -183,16 +189,16 @@ class SiteView:
         self._site.flying += 1
         self._site.peak = max(self._site.peak, self._site.flying)
         self._site.clock.sleep(1.0)
-        return batch
+        return loss
 
-    def backward(self, loss: int) -> None:
+    def backward(self, loss: Tensor) -> None:
         """Simulate a backward pass of two virtual seconds, and release the batch."""
         if self._held != loss:
             raise ViewReused(f"backward() was called for batch {loss} on a view that does not hold that batch")
         self._site.clock.sleep(2.0)
         self._held = -1
         self._site.flying -= 1
-        self._site.done.append(loss)
+        self._site.done.append(int(loss))
 
 
 class Site:

@@ -3,12 +3,14 @@
 Each thread pauses three times per batch: before the forward pass, at the start of the backward pass, and after its
 first write to the shared weights. A lock around any part of the step therefore blocks another thread. Hooks record the
 gradients, so the expected weights are known for any order of the threads.
+
+A pass is a training step only if it is backpropagated and then applied. All other passes are evaluations.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -19,14 +21,15 @@ from torch import Tensor, nn
 from ...runtime.threads import preserve_torch_state
 from ..exercise import Verdict, explain_error
 from .checking import Problem, accepts_arguments, flatten, format_near, is_close
-from .thread_monitor import Aborted
+from .thread_monitor import Aborted, get_call_site
 from .thread_stepper import ThreadStepper
 
 SIGNATURE = "hogwild(model, loss_fn, batches, lr, num_threads)"
 EXPECTED = "concurrent threads with private gradients that apply each batch's update to the shared weights, lock-free"
 # (threads, batches, learning rate, favor_joined). The batches do not divide evenly. If threads take turns, the one with
-# the most batches ends last, so only the last case exposes an answer that joins no other.
-CASES = ((3, 10, 0.05, False), (2, 5, 0.125, False), (3, 14, 0.02, True))
+# the most batches ends last, so only the third case exposes an answer that joins no other. In the last one, rounding
+# the shard size up leaves a thread without a batch.
+CASES = ((3, 10, 0.05, False), (2, 5, 0.125, False), (3, 14, 0.02, True), (3, 4, 0.1, False))
 
 SHARED_GRAD = Problem(
     "several threads call backward() on the same parameters, so they share .grad",
@@ -52,9 +55,13 @@ ACCUMULATED_GRAD = Problem(
     "batch. zero_grad() clears only the parameters of its own module or optimizer.",
 )
 MISSING_UPDATE = Problem(
-    "a thread starts its next batch, but its previous step has not changed the shared storage",
+    "a thread's step has not changed the shared storage",
     "Every batch needs its own update in place, between its backward pass and the next batch. Print whether your "
     "update runs there, and the .grad of the parameters that it changes. Only the thread's own parameters have one.",
+)
+UNKNOWN_INPUTS = Problem(
+    "the model received inputs that are not one of the batches",
+    "Each element of batches is one pair (inputs, targets). Pass its inputs to the model unchanged.",
 )
 WRONG_LOSS_ARGUMENTS = Problem(
     "the arguments of loss_fn are not the model's outputs and the batch's targets, in this order",
@@ -81,6 +88,7 @@ def check_hogwild(answer: Any) -> Verdict:
         if failure is None:
             continue
         verdict = _to_verdict(failure)
+        verdict = replace(verdict, yours=f"with {case[0]} threads and {case[1]} batches: {verdict.yours}")
         if trial.stepper.running:
             return replace(verdict, hint=f"{verdict.hint} A thread is still blocked; restart the kernel to remove it.")
         return verdict
@@ -100,44 +108,50 @@ def _to_verdict(failure: BaseException) -> Verdict:
 
 
 class _Network(nn.Module):
-    """A two-layer network that reports each forward pass to ``on_forward``, as do all its copies."""
+    """A two-layer network that reports its passes to a trial, as do all its copies."""
 
-    def __init__(self, generator: torch.Generator, on_forward: Callable[[nn.Module, Tensor], _Step]) -> None:
+    def __init__(self, generator: torch.Generator, trial: _Trial) -> None:
         super().__init__()
         with torch.random.fork_rng(devices=[]):
-            self.hidden = nn.Linear(4, 5, bias=False)
-            self.output = nn.Linear(5, 2, bias=False)
+            self.hidden = nn.Linear(4, 5)
+            self.output = nn.Linear(5, 2)
         for parameter in self.parameters():
             nn.init.normal_(parameter, std=0.5, generator=generator)
-        # deepcopy shares a function, whereas it would copy a bound method's object.
-        self.on_forward: Callable[[nn.Module, Tensor], _Step] = lambda module, inputs: on_forward(module, inputs)
+        self.get_trial = lambda: trial  # deepcopy shares a function, whereas it would copy the trial itself.
 
     def forward(self, inputs: Tensor) -> Tensor:
-        step = self.on_forward(self, inputs)
+        step = _Step(get_call_site(), threading.current_thread(), inputs, list(self.parameters()))
+        self.get_trial().on_forward(self, step)
         # As in a deep network, the backward pass then needs every weight and checks its version counter.
-        inputs = inputs.detach().requires_grad_()
-        outputs: Tensor = self.output(self.hidden(inputs).tanh())
-        step.outputs = outputs.tolist()
+        outputs: Tensor = self.output(self.hidden(inputs.detach().requires_grad_()).tanh())
+        if outputs.requires_grad:
+            outputs.register_hook(partial(self.get_trial().on_backward, step, outputs.tolist()))
         return outputs
 
 
-@dataclass
+@dataclass(eq=False)
 class _Step:
-    """The record of one thread's training step on one batch.
+    """The record of one pass through the model, which may turn out to be an evaluation.
 
     Attributes:
-        batch: The index of the batch.
-        outputs: The model's outputs, as nested lists.
-        scale: The factor by which the student multiplied the loss, or None before the backward pass.
+        site: The call site of the forward pass.
+        thread: The thread that ran the forward pass.
+        inputs: The model's inputs.
+        leaves: The parameters that the pass used.
+        batch: The index of the batch, or None if the inputs are not those of a batch.
+        scale: The factor by which the student multiplied the loss, or 0 if the loss is not that of ``loss_fn``.
         gradients: The gradients by parameter index.
-        weights: The shared weights at the start of the backward pass. None before it, and after the first write.
+        problems: The mistakes in the pass, which count only if it is a training step.
     """
 
-    batch: int
-    outputs: object = None
-    scale: float | None = None
+    site: Hashable
+    thread: threading.Thread
+    inputs: Tensor
+    leaves: list[Tensor]
+    batch: int | None = None
+    scale: float = 0.0
     gradients: dict[int, Tensor] = field(default_factory=dict)
-    weights: bytes | None = None
+    problems: list[Problem] = field(default_factory=list)
 
 
 class _Trial:
@@ -148,15 +162,19 @@ class _Trial:
         self.stepper = ThreadStepper(num_threads, self._on_progress, favor_joined)
         self._num_threads = num_threads
         self._lr = lr
-        self._model = _Network(generator, self._on_forward)
+        self._model = _Network(generator, self)
         self._shared = [parameter.data for parameter in self._model.parameters()]
         self._initial = flatten(self._shared)
         self._batches = [
             (torch.randn(3, 4, generator=generator), torch.randn(3, 2, generator=generator)) for _ in range(num_batches)
         ]
-        self._steps: list[_Step] = []
-        self._current: dict[threading.Thread, _Step] = {}
-        self._leaves: dict[threading.Thread, list[Tensor]] = {}  # The parameters of each thread's latest forward pass.
+        self._backpropagated: list[_Step] = []
+        self._steps: list[_Step] = []  # The passes that were followed by a write to the shared weights.
+        self._current: dict[threading.Thread, _Step] = {}  # Each thread's latest backward pass.
+        self._in_grad: dict[threading.Thread, _Step] = {}  # The pass that is in .grad, and has not been applied yet.
+        self._losses: dict[threading.Thread, tuple[object, Tensor, float]] = {}  # (outputs, targets, scale)
+        self._watched: _Step | None = None  # The pass whose thread has the turn and has not written yet.
+        self._weights = b""  # The shared weights at the start of its backward pass.
         self._hooked: set[Tensor] = set()
 
     def run(self, answer: Callable[..., object]) -> BaseException | None:
@@ -165,88 +183,89 @@ class _Trial:
             self.stepper.run(
                 partial(answer, self._model, self._loss_fn, list(self._batches), self._lr, self._num_threads)
             )
-        if self.stepper.error is not None:
-            return self.stepper.error
-        return self._check_batches() or self._check_weights()
+        return self.stepper.error or self._check_batches() or self._check_weights()
 
     # -- Callbacks, in the student's threads ---------------------------------------------------------------------------
 
-    def _on_forward(self, module: nn.Module, inputs: Tensor) -> _Step:
-        if not torch.is_grad_enabled():  # An evaluation, for example to print the loss, is not a training step.
-            return _Step(batch=-1)
+    def on_forward(self, module: nn.Module, step: _Step) -> None:
+        """Pause a forward pass if an earlier one from the same call site was a training step."""
+        if torch.is_grad_enabled() and any(step.site == other.site for other in self._steps):
+            self.stepper.require_no_wait()
+            self._pause()
+            if any(before is not after for before, after in zip(step.leaves, module.parameters())):
+                self.stepper.fail(SWAPPED_PARAMETERS)
 
+    def _loss_fn(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        def on_gradient(scale: Tensor) -> None:
+            self._losses[threading.current_thread()] = (values, targets, scale.item())
+
+        values = outputs.tolist()
+        loss = nn.functional.mse_loss(outputs, targets)
+        if loss.requires_grad:
+            loss.register_hook(on_gradient)
+        return loss
+
+    def on_backward(self, step: _Step, outputs: object, gradient: Tensor) -> None:
+        """Pause a backward pass at the model's outputs, and record it."""
         thread = threading.current_thread()
-        previous = self._current.pop(thread, None)
-        lacks_update = previous and previous.weights == self._snapshot()
-        leaves: list[Tensor] = list(module.parameters())
-        self.stepper.pause()
+        received, targets, scale = self._losses.pop(thread, (outputs, None, 0.0))
+        # The calling thread may compute gradients before and after training, and any thread those of one pass twice.
+        if self.stepper.running == [thread] or step in self._backpropagated:
+            return
+        if len(self._steps) > self._num_threads * len(self._batches):
+            self.stepper.fail(UNKNOWN_INPUTS)  # Unless a batch has been used twice.
+            raise Aborted  # The loop may be endless.
+        self._pause()
 
-        if any(before is not after for before, after in zip(leaves, module.parameters())):
-            self.stepper.fail(SWAPPED_PARAMETERS)
-        if [leaf.data_ptr() for leaf in leaves] != [tensor.data_ptr() for tensor in self._shared]:
-            self.stepper.fail(REPLACED_STORAGE if thread in self._leaves else PRIVATE_STORAGE)
-        if lacks_update:
-            self.stepper.fail(MISSING_UPDATE)
-        self._leaves[thread] = leaves
-        self._current[thread] = self._start_step(inputs)
+        step.scale = scale
+        step.batch = next((k for k, (known, _) in enumerate(self._batches) if known.equal(step.inputs)), None)
+        if [leaf.data_ptr() for leaf in step.leaves] != [tensor.data_ptr() for tensor in self._shared]:
+            step.problems.append(REPLACED_STORAGE if thread in self._current else PRIVATE_STORAGE)
+        if step.batch is None:
+            step.problems.append(UNKNOWN_INPUTS)
+        elif targets is not None and (received != outputs or not targets.equal(self._batches[step.batch][1])):
+            step.problems.append(WRONG_LOSS_ARGUMENTS)
 
-        for index, leaf in enumerate(leaves):
+        for index, leaf in enumerate(step.leaves):
             if leaf.requires_grad and leaf.is_leaf and leaf not in self._hooked:
                 self._hooked.add(leaf)
                 leaf.register_hook(partial(self._on_gradient, index))
                 leaf.register_post_accumulate_grad_hook(partial(self._on_accumulated, index))
-        return self._current[thread]
-
-    def _start_step(self, inputs: Tensor) -> _Step:
-        matches = [k for k, (known, _) in enumerate(self._batches) if torch.equal(known, inputs)]
-        if not matches:
-            hint = "Each element of batches is one pair (inputs, targets). Pass its inputs to the model unchanged."
-            self.stepper.fail(Problem("the model received inputs that are not one of the batches", hint))
-            raise Aborted
-
-        if any(step.batch == matches[0] for step in self._steps):
-            hint = "Each batch must be used exactly once. Print, inside each thread, which batches it receives."
-            self.stepper.fail(Problem(f"batch {matches[0]} is used more than once", hint))
-        if len(self._steps) > self._num_threads * len(self._batches):
-            raise Aborted  # The loop may be endless.
-        step = _Step(matches[0])
-        self._steps.append(step)
-        return step
-
-    def _loss_fn(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        is_training = outputs.requires_grad or targets.requires_grad
-        step = self._current.get(threading.current_thread()) if is_training else None
-        if step and (outputs.tolist() != step.outputs or not torch.equal(targets, self._batches[step.batch][1])):
-            self.stepper.fail(WRONG_LOSS_ARGUMENTS)
-        loss = nn.functional.mse_loss(outputs, targets)
-        if loss.requires_grad:
-            loss.register_hook(self._on_backward)
-        return loss
-
-    def _on_backward(self, scale: Tensor) -> None:
-        self.stepper.pause()
-        if step := self._current.get(threading.current_thread()):
-            step.scale = scale.item()
-            step.weights = self._snapshot()
+        self._backpropagated.append(step)
+        self._current[thread] = step
+        self._weights = self._snapshot()
+        self._watched = step
 
     def _on_gradient(self, index: int, gradient: Tensor) -> None:
         """Record a gradient. Unlike `_on_accumulated`, this also runs under `torch.autograd.grad`."""
         if step := self._current.get(threading.current_thread()):
-            step.gradients[index] = gradient.clone()
+            step.gradients.setdefault(index, gradient.clone())
 
     def _on_accumulated(self, index: int, leaf: Tensor) -> None:
-        if sum(leaves[index] is leaf for leaves in list(self._leaves.values())) > 1:
-            self.stepper.fail(SHARED_GRAD)
-        step = self._current.get(threading.current_thread())
-        # A hook of the student's may have applied and cleared the gradient already.
-        if step and leaf.grad is not None and leaf.grad.any() and not is_close(leaf.grad, step.gradients[index]):
-            self.stepper.fail(ACCUMULATED_GRAD)
+        if step := self._current.get(threading.current_thread()):
+            if sum(other.leaves[index] is leaf for other in list(self._current.values())) > 1:
+                self.stepper.fail(SHARED_GRAD)
+            if step not in self._steps:
+                self._in_grad[step.thread] = step
+            # A hook of the student's may have applied and cleared the gradient already.
+            if leaf.grad is not None and leaf.grad.any() and not is_close(leaf.grad, step.gradients[index]):
+                step.problems.append(ACCUMULATED_GRAD)
 
     def _on_progress(self) -> None:
-        step = self._current.get(threading.current_thread())
-        if step and step.weights is not None and step.weights != self._snapshot():
-            step.weights = None
-            self.stepper.pause()
+        step = self._watched
+        if step and step is self._current.get(threading.current_thread()) and self._weights != self._snapshot():
+            step = self._in_grad.pop(step.thread, step)  # A later torch.autograd.grad only measured gradients.
+            if step.batch is not None and any(other.batch == step.batch for other in self._steps):
+                hint = "Each batch must be used exactly once. Print, inside each thread, which batches it receives."
+                self.stepper.fail(Problem(f"batch {step.batch} is used more than once", hint))
+            self._steps.append(step)
+            self._watched = None
+            self.stepper.require_no_wait()
+            self._pause()
+
+    def _pause(self) -> None:
+        self.stepper.pause()
+        self._watched = None  # Other threads may have written in the meantime.
 
     def _snapshot(self) -> bytes:
         """Copy the shared weights. This runs very often, and NumPy has much less overhead than PyTorch."""
@@ -256,13 +275,24 @@ class _Trial:
     # -- After training ------------------------------------------------------------------------------------------------
 
     def _check_batches(self) -> Problem | None:
-        if not self._steps:
-            return Problem("the model was never called", "Start the threads, and run a forward pass on each batch.")
-        if missing := sorted(set(range(len(self._batches))) - {step.batch for step in self._steps}):
+        if not self._backpropagated:
             return Problem(
-                f"with {self._num_threads} threads and {len(self._batches)} batches, batches {missing} are never used",
-                "Use every batch, also if their number is not divisible by num_threads.",
+                "no thread that you started ran a backward pass",
+                "Thread(target=worker(…)) and run() call worker in the current thread, and start() in a new one.",
             )
+
+        missing = sorted(set(range(len(self._batches))) - {step.batch for step in self._steps})
+        suspects = self._backpropagated if missing else self._steps
+        if problems := [problem for step in suspects for problem in step.problems]:
+            return problems[0]
+        if any(step.batch in missing for step in self._backpropagated):
+            return MISSING_UPDATE
+        if missing:
+            hint = "The threads must use every batch, also if their number is not divisible by num_threads."
+            return Problem(f"batches {missing} are never used", hint)
+        if len({step.thread for step in self._steps}) > self._num_threads:
+            hint = "Start exactly num_threads threads, and let each of them loop over several batches."
+            return Problem(f"more than {self._num_threads} threads train", hint)
         if any(not step.scale or len(step.gradients) < len(self._shared) for step in self._steps):
             return Problem(
                 "some batches have no gradient of loss_fn for some parameters",
@@ -274,7 +304,7 @@ class _Trial:
         """Compare the change of the weights with the sum of all updates."""
         change = flatten(self._model.parameters()).detach() - self._initial
         expected = -self._lr * flatten(
-            torch.stack([step.gradients[index] / (step.scale or 1.0) for step in self._steps]).sum(0)
+            torch.stack([step.gradients[index] / step.scale for step in self._steps]).sum(0)
             for index in range(len(self._shared))
         )
         if is_close(change, expected):

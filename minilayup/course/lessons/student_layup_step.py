@@ -18,6 +18,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
 
 from ...runtime.engines.process_state import seeded
 from ..exercise import TIMEOUT_HINT, Verdict, explain_error
@@ -43,14 +44,18 @@ class StepRecord:
     """The observations from one call of a student's step function.
 
     Attributes:
+        before: Copies of all replicas before the call.
         gradients: The gradient of each parameter of the worker's replica, by index.
         snapshots: Copies of all replicas during the backward pass, by the index of the first parameter whose
             gradient had been computed.
-        pauses: The step waits at each snapshot while this is true.
+        has_update: Whether the backward pass has updated the last layer. Others only measure gradients.
+        pauses: The step waits at each snapshot after that update while this is true.
     """
 
+    before: Weights
     gradients: dict[int, Tensor] = field(default_factory=dict)
     snapshots: dict[int, Weights] = field(default_factory=dict)
+    has_update: bool = False
     pauses: bool = False
 
 
@@ -62,7 +67,7 @@ class Cluster:
             self.replicas = [_create_model() for _ in range(WORKERS)]
             self.batches = [(torch.randn(8, 4), torch.randint(3, (8,))) for _ in range(WORKERS)]
         self.monitor = ThreadMonitor()
-        self.records = [StepRecord() for _ in range(WORKERS)]
+        self.records = [StepRecord(self.copy_weights()) for _ in range(WORKERS)]
         for worker in range(WORKERS):
             self._instrument(worker)
 
@@ -73,12 +78,17 @@ class Cluster:
 
     def _instrument(self, worker: int) -> None:
         def on_gradient(index: int, gradient: Tensor) -> None:
-            self.records[worker].gradients[index] = gradient.clone()
+            record = self.records[worker]
+            if index in record.gradients and not record.has_update:  # A new backward pass replaces a measurement.
+                record.gradients.clear()
+                record.snapshots.clear()
+            record.gradients.setdefault(index, gradient.clone())
 
         def on_layer_finished(first: int, _: Tensor) -> None:
             record = self.records[worker]
-            record.snapshots[first] = self.copy_weights()
-            self.monitor.block(lambda: not record.pauses)
+            snapshot = record.snapshots.setdefault(first, self.copy_weights())
+            record.has_update |= not snapshot[worker][-1].equal(record.before[worker][-1])
+            self.monitor.block(lambda: not (record.pauses and record.has_update))
 
         def watch_activation(first: int, module: nn.Module, inputs: Any, output: Tensor) -> None:
             # Autograd runs the hooks of the next layer's parameters before it continues from this activation.
@@ -105,10 +115,10 @@ class Cluster:
 
         With ``pause``, return when the step has stopped after the last layer's gradients. `resume` lets it continue.
         """
-        record = self.records[worker] = StepRecord(pauses=pause)
+        record = self.records[worker] = StepRecord(self.copy_weights(), pauses=pause)
         thread = self.monitor.call(partial(self.steps[worker], *self.batches[worker], peer))
         if pause:
-            self.monitor.block(lambda: bool(record.snapshots) or thread not in self.monitor.running, DEADLOCK_SECONDS)
+            self.monitor.block(lambda: record.has_update or thread not in self.monitor.running, DEADLOCK_SECONDS)
         return thread
 
     def resume(self, worker: int) -> None:
@@ -164,9 +174,9 @@ def _check_step(cluster: Cluster, worker: int, peer: int | None, previous: dict[
 
     ``previous`` holds the gradients of the worker's previous step.
     """
-    before = cluster.copy_weights()
     cluster.finish(cluster.start(worker, peer))
     record = cluster.records[worker]
+    before = record.before
     after = cluster.copy_weights()
 
     if len(record.gradients) < len(NAMES):
@@ -243,13 +253,13 @@ def _check_concurrent_steps(cluster: Cluster) -> None:
 
 
 def _check_lock_free(cluster: Cluster) -> None:
-    """Let the other workers take whole steps before each in-place operation of worker 0, which a lock would enclose."""
+    """Let the other workers take whole steps before each write of worker 0 to a parameter or its gradient."""
     others: list[threading.Thread] = []
     problems: list[Problem] = []
 
     class Interleave(TorchDispatchMode):
         def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-            if func._schema.is_mutable and not problems:
+            if func._schema.is_mutable and not problems and _touches_replicas(cluster, (args, kwargs)):
                 try:
                     for worker, peer in ((2, 0), (2, 1), (1, 0)):  # A lock may belong to either replica or to the pair.
                         others.append(cluster.start(worker, peer))
@@ -266,6 +276,16 @@ def _check_lock_free(cluster: Cluster) -> None:
     if problems:
         others[-1].join(DEADLOCK_SECONDS)
         raise problems[0]
+
+
+def _touches_replicas(cluster: Cluster, arguments: Any) -> bool:
+    """Return whether an operation uses a parameter or a gradient. A lock may guard other tensors, such as a counter."""
+    parameters = [parameter for replica in cluster.replicas for parameter in replica.parameters()]
+    return bool(_get_addresses(arguments) & _get_addresses([(p, p.grad) for p in parameters]))
+
+
+def _get_addresses(values: Any) -> set[int]:
+    return {leaf.untyped_storage().data_ptr() for leaf in tree_leaves(values) if isinstance(leaf, Tensor)}
 
 
 def _diagnose_update(

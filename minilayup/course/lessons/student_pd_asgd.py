@@ -3,6 +3,8 @@
 The check supplies the model and the loss function, so it can pause any forward or backward pass. It pauses all passes
 of one kind, waits until every thread is blocked, and counts the passes that have started. No result therefore depends
 on how the operating system schedules the threads.
+
+A forward pass that is never backpropagated is an evaluation. A first run shows which call sites belong to training.
 """
 
 from __future__ import annotations
@@ -10,8 +12,9 @@ from __future__ import annotations
 import queue
 import threading
 from collections import Counter
-from collections.abc import Callable, Container
-from dataclasses import replace
+from collections.abc import Callable, Container, Hashable
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, NamedTuple, NoReturn
 from unittest.mock import patch
 
@@ -20,7 +23,7 @@ from torch import Tensor, nn
 
 from ..exercise import Verdict, explain_error, locate_line
 from .checking import Problem, expects, in_case, require_function
-from .thread_monitor import Aborted, ThreadMonitor
+from .thread_monitor import Aborted, ThreadMonitor, get_call_site
 
 BATCHES = 23  # A prime, so that no number of threads or views divides it.
 LAYERS = 3
@@ -88,26 +91,41 @@ class _ProbeLayer(torch.autograd.Function):
         return gradient, gradient * x, None, None
 
 
+@dataclass(eq=False)
+class _Pass:
+    """A forward pass with gradients. It is the last one if its backward pass must lag behind the others."""
+
+    site: Hashable
+    thread: threading.Thread
+    batch: int
+    weights: list[Tensor]
+    is_last: bool = False
+
+
 class Trial:
     """One call of the student's function, and what the check observed.
 
     Args:
         case: The numbers of threads and the slack.
+        sites: The call sites of the forward passes of training. The trial adds those that it discovers.
     """
 
-    def __init__(self, case: Case) -> None:
+    def __init__(self, case: Case, sites: set[Hashable]) -> None:
         self.case = case
+        self.sites = sites
+        self.evaluations: list[_Pass] = []  # The passes from other sites.
         self.model = ProbeModel()
         self.monitor = ThreadMonitor(freeze_timeouts=True)
         self.open_gates: set[str] = set()
         self.lock = threading.Lock()
+        self.caller: threading.Thread | None = None  # The thread that runs the student's function itself.
 
         self.started: list[int] = []  # The batches whose forward pass has started.
         self.finished: list[int] = []  # The batches whose backward pass has reached the first layer.
         self.in_flight: dict[int, list[Tensor]] = {}  # The parameters that each batch in flight uses.
         self.peak_in_flight = 0
         self.passes: dict[str, Counter[threading.Thread]] = {"forward": Counter(), "backward": Counter()}
-        self.has_late_update = False
+        self.is_late: dict[tuple[int, int], bool] = {}  # Whether an update came too late, by (batch, layer).
         self.has_seen_update = False
         self.finished_at_return: int | None = None
         self.has_outlived_call = False  # Whether a backward thread was running when the function returned.
@@ -124,6 +142,7 @@ class Trial:
         batches = list(zip(_GRADIENT * torch.eye(BATCHES), torch.arange(BATCHES)))
 
         def call() -> None:
+            self.caller = threading.current_thread()
             answer(self.model, self.compute_loss, batches, LR, *self.case)
             self.finished_at_return = len(self.finished)
             self.has_outlived_call = any(thread in monitor.running for thread in self.passes["backward"].copy())
@@ -187,44 +206,81 @@ class Trial:
         self.monitor.fail(Problem(description, hint))
         raise Aborted
 
-    def _run_forward(self, weights: list[Tensor], x: Tensor, batch: int) -> Tensor:
-        with self.lock:
-            if batch in self.started:
-                self._stop(
-                    "a batch had two forward passes",
-                    "Each batch must reach exactly one of the forward threads, once.",
-                )
-            # Stop before the backward passes, because threads that clear the same .grad can crash Python.
-            if any(weights[0] is others[0] for others in self.in_flight.values()):
-                self._stop(
-                    "two batches in flight use the same Parameter objects, so they would share .grad",
-                    "A view belongs to one batch from the start of its forward pass until its backward() has returned.",
-                )
-            self.started.append(batch)
-            self.in_flight[batch] = weights
-            self.peak_in_flight = max(self.peak_in_flight, len(self.in_flight))
-            remaining = BATCHES - len(self.started)
+    def _start(self, forward: _Pass) -> int:
+        """Record a forward pass of training while holding the lock, and return the number of remaining batches."""
+        if forward.batch in self.started:
+            self._stop(
+                "a batch had two forward passes",
+                "Each batch must reach exactly one of the forward threads, once.",
+            )
+        # Stop before the backward passes, because threads that clear the same .grad can crash Python.
+        if any(forward.weights[0] is others[0] for others in self.in_flight.values()):
+            self._stop(
+                "two batches in flight use the same Parameter objects, so they would share .grad",
+                "A view belongs to one batch from the start of its forward pass until its backward() has returned.",
+            )
+        self.started.append(forward.batch)
+        self.in_flight[forward.batch] = forward.weights
+        self.peak_in_flight = max(self.peak_in_flight, len(self.in_flight))
+        return BATCHES - len(self.started)
 
-        self._enter("forward", not remaining)
-        # A view may be a copy from before the batches that can be in flight with this one.
-        self.has_seen_update |= int(weights[0].count_nonzero()) >= BATCHES - sum(self.case) - 1
-        # A single backward thread lags by two batches, so that a loss is waiting when the forward threads end. Several
-        # lag by one, so that the others have nothing to do while the last forward pass runs.
-        is_last = remaining < (2 if self.case.backward == 1 else 1)
+    def _run_forward(self, weights: list[Tensor], x: Tensor, batch: int) -> Tensor:
+        forward = _Pass(get_call_site(), threading.current_thread(), batch, weights)
+        remaining = None
+        if torch.is_grad_enabled():
+            with self.lock:
+                if forward.site in self.sites:
+                    remaining = self._start(forward)
+                else:
+                    self.evaluations.append(forward)
+
+        if remaining is not None:
+            self._enter("forward", not remaining)
+            # A view may be a copy from before the batches that can be in flight with this one.
+            self.has_seen_update |= int(weights[0].count_nonzero()) >= BATCHES - sum(self.case) - 1
+            # A single backward thread lags by two batches, so that a loss is waiting when the forward threads end.
+            # Several lag by one, so that the others have nothing to do while the last forward pass runs.
+            forward.is_last = remaining < (2 if self.case.backward == 1 else 1)
+
         total = torch.zeros(())
         for layer, weight in enumerate(weights):
-            total = _ProbeLayer.apply(total, weight, x, lambda layer=layer: self._on_backward(batch, layer, is_last))
+            total = _ProbeLayer.apply(total, weight, x, partial(self._on_backward, forward, layer))
         return total
 
-    def _on_backward(self, batch: int, layer: int, is_last: bool) -> None:
+    def _on_backward(self, forward: _Pass, layer: int) -> None:
+        with self.lock:
+            if forward.site not in self.sites:
+                # A thread may compute gradients for itself, to log their norm, if that cannot race on .grad.
+                accumulates = torch.autograd._is_checkpoint_valid()  # It is False under torch.autograd.grad.
+                if forward.thread is threading.current_thread() and (forward.thread is self.caller or not accumulates):
+                    return
+                self.sites.add(forward.site)
+                for other in self.evaluations:
+                    if other.site == forward.site:
+                        self._start(other)
+
+        batch = forward.batch
         if layer == LAYERS - 1:
-            self._enter("backward", is_last)
-        elif not list(self.model.parameters())[layer + 1][batch]:
-            self.has_late_update = True
+            self._enter("backward", forward.is_last)
+        else:
+            self.is_late[batch, layer] = not list(self.model.parameters())[layer + 1][batch]
         if layer == 0:
             with self.lock:
                 self.finished.append(batch)
                 self.in_flight.pop(batch, None)
+
+
+def _run_trial(answer: Callable[..., Any], case: Case, sites: set[Hashable]) -> Trial:
+    """Run a case until it discovers no further call site, so that every forward pass of training has been paused."""
+    while True:
+        known = len(sites)
+        trial = Trial(case, sites)
+        trial.run(answer)
+        if not sites:  # No loss reached another thread. Treating all passes as training shows why.
+            others = [forward for forward in trial.evaluations if forward.thread is not trial.caller]
+            sites.update(forward.site for forward in others or trial.evaluations)
+        if len(sites) == known:
+            return trial
 
 
 def _require_decoupling(trial: Trial) -> None:
@@ -333,7 +389,7 @@ def _require_updates(trial: Trial) -> None:
         return
     if not steps.all():
         raise Problem("some updates did not reach the model", _SHARING_HINT)
-    if trial.has_late_update:
+    if any(trial.is_late.values()):
         raise Problem(
             "a layer was not yet updated when the backward pass reached the layer before it",
             "Unlike a whole-model update, a layer-wise update happens as soon as the parameter's gradient is ready.",
@@ -366,12 +422,14 @@ def check_pd_asgd(answer: Any) -> str | Verdict:
     """
     require_function(answer)
 
-    trials = [Trial(case) for case in CASES]
+    trials = []
+    sites: set[Hashable] = set()
     # Check every case for decoupling first. If the passes share a lock, the number of batches in flight depends on
     # which thread acquires it, and only a case with several forward threads exposes the lock itself.
-    for trial in trials:
-        with in_case(f"with {trial.case}"):
-            trial.run(answer)
+    for case in CASES:
+        trial = _run_trial(answer, case, sites)
+        trials.append(trial)
+        with in_case(f"with {case}"):
             if trial.monitor.error is not None:
                 return _explain(trial.monitor.error)
             _require_decoupling(trial)

@@ -14,7 +14,8 @@ import queue
 import sys
 import threading
 import time
-from collections.abc import Callable, Container
+import traceback
+from collections.abc import Callable, Container, Hashable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from types import FrameType
@@ -306,6 +307,16 @@ class ThreadMonitor:
             condition._acquire_restore(saved)
             if not waiter.is_notified:
                 condition._waiters.remove(waiter)
+
+
+def get_call_site() -> Hashable:
+    """Return the lines on the calling thread's stack.
+
+    Only a backward pass shows that a forward pass was training and not an evaluation. From then on, a check recognizes
+    the training passes in advance by their call site.
+    """
+    # This is a set, so that a recursive function has a limited number of call sites.
+    return frozenset((frame.f_code, line) for frame, line in traceback.walk_stack(sys._getframe()))
 
 
 def describe_place(thread: threading.Thread) -> str:

@@ -78,15 +78,13 @@ class ThreadStepper(ThreadMonitor):
         self._workers.add(thread)
         if self._has_returned:
             self.fail(Problem("the function returned while its threads were still training", NOT_JOINED))
-        if len(self._workers) > self._num_threads:
-            hint = "Start exactly num_threads threads, and let each of them loop over several batches."
-            self.fail(
-                Problem(f"more than {self._num_threads} threads train with num_threads={self._num_threads}", hint)
-            )
-        if thread in self._blocked_at:
-            hint = "Hogwild! is lock-free. Remove the lock or barrier, also if it covers only the update."
-            self.fail(Problem(f"a thread waits for another thread's step{self._blocked_at[thread]}", hint))
         self._wait_for_turn()
+
+    def require_no_wait(self) -> None:
+        """Record a problem if the calling thread has been blocked while another one was paused."""
+        if (place := self._blocked_at.get(threading.current_thread())) is not None:
+            hint = "Hogwild! is lock-free. Remove the lock or barrier, also if it covers only the update."
+            self.fail(Problem(f"a thread waits for another thread's step{place}", hint))
 
     # -- In the student's threads --------------------------------------------------------------------------------------
 
@@ -105,7 +103,7 @@ class ThreadStepper(ThreadMonitor):
         if frame.f_code.co_filename.startswith(LIBRARY_PATHS):
             return None
         frame.f_trace_opcodes = True  # A lock can be acquired and released within one line.
-        if event in ("line", "opcode"):
+        if event in ("line", "opcode", "return"):
             if threading.current_thread() in self._skipped:
                 self._skipped.remove(threading.current_thread())
                 self._wait_for_turn()
@@ -119,14 +117,14 @@ class ThreadStepper(ThreadMonitor):
         if self._wait_for(lambda: len(self._paused) >= self._num_threads) or not self._paused:
             return
 
-        description = f"only {len(self._paused)} of {self._num_threads} threads can be in the forward pass at a time"
+        description = f"only {len(self._paused)} of {self._num_threads} threads can be in a training step at a time"
         others = [thread for thread in self.running if thread is not caller]
         blocked = [thread for thread in others if thread not in self._paused]
-        if not others:
-            description = "the calling thread trains, and no other thread is running"
-            hint = "Thread(target=worker(…)) and run() call worker in the current thread, and start() in a new one."
-        elif len(others) < self._num_threads or not blocked:
-            hint = "num_threads threads must each have a batch at the same time. Note that join() waits for a thread."
+        if len(others) < self._num_threads or not blocked:
+            hint = (
+                "num_threads threads must each have a batch at the same time. Print the size of each shard, and note "
+                "that join() waits for a thread."
+            )
         else:
             description += f"; another one waits{describe_place(blocked[0])}"
             hint = "Hogwild! is lock-free. A lock around the step makes the threads train one after another."

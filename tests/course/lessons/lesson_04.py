@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import threading
+from collections import defaultdict
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
@@ -92,7 +93,7 @@ def make_hogwild(
     """Return an answer to exercise 04.4 that is correct with the default arguments."""
 
     def hogwild(model, loss_fn, batches, lr, num_threads):
-        locks = {"step": nullcontext(), "backward": nullcontext(), "update": nullcontext(), locked: threading.Lock()}
+        locks = defaultdict(nullcontext, {locked: threading.Lock()})
 
         def worker(k):
             module = view(model)
@@ -100,7 +101,8 @@ def make_hogwild(
                 with locks["step"]:
                     if clears:
                         module.zero_grad()
-                    loss = compute_loss(loss_fn, module(inputs), targets)
+                    with locks["forward"]:
+                        loss = compute_loss(loss_fn, module(inputs), targets)
                     with locks["backward"]:
                         loss.backward()
                     with locks["update"]:
@@ -114,8 +116,25 @@ def make_hogwild(
 def _make_detached_view(model):
     view = copy.deepcopy(model)
     for name, layer in view.named_children():
-        layer.weight = torch.nn.Parameter(model.get_submodule(name).weight.detach())
+        for key, shared in model.get_submodule(name).named_parameters():
+            setattr(layer, key, torch.nn.Parameter(shared.detach()))
     return view
+
+
+def _share_only_weights(model):
+    view = copy.deepcopy(model)
+    for name, layer in view.named_children():
+        layer.weight.data = model.get_submodule(name).weight.data
+    return view
+
+
+def _round_chunks_up(batches, k, n):
+    size = -(-len(batches) // n)
+    return batches[k * size : (k + 1) * size]
+
+
+def _start_one_thread_per_batch(model, loss_fn, batches, lr, num_threads):
+    make_hogwild()(model, loss_fn, batches, lr, len(batches))
 
 
 def _rebind(view, lr):
@@ -204,6 +223,11 @@ MUTANTS: dict[str, dict[str, tuple[Any, str]]] = {
         "a shallow copy": (make_hogwild(view=copy.copy), "share .grad"),
         "a lock to protect the shared .grad": (make_hogwild(view=lambda model: model, locked="update"), "share .grad"),
         "independent copies": (make_hogwild(view=copy.deepcopy), "do not share their storage"),
+        "private biases": (make_hogwild(view=_share_only_weights), "do not share their storage"),
+        "chunks rounded up": (make_hogwild(shard=_round_chunks_up), "4 batches: only 2 of 3 threads"),
+        "one thread per batch": (_start_one_thread_per_batch, "more than 3 threads"),
+        "other inputs": (make_hogwild(shard=lambda b, k, n: [(2 * x, y) for x, y in b[k::n]]), "not one of"),
+        "a lock around the forward pass": (make_hogwild(locked="forward"), 'with locks["forward"]'),
         "a shared version counter": (make_hogwild(view=_make_detached_view), "version counter"),
         "an update out of place": (make_hogwild(update=_rebind), "update in place"),
         "storing a copy": (make_hogwild(update=_store_old_copy), "lost"),
