@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import random
 import threading
-import time
 from itertools import permutations
 from typing import Any
 
@@ -108,10 +107,8 @@ def _check_locking(answer: Any) -> str | Verdict:
     """
     require_function(answer, "Write answer_03_2 = update.")
 
-    blocker = _find_blocking_name(answer)
-    if blocker:
-        hint = "The check runs on the virtual clock, which cannot schedule it. Use only the given locks."
-        raise Problem(f"uses {blocker}", hint)
+    for name in {"input", "sleep"}.intersection(answer.__code__.co_names if inspect.isfunction(answer) else ()):
+        raise Problem(f"uses {name}", HINTS["real wait"])
 
     verdicts: list[Verdict] = []
     thread = threading.Thread(target=lambda: verdicts.append(_run_schedules(answer)), daemon=True)
@@ -123,20 +120,9 @@ def _check_locking(answer: Any) -> str | Verdict:
     return verdicts[0]
 
 
-def _find_blocking_name(answer: Any) -> str:
-    """Return the name of a module, lock or builtin with which an answer could block in wall-clock time, or ""."""
-    if not inspect.isfunction(answer):
-        return ""
-    variables = inspect.getclosurevars(answer)
-    locks = (type(threading.Lock()), type(threading.RLock()), threading.Condition, threading.Semaphore)
-    for name, value in {**variables.globals, **variables.nonlocals}.items():
-        if value in (threading, time) or isinstance(value, locks):
-            return name
-    return "input" if "input" in variables.builtins else ""
-
-
 HINTS = {
     "deadlock": "Which locks does each worker hold while it waits, and in which order does it acquire them?",
+    "real wait": "The check runs on the virtual clock, which cannot schedule it. Use only the given locks.",
     "unreleased lock": "Release every lock that you acquire.",
     "wrong number of computations": "Call compute(first, second) exactly once, with the values that you read.",
     "lost": "Another worker writes between your read and your write. Hold both locks from the read to the write.",

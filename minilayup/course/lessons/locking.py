@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
 import random
 import sys
+import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 from types import FrameType
@@ -11,6 +13,7 @@ from typing import Any
 
 from ...runtime.clocks import VirtualClock
 from ...runtime.threads import Clock, Deadlock, Program, ProgramError
+from ..exercise import LIBRARY_PATHS
 
 
 class Lock:
@@ -18,13 +21,18 @@ class Lock:
 
     Other threads get to run after each `acquire` and `release`, as they may on a real machine.
 
+    Args:
+        clock: The virtual clock.
+        on_switch: Callback that runs before other threads can.
+
     Attributes:
         holder: The thread that holds the lock, or None.
         waiting: The threads that are blocked on the lock.
     """
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, on_switch: Callable[[], None]) -> None:
         self._clock = clock
+        self._on_switch = on_switch
         self._tokens = clock.queue()
         self._tokens.put("token")
         self.holder: Program | None = None
@@ -34,6 +42,7 @@ class Lock:
         """Acquire the lock, blocking until it is free, and return True like `threading.Lock`."""
         if args or kwargs:
             raise TypeError("In this exercise, acquire() takes no arguments. It always waits until the lock is free.")
+        self._on_switch()
         program = self._clock.program
         self.waiting.append(program)
         self._tokens.get()
@@ -46,6 +55,7 @@ class Lock:
         """Release the lock."""
         if self.holder is not self._clock.program:
             raise RuntimeError("A worker released a lock that it does not hold.")
+        self._on_switch()
         self.holder = None
         self._tokens.put("token")
         self._clock.sleep(0.01)  # A waiting thread acquires its locks and reads before this one continues.
@@ -59,7 +69,8 @@ class Lock:
 
 
 Update = Callable[..., Any]  # (i, j, w, locks, compute)
-MAX_LINES = 20_000  # Lines a worker may execute in one schedule. A correct answer needs a few hundred.
+REAL_LOCKS = (type(threading.Lock()), type(threading.RLock()), threading.Condition, threading.Semaphore)
+MAX_LINES = 20_000  # The student's lines per worker and schedule. A correct answer needs a few hundred.
 
 
 class TrialAborted(RuntimeError):
@@ -90,7 +101,8 @@ class Trial:
         self._update = update
         self._seed = seed
         self._clock = VirtualClock()
-        self._locks = [Lock(self._clock) for _ in range(4)]
+        self._locks = [Lock(self._clock, self._require_no_real_lock) for _ in range(4)]
+        self._real_locks = _find_real_locks(update)
         self._numbers = SharedNumbers(self._clock)
         self.problem = ""
         self.details = ""
@@ -117,6 +129,7 @@ class Trial:
             """Decrement both numbers and return them. This takes one virtual second, in which other workers run."""
             nonlocal calls
             calls += 1
+            self._require_no_real_lock()
             self._numbers.begin(worker)
             self._clock.sleep(1.0)
             return first - 1, second - 1
@@ -135,6 +148,12 @@ class Trial:
                     self._abort("unreleased lock", f"after its update, worker {worker} still holds lock {held[0]}")
         finally:
             sys.settrace(None)
+
+    def _require_no_real_lock(self) -> None:
+        """Abort if a worker gives way while it holds a real lock. One that only guards a log is free again by then."""
+        for name, lock in self._real_locks.items():
+            if threading.Condition(lock)._is_owned():  # type: ignore[attr-defined]
+                self._abort("real wait", f"a worker holds {name}")
 
     def _abort(self, problem: str, details: str) -> None:
         self.problem = problem
@@ -174,6 +193,8 @@ class SharedNumbers(list[int]):
             self._used[worker, k] = self._reads.pop((worker, k), self._versions[k])
 
     def __getitem__(self, k: Any) -> Any:
+        if isinstance(k, slice):
+            return [self[index] for index in range(4)[k]]
         index = range(4)[k]
         self._reads[self._clock.program.worker, index] = self._versions[index]
         return super().__getitem__(index)
@@ -185,12 +206,23 @@ class SharedNumbers(list[int]):
         super().__setitem__(index, value)
 
 
+def _find_real_locks(update: Update) -> dict[str, Any]:
+    """Return the locks of `threading` that a function refers to, by name."""
+    if not inspect.isfunction(update):
+        return {}
+    variables = inspect.getclosurevars(update)
+    values = {**variables.globals, **variables.nonlocals}
+    return {name: value for name, value in values.items() if isinstance(value, REAL_LOCKS)}
+
+
 def _limit_lines(lines: int) -> Callable[[FrameType, str, Any], Any]:
     """Return a `sys.settrace` function that breaks infinite loops by raising after ``lines`` executed lines."""
     remaining = lines
 
     def on_trace_event(frame: FrameType, event: str, value: Any) -> Any:
         nonlocal remaining
+        if frame.f_code.co_filename.startswith(LIBRARY_PATHS):  # Printing an array takes thousands of lines.
+            return None
         remaining -= 1
         if remaining < 0:
             raise TrialAborted(f"More than {lines:,} lines were executed. Look for a loop that never ends.")
