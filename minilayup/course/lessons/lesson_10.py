@@ -109,8 +109,8 @@ class _Workload(NamedTuple):
 
 
 # With so little host time, a correct timer is exact for any number of steps. A wrong divisor therefore stands out, and
-# so do the first step and the queued work, even in a mean over 100,000 steps.
-GPU_BOUND = _Workload(cpu_ms=0.002, gpu_ms=100.0, warmup_ms=3000.0, queued_ms=2000.0, tolerance=5e-5)
+# so do the first step and the queued work, even in a mean over 100,000 steps. The fraction exposes `//`.
+GPU_BOUND = _Workload(cpu_ms=0.002, gpu_ms=100.5, warmup_ms=3000.0, queued_ms=2000.0, tolerance=5e-5)
 WORKLOADS = [
     GPU_BOUND,
     _Workload(cpu_ms=1.0, gpu_ms=4.0, warmup_ms=300.0, queued_ms=50.0),

@@ -8,15 +8,16 @@ them are ordered. It follows "CUDA semantics" and `torch.Tensor.record_stream` i
 * A copy from the host blocks it, unless the source is pinned and the call passes ``non_blocking=True``.
 * The stream that allocated a tensor may reuse its memory as soon as it is freed, except after ``record_stream``.
 
-The GPU runs one kernel and one copy at a time, and a launch takes no time. Order is tracked with vector clocks, so a
+The GPU runs one copy from the host at a time, and a launch takes no time. Order is tracked with vector clocks, so a
 race is reported even if the modeled durations happen to hide it.
 """
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -31,6 +32,7 @@ DEVICE = torch.device("cuda", 0)
 COPY_MS = 3.0  # Duration of any copy from the host.
 KERNEL_MS = 0.01  # Duration of any other tensor operation.
 MAX_CALLS = 5_000  # Ends an endless loop.
+MAX_QUERIES = 10  # The host's time does not pass, so a loop that polls would never end.
 HOST_READS = ("item", "tolist", "numpy", "__bool__", "__float__", "__format__", "__int__", "__repr__")
 
 
@@ -173,8 +175,7 @@ class Stream:
         self._model.block_host(self.progress, "wait", "Stream.synchronize() blocks the host")
 
     def query(self) -> bool:
-        self._model.block_host(self.progress, "wait", "polling with Stream.query() blocks the host")
-        return True
+        return self._model.query(self, self.progress)
 
 
 class Event:
@@ -195,8 +196,7 @@ class Event:
         self._model.block_host(self._progress, "wait", "Event.synchronize() blocks the host")
 
     def query(self) -> bool:
-        self._model.block_host(self._progress, "wait", "polling with Event.query() blocks the host")
-        return True
+        return self._model.query(self, self._progress)
 
     def elapsed_time(self, end_event: Event) -> float:
         return end_event._progress.ms - self._progress.ms
@@ -218,7 +218,7 @@ class StreamModel(TorchFunctionMode):
         host: The work that the host has waited for.
         operations: All operations, in the order of their launch.
         problems: The races and blocking calls so far.
-        peak_tensors: The largest number of GPU tensors that existed at once.
+        pool: The streams that `Stream` returns before it creates more. PyTorch also reuses the streams of a pool.
     """
 
     def __init__(self) -> None:
@@ -227,11 +227,12 @@ class StreamModel(TorchFunctionMode):
         self.host = START
         self.operations: list[Operation] = []
         self.problems: list[Problem] = []
-        self.peak_tensors = 0
+        self.pool: list[Stream] = []
         self._current = Stream(self)
-        self._tensors = 0
+        self._bytes = 0
+        self._queries: Counter[tuple[object, int]] = Counter()
         self._calls = 0
-        self._idle_from = {"copy": 0.0, "kernel": 0.0}
+        self._copies_end_ms = 0.0
         self._freed_uses: dict[int, list[Operation]] = {}  # By the stream that may reuse the memory.
 
     def __str__(self) -> str:
@@ -250,7 +251,12 @@ class StreamModel(TorchFunctionMode):
         self._current = self.resolve(stream)
 
     def stream(self, stream: Stream | None) -> AbstractContextManager[Any]:
-        return nullcontext() if stream is None else self._select(stream)
+        return nullcontext() if stream is None else self.resolve(stream)
+
+    StreamContext = stream
+
+    def memory_allocated(self, device: Any = None) -> int:
+        return self._bytes
 
     def synchronize(self, device: Any = None) -> None:
         for stream in self.streams:
@@ -268,15 +274,6 @@ class StreamModel(TorchFunctionMode):
 
     # The model
 
-    @contextmanager
-    def _select(self, stream: Stream) -> Iterator[None]:
-        previous = self._current
-        self.set_stream(stream)
-        try:
-            yield
-        finally:
-            self._current = previous
-
     def resolve(self, stream: Stream | None) -> Stream:
         """Return ``stream``, or the current stream for None."""
         self._count_call()
@@ -291,13 +288,12 @@ class StreamModel(TorchFunctionMode):
         stream = self._current.index
         block = _Block(stream, previous_uses=list(self._freed_uses.get(stream, ())))
         memory = _Memory(block)
-        weakref.finalize(memory, self._free, block)
-        self._tensors += 1
-        self.peak_tensors = max(self.peak_tensors, self._tensors)
+        weakref.finalize(memory, self._free, block, values.nbytes)
+        self._bytes += values.nbytes
         return _wrap(values, memory)
 
-    def _free(self, block: _Block) -> None:
-        self._tensors -= 1
+    def _free(self, block: _Block, size: int) -> None:
+        self._bytes -= size
         unprotected = [use for use in block.uses if use.stream == block.stream or use.stream not in block.recorded]
         self._freed_uses.setdefault(block.stream, []).extend(unprotected)
 
@@ -307,7 +303,7 @@ class StreamModel(TorchFunctionMode):
         ms: float,
         reads: Sequence[Any] = (),
         writes: Sequence[Any] = (),
-        engine: str = "kernel",
+        is_copy: bool = False,
         has_workspace: bool = False,
     ) -> Operation:
         """Append an operation to the current stream, and report the races on the GPU tensors that it uses.
@@ -317,13 +313,15 @@ class StreamModel(TorchFunctionMode):
             ms: Its duration.
             reads: The tensors that it reads.
             writes: The tensors that it writes.
-            engine: "kernel" or "copy". Each engine runs one operation at a time.
+            is_copy: Whether it is a copy from the host, which must wait for the copies of all streams.
             has_workspace: Whether it uses temporary tensors, such as activations, which are freed while it still runs.
         """
         stream = self._current
         ready = stream.progress.join(self.host)
-        end = max(ready.ms, self._idle_from[engine]) + ms
-        self._idle_from[engine] = end
+        end = ready.ms + ms
+        if is_copy:
+            end = max(end, self._copies_end_ms + ms)
+            self._copies_end_ms = end
         stream.progress = Progress(ready.counts | {stream.index: ready.counts.get(stream.index, 0) + 1}, end)
         operation = Operation(name, stream.index, stream.progress)
         self.operations.append(operation)
@@ -352,6 +350,14 @@ class StreamModel(TorchFunctionMode):
         self._count_call()
         self.host = self.host.join(until)
         self.problems.append(Problem(kind, description, locate_line()))
+
+    def query(self, owner: Stream | Event, progress: Progress) -> bool:
+        """Return whether the host knows that work has completed. Asking repeatedly without a launch is a wait."""
+        key = (owner, len(self.operations))
+        self._queries[key] += 1
+        if self._queries[key] > MAX_QUERIES:
+            self.block_host(progress, "wait", f"polling with {type(owner).__name__}.query() blocks the host")
+        return self.host.join(progress) == self.host
 
     def _count_call(self) -> None:
         self._calls += 1
@@ -395,7 +401,7 @@ class StreamModel(TorchFunctionMode):
         elif source.is_cuda:
             self._read_on_host("a copy to the host", [source])
         elif target.is_cuda:
-            done = self.launch("a copy", COPY_MS, writes=[target], engine="copy").done
+            done = self.launch("a copy", COPY_MS, writes=[target], is_copy=True).done
             if not non_blocking:
                 self.block_host(done, "copy", "a copy blocks the host")
             elif not _is_pinned(source):
@@ -447,7 +453,7 @@ class StreamModel(TorchFunctionMode):
         return Event(self)
 
     def Stream(self, device: Any = None, priority: int = 0) -> Any:
-        return Stream(self)
+        return self.pool.pop(0) if self.pool else Stream(self)
 
 
 def _get_index(stream: Any) -> int:

@@ -12,12 +12,12 @@ from torch import Tensor
 
 from ..chart import Chart, open_canvas
 from . import stream_model
-from .checking import Problem, expects, require_function
+from .checking import Problem, expects, in_case, require_function
 from .stream_model import COPY_MS, DEVICE, Operation, StreamModel, get_values
 
 BATCHES = 10
 STEP_MS = 4.0
-BATCH_SHAPE = torch.Size([2, 3])
+BATCH_SHAPE = torch.Size([8, 32])  # Larger than the tensors in which a student may keep statistics.
 MAX_BATCHES = 4
 IDEAL_MS = COPY_MS + BATCHES * STEP_MS
 SERIAL_MS = BATCHES * (COPY_MS + STEP_MS)
@@ -27,11 +27,13 @@ STEP = "the training step"
 CUDA_FUNCTIONS = (
     "Event",
     "Stream",
+    "StreamContext",
     "current_device",
     "current_stream",
     "default_stream",
     "device",
     "is_available",
+    "memory_allocated",
     "set_stream",
     "stream",
     "synchronize",
@@ -54,13 +56,18 @@ def check_prefetch(answer: Any) -> str:
 
     The answer is a generator function ``(cuda, device, batches)``. Two training loops consume it. One never waits for
     the GPU, which exposes races. The other reads the loss after every step, which exposes copies that start too late.
+    A second epoch on the same streams exposes a race on the last batches of the first.
     """
     require_function(answer, "Submit the function: prefetch.")
 
     for reads_loss in (False, True):
         cuda = _train(answer, BATCHES, reads_loss)
         _check_overlap(cuda, reads_loss)
-    _train(answer, 1, reads_loss=False)
+    for count in (1, BATCHES):
+        earlier = _train(answer, count, reads_loss=False)
+        earlier.pool = earlier.streams[1:]
+        with in_case("after the last batch, when the next epoch gets the same streams"):
+            _train(answer, 1, reads_loss=False, cuda=earlier)
     return f"no race; {_describe_time(cuda)}"
 
 
@@ -85,20 +92,20 @@ class _CountingModel(StreamModel):
 
     def __init__(self) -> None:
         super().__init__()
-        self.peak_batches = 0.0
-        self._batches: weakref.WeakKeyDictionary[object, float] = weakref.WeakKeyDictionary()
+        self.peak_batches = 0
+        self._batches: weakref.WeakKeyDictionary[object, int] = weakref.WeakKeyDictionary()
 
     def allocate(self, values: Tensor) -> Tensor:
         tensor = super().allocate(values)
-        self._batches[tensor.memory] = values.numel() / BATCH_SHAPE.numel()  # type: ignore[attr-defined]
+        self._batches[tensor.memory] = values.numel() // BATCH_SHAPE.numel()  # type: ignore[attr-defined]
         self.peak_batches = max(self.peak_batches, sum(self._batches.values()))
         return tensor
 
 
-def _train(prefetch: Prefetch, count: int, reads_loss: bool) -> StreamModel:
+def _train(prefetch: Prefetch, count: int, reads_loss: bool, cuda: _CountingModel | None = None) -> _CountingModel:
     """Run a training loop over ``count`` batches, and raise `Problem` at the first race or wrong batch."""
-    cuda = _CountingModel()
-    expected = torch.arange(count * 6.0).reshape(count, *BATCH_SHAPE)
+    cuda = cuda or _CountingModel()
+    expected = torch.arange(float(count * BATCH_SHAPE.numel())).reshape(count, *BATCH_SHAPE)
     batches = [cuda.pin(batch.clone()) for batch in expected]
     received = 0
     with mock.patch.multiple(torch.cuda, **{name: getattr(cuda, name) for name in CUDA_FUNCTIONS}), cuda:

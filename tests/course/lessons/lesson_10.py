@@ -32,6 +32,7 @@ def buggy_prefetch(mistake):
         main = cuda.current_stream()
         side = main if mistake == "one stream" else cuda.Stream()
         ready = None
+        batches = list(batches)
         for batch in batches:
             if mistake == "synchronize":
                 side.synchronize()
@@ -45,7 +46,8 @@ def buggy_prefetch(mistake):
                 upcoming = source.to(device, non_blocking=mistake != "blocking")
                 if mistake == "reads":
                     upcoming.sum().item()
-            if mistake != "no record":
+            is_skipped = mistake == "no record for the last" and batch is batches[-1]
+            if mistake != "no record" and not is_skipped:
                 upcoming.record_stream(side if mistake == "records the side stream" else main)
             if mistake == "late wait":
                 main.wait_stream(side)
@@ -122,6 +124,7 @@ MUTANTS = {
         "1,000 steps divided by 1,001": (buggy_timer(steps=1000, divisor=1001), "1000 steps between"),
         "a long run without a warmup": (buggy_timer(warm=0, steps=10_000), "first step"),
         "a long run with one of three fixes": (buggy_timer(warm=0, before=False, steps=1000), "earlier work"),
+        "floor division": (lambda gpu, step: buggy_timer(divisor=1)(gpu, step) // 20, "100 ms, for"),
         "no clock": (lambda gpu, step: 4.0, "before and after"),
         "a number": (4.0, "function"),
     },
@@ -143,6 +146,7 @@ MUTANTS = {
         "the host waits": (buggy_prefetch("synchronize"), "side.synchronize()"),
         "the host reads the batch": (buggy_prefetch("reads"), "upcoming.sum().item()"),
         "no record_stream": (buggy_prefetch("no record"), "record_stream"),
+        "no record_stream for the last batch": (buggy_prefetch("no record for the last"), "after the last batch"),
         "record_stream with the side stream": (buggy_prefetch("records the side stream"), "record_stream"),
         "waits after launching the next copy": (buggy_prefetch("late wait"), "next batch's copy"),
         "drops the last batch": (buggy_prefetch("drops the last"), "9 of 10"),

@@ -127,3 +127,30 @@ def test_check_quotes_the_failing_line():
     verdict = course.open("10").grade("10.4", prefetch)
     assert "only on GPU tensors" in verdict.yours
     assert "batch.record_stream(cuda.current_stream())" in verdict.hint
+
+
+def with_stream_context(cuda, device, batches, records=True):
+    """Protect each batch with ``record_stream``, or else by making the side stream wait before it allocates."""
+    side = cuda.Stream()
+    ready = None
+    for batch in batches:
+        if not records:
+            side.wait_stream(cuda.current_stream())
+        with cuda.StreamContext(side):
+            upcoming = batch.to(device, non_blocking=True)
+        if ready is not None:
+            yield ready
+        cuda.current_stream().wait_stream(side)
+        ready = upcoming
+        if records:
+            ready.record_stream(cuda.current_stream())
+    yield ready
+
+
+@pytest.mark.parametrize("records", [True, False])
+@pytest.mark.parametrize("is_global", [True, False])
+def test_stream_context_passes_with_either_protection(records, is_global):
+    verdict = course.open("10").grade(
+        "10.4", lambda cuda, *rest: with_stream_context(torch.cuda if is_global else cuda, *rest, records)
+    )
+    assert verdict.passed, str(verdict)
