@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
+from statistics import geometric_mean
 from typing import Any
 
 import numpy as np
@@ -11,6 +13,7 @@ import numpy as np
 from ..exercise import Asked, Exercise, is_number
 from ..figures.claims import Claim, Register, measure
 from ..figures.verdict import describe_verdict, half_width, interval, verdict
+from ..resources import stored
 from .checking import Problem, expects, format_near, require_function
 
 
@@ -55,7 +58,6 @@ def _check_seed_count(answer: Any, claimed: float, true: float, deviation: float
 # -- 99.2 --------------------------------------------------------------------------------------------------------------
 MIN_SEEDS = 3
 MAX_SEEDS = 8
-FIRST_SEED = 1000  # The check uses its own seeds, so cherry-picking seeds does not help.
 OUTCOMES = {"reached": "holds", "not reached": "does not hold"}  # {key in the answer: verdict}
 
 
@@ -64,7 +66,7 @@ def _check_two_conditions(answer: Any) -> str:
     """Check exercise 99.2, in which the student shows that a speedup depends on the experimental condition.
 
     The answer is a dict that maps "reached" and "not reached" to two `Claim` objects, which may differ only in
-    condition and seeds. It passes if runs with unseen seeds give both predicted outcomes.
+    condition and seeds. It passes if both outcomes agree with the stored practice runs.
     """
     if not isinstance(answer, dict) or set(answer) != set(OUTCOMES):
         raise Problem(f"{answer!r}", 'Give {"reached": Claim(…), "not reached": Claim(…)}.')
@@ -88,35 +90,48 @@ def _check_two_conditions(answer: Any) -> str:
             yours = f"seeds {seen} for {claim.condition!r}, whose results the lesson has shown or used for tuning"
             hint = "The runs that suggested a claim cannot also test it. Choose fresh seeds, such as 200 to 299."
             raise Problem(yours, hint)
-    return _replicate(by_verdict)
+    return " ".join(_test_claim(claim, predicted) for predicted, claim in by_verdict.items())
 
 
-def _replicate(by_verdict: dict[str, Claim]) -> str:
-    """Measure both of a student's speedup claims with fresh seeds, and compare the verdicts with the predicted ones."""
-    summaries = []
-    hint = ""
-    for predicted, claim in by_verdict.items():
-        replication = replace(claim, seeds=range(FIRST_SEED, FIRST_SEED + len(claim.seeds)))
-        ratios = measure(replication)
-        summaries.append(f"{claim.condition}: {describe_verdict(ratios, claim.times)}")
-        outcome = verdict(ratios, claim.times)
-        if outcome == predicted or hint:
-            continue
-        if None in ratios:
-            hint = "A run that misses the target has no time to compare. Choose a condition in which both reach it."
-        elif outcome not in by_verdict:
-            _, low, high = interval(list(filter(None, ratios)))
-            hint = (
-                f"The interval for {claim.condition!r}, {low:g} to {high:g}, contains the threshold. A verdict needs a "
-                f"threshold farther from that speedup, or a narrower interval. The limit is {MAX_SEEDS} seeds."
-            )
-        else:
-            hint = f"The verdict for {claim.condition!r} is the opposite of yours. Compare the stored speedups again."
+def _test_claim(claim: Claim, predicted: str) -> str:
+    """Describe the runs of a claim's own seeds, and raise `Problem` unless the predicted verdict is established.
 
-    yours = f"replicated with seeds from {FIRST_SEED}. {' '.join(summaries)}"
-    if hint:
+    The practice runs decide what is true, so that neither lucky nor unlucky seeds do. Only where their interval
+    contains the threshold must the student's own runs be conclusive.
+    """
+    ratios = measure(claim)
+    yours = f"{claim.condition}, with your seeds: {describe_verdict(ratios, claim.times)}"
+    practice = _get_practice_ratios(claim, ratios) if any(ratios) else []
+    outcomes = {verdict(ratios, claim.times), verdict(practice, claim.times)}
+    if not any(practice) or (None in ratios and predicted not in outcomes):
+        hint = "A run that misses the target has no time to compare. Choose a condition in which both reach it."
+        raise Problem(yours, hint)
+
+    if outcomes.isdisjoint(OUTCOMES.values()):
+        _, low, high = interval(list(filter(None, ratios)))
+        hint = (
+            f"The interval for {claim.condition!r}, {low:g} to {high:g}, contains the threshold. A verdict needs a "
+            f"threshold farther from that speedup, or a narrower interval. The limit is {MAX_SEEDS} seeds."
+        )
+        raise Problem(yours, hint)
+
+    speedup = geometric_mean(filter(None, practice))
+    yours += f" The practice runs give {format_near(speedup, claim.times, 2)}."
+    if predicted not in outcomes or (speedup >= claim.times) != (predicted == "holds"):
+        hint = f"The verdict for {claim.condition!r} is the opposite of yours. Compare the stored speedups again."
         raise Problem(yours, hint)
     return yours
+
+
+def _get_practice_ratios(claim: Claim, ratios: Sequence[float | None]) -> list[float | None]:
+    """Return a claim's speedup in each pair of practice runs, or None if a run missed the target."""
+    # Only their seconds are stored. The ratio of the throughputs converts them, and hardly depends on the seed.
+    in_seconds = measure(replace(claim, metric="seconds"))
+    factor = geometric_mean(ratio / other for ratio, other in zip(ratios, in_seconds) if ratio and other)
+
+    runs = stored("baselines")["virtual"]["methods"]
+    times = (runs[method][claim.condition]["seconds_to_target"] for method in (claim.than, claim.better))
+    return [factor * than / better if than and better else None for than, better in zip(*times)]
 
 
 # -- 99.3 --------------------------------------------------------------------------------------------------------------

@@ -54,6 +54,8 @@ def check_slow(slow: Mapping[Any, float], allowed: Set[int | str]) -> None:
 
 def check_seeds(seeds: int | Sequence[int]) -> tuple[int, ...]:
     """Validate a sequence of seeds and return it as a tuple. A count ``n`` stands for the seeds 0 to ``n - 1``."""
+    if hasattr(seeds, "tolist"):  # A NumPy array or a tensor is not a `Sequence`.
+        seeds = seeds.tolist()
     if not isinstance(seeds, Sequence) or isinstance(seeds, str):
         return tuple(range(positive_int("seeds", seeds)))
     if not seeds:
