@@ -1,7 +1,7 @@
 """Reference solutions for lesson 04."""
 
 # %% 04.1
-# ηh = 0.05 · 4 = 0.2. The stability limit 2 sin(π / (4τ + 2)) is 0.2091 at τ = 7 and 0.1846 at τ = 8, so a staleness of
+# ηh = 0.05 · 4 = 0.2. The stability limit 2 sin(π / (4τ + 2)) is 0.2091 at τ = 7 and 0.1845 at τ = 8, so a staleness of
 # 7 is still stable. n workers have a staleness of n - 1, which allows eight workers.
 from minilayup import theory
 

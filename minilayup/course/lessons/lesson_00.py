@@ -30,19 +30,19 @@ RANDOM_SEED = 6  # The first two random integers differ with this seed, even fro
 
 @expects(
     lambda workers, factor: (
-        f"the throughput as a percentage of that of {workers:g} equally fast workers, within 2 points"
+        f"the throughput as a percentage of that of {workers:g} equally fast workers, within 0.5 points"
     )
 )
 def _check_throughput(answer: Any, workers: float, factor: float) -> str:
     """Check exercise 00.1, in which the student predicts how much throughput Hogwild! keeps with one straggler.
 
-    The answer is a percentage of the throughput without a straggler. It passes within 2 percentage points of the
+    The answer is a percentage of the throughput without a straggler. It passes within 0.5 percentage points of the
     throughput that remains if one of ``workers`` workers is ``factor`` times slower.
     """
     require_number(answer, "Enter one number, such as 50.")
 
     correct = 100 * theory.straggler_speed(int(workers), factor)[1]
-    if abs(answer - correct) <= 2:
+    if abs(answer - correct) <= 0.5:  # With one more worker than eight, the result is 1.04 points higher.
         return f"{answer:g}%"
 
     if abs(100 * answer - correct) <= 2:
@@ -120,7 +120,9 @@ def _check_settings(run: Any) -> None:
             "The operating system decides the order of updates on real threads. Which engine is deterministic?",
         )
     if run.method != str(Hogwild(3)):
-        raise Problem(f"a run of {run.method}", "Check the method and its number of workers.")
+        raise Problem(
+            f"a run of {run.method} with {run.workers} workers", "Check the method and its number of workers."
+        )
     if run.samples != 640:
         raise Problem(f"{run.samples} samples", "The run must end after exactly 640 samples, in whole batches.")
 

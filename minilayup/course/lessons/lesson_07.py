@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ... import theory
+from ...experiments.comparison import format_count
 from ...methods import Method
 from ...runtime.engines.in_process import Virtual
 from ...runtime.run import Diverged
@@ -32,13 +33,13 @@ CLAIMS = {  # Keys of the stored results: (thread count, method whose rates are 
 @expects(
     lambda forward, backward, beta: (
         f"the throughput of PD-ASGD with F:B = {forward:g}:{backward:g} divided by that of "
-        f"{forward + backward:g} Hogwild! threads, to within 0.03"
+        f"{forward + backward:g} Hogwild! threads, to within 0.015"
     )
 )
 def _check_relative_throughput(answer: Any, forward: float, backward: float, beta: float) -> str:
     """Check exercise 07.1, in which the student predicts the throughput of PD-ASGD relative to Hogwild!.
 
-    The answer is the ratio of the two throughputs at equal thread counts. It passes within 0.03 of the theoretical
+    The answer is the ratio of the two throughputs at equal thread counts. It passes within 0.015 of the theoretical
     ratio.
 
     ``beta`` is the duration of a backward pass divided by that of a forward pass.
@@ -46,7 +47,7 @@ def _check_relative_throughput(answer: Any, forward: float, backward: float, bet
     threads = int(forward + backward)
     speedup = theory.speed_up(int(forward), int(backward), beta)
     require_number(answer, "Give one number, such as 0.5.")
-    if abs(answer - speedup / threads) <= 0.03:
+    if abs(answer - speedup / threads) <= 0.015:  # The answers of two variants are at least 0.019 apart.
         return f"{answer:g}"
 
     if abs(answer - 1) <= 0.03:
@@ -194,9 +195,10 @@ def _check_method_design(answer: Any) -> str:
         raise Problem(f"{answer!r}", "Give (method, learning rate), such as (lu.Hogwild(6), 0.01).")
 
     method, lr = answer
+    yours = f"{method} with {format_count(method.threads, 'thread')}"
     if method.threads > THREADS:
         hint = "All threads count toward the limit, whichever passes they run."
-        raise Problem(f"{method} with {method.threads} threads", hint)
+        raise Problem(yours, hint)
 
     try:
         runs = [_score_design(method, lr, seed) for seed in range(SCREENING_SEEDS)]
@@ -208,8 +210,8 @@ def _check_method_design(answer: Any) -> str:
         hint = "The learning rate is above the stability limit for this staleness. Lower one of the two."
         raise Problem(f"a run of {method} diverged", hint) from None
 
-    yours = (
-        f"{method}, learning rate {lr:g}: score {format_near(mean.score, TARGET, 1, '%')}, "
+    yours += (
+        f", learning rate {lr:g}: score {format_near(mean.score, TARGET, 1, '%')}, "
         f"mean staleness {format_near(mean.staleness, MAX_STALENESS, 2)}, "
         f"{format_near(mean.samples, MIN_SAMPLES)} samples per run ({len(runs)} seeds)"
     )

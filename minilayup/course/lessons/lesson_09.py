@@ -24,12 +24,12 @@ QUANTITIES = {
 }
 
 
-@expects("; ".join(QUANTITIES.values()) + ": in percent, each to within 2 points")
+@expects("; ".join(QUANTITIES.values()) + ": in percent, each to within 1 point")
 def _check_shares(answer: Any, slow_2: float, slow_3: float) -> str:
     """Check exercise 09.1, in which the student predicts a straggler's influence on the averaged model.
 
     The answer is a dict of percentages for worker 3: its share of the model's steps under pairwise averaging and under
-    push-sum, and its share of the push-sum weight. It passes if each is within 2 points of the theoretical value.
+    push-sum, and its share of the push-sum weight. It passes if each is within 1 point of the theoretical value.
 
     Workers 0 and 1 run at full speed. ``slow_2`` and ``slow_3`` are the slowdown factors of workers 2 and 3.
     """
@@ -39,7 +39,7 @@ def _check_shares(answer: Any, slow_2: float, slow_3: float) -> str:
     correct = {rule: _last_percent(theory.progress_shares(speeds, rule)) for rule in ("average", "push-sum")}
     correct["mass"] = _last_percent([1 / speed for speed in speeds])
     for key, quantity in QUANTITIES.items():
-        if abs(answer[key] - correct[key]) <= 2:
+        if abs(answer[key] - correct[key]) < 1:  # The answers of two variants are at least 1.29 points apart.
             continue
         hints = [hint for wrong, hint in _mistakes(speeds, correct["mass"])[key] if abs(answer[key] - wrong) <= 1]
         hint = hints[0] if hints else "What are each worker's speed and its coefficient under this rule?"
@@ -58,6 +58,7 @@ def _mistakes(speeds: list[float], mass: float) -> dict[str, list[tuple[float, s
             (25, "All replicas have the same coefficient, but do all workers take equally many steps?"),
             (100 * slow, "That is its speed relative to a fast worker. What is the total speed of all four?"),
             (100 * slow / 4, "You divided by the speed of four fast workers, but the workers are not all fast."),
+            (_last_percent([1, 1, 1, slow]), "The total speed depends on the slowdown of worker 2 as well."),
         ],
         "push-sum": [
             (steps, "That is its share of the steps taken. Push-sum weights each step by the worker's mass."),

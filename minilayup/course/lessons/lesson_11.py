@@ -106,7 +106,7 @@ def _evaluate(answer: Any, sequences: Tensor, batch_size: int) -> float:
     model.register_forward_hook(require_batch)
     value = answer(model, sequences, batch_size)
     try:
-        return float(value)
+        return float(value.detach() if isinstance(value, Tensor) else value)
     except (TypeError, ValueError, RuntimeError):
         raise Problem(f"a function that returns {value!r}", "Return the perplexity as one number.") from None
 

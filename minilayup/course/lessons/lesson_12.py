@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from ...experiments.comparison import format_count
 from ...experiments.footprint import footprint
 from ...methods import SyncPipeline
 from ...runtime.engines.in_process import Virtual
@@ -85,12 +86,13 @@ def _check_method_design(answer: Any) -> str:
         raise Problem(f"{answer!r}", "Give (method, learning rate), such as (lu.Hogwild(4), 0.05).")
 
     method, lr = answer
+    yours = f"{method} with {format_count(method.threads, 'thread')}"
     if method.threads > THREADS:
         hint = f"The thread limit is exceeded. Use at most {THREADS} workers or stages."
-        raise Problem(f"{method} with {method.threads} threads", hint)
+        raise Problem(yours, hint)
 
     task = fashion_mnist("cnn")
-    yours = f"{method}, learning rate {lr:g}"
+    yours += f", learning rate {lr:g}"
     parts = MICRO_BATCHES if isinstance(method, SyncPipeline) else 1
     options: dict[str, Any] = {"batch_size": BATCH_SIZE, "lr": lr, "engine": Virtual(), "micro_batches": parts}
     try:

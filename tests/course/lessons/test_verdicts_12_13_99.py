@@ -13,7 +13,7 @@ import torch
 import torch.nn.functional as F
 from scipy import stats
 
-from minilayup import ArgumentError, course
+from minilayup import ArgumentError, Hogwild, course
 from minilayup.course.figures.claims import Claim, Register
 from tests.course.lessons.lesson_12 import buggy_learn
 from tests.course.lessons.lesson_13 import flatten, iterate, through_backward, through_dot
@@ -60,6 +60,11 @@ def learn_by_hand_in_float64(stages, feedback, x, y):
 def test_block_learning_passes_in_any_style(answer):
     verdict = get_exercise("12.2").grade(answer)
     assert verdict.passed, str(verdict)
+
+
+@pytest.mark.slow
+def test_design_verdict_states_a_default_number_of_threads():
+    assert get_exercise("12.3").grade((Hogwild(2), 1e9)).yours.startswith("Hogwild() with 2 threads")
 
 
 # -- Lesson 13 ---------------------------------------------------------------------------------------------------------
@@ -132,7 +137,7 @@ def test_rejected_seed_counts_print_two_different_numbers():
         ({"seeds": range(13, 16)}, True),
         ({"better": "Hogwild!"}, True),
         ({"condition": "skewed, one 4x slower"}, True),
-        ({"condition": "IID, equal", "seeds": range(20, 23)}, True),  # The solution of earlier handouts.
+        ({"condition": "IID, equal", "seeds": range(20, 23)}, True),
         ({"condition": "IID, equal", "seeds": range(73_164, 73_167)}, True),
         ({}, False),
         ({"metric": "samples"}, False),
@@ -153,7 +158,7 @@ def test_register_and_check_agree_on_fresh_seeds(changed, is_fresh, monkeypatch)
 
     monkeypatch.setattr("minilayup.course.lessons.lesson_99.measure", measure)
     monkeypatch.setattr("minilayup.course.figures.claims.measure", measure)
-    assert get_exercise("99.2").grade({"reached": other, "not reached": claim}).passed == is_fresh
+    assert ("fresh seeds" not in get_exercise("99.2").grade({"reached": other, "not reached": claim}).hint) == is_fresh
 
     after_lesson = Register()
     after_lesson.judge(after_lesson.write(SHOWN))
@@ -179,12 +184,68 @@ def test_lesson_labels_and_excludes_the_seeds_that_it_plots():
         Register().write(Claim("LayUp", "SyncSGD", 1.32, "IID, equal", seeds))
 
 
-def test_inconclusive_replication_prints_the_threshold_inside_the_interval(monkeypatch):
+def test_inconclusive_runs_print_the_threshold_inside_the_interval(monkeypatch):
     monkeypatch.setattr("minilayup.course.lessons.lesson_99.measure", lambda claim: (2.999, 3.0, 3.001))
     claim = replace(SHOWN, times=3, seeds=range(200, 203))
     verdict = get_exercise("99.2").grade({"reached": claim, "not reached": replace(claim, condition="IID, equal")})
     low, high = re.search(r"([\d.]+) to ([\d.]+)", verdict.hint).groups()
     assert float(low) < 3 < float(high)
+
+
+OWN_RUNS = {"holds": (9.0, 9.1, 9.2), "does not hold": (1.0, 1.1, 1.2), "cannot be told": (1.0, 3.0, 9.0)}
+
+
+@pytest.mark.parametrize(
+    "times, own_verdict, passes",
+    [  # With one 4x slower worker, the practice runs give 3.86, with an interval from about 3.1 to 4.8.
+        (2, "holds", True),
+        (2, "cannot be told", True),
+        (3.6, "holds", True),
+        (3.6, "cannot be told", False),
+        (3.6, "does not hold", False),
+        (4.2, "holds", False),
+        (6, "holds", False),
+    ],
+)
+def test_practice_runs_overrule_the_luck_of_the_seeds(times, own_verdict, passes, monkeypatch):
+    claim = Claim("PD-ASGD 1F:3B", "SyncSGD", times, "IID, one 4x slower", np.arange(230, 233))
+    other = replace(claim, condition="IID, equal")
+    runs = {claim: OWN_RUNS[own_verdict], other: OWN_RUNS["does not hold"]}
+    monkeypatch.setattr("minilayup.course.lessons.lesson_99.measure", runs.get)
+    assert get_exercise("99.2").grade({"reached": claim, "not reached": other}).passed == passes
+
+
+@pytest.mark.parametrize("metric, passes", [("seconds", True), ("samples", False)])
+def test_practice_runs_are_converted_to_the_metric(metric, passes, monkeypatch):
+    def measure(claim):
+        throughput = 3.25 if claim.metric == "seconds" and "slower" in claim.condition else 1
+        return tuple(throughput * ratio for ratio in (0.5, 1.0, 2.0))
+
+    monkeypatch.setattr("minilayup.course.lessons.lesson_99.measure", measure)
+    claim = Claim("LayUp", "SyncSGD", 2, "IID, one 4x slower", range(200, 203), metric)
+    answer = {"reached": claim, "not reached": replace(claim, condition="IID, equal")}
+    assert get_exercise("99.2").grade(answer).passed == passes
+
+
+@pytest.mark.parametrize("ratios", [(None, None, None), (None, 9.0, 9.0), (9.0, 9.0, 9.0)])
+def test_method_that_misses_the_target_gives_no_verdict(ratios, monkeypatch):
+    monkeypatch.setattr("minilayup.course.lessons.lesson_99.measure", lambda claim: ratios)
+    claim = Claim("GoSGD", "SyncSGD", 2, "skewed, one 4x slower", range(200, 203))
+    answer = {"reached": claim, "not reached": replace(claim, condition="IID, equal")}
+    assert "misses the target" in get_exercise("99.2").grade(answer).hint
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+def test_true_claim_that_its_own_runs_confirm_passes():
+    claim = Claim("PD-ASGD 1F:3B", "SyncSGD", 2, "IID, one 4x slower", range(210, 214))
+    other = replace(claim, condition="IID, equal", seeds=range(220, 224))
+    assert get_exercise("99.2").grade({"reached": claim, "not reached": other}).passed
+
+
+@pytest.mark.parametrize("seeds", [np.arange(230, 233), list(np.arange(230, 233)), torch.arange(230, 233)])
+def test_arrays_are_seeds(seeds):
+    assert replace(SHOWN, seeds=seeds) == replace(SHOWN, seeds=range(230, 233))
 
 
 def t_test(level, *looks):
