@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -97,7 +98,7 @@ class Hardware:
     cores: int = field(default_factory=lambda: len(cores()))
     fast: bool = False
     _workloads: dict[str, Workload] = field(default_factory=dict, init=False, repr=False)
-    _step_times: dict[str, StepTime] = field(default_factory=dict, init=False, repr=False)
+    _step_times: dict[tuple[str, int], StepTime] = field(default_factory=dict, init=False, repr=False)
 
     def __str__(self) -> str:
         names = [f"{gpu} ({get_device_name(gpu)})" for gpu in self.gpus]
@@ -131,16 +132,16 @@ class Hardware:
         return self._workloads[name]
 
     def time_step(self, workload: str = "vision") -> StepTime:
-        """Measure one worker's step on `device`. The result is cached, and all predictions derive from it."""
-        if workload not in self._step_times:
-            alone()
-            task, batch_size, seconds = self.workload(workload)
-            forward, backward = _time_passes(task, batch_size, torch.device(self.device), repeats=3 if self.fast else 9)
-            result = _train(task, SGD(), batch_size=batch_size, seconds=seconds / 2, devices=[self.device])
-            total = batch_size / result.samples_per_second
-            scale = min(1.0, total / (forward + backward))  # In a run, consecutive passes can overlap on a GPU.
-            self._step_times[workload] = StepTime(scale * forward, scale * backward, total)
-        return self._step_times[workload]
+        """Measure one worker's step on `device`. The predictions of the cell's later runs derive from the result."""
+        alone()
+        task, batch_size, seconds = self.workload(workload)
+        forward, backward = _time_passes(task, batch_size, torch.device(self.device), repeats=3 if self.fast else 9)
+        result = _train(task, SGD(), batch_size=batch_size, seconds=seconds / 2, devices=[self.device])
+        total = batch_size / result.samples_per_second
+        scale = min(1.0, total / (forward + backward))  # In a run, consecutive passes can overlap on a GPU.
+        step = StepTime(scale * forward, scale * backward, total)
+        self._step_times[workload, _count_cells()] = step
+        return step
 
     def run(
         self, method: Method, label: str | None = None, workload: str = "vision", curve: bool = False, **options: Any
@@ -150,6 +151,9 @@ class Hardware:
         The virtual clock gives every thread a processor of its own. The predicted throughput is therefore limited to
         that of one worker, times the number of GPUs or CPU cores that the run can use. If the time limit expires before
         the first batch starts, the run is repeated with two batches per thread and no time limit.
+
+        The runs of one notebook cell share one `time_step`, so that their predictions are comparable. Running the cell
+        again measures it again.
 
         Args:
             method: The training method.
@@ -173,7 +177,7 @@ class Hardware:
 
         alone()
         task, batch_size, seconds = self.workload(workload)
-        step = self.time_step(workload)
+        step = self._step_times.get((workload, _count_cells())) or self.time_step(workload)
         defaults = {"engine": engine, "devices": self.devices(method.max_devices), "batch_size": batch_size}
         if not options.keys() & {"samples", "epochs"}:
             defaults["seconds"] = seconds
@@ -232,6 +236,12 @@ def create_workload(name: str, is_large: bool) -> Workload:
         return Workload(task, batch_size=8, seconds=4.0)
     model = partial(models.gpt, vocabulary=CHARACTERS, context=WINDOW, layers=6, width=384, heads=6)
     return Workload(replace(task, model=model, name="Python source, 6-block GPT"), batch_size=128, seconds=8.0)
+
+
+def _count_cells() -> int:
+    """Return a number that changes with every notebook cell that runs. It is 0 outside IPython."""
+    ipython = sys.modules.get("IPython")
+    return getattr(ipython and ipython.get_ipython(), "execution_count", 0)
 
 
 def _train(task: Task, method: Method, test_samples: int = 16, **options: Any) -> Result:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -69,11 +70,29 @@ def test_predicted_staleness_is_that_of_a_long_run(method, steady):
 
 @pytest.mark.slow
 def test_run_measures_a_learning_curve_on_request(hardware, monkeypatch):
-    monkeypatch.setitem(hardware._step_times, "vision", STEP)
+    monkeypatch.setitem(hardware._step_times, ("vision", 0), STEP)
     assert len(hardware.run(lu.SGD(), samples=2_048).result.points) == 2
     _, scores = hardware.run(lu.SGD(), samples=2_048, curve=True).result.curve()
     assert len(scores) == 3
     assert scores[-1] > scores[0] + 0.2
+
+
+@pytest.mark.slow
+def test_runs_of_one_cell_share_a_baseline_that_a_rerun_measures_again(monkeypatch):
+    shell = SimpleNamespace(execution_count=1)
+    measured = []
+    monkeypatch.setattr("IPython.get_ipython", lambda: shell)
+    monkeypatch.setattr(
+        lu.course.hardware, "_time_passes", lambda *_, **__: measured.append(1) or [1e-9, len(measured)]
+    )
+    hardware = Hardware(gpus=[], cores=2, fast=True)
+
+    assert hardware.time_step() != (step := hardware.time_step())
+    assert hardware.run(lu.SGD(), samples=64).single == 64 / step.total
+    assert len(measured) == 2
+    shell.execution_count += 1
+    assert hardware.run(lu.SGD(), samples=64).single == hardware.run(lu.SGD(), samples=64).single
+    assert len(measured) == 3
 
 
 def test_prediction_is_limited_by_the_number_of_cores(runs):
