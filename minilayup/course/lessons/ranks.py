@@ -5,16 +5,20 @@ from __future__ import annotations
 import io
 import linecache
 import marshal
+import os
 import pickle
+import signal
 import sys
 from collections.abc import Callable
 from contextlib import redirect_stdout
+from pathlib import Path
 from types import CodeType
 from typing import Any
 
 import cloudpickle
 
 from ...errors import ArgumentError
+from ...runtime.engines.children import make_temporary_folder
 from ...runtime.loops.launch import launch
 
 
@@ -31,7 +35,8 @@ def run_ranks(function: Callable[[], object], world_size: int = 2) -> Any:
     """Call a function in several processes on this machine, as torchrun would, and show what each rank printed.
 
     Unlike `minilayup.launch`, this accepts a function from a notebook cell. Each rank gets a copy of the function and
-    of the global variables that it uses.
+    of the global variables that it uses. The output appears in rank order when the ranks end, also if one raises an
+    exception or you interrupt the kernel because they hang.
 
     Args:
         function: A function without arguments. It may call ``torch.distributed.init_process_group("gloo")``.
@@ -44,9 +49,13 @@ def run_ranks(function: Callable[[], object], world_size: int = 2) -> Any:
         ArgumentError: If the function cannot be copied to another process.
         torch.multiprocessing.ProcessRaisedException: If a rank raises an exception.
     """
-    results, outputs = zip(*call_in_ranks(_call, world_size, serialize(function)))
-    sys.stdout.write("".join(outputs))
-    return results[0]
+    with make_temporary_folder() as folder:
+        try:
+            result, _ = call_in_ranks(_call, world_size, serialize(function), folder)[0]
+        finally:
+            for rank in sorted(os.listdir(folder), key=int):
+                sys.stdout.write(Path(folder, rank).read_text("utf-8", errors="replace"))
+    return result
 
 
 def serialize(function: Callable[..., object]) -> bytes:
@@ -76,11 +85,15 @@ def call_in_ranks(function: Callable[..., Any], world_size: int, *arguments: Any
 
 
 def _run_rank(function: Callable[..., Any], arguments: tuple[Any, ...], cells: dict[str, Any]) -> tuple[Any, str]:
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Python's handler cannot run while a collective blocks.
     linecache.cache.update(cells)
     with redirect_stdout(io.StringIO()) as output:
         result = function(*arguments)
     return result, output.getvalue()
 
 
-def _call(payload: bytes) -> Any:
-    return pickle.loads(payload)()
+def _call(payload: bytes, folder: str) -> Any:
+    """Call a pickled function, and write what it prints to an unbuffered file, which outlives a killed rank."""
+    file = io.FileIO(Path(folder, os.environ["RANK"]), "w")
+    with io.TextIOWrapper(file, "utf-8", write_through=True) as output, redirect_stdout(output):
+        return pickle.loads(payload)()
