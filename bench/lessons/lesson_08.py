@@ -21,7 +21,7 @@ from store import round_floats, summarize_seeds, write
 
 import minilayup as lu
 from minilayup.course import small_task
-from minilayup.course.figures.gossip_steps import Gossip, exchanges_to_agree
+from minilayup.course.figures.gossip_steps import exchanges_to_agree
 from minilayup.experiments.compare import TUNING_SEEDS
 from minilayup.runtime.results.serialization import machine_info
 
@@ -116,17 +116,9 @@ def measure_influence(graph: str, seeds: list[int], samples: int) -> Record:
 
 
 def summarize_figure() -> Record:
-    """Compute the quoted limits of one-sided pushes, and the bounds on the time to consensus on rings."""
-    shares = []
-    for seed in range(1, 11):
-        gossip = Gossip("one-sided push", "complete", FIGURE_WORKERS, seed)
-        for _ in range(100):
-            gossip.step()
-        shares.append(gossip.state().mean)
+    """Compute the quoted limit of one-sided pushes, and the bounds on the time to consensus on rings."""
     return {
         "star": round_floats(one_sided_influence("star", FIGURE_WORKERS)[0]),
-        "complete_lowest": round_floats(min(shares)),
-        "complete_highest": round_floats(max(shares)),
         "ring16": round_floats(exchanges_to_agree("ring", 16)),
         "ring64": round_floats(exchanges_to_agree("ring", 64)),
     }

@@ -117,15 +117,10 @@ class Card:
         return Chart(canvas, description, caption=str(self))
 
     def _repr_html_(self) -> str:
-        return render_result(self)
+        return self.chart()._repr_html_()
 
     def _repr_png_(self) -> bytes:
         return self.chart().png
-
-
-def render_result(card: Card) -> str:
-    """Render a tested `Claim` as HTML: an image of its speedups and confidence interval, followed by the verdict."""
-    return card.chart()._repr_html_()
 
 
 def _draw_card(canvas: Canvas, card: Card) -> None:

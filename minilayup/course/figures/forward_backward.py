@@ -147,17 +147,13 @@ class VirtualRun:
     Attributes:
         rate: Batches per virtual second.
         in_flight: Mean number of batches that have started but whose update has not been applied.
-        peak: Maximum number of batches in flight.
         staleness: Mean staleness over batches and layers.
-        busy: Fraction of time that a ``"forward"`` and a ``"backward"`` thread spend computing.
         crowd: For each number of threads, the fraction of time that exactly that many compute at once.
     """
 
     rate: float
     in_flight: float
-    peak: int
     staleness: float
-    busy: dict[str, float]
     crowd: dict[int, float]
 
     def speed(self, cores: int) -> float:
@@ -167,14 +163,6 @@ class VirtualRun:
         of the run changes.
         """
         return 1 / sum(share * max(1.0, threads / cores) for threads, share in self.crowd.items())
-
-    def speed_up(self, cores: int) -> float:
-        """Return the simulated run's speedup over a single thread when it has ``cores`` cores.
-
-        This is the mean number of threads that compute at once, reduced by the factor `speed` when they must share
-        cores.
-        """
-        return self.speed(cores) * sum(share * threads for threads, share in self.crowd.items())
 
 
 @lru_cache(maxsize=4096)
@@ -192,10 +180,10 @@ def virtual_run(
     for index, program in enumerate(programs):
         program.index = index
     run.clock.run(programs)
-    return _measure(run.timings, forward, backward)
+    return _measure(run.timings)
 
 
-def _measure(timings: list[BatchTimes], forward: int, backward: int) -> VirtualRun:
+def _measure(timings: list[BatchTimes]) -> VirtualRun:
     """Compute steady-state statistics from the end of the warmup to the start of the last forward pass."""
     ends = [batch.backward_end for batch in timings]  # Sorted, because batches are recorded as they finish.
     first = ends[WARMUP_BATCHES - 1]
@@ -209,24 +197,12 @@ def _measure(timings: list[BatchTimes], forward: int, backward: int) -> VirtualR
             read_time = batch.forward_start + layer / LAYERS * (batch.forward_end - batch.forward_start)
             staleness.append(bisect_left(ends, batch.backward_end) - bisect_right(ends, read_time))
 
-    def clip(start: float, end: float) -> float:
-        return max(0.0, min(end, last) - max(start, first))
-
-    intervals = {
-        "forward": [(batch.forward_start, batch.forward_end) for batch in timings],
-        "backward": [(batch.backward_start, batch.backward_end) for batch in timings],
-    }
-    threads = {"forward": forward, "backward": backward}
-    busy = {
-        phase: sum(clip(*interval) for interval in intervals[phase]) / duration / threads[phase] for phase in intervals
-    }
-    concurrency = shares(intervals["forward"] + intervals["backward"], first, last)
+    forward = [(batch.forward_start, batch.forward_end) for batch in timings]
+    backward = [(batch.backward_start, batch.backward_end) for batch in timings]
     in_flight = shares([(batch.forward_start, batch.backward_end) for batch in timings], first, last)
     return VirtualRun(
         rate=len(measured) / duration,
         in_flight=sum(count * share for count, share in in_flight.items()),
-        peak=max(in_flight),
         staleness=sum(staleness) / len(staleness),
-        busy=busy,
-        crowd=concurrency,
+        crowd=shares(forward + backward, first, last),
     )

@@ -24,7 +24,7 @@ def simulate(steps, *arguments, **options):
         ("one-sided push", "star", 0, False),
     ],
 )
-def test_mean_includes_messages_in_flight(rule, graph, lost, is_conserved):
+def test_mean_is_conserved_only_by_a_sound_rule(rule, graph, lost, is_conserved):
     means = [state.mean for state in simulate(100, rule, graph, seed=1, lost=lost)]
     assert (means == pytest.approx([1 / 8] * 100, abs=1e-11)) is is_conserved
 
@@ -32,7 +32,7 @@ def test_mean_includes_messages_in_flight(rule, graph, lost, is_conserved):
 @pytest.mark.slow
 @pytest.mark.parametrize("graph, low", [("complete", 0.8), ("ring", 0.0)])
 def test_variance_shrinks_at_least_by_the_contraction(graph, low):
-    ends = [simulate(15, "pair average", graph, seed=seed, delay=0)[-1] for seed in range(200)]
+    ends = [simulate(15, "pair average", graph, seed=seed)[-1] for seed in range(200)]
     remaining = fmean(pvariance(state.values) for state in ends) / (7 / 64)  # The initial variance is 7/64.
     assert low < remaining / contraction(graph, 8) ** 15 < 1.2
     assert contraction("complete", 8) == pytest.approx(theory.pair_contraction(8))
