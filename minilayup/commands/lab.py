@@ -25,6 +25,12 @@ def lab(
     allow_root: Annotated[
         bool, typer.Option("--allow-root", help="Allow JupyterLab to run as root, for example in a container.")
     ] = False,
+    port: Annotated[
+        int | None, typer.Option(min=1, max=65535, help="Port to listen on. Default: 8888, or a free one.")
+    ] = None,
+    no_browser: Annotated[
+        bool, typer.Option("--no-browser", help="Only print the address, for example over SSH or in a container.")
+    ] = False,
 ) -> None:
     """Open your own copy of the lessons in JupyterLab."""
     from ..course.bundled import lesson_folder, shipped_notebooks
@@ -43,7 +49,12 @@ def lab(
     typer.echo(f"The notebooks are in {folder}. Press Ctrl-C to stop JupyterLab.")
     root = folder.parent if folder == shipped_notebooks() else folder  # Lessons link to a checkout's docs and source.
     command = [sys.executable, "-m", "jupyterlab", f"--notebook-dir={root}"]
-    command += map(str, folder.glob("00_start_here.ipynb"))  # The student may have renamed it.
+    first = (folder / "00_start_here.ipynb").relative_to(root).as_posix()
+    command.append(f"--LabApp.default_url=/lab/tree/{first}")  # Unlike a file argument, this is in the printed address.
+    if port is not None:
+        command += [f"--port={port}", "--ServerApp.port_retries=0"]  # A tunnel would not lead to another port.
+    if no_browser:
+        command.append("--no-browser")
     if notes:
         command.append("--log-level=ERROR")  # The log would push them off the screen. The URL is still printed.
     if allow_root:

@@ -84,8 +84,10 @@ def lesson_folder(chosen: Path | None = None, on_note: Callable[[str], object] =
     found = (f"notebooks/{file.relative_to(shipped).as_posix()}" for file in files)
     paths = sorted(path for path in found if SKIPPED_FOLDERS.isdisjoint(path.split("/")))
     record: Record = {}
-    with suppress(OSError, ValueError):  # Without a record, every file that differs counts as the student's work.
-        record = json.loads((folder / RECORD).read_bytes())
+    # Without a valid record, every file that differs counts as the student's work.
+    with suppress(OSError, ValueError, AttributeError):
+        entries = json.loads((folder / RECORD).read_bytes()).items()
+        record = {name: hashes for name, hashes in entries if isinstance(hashes, list)}
 
     edited = _select_uncommitted(paths)
     with explain_write_errors(folder):
@@ -151,6 +153,12 @@ def _fingerprint(content: bytes) -> str:
         cells = json.loads(content)["cells"]
         content = json.dumps([("".join(cell["source"]), cell.get("execution_count")) for cell in cells]).encode()
     return sha256(content).hexdigest()
+
+
+def find_original(link: str) -> str:
+    """Return the path in the repository that a lesson's link leads to, also from a student's folder."""
+    copied = link.removeprefix(f"{REFERENCE}/")
+    return copied if copied != link and locate(copied).is_file() else posixpath.normpath(f"notebooks/{link}")
 
 
 def _place(path: str) -> str:

@@ -170,6 +170,24 @@ def test_upgrade_keeps_any_work(course, change, capsys):
     assert file.name in capsys.readouterr().out
 
 
+@pytest.mark.parametrize(
+    "record", ["[]", "null", "7", '"text"', *(f'{{"NAME": {x}}}' for x in ("7", "null", "{}", "[7]"))]
+)
+def test_record_of_the_wrong_type_keeps_the_work(course, record):
+    course.answer(bundled.lesson_folder())
+    (course.own / bundled.RECORD).write_text(record.replace("NAME", course.FIRST))
+    bundled.lesson_folder()
+    assert "90.625" in course.read(course.FIRST)
+
+
+def test_lessons_link_every_file_of_the_package_that_they_name():
+    for file in LESSONS.glob("*.ipynb"):
+        cells = json.loads(file.read_bytes())["cells"]
+        text = "\n".join("".join(cell["source"]) for cell in cells if cell["cell_type"] == "markdown")
+        unlinked = re.sub(r"\[[^\]]*\]\([^)]*\)", "", text)
+        assert re.findall(r"\b(?:minilayup|docs|data)/[\w/.-]+\.\w+", unlinked) == [], file.name
+
+
 def test_only_real_links_to_the_repository_change(course):
     link = "[i](../minilayup/core/methods.py)"
     text = (
@@ -328,12 +346,14 @@ def test_lab_starts_jupyterlab_in_notebook_folder(installed: Path, monkeypatch: 
     commands: list[list[str]] = []
     monkeypatch.setattr("minilayup.commands.lab.find_spec", lambda name: object())
     monkeypatch.setattr(subprocess, "call", lambda command, env: commands.append(command) or 0)
-    result = CliRunner().invoke(app, ["lab", "mine", "--allow-root"])
+    result = CliRunner().invoke(app, ["lab", "mine", "--allow-root", "--port", "9000", "--no-browser"])
     assert result.exit_code == 0
     assert f"The notebooks are in {installed / 'mine'}." in result.stdout
     CliRunner().invoke(app, ["lab"])
-    first = str(installed / "mine" / "00_start_here.ipynb")
-    assert commands[0][2:] == ["jupyterlab", f"--notebook-dir={installed / 'mine'}", first, "--allow-root"]
+    first = "--LabApp.default_url=/lab/tree/00_start_here.ipynb"
+    options = ["--port=9000", "--ServerApp.port_retries=0", "--no-browser", "--allow-root"]
+    assert commands[0][2:] == ["jupyterlab", f"--notebook-dir={installed / 'mine'}", first, *options]
+    assert CliRunner().invoke(app, ["lab", "--port", "70000"]).exit_code == 2
 
     monkeypatch.setattr(bundled, "PACKAGE", ROOT / "minilayup")
     CliRunner().invoke(app, ["lab", str(LESSONS)])
@@ -342,7 +362,7 @@ def test_lab_starts_jupyterlab_in_notebook_folder(installed: Path, monkeypatch: 
         "-m",
         "jupyterlab",
         f"--notebook-dir={ROOT}",
-        str(LESSONS / Path(first).name),
+        "--LabApp.default_url=/lab/tree/notebooks/00_start_here.ipynb",
     ]
 
 
@@ -350,7 +370,8 @@ def test_lab_starts_jupyterlab_in_notebook_folder(installed: Path, monkeypatch: 
 def test_every_link_in_a_student_folder_opens(installed: Path) -> None:
     shutil.copytree(ROOT / "docs", bundled.PACKAGE / "_docs")
     shutil.copytree(ROOT / "data", bundled.PACKAGE / "_data")
-    shutil.copy(ROOT / "minilayup" / "one_page.py", bundled.PACKAGE)
+    for script in ROOT.glob("minilayup/one_page*.py"):
+        shutil.copy(script, bundled.PACKAGE)
     shutil.copytree(ROOT / "minilayup" / "core", bundled.PACKAGE / "core")
     folder = bundled.lesson_folder(Path("mine"))
     for file in [*folder.glob("*.ipynb"), *folder.rglob("*.md")]:
