@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, unquote, urlsplit
 
+from .bundled import find_original
 from .notebook import source
 from .origin import GITHUB, Origin
 
@@ -134,7 +135,7 @@ def make_standalone(
         if path in siblings:  # The relative link works only in JupyterLab.
             online = origin.find_notebook(path, is_original)
             return f"{link[0]} ({_format_service_links(online)})" if online else link[0]
-        page = origin.find_page(posixpath.normpath(f"notebooks/{path}"))
+        page = origin.find_page(find_original(path))
         fragment = f"#{url.fragment}" if url.fragment else ""
         return f"[{link['label']}]({page}{fragment})" if page else link["label"]
 

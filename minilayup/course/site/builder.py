@@ -21,7 +21,7 @@ from markdown_it.token import Token
 
 from ...errors import ArgumentError
 from .. import figures
-from ..bundled import locate, shipped_notebooks
+from ..bundled import find_original, locate, shipped_notebooks
 from ..figures import LayUpTimeline, Living
 from ..hosted import IMAGE_TYPES, is_generated
 from ..notebook import HARDWARE_PREFIX, WIDGET_ID, source
@@ -31,10 +31,11 @@ from .downloads import find_previous_downloads, prepare_downloads, render_links
 from .markdown import extract_text, render_code, render_markdown
 from .outputs import Output, render_outputs, run_notebook
 from .sanitizer import LinkResolver
-from .templates import GENERATOR_TAG, LessonPage, render_figure, render_index, render_lesson
+from .templates import GENERATOR_TAG, GLOSSARY_PAGE, LessonPage, render_figure, render_index, render_lesson
 
 FOLDER = Path(__file__).parent
-GLOSSARY_PAGE = "glossary.html"
+GLOSSARY = "docs/glossary.md"
+SYSTEM_PREFIXES = (".", "Thumbs.db", "desktop.ini")  # Of files that Git and file managers leave in an "empty" folder.
 CHECK_CALL = re.compile(r"\s*check\(")
 # Captures a lesson's duration without the hardware requirements that follow it.
 DURATION = re.compile(r"<p>([^<]{0,9}\d+ minutes[^;<]*)[^<]*</p>")
@@ -44,7 +45,7 @@ SENTENCE_BREAK = re.compile(r"(?<=[.?!])\s+")
 
 COLLAPSED_SETUP = "<details><summary>The notebook’s setup cell</summary>\n{}</details>\n"
 COLLAPSED_OUTPUT = "<details><summary>Make a prediction, then show the output</summary>\n{}</details>\n"
-NO_OUTPUT_NOTICE = """<p class="aside">This page shows only the code. To see its output and plots,
+NO_OUTPUT_NOTICE = """<p class="aside">Some cells show only their code here. To see their output,
 <a href="index.html#notebooks">open the notebook</a>.</p>
 """
 HARDWARE_NOTICE = """<p class="aside">This code trains on your own CPU or GPUs. To run it and use its controls,
@@ -86,7 +87,7 @@ def build(
         notebooks: The folder of notebooks to publish. Defaults to the course notebooks.
         home: The repository URL or `Origin` to install from and link to. Without it, the site offers no notebooks for
             Colab and Kaggle, and links to files outside the site become plain text.
-        begins: Called with each notebook's path before it runs. If None, nothing runs and pages show no cell output.
+        begins: Called with each notebook's path before it runs. If None, pages show the stored outputs.
 
     Raises:
         ArgumentError: If the folder is neither empty nor a previous site, or a notebook cannot be rendered or run.
@@ -111,7 +112,8 @@ def build(
         if origin.location:
             lesson.links = render_links(file.name, origin, is_original)
 
-    pages = {"index.html": render_index(lessons, origin.website)}
+    has_glossary = any(f'"{GLOSSARY_PAGE}' in lesson.body for lesson in lessons)
+    pages = {"index.html": render_index(lessons, origin.website, has_glossary)}
     assets = {"site.css": FOLDER / "site.css"}
     if any(lesson.has_formulas for lesson in lessons):
         math_files = [FOLDER / "math.js", *FOLDER.glob("katex/katex.*"), *FOLDER.glob("katex/fonts/*")]
@@ -119,7 +121,7 @@ def build(
     for previous, lesson, following in zip([None, *lessons], lessons, [*lessons[1:], None]):
         pages[lesson.file] = render_lesson(lesson, previous, following)
         assets.update(lesson.images)
-    if any(f'"{GLOSSARY_PAGE}' in lesson.body for lesson in lessons):
+    if has_glossary:
         pages[GLOSSARY_PAGE] = _render_glossary(files[0], origin)
 
     contents = {name: text.encode() for name, text in pages.items()}
@@ -143,7 +145,7 @@ def _render_glossary(notebook: Path, origin: Origin) -> str:
             target = posixpath.relpath(f"docs/{target}", "notebooks")
         return _resolve_link(target, notebook, origin, {})
 
-    body, _ = render_markdown(locate("docs/glossary.md").read_text("utf-8"), resolve)
+    body, _ = render_markdown(locate(GLOSSARY).read_text("utf-8"), resolve)
     return render_lesson(LessonPage(GLOSSARY_PAGE, "Glossary", "The terms of the course.", body), None, None)
 
 
@@ -155,7 +157,8 @@ def _find_previous_pages(folder: Path) -> set[Path]:
         raise ArgumentError(f"folder={str(folder)!r} is a file. Choose another name.")
 
     pages = {path for path in folder.glob("*.html") if GENERATOR_TAG.encode() in path.read_bytes()}
-    if any(folder.iterdir()) and folder / "index.html" not in pages:
+    is_empty = all(path.name.startswith(SYSTEM_PREFIXES) for path in folder.iterdir())
+    if not is_empty and folder / "index.html" not in pages:
         raise ArgumentError(f"folder={str(folder)!r} is not empty and is not a previous site. Choose another folder.")
     return pages
 
@@ -172,37 +175,40 @@ def _read_questions(readme: Path) -> dict[str, str]:
 def _convert_notebook(file: Path, origin: Origin, on_run: Callable[[Path], None] | None) -> LessonPage:
     """Convert a notebook to a lesson page, running it first if ``on_run`` is given."""
     try:
-        raw_cells = json.loads(file.read_bytes())["cells"]
+        document = json.loads(file.read_bytes())
         # Emptied instead of removed, so that error messages count cells as the notebook does.
-        raw_cells = [{**cell, "source": ""} if is_generated(cell) else cell for cell in raw_cells]
+        raw_cells = [{**cell, "source": ""} if is_generated(cell) else cell for cell in document["cells"]]
         cells = [_Cell(cell["cell_type"], source(cell), str(cell.get("id", ""))) for cell in raw_cells]
+        outputs = [list(cell.get("outputs", [])) for cell in raw_cells]
+        if not all(isinstance(part.get("metadata", {}), dict) for part in (document, *raw_cells)):
+            raise TypeError("metadata must be a JSON object")
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise ArgumentError(
             f"{str(file)!r} is not a valid notebook ({error!r}). Save it with Jupyter 4 or later."
         ) from None
 
-    outputs = None
     if on_run is not None:
         on_run(file)
         try:
-            outputs = run_notebook(file, raw_cells)
+            results = run_notebook(file, raw_cells)
         except ArgumentError as error:
             raise ArgumentError(f"{str(file)!r} cannot be run. {error}") from None
-        for index, cell in enumerate(raw_cells):
-            if cell.get("id") == WIDGET_ID and len(cell["outputs"]) == 1:  # A running widget has two outputs.
-                outputs[index] = cell["outputs"]  # The stored plot shows all steps, and a run only the first.
+        for index, cell in enumerate(cells):
+            # A widget's stored plot shows all steps, and a run only the first. A running widget has two outputs.
+            if cell.id != WIDGET_ID or len(outputs[index]) != 1:
+                outputs[index] = results[index]
 
     lesson = LessonPage(f"{file.stem}.html")
     resolve = partial(_resolve_link, file=file, origin=origin, images=lesson.images)
     try:
-        lesson.body = "".join(_render_cells(lesson, cells, outputs, resolve))
+        lesson.body = "".join(_render_cells(lesson, cells, outputs, resolve, has_run=on_run is not None))
     except Exception as error:  # Figure arguments and unusual text can raise anything, so name the notebook.
         raise ArgumentError(f"{str(file)!r} cannot be rendered: {error}") from error
     return lesson
 
 
 def _render_cells(
-    lesson: LessonPage, cells: list[_Cell], outputs: list[list[Output]] | None, resolve: LinkResolver
+    lesson: LessonPage, cells: list[_Cell], outputs: list[list[Output]], resolve: LinkResolver, has_run: bool
 ) -> Iterator[str]:
     """Yield the HTML for a notebook's cells, and set the page's title and description from the first cell."""
     cell_figures = [_create_figure(cell.text) if cell.type == "code" else None for cell in cells]
@@ -211,7 +217,7 @@ def _render_cells(
     deferred_setup = ""  # The setup cell moves below the first figure, so that readers reach the figure sooner.
     needs_exercise_notice = True
     needs_hardware_notice = True
-    needs_output_notice = outputs is None
+    needs_output_notice = not has_run
 
     if not cells or cells[0].type != "markdown":
         yield _set_metadata(lesson, [])
@@ -246,11 +252,11 @@ def _render_cells(
                 if needs_hardware_notice or "Lab(" in text:
                     needs_hardware_notice = False
                     yield HARDWARE_NOTICE
-            elif needs_output_notice and _has_output(text):
+            elif needs_output_notice and not outputs[index] and _has_output(text):
                 needs_output_notice = False
                 yield NO_OUTPUT_NOTICE
             yield render_code(text)
-            if outputs and (markup := render_outputs(outputs[index], resolve)):
+            if markup := render_outputs(outputs[index], resolve):
                 # Output above the first figure could give away the answer to its question.
                 yield COLLAPSED_OUTPUT.format(markup) if first_figure and not is_after_figure else markup
 
@@ -333,7 +339,8 @@ def _resolve_link(target: str, file: Path, origin: Origin, images: dict[str, Pat
     name = posixpath.normpath(unquote(url.path))
     fragment = f"#{url.fragment}" if url.fragment else ""
     local = file.parent / name
-    if name == "../docs/glossary.md":
+    original = find_original(name)
+    if original == GLOSSARY:
         return GLOSSARY_PAGE + fragment
     if not name.startswith(("..", "/")):
         if name.endswith(".ipynb") and local.parent == file.parent and local.is_file():
@@ -346,5 +353,5 @@ def _resolve_link(target: str, file: Path, origin: Origin, images: dict[str, Pat
             images[name] = local
             return quote(name)
 
-    page = origin.find_page(posixpath.normpath(f"notebooks/{name}"))
+    page = origin.find_page(original)
     return page + fragment if page else None

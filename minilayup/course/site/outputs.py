@@ -69,17 +69,12 @@ def render_outputs(outputs: Sequence[Output], resolve: LinkResolver) -> str:
     parts = []
     stdout = ""
     for output in outputs:
-        if output["output_type"] == "stream":
-            if output["name"] == "stdout":
-                stdout += output["text"]
-            continue
-
-        parts.append(_render_text(stdout))
-        stdout = ""
-        if output["output_type"] == "error":  # An error that the notebook demonstrates on purpose.
-            parts.append(_render_text(f"{output['ename']}: {output['evalue']}"))
-        else:
-            parts.append(_render_mime_bundle(output["data"], resolve))
+        if output.get("name") == "stdout":
+            stdout += "".join(output["text"])  # A stored output is a list of lines.
+        elif "data" in output or "ename" in output:  # A notebook may demonstrate an error on purpose.
+            data = output["data"] if "data" in output else {"text/plain": f"{output['ename']}: {output['evalue']}"}
+            parts += [_render_text(stdout), _render_mime_bundle(data, resolve)]
+            stdout = ""
     parts.append(_render_text(stdout))
 
     markup = "".join(parts)
@@ -97,21 +92,22 @@ def _render_mime_bundle(data: Mapping[str, Any], resolve: LinkResolver) -> str:
     """Render the representation of a displayed object that JupyterLab prefers. Interactive ones become images."""
     if "application/javascript" in data:
         return ""
-    markup = "".join(data.get("text/html", ""))  # A stored output is a list of lines.
+    texts = {kind: "".join(content) for kind, content in data.items() if kind.startswith(("text/", "image/"))}
+    markup = texts.get("text/html", "")
     is_interactive = WIDGET_TYPE in data or "<script" in markup.lower()
-    if is_interactive and "image/png" not in data:
+    if is_interactive and "image/png" not in texts:
         return FIGURE_PLACEHOLDER
 
     if markup and not is_interactive:
         return sanitize_html(markup, resolve)
-    if "text/markdown" in data:
-        rendered, _ = render_markdown(data["text/markdown"], resolve)
+    if "text/markdown" in texts:
+        rendered, _ = render_markdown(texts["text/markdown"], resolve)
         return rendered
-    if "image/svg+xml" in data:
-        return sanitize_html(data["image/svg+xml"], resolve)
+    if "image/svg+xml" in texts:
+        return sanitize_html(texts["image/svg+xml"], resolve)
     for mime_type in IMAGE_TYPES:
-        if mime_type in data:
-            alt = html.escape(data.get("text/plain", ""))
-            encoded = html.escape("".join(data[mime_type].split()))
+        if mime_type in texts:
+            alt = html.escape(texts.get("text/plain", ""))
+            encoded = html.escape("".join(texts[mime_type].split()))
             return f'<p><img src="data:{mime_type};base64,{encoded}" alt="{alt}"></p>\n'
-    return _render_text(data.get("text/plain", ""))
+    return _render_text(texts.get("text/plain", ""))

@@ -12,6 +12,7 @@ from ..figures import LayUpTimeline, Living
 from .markdown import FORMULA_START, protect_units
 
 GENERATOR_TAG = '<meta name="generator" content="minilayup">'  # Identifies pages that a rebuild may replace.
+GLOSSARY_PAGE = "glossary.html"
 RANDOM_FIGURE_ID = re.compile(r"minilayup-[0-9a-f]{32}")
 
 ICON = (  # A blue dot.
@@ -51,7 +52,7 @@ you make a prediction, test it in a figure, and implement the method in PyTorch.
 <ol class="lessons">
 {lessons}
 </ol>
-<h2 id="notebooks">Run the notebooks</h2>
+{glossary}<h2 id="notebooks">Run the notebooks</h2>
 <p>Each lesson is also a notebook in which you train real networks and get feedback on the exercises.
 {download}, and run <code>make lab</code> in its folder. The first start takes a few minutes to install PyTorch.</p>
 {hosted}"""
@@ -66,6 +67,7 @@ costs.</p>
 """
 SHOWCASE_STATE = "LayUpTimeline slow=4"  # The lesson asks for a prediction about another slowdown.
 
+GLOSSARY_NOTICE = f'<p>The <a href="{GLOSSARY_PAGE}">glossary</a> defines the terms of the course.</p>\n'
 HOSTED_NOTICE = """<p>To work in a browser instead, use the Colab and Kaggle links at the top of each lesson. The first
 cell installs minilayup. On Kaggle, turn on <em>Internet</em> in the notebook’s settings before you run it.</p>
 """
@@ -114,7 +116,7 @@ def render_lesson(lesson: LessonPage, previous: LessonPage | None, following: Le
     )
 
 
-def render_index(lessons: Sequence[LessonPage], home: str) -> str:
+def render_index(lessons: Sequence[LessonPage], home: str, has_glossary: bool) -> str:
     """Render the site's index page, which lists the lessons and links to the repository URL ``home``, if given."""
     items = "\n".join(
         f'<li><a href="{_escape(lesson.file)}"><b>{_escape(lesson.title)}</b> '
@@ -126,6 +128,7 @@ def render_index(lessons: Sequence[LessonPage], home: str) -> str:
     else:
         download = "Ask the publisher of these pages for a copy of minilayup"
     hosted = HOSTED_NOTICE if any(lesson.links for lesson in lessons) else ""
+    glossary = GLOSSARY_NOTICE if has_glossary else ""
 
     showcase = ""
     if lesson := next((lesson for lesson in lessons if lesson.has_timeline), None):
@@ -139,7 +142,7 @@ def render_index(lessons: Sequence[LessonPage], home: str) -> str:
         generator=GENERATOR_TAG,
         head="",
         header="",
-        body=INDEX.format(showcase=showcase, lessons=items, download=download, hosted=hosted),
+        body=INDEX.format(showcase=showcase, lessons=items, glossary=glossary, download=download, hosted=hosted),
         footer="",
     )
 

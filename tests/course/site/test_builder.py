@@ -12,7 +12,7 @@ from urllib.parse import unquote
 import pytest
 
 from minilayup import ArgumentError
-from minilayup.course.bundled import shipped_notebooks
+from minilayup.course.bundled import lesson_folder, shipped_notebooks
 from minilayup.course.site import build
 
 ROOT = Path(__file__).parents[3]
@@ -32,7 +32,7 @@ def write_notebook(folder: Path, name: str, *cells: str | tuple[str, str]) -> Pa
     content = [
         {"cell_type": "markdown", "source": cell.splitlines(keepends=True)}
         if isinstance(cell, str)
-        else {"cell_type": "code", "source": cell[1], "outputs": [{"text": "x" * 10**6}], "execution_count": 7}
+        else {"cell_type": "code", "source": cell[1], "outputs": [], "execution_count": None}
         for cell in cells
     ]
     path = folder / name
@@ -78,7 +78,6 @@ def test_lesson_page_starts_with_question_and_interactive_figure(lessons: Path, 
     assert "show(figure, " in first
     assert "figures.Race" not in first
     assert "check(" not in first
-    assert "xxx" not in first
     assert "one.svg" not in first, "The browser figure must replace the preview image."
     assert 'href="01_zweite.html#Ende"' in first
     assert 'rel="next" href="01_zweite.html"' in first
@@ -103,7 +102,7 @@ def test_setup_and_hardware_cells_are_found_by_id(tmp_path: Path) -> None:
     page = build(tmp_path / "site", tmp_path)[1].read_text(encoding="utf-8")
     assert page.index('id="figure-3"') < page.index(">torch<")
     assert page.count("your own CPU or GPUs") == 2
-    assert "shows only the code" not in page
+    assert "show only their code" not in page
 
 
 def test_katex_and_timeline_are_included_only_where_needed(lessons: Path, tmp_path: Path) -> None:
@@ -133,8 +132,8 @@ def test_notebook_without_markdown_gets_fallback_title(lessons: Path, tmp_path: 
 def test_missing_output_notice_appears_once(lessons: Path, tmp_path: Path) -> None:
     write_notebook(lessons, "02_code.ipynb", "# Code", ("no output", "x = 1"), ("output", "print(x)"), ("output", "x"))
     pages = [page.read_text(encoding="utf-8") for page in build(tmp_path / "site", lessons)]
-    assert [page.count("shows only the code") for page in pages] == [0, 0, 0, 1]
-    assert pages[3].index(">x</span>") < pages[3].index("shows only the code") < pages[3].index(">print</span>")
+    assert [page.count("show only their code") for page in pages] == [0, 0, 0, 1]
+    assert pages[3].index(">x</span>") < pages[3].index("show only their code") < pages[3].index(">print</span>")
 
 
 PRINTS = """import sys
@@ -165,7 +164,7 @@ def test_cell_outputs_are_rendered_and_sanitized(tmp_path: Path) -> None:
     assert [file.name for file in started] == ["one.ipynb"]
     assert "<pre>a &lt; b\n20 %</pre>" in page
     assert "<pre>progress" not in page
-    assert "shows only the code" not in page
+    assert "show only their code" not in page
     assert "<caption>C</caption>" in page
     assert "<td>7</td>" in page
     assert "<tr onclick" not in page
@@ -255,6 +254,10 @@ def test_rebuild_replaces_only_generated_pages(lessons: Path, tmp_path: Path) ->
         (b"{", "not a valid notebook"),
         (b"\xff\xfe", "not a valid notebook"),
         (b'{"worksheets": []}', "not a valid notebook"),
+        (b"[]", "not a valid notebook"),
+        (b'{"cells": [], "metadata": []}', "not a valid notebook"),
+        (b'{"cells": [{"cell_type": "code", "source": "x", "outputs": 7}]}', "not a valid notebook"),
+        (b'{"cells": [{"cell_type": "code", "source": "x", "outputs": [7]}]}', "cannot be rendered"),
         (b'{"cells": [{"cell_type": "markdown", "source": "![a](gone.png)"}]}', "gone.png"),
         (b'{"cells": [{"cell_type": "code", "source": "figures.Race(speed=3)"}]}', "speed"),
     ],
@@ -297,6 +300,40 @@ def test_linked_glossary_becomes_a_page(tmp_path: Path) -> None:
     write_notebook(tmp_path / "in", "00_first.ipynb", "# First\n\nSee the [glossary](../docs/glossary.md).")
     build(tmp_path / "site", tmp_path / "in")
     assert 'href="glossary.html"' in (tmp_path / "site" / "00_first.html").read_text("utf-8")
+    assert 'href="glossary.html"' in (tmp_path / "site" / "index.html").read_text("utf-8")
     glossary = (tmp_path / "site" / "glossary.html").read_text("utf-8")
     assert "<td>Straggler</td>" in glossary
     assert '<a href="index.html">notebook</a>' in glossary
+
+
+def test_stored_outputs_are_shown_without_a_run(tmp_path: Path) -> None:
+    bundles = [{"text/plain": ["a\n", "b"]}, {"text/markdown": ["*so", "*"]}, {"image/png": ["iV\n", "BO"]}]
+    bundles.append({"text/html": ["<b onclick='x()'>", "bold</b>"], "application/json": {"a": 1}})
+    outputs = [{"output_type": "stream", "name": name, "text": [f"{name}\n", "2\n"]} for name in ("stdout", "stderr")]
+    outputs += [{"output_type": "display_data", "data": data} for data in bundles]
+    cell = {"cell_type": "code", "source": "show()", "outputs": outputs}
+    (tmp_path / "one.ipynb").write_text(json.dumps({"cells": [cell]}))
+    page = build(tmp_path / "site", tmp_path)[1].read_text("utf-8")
+    for expected in ("<pre>stdout\n2</pre>", "<pre>a\nb</pre>", "<em>so</em>", 'base64,iVBO"', "<b>bold</b>"):
+        assert expected in page
+    assert "stderr" not in page
+    assert "show only their code" not in page
+
+
+@pytest.mark.slow
+def test_site_of_a_student_folder_has_the_links_of_the_course_site(tmp_path: Path) -> None:
+    def list_links(name: str, notebooks: Path) -> dict[str, list[str]]:
+        build(tmp_path / name, notebooks, home="https://example.org/lu")
+        files = [*(tmp_path / name).glob("*.html"), *(tmp_path / name).glob("*.ipynb")]
+        return {file.name: re.findall(r'href="[^"]*|\]\(https:[^)]*', file.read_text("utf-8")) for file in files}
+
+    assert list_links("copy", lesson_folder(tmp_path / "student")) == list_links("original", shipped_notebooks())
+
+
+def test_folder_with_only_system_files_counts_as_empty(lessons: Path, tmp_path: Path) -> None:
+    site = tmp_path / "site"
+    (site / ".git").mkdir(parents=True)
+    for name in (".DS_Store", ".nojekyll", "Thumbs.db", "desktop.ini"):
+        (site / name).write_text("kept")
+    assert "glossary" not in build(site, lessons)[0].read_text("utf-8")
+    assert (site / ".nojekyll").read_text() == "kept"
