@@ -77,7 +77,7 @@ def bundle(name: str) -> str:
 
     visit("page")
     visit(name)
-    parts = [f"const {module}Module = (() => {{\n{_to_function_body(module)}}})();" for module in order]
+    parts = [f"const {module}Module = (() => {{\n{to_function_body(module)}}})();" for module in order]
     return "\n".join(
         [*parts, f"const figure = {name}Module.figure, {{ show }} = pageModule, {{ still }} = livingModule;"]
     )
@@ -87,7 +87,7 @@ def _read_source(module: str) -> str:
     return (FOLDER / f"{module}.js").read_text(encoding="utf-8")
 
 
-def _to_function_body(module: str) -> str:
+def to_function_body(module: str) -> str:
     """Convert an ES module into the body of a function that returns the module's exports."""
     text = IMPORT.sub(r"const \1 = \2Module;", _read_source(module))
     names = re.findall(r"^export (?:const|function) (\w+)", text, re.MULTILINE)

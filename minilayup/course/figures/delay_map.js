@@ -211,7 +211,7 @@ function say(m, { settings, told, data }) {
 const snap = (value, step) => Number((Math.round(value / step) * step).toFixed(2));
 
 function touch(m, { x, y, on, phase }, view) {
-  if (on !== "map" || phase === "up") return null;
+  if (on !== "map" || phase === "drop") return null;
   const area = getLayout(view).map, rate = HIGH / (HIGH / LOW) ** clamp((y - area.y) / area.height, 0, 1);
   const settings = { workers: clamp(Math.ceil((MOST * (x - area.x)) / area.width), 1, MOST), rate: snap(rate, 0.01) };
   if (phase === "move" && settings.workers === m.workers && settings.rate === m.rate) return null;

@@ -1,6 +1,6 @@
 // Lesson 08: gossip among eight replicas, drawn as drops whose color shows their value.
 
-import { BLUE, GREY, ORANGE, clamp, flag, flagAt, range, tag, text } from "./living.js";
+import { BLUE, GREY, ORANGE, clamp, flag, flagAt, massRadius, range, tag, text } from "./living.js";
 import { draws } from "./random.js";
 
 // -- Model ------------------------------------------------------------------------------------------------------------
@@ -90,7 +90,7 @@ const RULES = {
   "pair average": { label: "pairwise averaging", caption: ["Both workers move to the midpoint."] },
   "push-sum": { label: "push-sum", caption: ["The sender gives away half of its mass.", "A circle’s size shows its mass."] },
 };
-const percent = (value, digits = value > 0 && value < 0.0995 ? 1 : 0) => `${(100 * value).toFixed(digits)}%`;
+const percent = (value) => `${Number((100 * value).toFixed(1))}%`; // One decimal, because the initial mean is 12.5%.
 
 /** Return the position of worker i. */
 export function place(m, i, view = {}) {
@@ -102,10 +102,11 @@ export function place(m, i, view = {}) {
 
 const CLEAR = [228, 241, 250], INK = [0, 114, 178]; // RGB.
 const color = (value) => `rgb(${CLEAR.map((clear, k) => Math.round(clear + value ** 0.7 * (INK[k] - clear))).join()})`;
-const getRadius = (mass, view) => getLayout(view).radius * Math.cbrt(mass);
+const getRadius = (mass, view) => massRadius(getLayout(view).radius, mass);
 
-function drop({ x, y }, mass, value, view) {
-  const r = getRadius(mass, view), gloss = { cx: x - 0.4 * r, cy: y - 0.5 * r, rx: 0.26 * r, ry: 0.15 * r };
+/** Draw the fraction `part` of a drop. */
+function drop({ x, y }, mass, part, value, view) {
+  const r = getRadius(mass, view) * Math.cbrt(part), gloss = { cx: x - 0.4 * r, cy: y - 0.5 * r, rx: 0.26 * r, ry: 0.15 * r };
   return tag("circle", { cx: x, cy: y, r, fill: color(value), stroke: BLUE, "stroke-width": 1.5 })
     + tag("ellipse", { ...gloss, transform: `rotate(-35 ${gloss.cx} ${gloss.cy})`, fill: "#fff", "fill-opacity": 0.7 });
 }
@@ -118,12 +119,12 @@ function flight(m, view) {
   const left = clamp(part / 0.15, 0, 1), way = clamp((part - 0.1) / 0.9, 0, 1), eased = way * way * (3 - 2 * way);
   const from = place(m, i, view), to = place(m, j, view);
   const fly = (k, a, b) =>
-    drop({ x: a.x + eased * (b.x - a.x), y: a.y + eased * (b.y - a.y) }, (m.masses[k] * left) / 2, m.values[k], view);
+    drop({ x: a.x + eased * (b.x - a.x), y: a.y + eased * (b.y - a.y) }, m.masses[k], left / 2, m.values[k], view);
   const moving = fly(i, from, to) + (m.rule === "pair average" ? fly(j, to, from) : "");
   if (m.rule !== "one-sided push") home[i] -= left / 2;
   if (m.rule !== "push-sum") home[j] -= left / 2;
   const discarded = m.rule !== "one-sided push" ? "" // The half of the receiver that the copy replaces.
-    : tag("g", { opacity: 1 - way }, drop({ x: to.x, y: to.y + 60 * way * way }, left / 2, m.values[j], view));
+    : tag("g", { opacity: 1 - way }, drop({ x: to.x, y: to.y + 60 * way * way }, 1, left / 2, m.values[j], view));
   return { home, moving, discarded };
 }
 
@@ -133,7 +134,7 @@ function worker(m, i, home, view) {
   const labelY = y < getLayout(view).center.y - 9 ? y - r - 10 : y + r + 20;
   return tag("g", { "data-on": i },
     (isTarget ? tag("circle", { cx: x, cy: y, r: r + 6, fill: "none", stroke: ORANGE, "stroke-width": 3 }) : "")
-    + drop({ x, y }, m.masses[i] * home, m.values[i], view))
+    + drop({ x, y }, m.masses[i], home, m.values[i], view))
     + text(x, labelY, `${i}: ${percent(m.values[i])}`, { anchor: "middle" });
 }
 
@@ -142,7 +143,7 @@ function meanBar(m, view) {
   const { bar } = getLayout(view), box = { x: bar.left, y: bar.y, height: 18, rx: 3 };
   const initial = bar.left + (bar.width * FAIR) / 100, note = `line: initial mean, ${FAIR}%`;
   const name = m.rule === "push-sum" ? "Mass-weighted mean" : "Mean of the replicas";
-  return text(bar.left, bar.y - (view.narrow ? 28 : 10), `${name}: ${percent(mean(m), 1)}`, { weight: 650 })
+  return text(bar.left, bar.y - (view.narrow ? 28 : 10), `${name}: ${percent(mean(m))}`, { weight: 650 })
     + (view.narrow ? text(bar.left, bar.y - 10, note) : text(bar.left + bar.width, bar.y - 10, note, { anchor: "end" }))
     + tag("rect", { ...box, width: bar.width, fill: "none", stroke: GREY })
     + tag("rect", { ...box, width: bar.width * mean(m), fill: BLUE })
@@ -156,7 +157,7 @@ function draw(m, view) {
   const edges = m.peers.flatMap((peers, i) => peers.map((j) => `M ${point(i)} L ${point(j)}`)).join(" ");
   return tag("path", { d: edges, stroke: GREY, "stroke-opacity": 0.45, fill: "none" })
     + discarded + range(WORKERS).map((i) => worker(m, i, home[i], view)).join("") + moving
-    + (held?.x === undefined ? "" : drop(held, m.masses[held.from] / 2, m.values[held.from], view))
+    + (held?.x === undefined ? "" : drop(held, m.masses[held.from], 0.5, m.values[held.from], view))
     + RULES[m.rule].caption.map((words, k) => text(1, 16 + 19 * k, words)).join("")
     + text(width - 1, countY, `exchanges: ${m.sends + m.byHand}`, { anchor: "end" })
     + meanBar(m, view);
@@ -175,7 +176,7 @@ function touch(m, { x, y, on, phase }, view) {
   if (on === "flag") return { bet: flagAt(x, getLayout(view).bar) };
   m.held = { from: Number(on), x, y };
   const under = range(WORKERS).find((i) => Math.hypot(place(m, i, view).x - x, place(m, i, view).y - y) < 45);
-  if (phase === "up") sendByHand(m, m.held.from, under);
+  if (phase !== "move") sendByHand(m, m.held.from, under);
   return true;
 }
 
@@ -218,10 +219,12 @@ export default {
   draw,
   say: (m) => {
     const sends = m.sends + m.byHand, low = Math.min(...m.values), high = Math.max(...m.values);
+    const values = percent(low) === percent(high) ? `all values are ${percent(low)}`
+      : `the values range from ${percent(low)} to ${percent(high)}`;
     return sends
-      ? `After ${sends} exchange${sends > 1 ? "s" : ""} with ${RULES[m.rule].label}, the values range from `
-        + `${percent(low)} to ${percent(high)}. Their ${m.rule === "push-sum" ? "mass-weighted " : ""}mean is `
-        + `${percent(mean(m), 1)}, and started at ${FAIR}%.`
+      ? `After ${sends} exchange${sends > 1 ? "s" : ""} with ${RULES[m.rule].label}, ${values}. `
+        + `Their ${m.rule === "push-sum" ? "mass-weighted " : ""}mean is `
+        + `${percent(mean(m))}, and started at ${FAIR}%.`
       : "Worker 0 starts at 100% (blue) and the other seven at 0%. To send a value yourself, drag a worker onto a "
         + "neighbor, or click the plot and type the two workers’ numbers.";
   },

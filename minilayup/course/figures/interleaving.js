@@ -46,7 +46,7 @@ export function execute(order, write) {
   return operations.map((one) => ({ ...one, isLost: one.kind === "write" && !shared.kept.includes(one.slot) }));
 }
 
-const getOrder = (m) => schedule(m.order === "custom" ? m.custom : ORDERS[m.order], m.write);
+const getOrder = (m) => schedule(m.order === "custom" ? m.moves : ORDERS[m.order], m.write);
 const getExecuted = (m) => execute(getOrder(m).slice(0, Math.floor(m.time + 1e-9)), m.write);
 
 function summarize(operations) {
@@ -66,10 +66,10 @@ function isAllowed(m, action) {
   return count(order, action) < PER_THREAD && !isBlocked(order, action, m.write);
 }
 
+/** Return the settings after an action. */
 function edit(m, action) {
   const order = m.order === "custom" ? getOrder(m) : "";
-  m.custom = { undo: order.slice(0, -1), clear: "" }[action] ?? order + action;
-  m.time = SLOTS;
+  return { settings: { order: "custom", moves: { undo: order.slice(0, -1), clear: "" }[action] ?? order + action } };
 }
 
 // -- Drawing ----------------------------------------------------------------------------------------------------------
@@ -212,17 +212,12 @@ function say(m) {
     + `Sequential SGD gives ${format(START * (1 - RATE) ** updates)}.`;
 }
 
-function touch(m, { on, phase }, { told }) {
-  if (phase !== "down" || !told || !(on in BUTTONS) || !isAllowed(m, on)) return null;
-  edit(m, on);
-  return { settings: { order: "custom" } };
-}
+const touch = (m, { on, phase }, { told }) => (phase === "tap" && told && isAllowed(m, on) ? edit(m, on) : null);
 
 function key(m, pressed) {
   const action = { a: "A", b: "B", backspace: "undo", delete: "clear" }[pressed.toLowerCase()];
   if (m.order !== "custom" || !action) return false;
-  if (isAllowed(m, action)) edit(m, action);
-  return true;
+  return isAllowed(m, action) ? edit(m, action) : true;
 }
 
 export default {
@@ -234,6 +229,7 @@ export default {
     { name: "order", label: "Order", value: "alternating",
       options: { alternating: "alternating", sequential: "sequential", delayed: "A is delayed", custom: "your own" } },
   ],
+  drawn: [{ name: "moves", pattern: /^(?!(.*A){10})(?!(.*B){10})[AB]*$/, rule: "the letters A and B, each up to 9 times" }],
   bet: {
     question: "Each update reads w, computes a step and writes with w -= step. Threads A and B alternate, one operation "
       + "at a time, without a lock. How many of their six updates are lost, that is, missing from the final w?",
@@ -246,7 +242,7 @@ export default {
     caption: ["For comparison: two threads whose updates do not overlap.",
       "Each thread reads the shared weight, computes a step and writes it before the other thread starts."],
   },
-  start: ({ write, order }, data, before) => ({ write, order, custom: before?.custom ?? "", time: 0 }),
+  start: ({ write, order, moves = "" }) => ({ write, order, moves, time: 0 }),
   advance: (m, seconds) => {
     m.time = Math.min(m.time + seconds, SLOTS);
   },

@@ -6,13 +6,26 @@ import html
 from collections.abc import Callable
 from typing import Any
 
+from .browser import to_function_body
+
 # This script runs whenever the page changes and adds what ipywidgets and JupyterLab lack:
 # - A slider gets its label, or that of its text box, as its accessible name.
-# - A dropdown keeps the arrow keys, which JupyterLab would use to change cells.
+# - A control keeps the arrow keys, which JupyterLab would use to change cells.
+# - A click disables the button at once, because the kernel would queue further clicks. The kernel enables it again.
+#   A disabled button loses the focus, which the notebook's shortcuts need, so the figure takes it.
 # - The description becomes an ARIA live region. The element must outlive its text, or screen readers stay silent.
 # Every figure brings its own copy, because Colab displays each cell's output in a separate iframe.
-PAGE_SCRIPT = """
+PAGE_SCRIPT = f"(() => {{{to_function_body('shortcuts')}}})().shareKeys();"
+PAGE_SCRIPT += """
 if (!window.minilayupNames) {
+  document.addEventListener('click', ({target}) => {
+    const button = target.closest?.('.minilayup-figure .minilayup-run');
+    if (!button) return;
+    const figure = button.closest('.minilayup-figure');
+    figure.tabIndex = -1;
+    figure.focus({preventScroll: true});
+    button.disabled = true;
+  });
   const name = () => {
     document.querySelectorAll('.minilayup-slider').forEach(slider => {
       const label = slider.querySelector('label')?.textContent
@@ -20,9 +33,6 @@ if (!window.minilayupNames) {
       slider.querySelector('[role=slider]')?.setAttribute('aria-label', label + ', slider');
       slider.querySelector('.widget-readout')?.setAttribute('role', 'textbox');
       slider.querySelector('.widget-readout')?.setAttribute('aria-label', label);
-    });
-    document.querySelectorAll('.minilayup-figure select').forEach(list => {
-      list.setAttribute('data-lm-suppress-shortcuts', 'true');
     });
     document.querySelectorAll('.minilayup-words .widget-html-content').forEach(words => {
       words.setAttribute('role', 'status');
@@ -49,15 +59,6 @@ NARROW_STYLE = """<style>
 </style>"""
 
 
-def create_status() -> Any:
-    """Create an empty text widget whose changes screen readers announce."""
-    import ipywidgets as w
-
-    box = w.HTML()
-    box.add_class("minilayup-words")
-    return box
-
-
 def create_run_button(description: str, run: Callable[[], str]) -> tuple[Any, Any, Callable[[Any], None]]:
     """Create a button that calls ``run``, and a status that shows its returned text, its error or an interrupt.
 
@@ -67,7 +68,9 @@ def create_run_button(description: str, run: Callable[[], str]) -> tuple[Any, An
     import ipywidgets as w
 
     button = w.Button(description=description, button_style="primary", layout={"width": "auto"})
-    status = create_status()
+    button.add_class("minilayup-run")
+    status = w.HTML()
+    status.add_class("minilayup-words")
 
     def on_click(_: Any) -> None:
         button.disabled = True

@@ -1,7 +1,7 @@
 // Lesson 02: a timeline of workers with a barrier after each batch. The slowest worker delays all others.
 
 import { PASSES, runUntil, team } from "./race.js";
-import { BLUE, GREEN, GREY, ORANGE, range, tag, text } from "./living.js";
+import { BLUE, GREEN, GREY, ORANGE, PINK, range, tag, text } from "./living.js";
 import { normal } from "./random.js";
 
 // -- Model ------------------------------------------------------------------------------------------------------------
@@ -15,12 +15,16 @@ function takes({ factor, jitter }, worker, batch) {
   return (worker ? 1 : factor) * (pass(0) + (PASSES - 1) * pass(1));
 }
 
+/** Create the team. The stall hits the batch in progress, or the next one if the worker is waiting at that time. */
 function start(settings) {
-  return team(settings.workers, true, (worker, batch, begins) => {
+  const stall = { worker: settings.stumble - 1, begins: null };
+  const times = (worker, batch, begins) => {
     const usual = takes(settings, worker, batch);
-    const stumbles = worker === settings.stumble - 1 && begins <= STUMBLE.at && STUMBLE.at < begins + usual;
-    return usual + (stumbles ? STUMBLE.takes : 0);
-  });
+    if (worker !== stall.worker || stall.begins !== null || begins + usual <= STUMBLE.at) return usual;
+    stall.begins = Math.max(begins, STUMBLE.at);
+    return usual + STUMBLE.takes;
+  };
+  return { ...team(settings.workers, true, times), stall };
 }
 
 const advance = (m, seconds) => runUntil(m, m.time + seconds);
@@ -39,6 +43,7 @@ const percent = (m) => Math.round(100 * waiting(m));
 // -- Drawing ----------------------------------------------------------------------------------------------------------
 
 const TOP = 34, HEIGHT = 240;
+const STALL_LABEL = { anchor: "middle", size: 13, fill: "#000" };
 
 function drawWorker(m, k, view, x) {
   const height = HEIGHT / m.runs.length, y = TOP + k * height, run = m.runs[k];
@@ -50,10 +55,12 @@ function drawWorker(m, k, view, x) {
     return to - from < 0.01 ? ""
       : tag("rect", { x: x(from) + 0.7, y: y + (height - thickness) / 2, width, height: thickness, rx: 2, fill });
   };
-  // On a phone only the label reacts, so that the page can still be scrolled by dragging the plot.
-  const target = tag("rect", { x: 0, y, width: view.narrow ? x(0) : 820, height, "fill-opacity": 0 });
+  const from = (k === m.stall.worker ? m.stall.begins : null) ?? Infinity, to = Math.min(from + STUMBLE.takes, m.time);
+  const label = x(to) - x(from) > 36 ? text((x(from) + x(to)) / 2, y + height / 2 + 5, "stall", STALL_LABEL) : "";
+  const target = tag("rect", { x: 0, y, width: view.narrow ? 360 : 820, height, "fill-opacity": 0 });
   return tag("line", { x1: x(0), x2: x(SECONDS), y1: y + height, y2: y + height, stroke: GREY, "stroke-opacity": 0.2 })
     + spans.map((span) => bar(span, 0.62 * height, color)).join("") + waits.map((span) => bar(span, 3, GREY)).join("")
+    + bar([from, to], 0.62 * height, PINK) + label
     + tag("g", { "data-on": k }, target + text(x(0) - 8, y + height / 2 + 5, `worker ${k}`, { anchor: "end", size: 13 }));
 }
 
@@ -90,14 +97,14 @@ export default {
     { name: "workers", label: "Workers", low: 2, high: 8, step: 1, value: 8 },
     { name: "jitter", label: "Jitter", low: 0, high: 0.5, step: 0.1, value: 0.3 },
     { name: "factor", label: "Worker 0 slowdown", low: 1, high: 6, step: 1, value: 1, unit: "×" },
-    { name: "stumble", label: "Stall at 12 s", value: 0,
+    { name: "stumble", label: "Stall at 12 s", value: "0",
       options: { 0: "none", ...Object.fromEntries(range(8).map((k) => [k + 1, `worker ${k}`])) } },
   ],
   bet: {
     question: "Eight workers are equally fast on average, but the time per batch varies at random, mostly between 2 and 4 s. "
       + "After each batch, they wait for the last one to finish. What percentage of their time do they spend waiting?",
     label: "Your prediction", low: 0, high: 100, step: 1, value: 50, unit: "%",
-    at: { workers: 8, jitter: 0.3, factor: 1, stumble: 0 }, runs: SECONDS,
+    at: { workers: 8, jitter: 0.3, factor: 1, stumble: "0" }, runs: SECONDS,
     outcome: (settings) => percent(advance(start(settings), SECONDS)),
   },
   preview: {
@@ -105,6 +112,7 @@ export default {
     caption: ["For comparison: one 2× straggler among six workers.",
       "The timeline shows the other five waiting for worker 0 after every batch."],
   },
+  limit: ({ stumble, workers }) => ({ stumble: String(Math.min(stumble, workers)) }), // Only a worker that exists.
   start,
   advance,
   ends: SECONDS,
@@ -116,6 +124,7 @@ export default {
     m.time === 0
       ? `A timeline with one row for each of ${settings.workers} workers, before their first batch.`
       : `After ${Math.floor(m.time)} s, the ${settings.workers} workers have spent ${percent(m)}% of their time waiting. `
-        + `They have made ${m.updates} update${m.updates === 1 ? "" : "s"}, one per barrier.`,
-  touch: (m, place) => (place.phase === "down" ? { settings: { stumble: String(Number(place.on) + 1) } } : null),
+        + `They have made ${m.updates} update${m.updates === 1 ? "" : "s"}, one per barrier.`
+        + (m.stall.begins > STUMBLE.at ? ` Worker ${m.stall.worker} was waiting at 12 s, so it stalls in its next batch.` : ""),
+  touch: (m, place) => (place.phase === "tap" ? { settings: { stumble: String(Number(place.on) + 1) } } : null),
 };

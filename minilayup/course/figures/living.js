@@ -10,6 +10,8 @@
 //   formerly   {OldName: {oldControl: control}}, to accept State lines of earlier figures. Use [control, convert] to
 //              convert a value. `convert` returns undefined to drop it.
 //   controls   An array of {name, label, value, low, high, step, unit} or {name, label, value, options: {value: text}}.
+//   drawn      Optional. Settings that are entered in the plot, as an array of {name, pattern, rule}. Each is a string
+//              that starts empty and must match `pattern`, which `rule` puts into words.
 //   bet        The prediction: the fields of a control, plus `question`, `at` (the settings it is about), `runs` (model
 //              seconds until the answer is revealed) and `outcome(settings, data)`. The optional `sets` names a control
 //              that receives the predicted value. The optional `shown` is like `preview.at`, for the image of the answer
@@ -31,10 +33,11 @@
 //   advance(model, seconds)        Simulate event by event, so that the result does not depend on the step size.
 //   draw(model, view)              Return the plot's SVG elements as a string.
 //   say(model, view)               Describe the plot in a sentence, without revealing the answer at time 0.
-//   touch(model, pointer, view)    Optional. Handle a pointer event {x, y, on, phase}. `phase` is "down", "move" or
-//                                  "up", and `on` is the data-on attribute of the pressed element. Return {settings} or
-//                                  {bet} to change those, or true if the model changed.
-//   key(model, key, view)          Optional. Handle an `event.key` and return whether it was consumed.
+//   limit(settings)                Optional. Return new values for the settings that the other settings rule out.
+//   touch(model, pointer, view)    Optional. Handle a gesture {x, y, on, phase}. `phase` is "move" during a drag, and
+//                                  "drop" or "tap" on release. `on` is the data-on attribute of the pressed element.
+//                                  Return {settings} or {bet} to change those, or true if the model changed.
+//   key(model, key, view)          Optional. Handle an `event.key`. Return the same as `touch`, or false to ignore it.
 
 export const BLUE = "#0072B2";
 export const ORANGE = "#D55E00";
@@ -44,6 +47,8 @@ export const GREY = "#7F7F7F";
 
 export const range = (n) => [...Array(n).keys()];
 export const clamp = (x, low, high) => Math.min(high, Math.max(low, x));
+/** Return the radius of a circle whose volume shows a push-sum weight. It stays visible however small the weight is. */
+export const massRadius = (unitRadius, mass) => unitRadius * Math.max(0.35, Math.cbrt(mass));
 export const percent = (fraction) => `${Math.round(100 * fraction)}%`;
 
 /** Return an SVG element as a string, for example tag("circle", {cx: 1, r: 2}). */
@@ -90,42 +95,47 @@ export function worded(control, value) {
 
 /** Serialize the settings and the prediction as a State line. */
 export function line(figure, settings, bet) {
-  const pairs = Object.entries({ ...settings, ...(bet === null ? {} : { predicted: bet }) });
+  const pairs = Object.entries({ ...settings, predicted: bet ?? "" }).filter(([, value]) => value !== "");
   return [figure.name, ...pairs.map(([key, value]) => `${key}=${/^[\w.+-]+$/.test(value) ? value : `'${value}'`}`)].join(" ");
 }
+
+/** Return an object's own property. A name in a State line may also be an inherited one, such as "constructor". */
+const lookUp = (object, name) => (Object.hasOwn(object ?? {}, name) ? object[name] : undefined);
 
 /** Parse a State line of this figure or a predecessor into {settings, bet}. Throw an Error if it is invalid. */
 export function read(figure, words) {
   const [name, ...pairs] = words.trim().match(/(?:[^\s'"]|'[^']*'|"[^"]*")+/g) ?? [""];
-  const renamed = name === figure.name ? {} : figure.formerly?.[name];
+  const isFormer = name !== figure.name, renamed = isFormer ? lookUp(figure.formerly, name) : {};
   if (!renamed) throw new Error(`This State line belongs to “${name}”. Paste one from “${figure.name}”.`);
-  const settings = settingsOf(figure);
+  const settings = settingsOf(figure), controls = [...figure.controls, ...figure.drawn ?? []];
   let bet = null;
   for (const pair of pairs) {
     const at = pair.indexOf("="), given = pair.slice(0, at), value = pair.slice(at + 1).replace(/['"]/g, "");
     if (at < 1) throw new Error(`“${pair}” in the State line is malformed. Write each setting as name=value.`);
-    if (given === "predicted") {
-      if (name === figure.name) bet = allowed({ name: given, ...figure.bet }, value);
+    if (given === "predicted" && figure.bet) {
+      if (!isFormer) bet = allowed({ name: given, ...figure.bet }, value);
       continue; // A predecessor's prediction answered a different question, so it is ignored.
     }
-    const [named, change] = [renamed[given] ?? given].flat(), meant = change ? change(value) : value;
-    const control = figure.controls.find((control) => control.name === named);
-    if (control && meant !== undefined) settings[control.name] = allowed(control, meant);
-    else if (name === figure.name)
-      throw new Error(`Unknown control “${given}”. Use one of: ${Object.keys(settings).join(", ")}.`);
+    const [named, change] = [lookUp(renamed, given) ?? given].flat(), meant = change ? change(value) : value;
+    const control = controls.find((control) => control.name === named);
+    if (control && meant !== undefined) settings[control.name] = allowed(control, meant, isFormer);
+    else if (!isFormer)
+      throw new Error(`Unknown control “${given}”. Use one of: ${controls.map((control) => control.name).join(", ")}.`);
   }
   return { settings, bet };
 }
 
-function allowed({ name, options, low, high }, value) {
-  if (options) {
-    if (!(value in options))
-      throw new Error(`${name}=${value} is invalid. Use one of: ${Object.keys(options).join(", ")}.`);
-    return value;
-  }
-  if (value === "" || !(Number(value) >= low && Number(value) <= high))
-    throw new Error(`${name}=${value} is invalid. Use a number from ${low} to ${high}.`);
-  return Number(value);
+/** Return a value that the control can take, or throw an Error. A predecessor's finer steps are rounded. */
+function allowed({ name, options, pattern, rule, low, high, step }, value, isFormer = false) {
+  const refuse = (fix) => {
+    throw new Error(`${name}=${value} is invalid. Use ${fix}.`);
+  };
+  if (options) return lookUp(options, value) ? value : refuse(`one of: ${Object.keys(options).join(", ")}`);
+  if (pattern) return pattern.test(value) ? value : refuse(rule);
+  const number = String(value).trim() === "" ? NaN : Number(value);
+  const nearest = Number((low + step * Math.round((number - low) / step)).toFixed(9));
+  if (nearest >= low && nearest <= high && (isFormer || Math.abs(number - nearest) < 1e-9)) return nearest;
+  return refuse(step === 1 ? `a whole number from ${low} to ${high}` : `a number from ${low} to ${high} in steps of ${step}`);
 }
 
 // -- Static rendering -------------------------------------------------------------------------------------------------

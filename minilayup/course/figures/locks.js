@@ -115,7 +115,7 @@ function card([control, label, meaning], k, { settings, told, narrow }) {
   const shackle = isClosed ? "M 10 21 v -6 a 5 5 0 0 1 10 0 v 6" : "M 10 21 v -11 a 5 5 0 0 1 10 0 v 3";
   const box = { width: narrow ? 176 : 158, height: 88, rx: 8, fill: color, "fill-opacity": isClosed ? 0.14 : 0,
     stroke: color, "stroke-width": isClosed ? 2 : 1, "stroke-dasharray": isClosed ? "none" : "5 4" };
-  const pointer = told && control ? { "data-on": control, style: "cursor: pointer; touch-action: manipulation" } : {};
+  const pointer = told && control ? { "data-on": control, style: "cursor: pointer" } : {};
   return tag("g", { transform: `translate(${x} ${y})`, ...pointer }, tag("rect", box)
     + tag("path", { d: shackle, fill: "none", stroke: "currentColor", "stroke-width": 2.2 })
     + tag("rect", { x: 7, y: 20, width: 16, height: 12, rx: 2, fill: "currentColor" })
@@ -218,5 +218,5 @@ export default {
   draw,
   say,
   touch: (m, { on, phase }, { settings }) =>
-    phase === "up" && on in settings ? { settings: { [on]: settings[on] === "closed" ? "open" : "closed" } } : null,
+    phase === "tap" && on in settings ? { settings: { [on]: settings[on] === "closed" ? "open" : "closed" } } : null,
 };

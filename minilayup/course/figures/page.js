@@ -2,6 +2,8 @@
 
 import { BLUE, GREY, ORANGE, escape, line, openingOf, read, titled, worded } from "./living.js";
 import { openMeaning } from "./meaning.js";
+import { watchGestures } from "./pointer.js";
+import { isShortcut, shareKeys } from "./shortcuts.js";
 
 const NARROW = 640; // Below this width in pixels, the wide layout's text would be too small to read.
 
@@ -26,7 +28,8 @@ const STYLE = `
 .minilayup-living svg { display: block; width: 100%; font-family: system-ui, sans-serif; }
 .minilayup-living.narrow svg { max-width: 460px; }
 .minilayup-living.narrow .top form[hidden] { display: none; } /* Stacked controls would leave a large gap. */
-.minilayup-living [data-on] { cursor: grab; touch-action: none; }
+.minilayup-living [data-on] { cursor: grab; }
+.minilayup-living svg:has([data-on]) { touch-action: pan-y pinch-zoom; }
 .minilayup-living .question, .minilayup-living .words { margin: 4px 0; min-height: 1.45em; }
 .minilayup-living .state { flex: 1 1 16em; } .minilayup-living summary { cursor: pointer; }
 .minilayup-living .state input { width: 100%; box-sizing: border-box; }`;
@@ -63,8 +66,9 @@ export function show(figure, root, { state = "", data = null } = {}) {
     <form class="line"><button class="reset" type="button">Reset</button>
       <details class="state"><summary>Share these settings</summary><label>Copy this State line, or paste one here
       <input type="text" spellcheck="false"></label></details></form>`;
-  for (const part of root.querySelectorAll("input, select, button, summary"))
-    part.dataset.lmSuppressShortcuts = "true"; // Otherwise JupyterLab intercepts the arrow keys.
+  // After Back or a reload, the browser would fill in the earlier values, without telling the figure.
+  for (const form of root.querySelectorAll("form")) form.autocomplete = "off";
+  shareKeys();
   const find = (what) => root.querySelector(what);
   const [asked, controls, svg, words, stated, play] = [".bet", ".controls", "svg", ".words", ".state input", ".play"].map(find);
   if (figure.bet) find(".question").textContent = figure.bet.question;
@@ -147,6 +151,7 @@ export function show(figure, root, { state = "", data = null } = {}) {
   };
   const change = (settings, run = false) => { // Restart with new settings, and keep playing if already playing.
     view.settings = { ...view.settings, ...settings };
+    Object.assign(view.settings, figure.limit?.(view.settings));
     begin();
     if (run) return go();
     if (figure.ends !== undefined && !playing) figure.advance(model, figure.ends);
@@ -157,7 +162,7 @@ export function show(figure, root, { state = "", data = null } = {}) {
   const restore = (given) => {
     const found = read(figure, given);
     playing = false;
-    Object.assign(view, { settings: found.settings, bet: found.bet, told: true, outcome: null });
+    Object.assign(view, { settings: found.settings, bet: found.bet, guess: found.bet, told: true, outcome: null });
     if (found.bet !== null) view.outcome = figure.bet.outcome(openingOf(figure), data);
     change({});
   };
@@ -207,47 +212,36 @@ export function show(figure, root, { state = "", data = null } = {}) {
     }
   };
   stated.addEventListener("change", pasted);
-  stated.addEventListener("keydown", (event) => event.key === "Enter" && pasted(event)); // No "change" in JupyterLab.
+  // JupyterLab sends no "change" event after Enter.
+  stated.addEventListener("keydown", (event) => event.key === "Enter" && !isShortcut(event) && pasted(event));
 
-  let on = null;
-  const touched = (event, phase) => {
-    const corner = svg.getBoundingClientRect(), scale = getSize()[0] / corner.width;
-    const place = { x: (event.clientX - corner.left) * scale, y: (event.clientY - corner.top) * scale, on, phase };
-    const found = figure.touch(model, place, view);
-    if (found?.bet !== undefined && !asked.hidden) {
+  const board = find(".picture");
+  const respond = (found, isFinal) => { // Apply the result of `figure.touch` or `figure.key`.
+    if (!found) return;
+    if (found.bet !== undefined && !asked.hidden) {
       asked.elements.bet.value = found.bet;
       view.guess = Number(asked.elements.bet.value);
       follow();
-    } else if (found?.settings && view.told) change(found.settings, figure.lively);
-    if (found) draw();
-    if (found && phase === "up" && !playing) say();
+    } else if (found.settings && view.told) change(found.settings, figure.lively);
+    draw();
+    if (isFinal && !playing) say();
   };
   if (figure.touch) {
-    svg.addEventListener("pointerdown", (event) => {
-      on = event.target.closest("[data-on]")?.dataset.on ?? null;
-      if (on === null) return;
-      event.preventDefault();
-      if (figure.key) find(".picture").focus({ preventScroll: true });
-      svg.setPointerCapture(event.pointerId);
-      touched(event, "down");
-    });
-    svg.addEventListener("pointermove", (event) => on !== null && touched(event, "move"));
-    svg.addEventListener("pointerup", (event) => {
-      if (on !== null) touched(event, "up");
-      on = null;
+    watchGestures(svg, ({ clientX, clientY }, on, phase) => {
+      const corner = svg.getBoundingClientRect(), scale = getSize()[0] / corner.width;
+      const place = { x: (clientX - corner.left) * scale, y: (clientY - corner.top) * scale, on, phase };
+      if (figure.key) board.focus({ preventScroll: true });
+      respond(figure.touch(model, place, view), phase !== "move");
     });
   }
   if (figure.key) {
-    const board = find(".picture"); // Focus the wrapper so that the SVG remains an image with an accessible name.
-    board.tabIndex = 0;
+    board.tabIndex = 0; // Focus the wrapper so that the SVG remains an image with an accessible name.
     board.setAttribute("role", "application"); // Makes screen readers pass key presses through.
     board.setAttribute("aria-label", figure.title);
-    board.dataset.lmSuppressShortcuts = "true"; // Otherwise typing 0 twice restarts JupyterLab's kernel.
     board.addEventListener("keydown", (event) => {
-      if (event.ctrlKey || event.altKey || event.metaKey || !figure.key(model, event.key, view)) return;
-      event.preventDefault();
-      draw();
-      if (!playing) say();
+      const found = !isShortcut(event) && figure.key(model, event.key, view);
+      if (found) event.preventDefault();
+      respond(found, true);
     });
   }
   // Suspend the animation while the figure is off screen.

@@ -2,11 +2,13 @@
 
 Jupyter does not save widget state by default. In a trusted notebook, JupyterLab nevertheless prefers an output's widget
 to its other representations and shows "Error displaying widget". The image is therefore an output of its own, whose
-style sheet shows either the working widget or the image. An untrusted notebook gets neither widget nor style sheet.
+style sheet shows either the working widget or the image. The image also replaces a widget whose kernel has ended. An
+untrusted notebook gets neither widget nor style sheet.
 """
 
 from __future__ import annotations
 
+import atexit
 import base64
 import html
 import sys
@@ -21,7 +23,8 @@ WIDGET_TYPE = "application/vnd.jupyter.widget-view+json"
 WIDGET_NOTE = "This is a static image. Run the cell to use its controls."
 
 STYLE = """<style>
-:root:has(.{name}) .{name}-snapshot,
+:root:has(.{name}:not(.jupyter-widgets-disconnected)) .{name}-snapshot,
+.{name}.jupyter-widgets-disconnected,
 .jp-OutputArea-child:has(+ * .{name}-snapshot):not(:has(.{name})) {{ display: none; }}
 </style>"""
 
@@ -67,6 +70,7 @@ class SavedDisplay:
         self._name = f"minilayup-widget-{widget.model_id}"
         self._script = f"<script>{{\n{script}\n}}</script>"
         widget.add_class(self._name)
+        atexit.register(widget.close)  # JupyterLab marks widgets as disconnected after a restart, but not a shutdown.
 
         # The empty representations keep exports from printing "VBox(children=...".
         view = {"version_major": 2, "version_minor": 0, "model_id": widget.model_id}

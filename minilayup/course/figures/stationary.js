@@ -22,6 +22,8 @@ export function exactVariance({ eta, tau }) {
 }
 
 const freshVariance = ({ eta }) => exactVariance({ eta, tau: 0 });
+// The SDE underestimates the variance without staleness by the factor 1 − η/2, so it is compared with its own value.
+const sdeRatio = ({ eta, tau }) => sdeVariance({ eta, tau }) / sdeVariance({ eta, tau: 0 });
 const average = (values) => values.reduce((sum, value) => sum + value, 0) / values.length;
 const meanSquare = (weights) => average(weights.map((theta) => theta ** 2));
 
@@ -40,6 +42,20 @@ function advance(model, updates) {
     model.variances.push(meanSquare(weights));
   }
   return model;
+}
+
+/** Return the exact variance after 0 to `updates` updates. Its limit is `exactVariance`. */
+export function expectedVariances({ eta, tau }, updates) {
+  const follow = (path) => { // Without noise. The dynamics are linear, so independent contributions add up.
+    for (const _ of range(updates)) path.push(path.at(-1) - eta * path.at(-1 - tau));
+    return path.slice(tau);
+  };
+  const initial = follow(Array(tau + 1).fill(1)), impulse = follow([...Array(tau).fill(0), eta]);
+  let fromNoise = 0;
+  return initial.map((theta, update) => {
+    if (update > 0) fromNoise += impulse[update - 1] ** 2;
+    return freshVariance({ eta }) * theta ** 2 + fromNoise;
+  });
 }
 
 // -- Drawing ----------------------------------------------------------------------------------------------------------
@@ -134,7 +150,7 @@ function drawHistory(box, model, view) {
   const head = { cx: toX(box, (model.variances.length - 1) / UPDATES), cy: height(last), r: 4, fill: BLUE };
   return text(box.x, box.y - 18, "Variance, relative to no staleness", HEADING)
     + gridLines(box, [0, 2, 4, 6, 8], MAX_RATIO, "×")
-    + level(box, height(sdeVariance(model)), SDE_STYLE)
+    + level(box, toY(box, sdeRatio(model) / MAX_RATIO), SDE_STYLE)
     + (view.told && isInside(exact) ? level(box, height(exact), EXACT_STYLE) : "")
     + tag("path", { d: segments.join(""), fill: "none", "stroke-linejoin": "round", ...RUNS_STYLE })
     + (isInside(last) ? tag("circle", head) : "")
@@ -148,8 +164,8 @@ function drawLegend(places, model, { told }) {
   const exact = exactVariance(model);
   const entries = [
     [RUNS_STYLE, `the ${RUNS} runs`],
-    [SDE_STYLE, `staleness as noise (SDE): ${formatRatio(model, sdeVariance(model))}×`],
-    [EXACT_STYLE, `exact formula: ${exact < Infinity ? `${formatRatio(model, exact)}×` : "diverges"}`],
+    [SDE_STYLE, `staleness as noise (SDE): ${sdeRatio(model).toFixed(1)}×`],
+    [EXACT_STYLE, `exact, in the long run: ${exact < Infinity ? `${formatRatio(model, exact)}×` : "diverges"}`],
   ];
   return entries.slice(0, told ? 3 : 2).map(([style, label], k) => {
     const [x, y] = places[k];
@@ -167,15 +183,21 @@ function draw(model, view) {
 
 // -- Description and input --------------------------------------------------------------------------------------------
 
-function say(model) {
+const SETTLED = 0.95; // Fraction of the stationary variance from which the runs count as settled.
+
+function say(model, { told }) {
   const settings = `learning rate ${model.eta.toFixed(2)} and staleness ${model.tau}`;
   if (model.time === 0)
     return `${RUNS} runs of SGD lie around the minimum of a quadratic. They continue with ${settings}.`;
   if (exactVariance(model) === Infinity)
     return `With ${settings}, the runs diverge, although the SDE predicts a finite variance.`;
-  const variance = average(model.variances.slice(Math.floor(model.variances.length / 2)));
-  return `With ${settings}, the variance over the second half of the ${model.variances.length - 1} updates is `
-    + `${formatRatio(model, variance)} times that without staleness.`;
+  const updates = model.variances.length - 1, exact = exactVariance(model);
+  const [variance, expected] = [model.variances, expectedVariances(model, updates)]
+    .map((variances) => average(variances.slice(Math.floor(variances.length / 2))));
+  const unsettled = !told || expected > SETTLED * exact ? "" : ` It is still growing: theory predicts `
+    + `${formatRatio(model, expected)}× for these updates, and ${formatRatio(model, exact)}× only in the long run.`;
+  return `With ${settings}, the variance over the second half of the ${updates} updates is `
+    + `${formatRatio(model, variance)} times that without staleness.${unsettled}`;
 }
 
 function touch(model, { y, on }, view) {

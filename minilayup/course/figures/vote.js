@@ -1,7 +1,7 @@
 // Lesson 09: how much each of four gossiping workers contributes to the averaged model when one is a straggler.
 
 import { exchange } from "./ink.js";
-import { BLUE, GREEN, GREY, ORANGE, PINK, clamp, percent, range, tag, text } from "./living.js";
+import { BLUE, GREEN, GREY, ORANGE, PINK, clamp, massRadius, percent, range, tag, text } from "./living.js";
 import { draws } from "./random.js";
 
 // -- Model ------------------------------------------------------------------------------------------------------------
@@ -99,7 +99,7 @@ function pie(x, y, r, parts, isLabeled = true) {
 
 /** Draw worker i's replica, inside a ring that shows the progress of its current batch. */
 function replica(m, i, { places, radius }) {
-  const [x, y] = places[i], r = radius * Math.cbrt(m.masses[i]), labelY = y + Math.max(r, radius) + 29;
+  const [x, y] = places[i], r = massRadius(radius, m.masses[i]), labelY = y + Math.max(r, radius) + 29;
   const progress = clamp(1 - (m.ends[i] - clock(m.time)) / m.lasts[i], 0.001, 1);
   const name = `Worker ${i}${m.lasts[i] > BATCH ? " (straggler)" : ""}`;
   const mass = m.rule === AVERAGE ? "" : `, mass ${m.masses[i].toFixed(2)}`;

@@ -20,6 +20,7 @@ from tests.course.browser.scripts import (
     NOT_RUN,
     OPENED,
     OUTPUTS,
+    RECORD_COMMANDS,
     RUN,
     TEXT_COLORS,
     TRACEBACKS,
@@ -137,6 +138,14 @@ class Notebook:
     def _wait_for_paint(self) -> None:
         """Wait until the browser has laid the page out and drawn it."""
         self.page.evaluate("() => new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))")
+
+    def find_commands(self, control: Any, key: str) -> list[str]:
+        """Press a key in a control, and return the commands that JupyterLab would execute, without executing them."""
+        control.focus()
+        self.page.evaluate(RECORD_COMMANDS)
+        self.page.keyboard.press(key)
+        self._wait_for_paint()
+        return list(self.page.evaluate("() => (delete jupyterapp.commands.execute, minilayupTest.commands)"))
 
     def find_unexecuted_cells(self) -> list[str]:
         """Return a message for each code cell that was not executed."""

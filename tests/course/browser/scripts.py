@@ -37,6 +37,11 @@ RUN = """() => {
 IDLE = """() => minilayupTest.unanswered.size === 0 && performance.now() - minilayupTest.changed > 200
   && !minilayupTest.panel.content.node.textContent.includes('Loading widget...')"""
 
+RECORD_COMMANDS = """() => {
+  minilayupTest.commands = [];
+  jupyterapp.commands.execute = async command => { minilayupTest.commands.push(command); };
+}"""
+
 NOT_RUN = """() => minilayupTest.panel.content.widgets.map(cell => cell.model).filter(
   cell => cell.type === 'code' && cell.sharedModel.source.trim() && !cell.executionCount
 ).map(cell => 'this cell was not run: ' + cell.sharedModel.source)"""

@@ -77,6 +77,21 @@ def test_invalid_state_line_displays_error(gallery: Notebook) -> None:
         figure.get_by_role("button", name="Reset").press("Enter")
 
 
+def test_figure_keeps_plain_keys_and_leaves_shortcuts_to_jupyterlab(gallery: Notebook) -> None:
+    figure = gallery.browser_figures[FIGURES.index("Ink")]
+    figure.locator(STATE_LINE).fill("Ink draw=2")
+    figure.locator(STATE_LINE).press("Enter")
+    for selector in ("[name=draw]", "[name=rule]", ".picture", STATE_LINE, ".reset"):
+        control = figure.locator(selector)
+        assert gallery.find_commands(control, "Control+s") == ["docmanager:save"], selector
+        assert gallery.find_commands(control, "Shift+Enter") == ["runmenu:run"], selector
+        assert figure.locator(STATE_LINE).input_value().endswith("draw=2"), "Shift+Enter has pressed the button."
+    for key in ("ArrowDown", "b"):
+        assert gallery.find_commands(figure.locator("[name=draw]"), key) == []
+    for key in ("Control+a", "Control+c", "Control+v", "Control+z"):
+        assert gallery.find_commands(figure.locator(STATE_LINE), key) == [], key
+
+
 @pytest.mark.parametrize("theme", ["Light", "Dark"])
 def test_text_has_contrast_in_both_themes(gallery: Notebook, theme: str) -> None:
     gallery.set_theme(theme)

@@ -58,6 +58,44 @@ def test_text_has_contrast_in_both_themes(notebook: Notebook, theme: str) -> Non
         notebook.set_theme("Light")
 
 
+def test_double_click_trains_once_and_shortcuts_still_work(notebook: Notebook) -> None:
+    [figure] = notebook.figures
+    runs = figure.locator("svg").text_content().count(", lr ")
+    button = figure.get_by_role("button", name="Train")
+    button.evaluate("button => { button.click(); button.click(); }")  # Both arrive before the kernel can answer.
+    notebook.wait_until_idle()
+    assert figure.locator("svg").text_content().count(", lr ") == runs + 1
+    assert button.is_enabled()
+    for control in (figure.locator("xpath=self::*[@tabindex]"), figure.get_by_role("combobox"), button):
+        assert notebook.find_commands(control, "Shift+Enter") == ["runmenu:run"]
+        assert notebook.find_commands(control, "Control+s") == ["docmanager:save"]
+
+
+def check_image_replaces_controls(notebook: Notebook, ending: str) -> None:
+    assert notebook.page.get_by_role("button", name="Train").is_visible()
+    notebook.page.evaluate(f"() => {{ minilayupTest.panel.sessionContext.{ending}; }}")
+    notebook.page.get_by_text("Run the cell to use its controls").wait_for(timeout=60_000)
+    assert not notebook.page.get_by_role("button", name="Train").is_visible()
+
+
+def test_image_replaces_the_controls_after_a_kernel_restart(notebook: Notebook) -> None:
+    """This test must be the last one that uses the notebook."""
+    check_image_replaces_controls(notebook, "restartKernel()")
+
+
+CRASH = "session.kernel.requestExecute({code: 'import os; os._exit(1)'})"
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("ending", ["shutdown()", CRASH], ids=["shutdown", "crash"])
+def test_image_replaces_the_controls_however_the_kernel_ends(context: Any, lab: Lab, ending: str) -> None:
+    name = f"{ending[:7]}.ipynb"
+    lab.write_notebook(name, TRAINING_LAB)
+    with Notebook(context, lab, name) as opened:
+        opened.run()
+        check_image_replaces_controls(opened, ending)
+
+
 FAULTY = """
 import ipywidgets as w
 from IPython.display import HTML, display

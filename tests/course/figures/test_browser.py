@@ -41,6 +41,7 @@ def test_state_line_round_trips_and_invalid_lines_are_rejected(module):
     assert lines[0] == lines[1]
 
     invalid = ["", "Other factor=1", "NAME what", "NAME nothing=1", "NAME CONTROL=wrong"]
+    invalid += ["constructor", "NAME constructor=1", "NAME CONTROL=constructor", "NAME CONTROL=' '"]
     get_error = """template => {
       const line = template.replace("NAME", figure.name).replace("CONTROL", figure.controls[0].name);
       try { livingModule.read(figure, line); } catch (error) { return error.message; }
@@ -48,6 +49,24 @@ def test_state_line_round_trips_and_invalid_lines_are_rejected(module):
     errors = node.node(module, f"{invalid}.map({get_error})")
     for line, error in zip(invalid, errors, strict=True):
         assert error, f"{line!r} was accepted."
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("module", MODULES)
+def test_state_line_takes_exactly_the_values_of_the_sliders(module):
+    script = """[...figure.controls, {...figure.bet, name: "predicted"}].filter(c => !c.options).flatMap(c => {
+      const isRead = value => {
+        try { return Boolean(livingModule.read(figure, `${figure.name} ${c.name}=${value}`)); } catch { return false; }
+      };
+      const valid = livingModule.range(Math.round((c.high - c.low) / c.step) + 1).map(k => c.low + k * c.step);
+      const invalid = [c.low - c.step, c.high + c.step, c.low + c.step / 2, NaN, Infinity];
+      return [...[...valid, c.value].filter(value => !isRead(value)), ...invalid.filter(isRead)].map(x => [c.name, x]);
+    })"""
+    opening = "livingModule.openingOf(figure)"
+    reopened = f"livingModule.read(figure, livingModule.line(figure, {opening}, null)).settings"
+    wrong, before, after = node.node(module, f"[{script}, {opening}, {reopened}]")
+    assert wrong == []
+    assert before == after  # Otherwise a shared prediction would not be compared with its answer.
 
 
 @pytest.mark.sampled
@@ -162,6 +181,7 @@ def test_previewed_map_has_no_trial_near_the_answer():
     [
         ("race", "RaceInSmall factor=7 predicted=100", {"slow": 7}),
         ("lanes", "StragglerBench factor=3 workers=5 jitter=0.3", {"factor": 3, "workers": 5, "jitter": 0.3}),
+        ("lanes", "StragglerBench factor=2.75 jitter=0.12", {"factor": 3, "jitter": 0.1}),
     ],
 )
 def test_accepts_stored_state_line(module, line, settings):
@@ -209,3 +229,16 @@ def test_waiting_under_jitter_matches_virtual_clock():
     busy = sum(event.end - event.start for event in events if event.kind in ("forward", "backward"))
     assert long == pytest.approx(1 - busy / (8 * max(event.end for event in events)), abs=0.01)
     assert short == pytest.approx(long, abs=0.01), "The displayed run must be representative."
+
+
+def test_stall_lengthens_one_batch_with_every_setting():
+    script = """(({range}) => range(7).flatMap(n => range(6).flatMap(j => range(6).flatMap(f => range(8).map(k => {
+      const chosen = {workers: n + 2, jitter: j / 10, factor: f + 1, stumble: String(k + 1)};
+      const settings = {...chosen, ...figure.limit(chosen)};
+      const [stalled, usual] = [settings, {...settings, stumble: "0"}].map(s => figure.advance(figure.start(s), 99));
+      const getDurations = m => m.spans[settings.stumble - 1].slice(0, 5).map(([begins, ends]) => ends - begins);
+      const extra = getDurations(stalled).map((seconds, batch) => seconds - getDurations(usual)[batch]);
+      const isVisible = stalled.stall.begins >= 12 && stalled.stall.begins < figure.ends;
+      return isVisible && extra.map(Math.round).filter(Boolean).join() === "6" ? null : chosen;
+    })))))(livingModule).filter(Boolean)"""
+    assert node.node("lanes", script) == []

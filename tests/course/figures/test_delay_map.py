@@ -83,7 +83,7 @@ def test_touching_the_marker_selects_its_settings(narrow):
       const settings = {{workers, rate, show: "tries"}}, m = figure.start(settings);
       const view = {{settings, told: true, narrow: {narrow}}};
       const [, x, y] = figure.draw(m, view).match(/cx="([^"]+)" cy="([^"]+)" r="11" fill="none"/).map(Number);
-      return Object.values(figure.touch(m, {{x, y, on: "map", phase: "down"}}, view).settings);
+      return Object.values(figure.touch(m, {{x, y, on: "map", phase: "tap"}}, view).settings);
     }})""",
     )
     assert touched == [[1, 2], [8, 0.2], [20, 0.02]]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import re
 
 import node
 import pytest
@@ -27,7 +28,7 @@ def test_each_send_matches_library_exchange_rule(rule, seed):
     """Include a worker that sends so often that almost no push-sum weight remains."""
     rng = random.Random(seed)
     pairs = [rng.sample(range(8), 2) for _ in range(300)] + [[0, 1]] * 30
-    gossip = Gossip(rule, "complete", 8, delay=0)
+    gossip = Gossip(rule, "complete", 8)
     states = []
     for i, j in pairs:
         gossip.step((i, j))
@@ -78,8 +79,8 @@ def test_manual_send_reaches_only_neighbors(narrow):
       const at = (i, phase, on) => figure.touch(m, {...inkModule.place(m, i, view), on, phase}, view);
       const seen = [];
       for (const [from, to] of [[0, 1], [1, 2]]) {
-        at(from, "down", String(from));
-        at(to, "up", String(from));
+        at(from, "move", String(from));
+        at(to, "drop", String(from));
         seen.push([...m.values]);
       }
       for (const key of "03x") figure.key(m, key, {});
@@ -95,3 +96,17 @@ def test_accepts_gossip_graph_state_line():
     line = "GossipGraph rule='pair average' graph=ring step=7 lost=0 draw=3 predicted=20.0"
     actual = node.node("ink", f"livingModule.read(figure, {json.dumps(line)})")
     assert actual == {"settings": {"rule": "pair average", "graph": "ring", "draw": 3}, "bet": None}
+
+
+@pytest.mark.parametrize("rule", ["pair average", "push-sum"])
+def test_converged_workers_read_the_mean_of_the_text_and_stay_visible(rule):
+    script = f"""livingModule.range(10).map(k => {{
+      const m = figure.start({{rule: {rule!r}, graph: "star", draw: k + 1}});
+      figure.advance(m, 1000);
+      m.time = m.begins;  // No message is in flight.
+      return [figure.say(m), figure.draw(m, {{guess: null, narrow: true}})];
+    }})"""
+    for description, svg in node.node("ink", script):
+        assert "all values are 12.5%" in description
+        assert re.findall(r">\d: ([^<]*)<", svg) == ["12.5%"] * 8
+        assert min(map(float, re.findall(r' r="([^"]*)"', svg))) > 6

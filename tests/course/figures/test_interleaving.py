@@ -75,18 +75,23 @@ def test_answer_is_that_no_update_is_lost():
     ],
 )
 def test_keys_build_a_valid_order(write, keys, order):
-    model = f"figure.start({{write: '{write}', order: 'custom'}})"
-    assert node.node("interleaving", f"(m => ({keys}.forEach(key => figure.key(m, key)), m.custom))({model})") == order
+    press = "(settings, key) => ({...settings, ...figure.key(figure.start(settings), key).settings})"
+    assert node.node("interleaving", f"{keys}.reduce({press}, {{write: '{write}', order: 'custom'}}).moves") == order
 
 
 def test_button_starts_a_custom_order_only_after_the_prediction():
-    before, after, model = node.node(
-        "interleaving",
-        """(m => {
-      const [before, after] = [false, true].map(told => figure.touch(m, {on: "B", phase: "down"}, {told}));
-      return [before, after, figure.start({write: "store", ...after.settings}, null, m)];
-    })(figure.start({write: "add", order: "alternating"}))""",
-    )
-    assert before is None
-    assert after == {"settings": {"order": "custom"}}
-    assert model["custom"] == "B"
+    model = 'figure.start({write: "add", order: "alternating"})'
+    tap = f'told => figure.touch({model}, {{on: "B", phase: "tap"}}, {{told}})'
+    assert node.node("interleaving", f"[false, true].map({tap})") == [
+        None,
+        {"settings": {"order": "custom", "moves": "B"}},
+    ]
+
+
+def test_state_line_holds_a_custom_order():
+    lines = [f"Interleaving write=add order=custom{moves}" for moves in ("", " moves=ABBA", f" moves={'AB' * 9}")]
+    invalid = [f"Interleaving moves={moves}" for moves in ("ABC", "B" + "A" * 10, "B" * 10)]
+    reopen = """line => {
+      try { return livingModule.line(figure, livingModule.read(figure, line).settings, null); } catch { return null; }
+    }"""
+    assert node.node("interleaving", f"{lines + invalid}.map({reopen})") == [*lines, None, None, None]

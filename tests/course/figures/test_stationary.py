@@ -65,7 +65,8 @@ def test_extreme_settings_draw_valid_numbers():
     cases = [{"eta": eta, "tau": tau} for eta in (0.02, 0.3) for tau in (0, 20)]
     show = """settings => {
       const model = figure.advance(figure.start(settings), figure.ends);
-      return figure.draw(model, {settings, guess: 4, bet: 4, told: true, narrow: true}) + figure.say(model);
+      const view = {settings, guess: 4, bet: 4, told: true, narrow: true};
+      return figure.draw(model, view) + figure.say(model, view);
     }"""
     outputs = node.node("stationary", f"{cases}.map({show})")
     assert not re.search(r"undefined|NaN|Infinity|\de\+", "".join(outputs))
@@ -76,3 +77,24 @@ def test_prediction_can_be_dragged_in_both_layouts():
     drag = "([y, narrow]) => figure.touch(null, {y, on: 'prediction'}, {narrow}).bet"
     guesses = node.node("stationary", f"[[185, false], [447, true], [0, false], [650, true]].map({drag})")
     assert guesses == [4, 4, 7, 1]
+
+
+def describe(eta, tau):
+    """Return the plot and the description at the end of a run."""
+    model = f"figure.advance(figure.start({{eta: {eta}, tau: {tau}}}), figure.ends)"
+    return node.node(
+        "stationary", f"((m, view) => figure.draw(m, view) + figure.say(m, view))({model}, {{told: true}})"
+    )
+
+
+@pytest.mark.parametrize("eta", [0.1, 0.3])
+def test_both_predictions_are_one_without_staleness(eta):
+    assert re.findall(r": ([\d.]+)×<", describe(eta, 0)) == ["1.0", "1.0"]
+
+
+def test_runs_that_have_not_settled_are_compared_with_the_theory_for_their_length():
+    measured, expected = re.search(r"is ([\d.]+) times.*predicts ([\d.]+)×.* 94.4× only", describe(0.1, 15)).groups()
+    assert float(measured) == pytest.approx(float(expected), rel=0.1)
+    assert "still growing" not in describe(0.1, 12)
+    limit = node.node("stationary", "stationaryModule.expectedVariances({eta: 0.1, tau: 15}, 20000).at(-1)")
+    assert limit == pytest.approx(theory.delayed_variance(0.1, 1, 1, 15))
