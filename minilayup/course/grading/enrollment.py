@@ -60,6 +60,7 @@ class Student:
         """Remember the seeds of a roster entry that is, or may be, this student's."""
         if entry.seed not in self.seeds:
             self.seeds.insert(0, entry.seed)
+        self.seeds += [seed for seed in entry.written_seeds if seed not in self.seeds]
         legacy_seed = derive_legacy_seed(entry.row)
         if legacy_seed and legacy_seed not in self.seeds + self.legacy_seeds:
             self.legacy_seeds.insert(0, legacy_seed)
@@ -244,7 +245,7 @@ def make_id() -> str:
 
 def _has_number(student: Student, words: Sequence[str]) -> bool:
     def normalize(words: Iterable[str]) -> list[str]:
-        return [normalize_id(word) for word in words]
+        return [normalize_id(word) for word in normalize_id(" ".join(words)).split()]
 
     ids = [*student.numbers, *student.ids.values(), *student.names]  # The names include further ID columns.
     return any(normalize(split_words(id)) == normalize(words) for id in ids)

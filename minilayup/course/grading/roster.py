@@ -22,6 +22,7 @@ MAX_NAME_LENGTH = 200
 ID_SYSTEMS = {"canvas": "Canvas ID", "number": "student number", "email": "email address", "login": "login"}
 PLACEHOLDERS = {"", "n a", "na", "none", "null", "nan", "tbd", "unknown"}
 DECORATION = re.compile(r"^\d{1,4}[.)]\s+|\s*<[^<>@]+@[^<>@]+>$")  # As in "1. Anna Berg <anna@example.org>".
+GROUPED_NUMBER = re.compile(r"([1-9]\d{0,2}([\s,.'’])\d{3}(?:\2\d{3})*)(?:[.,]00?)?")
 SUMMARY_WORDS = """
     total totals subtotal grand sum average mean median count number of class student students rows list roster
     participants group section summe gesamt gesamtergebnis insgesamt anzahl mittelwert durchschnitt teilnehmer
@@ -56,6 +57,11 @@ class Entry:
         number = "" if self.participant else self.number
         # Earlier releases ignored a column named "Canvas ID", and their handouts must keep their parameters.
         return number or next((id for system, id in self.ids.items() if system != "canvas"), self.name)
+
+    @property
+    def written_seeds(self) -> list[str]:
+        """The seed with the thousands separators that the row has. Handouts of release 0.13 and older depend on it."""
+        return [cell for cell in map(_unquote, self.row.values()) if cell != self.seed == _ungroup(cell)]
 
 
 @dataclass(frozen=True)
@@ -156,7 +162,7 @@ def _parse_row(header: Sequence[str], cells: Sequence[str], columns: dict[str, l
         name = ", ".join(filter(None, [last or name, first or name]))
     aliases = (f"{name} {pick('middle name')}",) if pick("middle name") else ()
 
-    ids = {system: re.sub(r"^(\d+)\.0$", r"\1", pick(system)) for system in ID_SYSTEMS if pick(system)}
+    ids = {system: re.sub(r"^(\d+)\.0$", r"\1", _ungroup(pick(system))) for system in ID_SYSTEMS if pick(system)}
     participant = parse_participant(pick("participant"))
     number = participant or ids.get("canvas" if pick("gradebook") else "number", "")
     name = name or pick("participant") or next(iter(ids.values()), "")
@@ -269,9 +275,15 @@ def _unquote(cell: str) -> str:
     return to_printable(re.sub(r"^'(?=[-+=@\d])", "", re.sub(r'^=?"(.*)"$', r"\1", cell.strip())).strip())
 
 
+def _ungroup(id: str) -> str:
+    """Remove the thousands separators from a number such as "7 001"."""
+    match = GROUPED_NUMBER.fullmatch(id)
+    return re.sub(r"\D", "", match[1]) if match else id
+
+
 def normalize_id(id: str) -> str:
     """Normalize an ID for comparison. A spreadsheet may have turned "0042" into "42" or "42.0"."""
-    return re.sub(r"^0*(\d+?)(?:[.,]0+)?$", r"\1", id.strip().casefold())
+    return re.sub(r"^0*(\d+?)(?:[.,]0+)?$", r"\1", _ungroup(id.strip()).casefold())
 
 
 def make_folder_names(students: Sequence[Entry]) -> list[str]:
