@@ -55,7 +55,7 @@ test-gpu: $(VENV)/.dev ## test on two simulated GPUs; needs g++ (on real GPUs: p
 test-browser: $(VENV)/.browser ## test the notebooks in JupyterLab; needs Chromium (Debian: apt install chromium)
 	@$(PY) -m pytest --numprocesses 2 --dist loadgroup $(call marked,browser) -rs tests/course/browser $(ARGS)
 
-test-grading: $(VENV)/.dev ## test the grader on submissions for every lesson
+test-grading: $(VENV)/.dev ## test the grader on submissions for every lesson; needs Linux (Debian: apt install bubblewrap)
 	@$(PY) -m pytest $(PARALLEL) --maxprocesses 2 $(call marked,grading) -rs tests/course/grading tests/compat $(ARGS)
 
 test-hosts: $(VENV)/.dev ## test torchrun on three hosts; needs Linux, root and ip (Debian: apt install iproute2)

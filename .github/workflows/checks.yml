@@ -41,6 +41,8 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
+      - if: matrix.target == 'test-grading'
+        run: sudo apt-get update && sudo apt-get install -y bubblewrap && sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       # Network namespaces need root. On these runners, $CONDA is a folder, but the Makefile expects the executable.
       - run: >-
           ${{ matrix.target == 'test-hosts' && 'sudo' || '' }}

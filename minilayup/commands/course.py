@@ -195,6 +195,7 @@ def grade(
         list[str] | None, typer.Option(help="Lesson to grade, such as 04. Can be repeated. Default: all.")
     ] = None,
     seconds: Annotated[float, typer.Option(help="Time limit in seconds for each cell that a student wrote.")] = 120.0,
+    memory: Annotated[float, typer.Option(help="Memory limit in gigabytes for each notebook.")] = 4.0,
     jobs: Annotated[
         int | None, typer.Option(help="Number of students to grade in parallel. Default: as cores and memory allow.")
     ] = None,
@@ -207,23 +208,29 @@ def grade(
     key: Annotated[
         str | None, typer.Option(envvar="MINILAYUP_KEY", help="Secret that was passed to 'course export --key'.")
     ] = None,
+    confirm: Annotated[
+        list[str] | None,
+        typer.Option(help="Student whose open grades become final as they stand, or 'all'. Can be repeated."),
+    ] = None,
+    unconfined: Annotated[
+        bool, typer.Option("--unconfined", help="Grade without bubblewrap. Student code can then use your files.")
+    ] = False,
 ) -> None:
-    """Match submissions to students, then run each notebook in a separate kernel and check its answers.
+    """Match submissions to students, then run each notebook in a confined kernel and check its answers.
 
-    The exit code is 1 if a submission has no grade because its author is in doubt or the grader failed.
+    The exit code is 1 if a submission has no final grade: its author is in doubt, its grade is open or grading failed.
     """
     from ..course.grading.download import match_download
     from ..course.grading.gradebook import Gradebook, lock_folder
     from ..course.grading.parameters import read_parameters, select_parameters
     from ..course.grading.records import StudentRecord
     from ..course.grading.report import write_results, write_tables
-    from ..course.grading.results import finalize_results
+    from ..course.grading.results import confirm_grades, finalize_results
     from ..course.grading.roster import load_roster
     from ..course.grading.runner import Settings, grade_download
+    from ..course.grading.sandbox import Limits
     from ..course.grading.summary import (
-        describe_environment,
         describe_matches,
-        describe_missing_options,
         describe_open_items,
         describe_weekly_files,
         describe_wrong_maximum,
@@ -232,13 +239,15 @@ def grade(
 
     def on_graded(record: StudentRecord, remaining: int) -> None:
         points = ", ".join(f"lesson {number}: {notebook.points} pt" for number, notebook in record.best.items())
-        outcome = "not graded" if record.is_pending else points or "nothing to grade"
+        outcome = "open" if record.open_lessons else "not graded" if record.is_pending else points or "nothing to grade"
         name = f"{record.name or record.student} {record.number}".strip()  # Two students can have the same name.
         _echo_lines([f"{name}: {outcome} ({remaining} remaining)", *(f"  {remark}" for remark in record.remarks)])
 
     with plain_errors(), ExitStack() as stack:
         lessons = [choose("lesson", number, LESSONS) for number in lesson or []]
-        settings = Settings(seconds, jobs, again, lessons=lessons, key=key or "")
+        if confirm and again:
+            raise ArgumentError("--again would reopen the grades that --confirm accepts. Pass one after the other.")
+        settings = Settings(Limits(seconds, memory, not unconfined), jobs, again, lessons=lessons, key=key or "")
         if numbers is not None:
             shared = read_parameters(numbers)
             if key:
@@ -250,9 +259,11 @@ def grade(
         stack.enter_context(lock_folder(out))
         book = Gradebook(out)
         excluded = [file for file in (roster, numbers) if file is not None]
-        download = stack.enter_context(match_download(folder, book, class_list, lessons, settings.key, again, excluded))
+        download = stack.enter_context(
+            match_download(folder, book, class_list, lessons, settings.key, again, excluded, numbers is not None)
+        )
         _echo_lines(describe_matches(download, book, class_list))
-        _echo_lines(describe_missing_options(download, settings))
+        _echo_lines(confirm_grades(book, download.resolutions, confirm or []))
 
         typer.echo("\nGrading takes 10 to 30 seconds per notebook. Press Ctrl-C to stop; rerun the command to resume.")
         try:
@@ -278,9 +289,7 @@ def grade(
         )
         _echo_lines(describe_weekly_files(download, book))
         _echo_lines(describe_open_items(download, book, results))
-        _echo_lines(describe_environment(download, results))
         _echo_lines(describe_wrong_maximum(download, results, class_list, lessons))
-        _echo_lines(describe_missing_options(download, settings))  # The first warning has scrolled away.
         if any(record.is_pending for record in records) or any(match.reason for _, match in download.matches):
             raise typer.Exit(1)
 

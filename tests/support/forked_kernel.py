@@ -21,11 +21,12 @@ class ForkedKernel(Forked):
         command: The command that would start the kernel, ``python -m ipykernel_launcher ...``.
         env: All environment variables of the kernel.
         cwd: Its working directory.
+        stdout: Unused, like ``stderr``, because `Forked` captures the output.
     """
 
     stdin = stdout = stderr = None
 
-    def __init__(self, command, env, cwd=None):
+    def __init__(self, command, env, cwd=None, stdout=None, stderr=None):
         arguments = command[command.index("ipykernel_launcher") + 1 :]
         super().__init__(__name__, [arguments, env, cwd or os.getcwd()], {})
         self.wait_for(STARTED)  # Jupyter reads the process group next, and later kills it.

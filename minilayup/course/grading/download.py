@@ -18,7 +18,7 @@ from .gradebook import Gradebook
 from .labels import CANVAS, MOODLE
 from .matching import Match, Matcher
 from .migration import open_enrollment
-from .notebook import Unreadable
+from .notebook import SEED_VERSION, Notebook, Unreadable
 from .parameters import derive_parameters
 from .records import StudentRecord, join_assignment, split_assignment
 from .resolutions import Question, Resolutions, list_keys, normalize_key
@@ -28,8 +28,6 @@ from .submissions import Submission, open_download
 from .text import to_printable
 
 MIN_MISMATCHES = 3  # Fewer notebooks with unexpected parameters may well be copies.
-
-Stated = dict[str, Numbers | None]  # The exercise parameters that a submission's notebooks state, by lesson.
 
 
 @dataclass
@@ -62,6 +60,7 @@ def match_download(
     key: str = "",
     again: bool = False,
     excluded: Collection[Path] = (),
+    has_numbers: bool = False,
 ) -> Iterator[Download]:
     """Match the submissions at ``path`` to students, and keep their files available inside the block.
 
@@ -75,10 +74,11 @@ def match_download(
         key: The secret that individual handouts were exported with, or "".
         again: Whether ``lessons`` may replace those that a Moodle assignment had before.
         excluded: Files in the folder that are not submissions.
+        has_numbers: Whether the instructor has passed the exercise parameters for the whole class.
 
     Raises:
-        ArgumentError: If there are no submissions, a file of the grade book cannot be read, or the key does not fit
-            the class's notebooks. No result or student has changed then.
+        ArgumentError: If there are no submissions, a file of the grade book cannot be read, or the key, the
+            parameters or the lessons are needed but missing or wrong. No result or student has changed then.
     """
     enrollment, adopted = open_enrollment(book)
     classes = [enrollment, Enrollment(roster.entries if roster else ())]
@@ -89,7 +89,7 @@ def match_download(
     with open_download(path, is_known, [*excluded, book.folder]) as submissions:
         source = to_printable(os.path.relpath(path.resolve(), book.folder.resolve()))
         found = [_preview(submission) for submission in submissions]
-        selected = [{lesson: own[lesson] for lesson in own if not lessons or lesson in lessons} for own in found]
+        selected = [[notebook for notebook in own if not lessons or notebook.lesson in lessons] for own in found]
         # After a mistaken --lesson, Moodle's numbers for another assignment must not be stored for these lessons.
         is_other_lesson = 4 * sum(map(bool, selected)) < sum(map(bool, found))
         assignments = [""] * len(found) if is_other_lesson else _detect_assignments(submissions, selected, lessons)
@@ -106,6 +106,9 @@ def match_download(
         matches = matcher.match(records)
         if key:
             _check_handouts(matches, selected, key, resolutions)
+        else:
+            notebooks = [notebook for match, own in zip(matches, selected) if match.student for notebook in own]
+            _check_without_key(notebooks, has_numbers, enrollment.parameter_options)
         for match in matches:
             _question_unlisted(match, resolutions)
             if not match.record.assignment and not is_other_lesson:  # It has no readable notebook.
@@ -121,35 +124,36 @@ def match_download(
         yield Download(pairs, resolutions, update, matcher.participants.is_worksheet_used, is_other_lesson, withdrawn)
 
 
-def _preview(submission: Submission) -> Stated:
-    """Map each lesson that a submission has a notebook for to the parameters that the notebook states."""
+def _preview(submission: Submission) -> list[Notebook]:
+    """Return a submission's notebooks without their cells, which would take too much memory for a whole class."""
     # Grading opens the submission again, and then reports the error and schedules a retry.
     with suppress(Exception), open_submission(submission) as (notebooks, _):
-        return {notebook.lesson: notebook.parameters for notebook in notebooks}
-    return {}
+        return [replace(notebook, code=[], outputs="") for notebook in notebooks]
+    return []
 
 
 def _detect_assignments(
-    submissions: Sequence[Submission], found: Sequence[Stated], lessons: Sequence[str]
+    submissions: Sequence[Submission], found: Sequence[list[Notebook]], lessons: Sequence[str]
 ) -> list[str]:
-    """Return each submission's assignment: its own lessons, or for Moodle those of its folder as a whole."""
-    folders: defaultdict[Path, list[Stated]] = defaultdict(list)
+    """Return each submission's assignment: its own lessons, or for Moodle those of its folder as a whole.
+
+    Raises:
+        ArgumentError: If no lessons are selected, and a Moodle folder has notebooks for several.
+    """
+    folders: defaultdict[Path, set[str]] = defaultdict(set)
+    groups = []
     for submission, own in zip(submissions, found):
-        if submission.platform == MOODLE:
-            folders[submission.paths[0].parent].append(own)
+        groups.append(folders[submission.paths[0].parent] if submission.platform == MOODLE else set())
+        groups[-1].update(notebook.lesson for notebook in own)
 
-    assignments = {}
-    for folder, group in folders.items():
-        counts = Counter(lesson for own in group for lesson in own)
-        # Unless lessons were selected, one that comes without the most common one is taken for a mistaken upload.
-        most_common = {lesson for lesson, count in counts.items() if count == max(counts.values())}
-        chosen = [lesson for own in group if lessons or not most_common.isdisjoint(own) for lesson in own]
-        assignments[folder] = join_assignment(chosen or lessons)
-
-    return [
-        assignments[submission.paths[0].parent] if submission.platform == MOODLE else join_assignment(own)
-        for submission, own in zip(submissions, found)
-    ]
+    for group in folders.values():
+        if len(group) > 1 and not lessons:
+            raise ArgumentError(
+                f"The Moodle download has notebooks for lessons {' and '.join(sorted(group))}, and one from another "
+                "week must not raise a grade. Pass --lesson once for each lesson of this assignment."
+            )
+        group.update(() if group else lessons)
+    return list(map(join_assignment, groups))
 
 
 def _describe_all(submissions: Sequence[Submission], assignments: Sequence[str], source: str) -> list[StudentRecord]:
@@ -189,7 +193,9 @@ def _describe(submission: Submission, assignment: str, source: str) -> StudentRe
     )
 
 
-def _check_handouts(matches: Sequence[Match], stated: Sequence[Stated], key: str, resolutions: Resolutions) -> None:
+def _check_handouts(
+    matches: Sequence[Match], stated: Sequence[list[Notebook]], key: str, resolutions: Resolutions
+) -> None:
     """Reject the matches for which the exercise parameters of the student's handout are unknown.
 
     Raises:
@@ -202,13 +208,13 @@ def _check_handouts(matches: Sequence[Match], stated: Sequence[Stated], key: str
         seeds, legacy_seeds = resolutions.list_seeds(match.student)
         if seeds:
             is_explained += [
-                any(parameters == derive_parameters(key, seed, lesson) for seed in seeds + legacy_seeds)
-                for lesson, parameters in own.items()
-                if parameters is not None and derive_parameters(key, "", lesson)
+                any(each.parameters == derive_parameters(key, seed, each.lesson) for seed in seeds + legacy_seeds)
+                for each in own
+                if each.parameters is not None and derive_parameters(key, "", each.lesson)
             ]
         elif not resolutions.is_confirmed(match.student):
             seed = match.record.number or match.record.name  # Correct if the handouts came from the platform's roster.
-            if any((parameters or {}) != derive_parameters(key, seed, lesson) for lesson, parameters in own.items()):
+            if any((each.parameters or {}) != derive_parameters(key, seed, each.lesson) for each in own):
                 reason = "the author is on no roster, so the parameters of the handout are unknown"
                 match.reject(reason, is_name_ambiguous=False)
 
@@ -219,6 +225,27 @@ def _check_handouts(matches: Sequence[Match], stated: Sequence[Stated], key: str
             "their authors. Pass the --key and, once, the --roster of the export. If the export had no key, omit --key "
             "and unset MINILAYUP_KEY."
         )
+
+
+def _check_without_key(notebooks: Sequence[Notebook], has_numbers: bool, earlier_options: Sequence[str]) -> None:
+    """Raise an `ArgumentError` if the notebooks need a key or parameters that the instructor has not passed."""
+    shared: dict[str, Numbers] = {}
+    for notebook in notebooks:
+        if notebook.seed_version == SEED_VERSION:
+            raise ArgumentError(
+                f"{notebook.origin!r} is an individual handout, so nothing was graded. Pass the key of its export with "
+                "--key or MINILAYUP_KEY, and no --numbers."
+            )
+        parameters = notebook.parameters
+        if has_numbers or parameters is None:
+            continue
+        if shared.setdefault(notebook.lesson, parameters) != parameters or (parameters and earlier_options):
+            reason = "an earlier run enforced them" if earlier_options else "they differ between the notebooks"
+            raise ArgumentError(
+                f"Nothing was graded, because the exercise parameters of lesson {notebook.lesson} are unknown, and "
+                f"{reason}. Pass the --key or --numbers of the export. If it had neither, write the defaults with "
+                "'minilayup course numbers --write numbers.json', and pass that file."
+            )
 
 
 def _question_unlisted(match: Match, resolutions: Resolutions) -> None:
@@ -240,8 +267,11 @@ def _withdraw_replaced(book: Gradebook, records: Sequence[StudentRecord]) -> lis
     lessons = {lesson for record in records for lesson in split_assignment(record.assignment)}
 
     files = {(record.student, *record.files) for record in records}
+    present = {record.student for record in records}
 
     def is_replaced(record: StudentRecord) -> bool:
+        if record.open_lessons and record.student not in present:  # Only the instructor may confirm it.
+            return False
         if record.status == "failed" and not record.assignment:  # It may be from any week.
             return record.source in sources and (record.student, *record.files) in files
         is_same_source = record.source in sources and lessons.issuperset(split_assignment(record.assignment))
@@ -249,8 +279,7 @@ def _withdraw_replaced(book: Gradebook, records: Sequence[StudentRecord]) -> lis
 
     replaced = [record for record in book if record.is_pending and record.key not in keys and is_replaced(record)]
     book.remove(record for record in replaced if not record.books)
-    book.write(replace(record, status="graded", notes=[]) for record in replaced if record.books)
-    present = {record.student for record in records}
+    book.write(replace(record.confirm(), status="graded", notes=[]) for record in replaced if record.books)
     return [record for record in replaced if record.student not in present]
 
 

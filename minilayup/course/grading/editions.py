@@ -21,13 +21,13 @@ LAST_FOR_ALL_HANDOUTS = (0, 12, 3)  # This release also grades the handouts of a
 def find_exercises(lesson: str, cells: Sequence[str]) -> dict[str, Exercise]:
     """Return the exercises of the latest edition that a notebook's code cells mention, by ID."""
     exercises = get_exercises(lesson)
-    code = "\n".join(cells)
-    editions = [
-        exercise.edition
-        for id, exercise in exercises.items()
-        if re.search(rf"""\banswer_{id.replace(".", "_")}\b|["']{re.escape(id)}["']""", code)
-    ]
+    editions = [exercise.edition for id, exercise in exercises.items() if is_mentioned(id, cells)]
     return {id: exercise for id, exercise in exercises.items() if exercise.edition <= max(editions, default=1)}
+
+
+def is_mentioned(id: str, cells: Iterable[str]) -> bool:
+    """Return whether any cell has an exercise's answer variable, or its ID in quotes."""
+    return any(re.search(rf"""\banswer_{id.replace(".", "_")}\b|["']{re.escape(id)}["']""", cell) for cell in cells)
 
 
 def find_other_release(cells: Sequence[str]) -> str | None:
@@ -46,7 +46,7 @@ def choose_editions(records: Iterable[StudentRecord]) -> dict[str, int]:
     """Return the edition that most students submitted, for each submitted lesson. The earlier edition wins a tie."""
     counts: defaultdict[str, Counter[int]] = defaultdict(Counter)
     for record in records:
-        for lesson, best in record.best.items():
+        for lesson, best in record.confirm().best.items():
             counts[lesson][best.edition] += 1
     return {lesson: max(sorted(counts[lesson]), key=counts[lesson].__getitem__) for lesson in sorted(counts)}
 

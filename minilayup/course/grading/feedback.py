@@ -13,7 +13,7 @@ from .records import StudentRecord, count_max_points, get_exercises
 def format_feedback(record: StudentRecord, lessons: Collection[str]) -> str:
     """Format a student's points, the grader's remarks and the verdict on each exercise of ``lessons``."""
     total = f"{record.points(lessons)} of {count_max_points(lessons)} points"
-    lines = [f"{record.name}: {'not graded yet' if record.is_pending and not record.books else total}", ""]
+    lines = [f"{record.name}: {'not graded yet' if record.is_pending and not record.best else total}", ""]
     if record.remarks:
         lines += [f"* {remark}" for remark in record.remarks]
         lines.append("")
@@ -23,7 +23,7 @@ def format_feedback(record: StudentRecord, lessons: Collection[str]) -> str:
         notebook = best.get(lesson)
         title = f"Lesson {lesson}, {LESSONS[lesson].replace('_', ' ')}"
         if notebook is None:
-            lines += [f"{title}: no notebook to grade", ""]
+            lines += [f"{title}: {'not graded yet' if lesson in record.open_lessons else 'no notebook to grade'}", ""]
             continue
 
         lines += [f"{title}: {notebook.points} of {count_max_points(lessons, only=lesson)} points", ""]

@@ -20,6 +20,7 @@ from IPython.core.getipython import get_ipython
 from ..exercise import Verdict, is_untouched, to_builtin
 from ..lesson import Lesson, Numbers
 from .records import MISMATCH_NOTE
+from .tables import replace_atomically
 
 
 class NullStream(io.TextIOBase):
@@ -54,7 +55,7 @@ class AnswerCollector:
         self.from_checks: dict[str, Any] = {}
         self.incomplete: dict[str, Any] = {}
         self.copies: dict[str, Any] = {}
-        self.passed: dict[str, Verdict] = {}
+        self.passed: set[str] = set()
 
         self.shell = _get_shell()
         self.shell.run_line_magic("xmode", "Minimal")  # Full tracebacks are slow to format and are never shown.
@@ -85,7 +86,8 @@ class AnswerCollector:
             lesson = self.lesson if self.enforce_parameters else self._find_notebook_lesson()
             verdict = lesson.exercises[id].grade(answer)
             if verdict.passed:
-                self.passed[id] = verdict
+                self.passed.add(id)
+                self._write(id, verdict)  # At once, because the same cell may go on to exceed a limit.
 
     def _record_incomplete(self, id: str, answer: Any) -> None:
         """Keep a partly filled answer, so that the feedback can name its missing entries."""
@@ -109,13 +111,17 @@ class AnswerCollector:
             raise ValueError(MISMATCH_NOTE.format(lesson=self.lesson.number))
 
     def judge(self, id: str) -> None:
-        """Check the answer to one exercise and write the verdict to ``<id>.json``."""
+        """Check the answer to one exercise and write the verdict."""
         answer = (self.incomplete | self.from_checks | self.from_variables).get(id, ...)
         exercise = self.lesson.exercises[id]
-        verdict = self.passed.get(id) or exercise.grade(answer)
+        verdict = exercise.grade(answer)
         if not verdict.passed and id in self.copies and _is_modified(to_builtin(answer), self.copies[id]):
             verdict = max(verdict, exercise.grade(self.copies[id]), key=lambda verdict: verdict.passed)
-        (self.folder / f"{id}.json").write_text(json.dumps(asdict(verdict)), encoding="utf-8")
+        self._write(id, verdict)
+
+    def _write(self, id: str, verdict: Verdict) -> None:
+        with replace_atomically(self.folder / f"{id}.json") as file:
+            file.write_text(json.dumps(asdict(verdict)), encoding="utf-8")
 
 
 def _is_modified(answer: Any, copy: Any) -> bool:

@@ -6,6 +6,8 @@ from collections.abc import Sequence
 
 from ..hosted import format_open_links
 from ..origin import Origin, to_origin
+from .notebook import MAX_NOTEBOOK_BYTES
+from .sandbox import DEFAULT_LIMITS
 
 CPU_TORCH_INDEX = "https://download.pytorch.org/whl/cpu"  # PyTorch builds without the 5 GB of CUDA libraries.
 
@@ -63,8 +65,11 @@ Each notebook also runs by itself on these services. Its first cell installs min
 * Assign your answer to the `answer_…` variable, and do not rename it.
 * The next cell checks your answer. "✔ Passed." means that it earns the point.
 * Import only the standard library, numpy, scipy, matplotlib, torch and what the lesson itself imports, unless your
-  instructor allows more. Colab and Anaconda have other packages, such as pandas. If the grader lacks one, a cell that
-  imports it fails there, and its answer earns no point even though it passed for you.
+  instructor allows more. Colab and Anaconda have other packages, such as pandas, which the grader may lack.
+* The grader runs your notebook without a network or a GPU, and with only the files that you submit.
+* By default, it allows {limits.seconds:g} seconds per cell, {limits.memory:g} GB of memory and a notebook of {size} MB.
+  Keep long experiments out of the cells with your answers. If a package or a limit may have cost you a point, your
+  grade stays open until your instructor decides.
 * You can try as often as you like.
 
 ## Submit a notebook
@@ -87,7 +92,13 @@ def format_instructions(home: str | Origin, notebooks: Sequence[str] = (), is_or
     links = [f"* `{name}`: {format_open_links(name, origin, is_original)}" for name in notebooks]
     if origin.needs_upload:
         links.append(f"\nAlso upload `{origin.location}`: on Colab when the first cell asks, on Kaggle as an input.")
-    return TEMPLATE.format(index=CPU_TORCH_INDEX, requirement=format_requirement(origin), links="\n".join(links))
+    return TEMPLATE.format(
+        index=CPU_TORCH_INDEX,
+        requirement=format_requirement(origin),
+        links="\n".join(links),
+        limits=DEFAULT_LIMITS,
+        size=MAX_NOTEBOOK_BYTES // 10**6,
+    )
 
 
 def format_requirement(home: str | Origin) -> str:

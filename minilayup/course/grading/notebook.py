@@ -40,6 +40,7 @@ class Notebook:
         origin: The name of the submitted file that it is or was unpacked from.
         python_version: The major and minor version of the Python that ran it, or () if it records none.
         ids: The ID of each code cell.
+        outputs: The saved outputs, as JSON.
     """
 
     file: Path
@@ -51,6 +52,11 @@ class Notebook:
     origin: str = ""
     python_version: tuple[int, ...] = ()
     ids: Sequence[str] = ()
+    outputs: str = ""
+
+    def shows(self, line: str) -> bool:
+        """Return whether the saved outputs contain a text of at most one line."""
+        return json.dumps(line)[1:-1] in self.outputs
 
 
 def read_notebook(file: Path) -> Notebook:
@@ -67,6 +73,7 @@ def read_notebook(file: Path) -> Notebook:
         is_current_seed = document.get("metadata", {}).get(SEED_VERSION_KEY) == SEED_VERSION
         cells = [(cell["cell_type"], "".join(cell["source"]).replace("\r\n", "\n")) for cell in document["cells"]]
         ids = [str(cell.get("id")) for cell in document["cells"] if cell["cell_type"] == "code"]
+        outputs = json.dumps([cell.get("outputs") for cell in document["cells"]])
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
         raise Unreadable(_explain_parse_error(error)) from None
 
@@ -92,7 +99,15 @@ def read_notebook(file: Path) -> Notebook:
     seed_version = SEED_VERSION if is_current_seed else 1
     python_version = _find_python_version(document.get("metadata", {}).get("language_info"))
     return Notebook(
-        file, lesson, code, notes, _find_parameters(code), seed_version, python_version=python_version, ids=ids
+        file,
+        lesson,
+        code,
+        notes,
+        _find_parameters(code),
+        seed_version,
+        python_version=python_version,
+        ids=ids,
+        outputs=outputs,
     )
 
 

@@ -13,9 +13,9 @@ from ..lesson import Lesson
 Status = Literal["graded", "failed", "unmatched", "ignored"]
 
 NO_SUBMISSION_NOTE = "nothing was handed in"
-NEWER_PYTHON_NOTE = "the notebook comes from a newer Python than the grader's, which may have caused an error: "
 
-# The grade book records a parameter mismatch only as a note, so the wording of older releases must stay recognized.
+# The grade book records an open grade and a parameter mismatch only as notes, so their wording must stay recognized.
+OPEN_NOTE = "the grade stays open: "
 MISMATCH_NOTE = "the notebook for lesson {lesson} does not use the exercise parameters assigned to this student"
 LEGACY_MISMATCH_NOTE = "lesson {lesson} asks with other numbers than this student was given"
 
@@ -46,6 +46,15 @@ class GradedNotebook:
         return sum(self.verdicts[id].passed for id in list_graded_exercises(self.lesson) if id in self.verdicts)
 
     @property
+    def is_open(self) -> bool:
+        """Whether the points do not count yet, because the grader's conditions may have cost one."""
+        return any(note.startswith(OPEN_NOTE) for note in self.notes)
+
+    def confirm(self) -> GradedNotebook:
+        """Return a copy whose points count."""
+        return replace(self, notes=[note for note in self.notes if not note.startswith(OPEN_NOTE)])
+
+    @property
     def edition(self) -> int:
         """The edition of the lesson that the notebook belongs to, which determines the exercises with a verdict."""
         exercises = get_exercises(self.lesson)
@@ -64,7 +73,8 @@ class StudentRecord:
         digest: The hash of the files and of the settings that they were graded with, or "" if grading is incomplete.
         books: The results for all notebooks.
         notes: Problems that belong to no graded notebook, such as unreadable files.
-        status: "graded", "failed" if the grader could not finish, "unmatched" if the author is unknown, or "ignored".
+        status: "graded", "failed" if the grader could not finish or a grade is open, "unmatched" if the author is
+            unknown, or "ignored".
         identity: The `Student.id` of the author, or "".
         candidates: For an unmatched submission, the IDs of the students who may be its author.
         fingerprint: The hash of the files alone. It is "" in format 1, where a record covers all files with its label.
@@ -98,6 +108,16 @@ class StudentRecord:
         """Whether the submission still needs to be graded."""
         return self.status in ("failed", "unmatched")
 
+    @property
+    def open_lessons(self) -> set[str]:
+        """The lessons whose grade is open."""
+        return {notebook.lesson for notebook in self.books if notebook.is_open}
+
+    def confirm(self) -> StudentRecord:
+        """Return a copy in which the open grades are final as they stand. Unfinished grading remains to be done."""
+        books = [notebook.confirm() for notebook in self.books]
+        return replace(self, books=books, status="graded" if self.digest else self.status)
+
     def has_digest(self, digest: str) -> bool:
         """Return whether the files and settings with this hash have been graded."""
         return digest == self.digest or any(notebook.digest == digest for notebook in self.books)
@@ -119,16 +139,17 @@ class StudentRecord:
         retained = [
             notebook
             for notebook in previous.books
-            if notebook.lesson not in best or (notebook.points > best[notebook.lesson].points and not may_lower)
+            if not notebook.is_open
+            and (notebook.lesson not in best or (notebook.points > best[notebook.lesson].points and not may_lower))
         ]
         return replace(self, books=retained + self.books)
 
     @property
     def best(self) -> dict[str, GradedNotebook]:
-        """The highest-scoring notebook for each lesson. The last notebook wins a tie."""
+        """The highest-scoring notebook for each lesson, unless its grade is open. The last notebook wins a tie."""
         best: dict[str, GradedNotebook] = {}
         for notebook in self.books:
-            if notebook.lesson not in best or notebook.points >= best[notebook.lesson].points:
+            if not notebook.is_open and notebook.points >= best.get(notebook.lesson, notebook).points:
                 best[notebook.lesson] = notebook
         return dict(sorted(best.items()))
 
@@ -145,6 +166,9 @@ class StudentRecord:
             others = [other for other in self.books if other.lesson == lesson]
             if any((other.file, other.verdicts) != (notebook.file, notebook.verdicts) for other in others):
                 remarks.append(f"lesson {lesson} has several results, and the best one counts: {notebook.file}")
+        for notebook in self.books:
+            if notebook.is_open:
+                remarks += [f"{notebook.file} has {notebook.points} pt so far", *notebook.notes]
         return remarks
 
     def as_json(self) -> dict[str, Any]:

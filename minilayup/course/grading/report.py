@@ -40,7 +40,7 @@ def write_results(folder: Path, results: ClassResults) -> list[Path]:
     spreadsheet, *import_files = _write_tables(folder, results)
 
     page = folder / "class.html"
-    graded = [record for record in results.students if record.books or not record.is_pending]
+    graded = [record for record in results.students if record.best or not record.is_pending]
     with tables.replace_atomically(page) as temporary:
         temporary.write_text(render_page(graded, results.editions), encoding="utf-8")
     return [spreadsheet, page, *import_files]
@@ -105,8 +105,8 @@ def _write_imports(folder: Path, results: ClassResults) -> list[Path]:
         tables.write_csv(files[-1], tables.tabulate_canvas(on_canvas, results.editions))
 
     for lesson in LESSONS:
-        # Canvas takes an empty cell for a deleted grade, so only students with points are listed.
-        graded = [record for record in on_canvas if lesson in record.best]
+        # Canvas takes an empty cell for a deleted grade, so only students with final points are listed.
+        graded = [record for record in on_canvas if lesson in record.best.keys() - record.open_lessons]
         file = folder / "canvas" / f"{lesson}.csv"
         file.unlink(missing_ok=True)
         if graded:
@@ -138,7 +138,8 @@ def _tabulate_files(results: ClassResults) -> tables.Rows:
         key = make_files_key(record)
         outcomes: dict[str, list[str]] = {file: [] for file in record.files}
         for notebook in record.books:
-            outcomes.setdefault(notebook.origin or notebook.file, []).append(f"graded for lesson {notebook.lesson}")
+            outcome = f"{'open' if notebook.is_open else 'graded'} for lesson {notebook.lesson}"
+            outcomes.setdefault(notebook.origin or notebook.file, []).append(outcome)
 
         for file, graded in outcomes.items():
             outcome = "; ".join(dict.fromkeys(graded)) or "no notebook to grade"

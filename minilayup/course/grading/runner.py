@@ -4,30 +4,28 @@ from __future__ import annotations
 
 import hmac
 import os
-import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import Path
-from threading import Event, Lock, Semaphore
+from threading import Event
 
 from ...errors import ArgumentError, number, positive_int
 from ...experiments.parallel import iter_completed
 from ...runtime.limits import count_usable_cores, read_available_memory
-from ..exercise import EXPECTED_NO_ERROR
 from ..lesson import LESSONS, Numbers
+from .confinement import check_confinement
 from .contents import open_submission, open_working_folder
+from .doubts import list_doubts
 from .download import Download
 from .gradebook import Gradebook
-from .judge import CELL_TIMEOUT, EnvironmentFailed, Judgment, SetupFailed, Stopped, judge
+from .judge import SetupFailed, judge
 from .migration import iter_legacy_digests
 from .notebook import SEED_VERSION, Notebook
 from .parameters import derive_parameters
-from .records import NEWER_PYTHON_NOTE, GradedNotebook, StudentRecord, list_graded_exercises
-from .sandbox import get_tag_prefix, kill_processes
+from .records import GradedNotebook, StudentRecord
+from .sandbox import DEFAULT_LIMITS, Limits, create_sandbox, get_tag_prefix, kill_processes
 from .submissions import Submission
 from .text import to_printable
 
@@ -43,7 +41,7 @@ class Settings:
     """The options of a grading run.
 
     Attributes:
-        seconds: Time limit for each cell that a student wrote or changed.
+        limits: The limits on each notebook.
         jobs: Number of submissions to grade in parallel. Defaults to what the usable cores and memory allow.
         again: Whether to regrade unchanged submissions too, and replace their results even with fewer points.
         numbers: Looks up the exercise parameters to enforce.
@@ -52,10 +50,10 @@ class Settings:
             graded with the parameters in its setup cell.
 
     Raises:
-        ArgumentError: If the operating system is not supported, or ``seconds`` or ``jobs`` is not positive.
+        ArgumentError: If the operating system is not supported, or a limit or ``jobs`` is not positive.
     """
 
-    seconds: float = CELL_TIMEOUT
+    limits: Limits = DEFAULT_LIMITS
     jobs: int | None = None
     again: bool = False
     numbers: ParameterLookup | None = None
@@ -68,7 +66,8 @@ class Settings:
                 "Grading is not supported on this system, where a hanging notebook cannot be stopped. "
                 "Use Linux, macOS or WSL."
             )
-        number("seconds", self.seconds, low=0, open_low=True)
+        number("seconds", self.limits.seconds, low=0, open_low=True)
+        number("memory", self.limits.memory, low=0, open_low=True)
         if self.jobs is not None:
             positive_int("jobs", self.jobs)
 
@@ -79,7 +78,7 @@ class Settings:
 
 
 def grade_download(download: Download, book: Gradebook, settings: Settings, on_graded: OnGraded) -> list[StudentRecord]:
-    """Grade every matched submission that is new, has changed or failed last time, and add it to the grade book.
+    """Grade every matched submission that is new, has changed or has no final grade, and add it to the grade book.
 
     Args:
         download: The matched submissions.
@@ -89,6 +88,9 @@ def grade_download(download: Download, book: Gradebook, settings: Settings, on_g
 
     Returns:
         The records of the submissions that this call graded or failed to grade.
+
+    Raises:
+        ArgumentError: If there is a submission to run, but it cannot be confined.
     """
     enrollment = download.resolutions.enrollment
     if settings.parameter_option not in ("", *enrollment.parameter_options):
@@ -97,9 +99,13 @@ def grade_download(download: Download, book: Gradebook, settings: Settings, on_g
 
     history = _History(book)
     jobs = _plan_jobs(download, history, settings)
-    grader = _Grader(settings, settings.jobs or _count_default_jobs())
+    if jobs and settings.limits.is_confined:
+        with create_sandbox(is_confined=True) as sandbox:
+            check_confinement(sandbox.prefix, sandbox.environment)
+
+    grader = _Grader(settings)
     records = []
-    with ThreadPoolExecutor(grader.num_jobs) as pool:
+    with ThreadPoolExecutor(settings.jobs or _count_default_jobs()) as pool:
         try:
             futures = [pool.submit(grader.grade, job) for job in jobs]
             for completed, future in enumerate(iter_completed(futures), start=1):
@@ -111,17 +117,6 @@ def grade_download(download: Download, book: Gradebook, settings: Settings, on_g
             kill_processes(get_tag_prefix())
             raise
     return records
-
-
-def _note_newer_python(notebook: Notebook, judgment: Judgment) -> list[str]:
-    """Return a note if a notebook of a newer Python lacks a point, and one of its cells or answers has failed."""
-    graded = list_graded_exercises(notebook.lesson)
-    failed = [verdict for id, verdict in judgment.verdicts.items() if id in graded and not verdict.passed]
-    has_error = judgment.notes or any(verdict.expected == EXPECTED_NO_ERROR for verdict in failed)
-    if failed and has_error and notebook.python_version > sys.version_info[:2]:
-        versions = (*notebook.python_version, *sys.version_info[:2])
-        return [NEWER_PYTHON_NOTE + "Python {}.{}, graded with {}.{}".format(*versions)]
-    return []
 
 
 def _count_default_jobs() -> int:
@@ -238,18 +233,14 @@ class _Grader:
 
     Attributes:
         settings: The options.
-        num_jobs: The number of notebooks that may run at once.
         stop: An event that cancels grading.
         setup_failures: The latest consecutive failures of each lesson's setup.
     """
 
-    def __init__(self, settings: Settings, num_jobs: int) -> None:
+    def __init__(self, settings: Settings) -> None:
         self.settings = settings
-        self.num_jobs = num_jobs
         self.stop = Event()
         self.setup_failures: defaultdict[str, list[str]] = defaultdict(list)
-        self._slots = Semaphore(num_jobs)
-        self._turn = Lock()  # Keeps new notebooks from overtaking one that waits for all slots.
 
     def grade(self, job: _Job) -> StudentRecord:
         """Grade a submission. If that fails, the record keeps the finished notebooks and is retried on the next run."""
@@ -270,7 +261,8 @@ class _Grader:
         has_mismatch = any(notebook.parameters not in self._list_parameters(job, notebook) for notebook in notebooks)
         digest = job.compute_digest(self.settings, has_mismatch)
         books = [replace(notebook, digest=digest) for notebook in books]
-        return replace(job.record, digest=digest, books=books, notes=notes)
+        record = replace(job.record, digest=digest, books=books, notes=notes)
+        return replace(record, status="failed") if record.open_lessons else record
 
     def _grade_notebook(self, job: _Job, notebook: Notebook) -> GradedNotebook:
         failures = self.setup_failures[notebook.lesson]
@@ -281,46 +273,23 @@ class _Grader:
         with open_working_folder(job.submission, notebook) as folder:
             for numbers in self._list_parameters(job, notebook):
                 try:
-                    judgment = self._judge(notebook, folder, numbers)
+                    judgment = judge(
+                        notebook.lesson,
+                        notebook.code,
+                        source_folder=folder,
+                        limits=self.settings.limits,
+                        numbers=numbers,
+                        stop=self.stop,
+                        ids=notebook.ids,
+                    )
                 except SetupFailed as error:
                     self.setup_failures[notebook.lesson].append(str(error))
                     raise
                 file, origin = to_printable(notebook.file.name), to_printable(notebook.origin)
-                notes = notebook.notes + judgment.notes + _note_newer_python(notebook, judgment)
+                notes = notebook.notes + judgment.notes + list_doubts(notebook, judgment)
                 results.append(GradedNotebook(notebook.lesson, file, judgment.verdicts, notes, origin=origin))
         self.setup_failures[notebook.lesson] = []  # Other threads may still be reading the old list.
-        return max(results, key=lambda result: result.points)
-
-    def _judge(self, notebook: Notebook, folder: Path, numbers: Numbers | None) -> Judgment:
-        """Run a notebook. If a timeout or a killed kernel may have cost a point, run it once more, alone."""
-        for num_slots in (1, self.num_jobs):
-            with self._reserve(num_slots):
-                judgment = judge(
-                    notebook.lesson,
-                    notebook.code,
-                    source_folder=folder,
-                    seconds=self.settings.seconds,
-                    numbers=numbers,
-                    stop=self.stop,
-                    ids=notebook.ids,
-                )
-            if not judgment.is_cut_short or not judgment.count_lost_points(notebook.lesson):
-                return judgment
-        if judgment.is_starved:
-            raise EnvironmentFailed("the notebook timed out twice while it got little CPU time. Use an idle machine")
-        return judgment
-
-    @contextmanager
-    def _reserve(self, num_slots: int) -> Iterator[None]:
-        with self._turn:
-            for _ in range(num_slots):
-                self._slots.acquire()
-        try:
-            if self.stop.is_set():
-                raise Stopped
-            yield
-        finally:
-            self._slots.release(num_slots)
+        return max(results, key=lambda result: (result.points, result.is_open))
 
     def _list_parameters(self, job: _Job, notebook: Notebook) -> Sequence[Numbers | None]:
         """Return the exercise parameters to try, of which the best result counts. None means the notebook's own."""

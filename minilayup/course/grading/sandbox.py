@@ -1,8 +1,4 @@
-"""A temporary environment per graded notebook, removed together with the notebook's files, packages and processes.
-
-The sandbox keeps submissions from affecting each other. It is not a security boundary: to protect the machine, grade
-in a container.
-"""
+"""A temporary environment per graded notebook, removed together with the notebook's files, packages and processes."""
 
 from __future__ import annotations
 
@@ -22,10 +18,29 @@ from pathlib import Path
 import matplotlib
 import psutil
 
+from .confinement import confine
 from .files import list_files
 
 TAG_VARIABLE = "MINILAYUP_GRADES"  # The environment variable that identifies a sandbox's processes.
 MAX_TMPDIR_BYTES = 50  # Kernels and ranks create Unix sockets in the sandbox, whose paths are limited to 104 bytes.
+
+
+@dataclass(frozen=True)
+class Limits:
+    """The limits on a submission.
+
+    Attributes:
+        seconds: The time for each cell that a student wrote or changed. Other code has at least the default.
+        memory: The gigabytes for all processes of a notebook. No lesson needs more than 1.2.
+        is_confined: Whether the notebook is kept from other files, other processes and the network.
+    """
+
+    seconds: float = 120.0
+    memory: float = 4.0
+    is_confined: bool = True
+
+
+DEFAULT_LIMITS = Limits()
 
 
 @dataclass(frozen=True)
@@ -36,11 +51,13 @@ class Sandbox:
         folder: The root folder, which also holds the grader's files.
         work: The notebook's working directory, with copies of the files submitted with it.
         environment: The kernel's environment. It redirects the home folder, temporary files and pip into ``folder``.
+        prefix: The start of a command that runs in the sandbox. It is empty if the sandbox is not confined.
     """
 
     folder: Path
     work: Path
     environment: dict[str, str]
+    prefix: list[str]
 
 
 def iter_processes(tag: str) -> Iterator[psutil.Process]:
@@ -69,7 +86,7 @@ def get_tag_prefix() -> str:
 
 
 @contextmanager
-def create_sandbox() -> Iterator[Sandbox]:
+def create_sandbox(is_confined: bool) -> Iterator[Sandbox]:
     """Create a `Sandbox`. On exit, kill its processes and delete its files."""
     parent = None if len(os.fsencode(tempfile.gettempdir())) <= MAX_TMPDIR_BYTES else "/tmp"
     with tempfile.TemporaryDirectory(prefix="graded-", dir=parent, ignore_cleanup_errors=True) as name:
@@ -83,24 +100,23 @@ def create_sandbox() -> Iterator[Sandbox]:
         shutil.copytree(matplotlib.get_cachedir(), home / "matplotlib")  # Rebuilding the font cache takes seconds.
         work.mkdir()
 
-        python_path = [str(_create_venv(venv))]
-        if inherited := os.environ.get("PYTHONPATH"):
-            python_path.append(inherited)
-
+        # Some builds of Python need LD_LIBRARY_PATH to start.
+        inherited = os.environ.keys() & {"LD_LIBRARY_PATH"} if is_confined else os.environ.keys() - {"MINILAYUP_KEY"}
         environment = {
-            **os.environ,
+            "PATH": os.pathsep.join([os.path.dirname(sys.executable), os.defpath]),
+            "USER": "student",  # PyTorch names a cache after the user, whom a confined process cannot look up.
+            **{name: os.environ[name] for name in inherited},
             TAG_VARIABLE: f"{get_tag_prefix()}{uuid.uuid4().hex}",
             "HOME": str(home),
             "TMPDIR": str(temporary),
             "MPLCONFIGDIR": str(home / "matplotlib"),
             "PIP_PYTHON": str(venv / "bin" / "python"),  # pip installs into the venv, however it is invoked.
-            "PYTHONPATH": os.pathsep.join(python_path),
+            "PYTHONPATH": os.pathsep.join([str(_create_venv(venv)), *filter(os.path.isabs, sys.path)]),
             "MINILAYUP_FAST": "1",
             "OMP_NUM_THREADS": "1",  # Several notebooks run in parallel.
         }
-        environment.pop("MINILAYUP_KEY", None)  # Keep the instructor's secret out of the kernel's environment.
         try:
-            yield Sandbox(folder, work, environment)
+            yield Sandbox(folder, work, environment, confine(folder, temporary) if is_confined else [])
         finally:
             kill_processes(environment[TAG_VARIABLE])
 

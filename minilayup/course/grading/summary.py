@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator
 
 from .columns import find_maximum_grade
 from .download import Download
 from .gradebook import Gradebook
 from .labels import CANVAS
-from .records import NEWER_PYTHON_NOTE, count_max_points, list_graded_exercises, split_assignment
+from .records import count_max_points, list_graded_exercises, split_assignment
 from .results import ClassResults
 from .roster import Roster
-from .runner import Settings
 
 MAX_LISTED = 20  # Names in a line that asks for no action. The tables have all of them.
 
@@ -78,15 +76,6 @@ def _describe_roster(download: Download, roster: Roster | None) -> Iterator[str]
         yield "  The participant numbers are not used, because they do not belong to this assignment."
 
 
-def describe_missing_options(download: Download, settings: Settings) -> Iterator[str]:
-    """Yield a warning if earlier runs enforced the exercise parameters, but this one does not."""
-    if not settings.parameter_option and (options := download.resolutions.enrollment.parameter_options):
-        yield (
-            f"Warning: earlier runs used {' or '.join(options)}, but this one trusts the exercise parameters in each "
-            "notebook. If these handouts were exported with that option, rerun the command with it and --again."
-        )
-
-
 def describe_weekly_files(download: Download, book: Gradebook) -> Iterator[str]:
     """Yield lines on the files to upload for each lesson of the download."""
     records = [match.record for _, match in download.matches if match.student is not None]
@@ -118,49 +107,24 @@ def describe_open_items(download: Download, book: Gradebook, results: ClassResul
         yield from _list("Not in the zip, for lack of a notebook on Canvas", sorted(omitted), fix)
 
     current = {match.record.key for _, match in download.matches}
-    pending = [record for record in results.submissions if record.is_pending]
+    pending = [record for record in results.submissions if record.is_pending and not record.open_lessons]
     earlier = [f"{record.student} in {record.source}" for record in pending if record.key not in current]
     yield from _list("Still not graded from earlier runs", earlier, "Grade those downloads again.")
 
     failed = [record.student for record in pending if record.key in current and record.status == "failed"]
     yield from _list("Not graded because the grader failed", failed, "Fix the cause above and rerun the command.")
+    fix = (
+        "The remarks above and in grades.xlsx name the causes. Remove them and rerun the command, "
+        "or accept the points as they stand with --confirm STUDENT or --confirm all."
+    )
+    open_grades = [record.student for record in results.submissions if record.open_lessons and record.identity]
+    yield from _list("Open, because the grader's conditions may have cost a point", sorted(open_grades), fix)
     unmatched = [match.record.student for _, match in download.matches if match.reason]
     fix = (
         f"In {download.resolutions.file}, fill in the column 'student' with a name or ID, 'new' or 'ignore'. "
         "Then rerun the command."
     )
     yield from _list("Not graded because the author is ambiguous or unknown", unmatched, fix)
-
-
-def describe_environment(download: Download, results: ClassResults) -> Iterator[str]:
-    """Yield lines on the students of the download whom a missing module or an older Python may have cost a point."""
-    submitted = {
-        (match.student.id, lesson)
-        for _, match in download.matches
-        if match.student is not None
-        for lesson in split_assignment(match.record.assignment)
-    }
-    imports = []
-    versions = []
-    for record in results.students:
-        for lesson, notebook in record.best.items():
-            is_current = (record.identity, lesson) in submitted
-            if not is_current or notebook.points >= count_max_points(results.editions, only=lesson):
-                continue
-            # A cell's error is in the notes, and that of an answer's function in its verdict. Both are stored as text.
-            errors = " ".join([*notebook.notes, *(verdict.yours for verdict in notebook.verdicts.values())])
-            if modules := sorted(set(re.findall(r"No module named '([\w.]+)'", errors))):
-                imports.append(f"{record.name} imports {', '.join(modules)} in lesson {lesson}")
-            for note in notebook.notes:
-                if note.startswith(NEWER_PYTHON_NOTE):
-                    versions.append(f"{record.name} in lesson {lesson} ({note.removeprefix(NEWER_PYTHON_NOTE)})")
-    fix = (
-        "Install the packages that you know and allow in the grader's environment, and rerun the command with --again. "
-        "A name can also be a typo or the student's own file, and 'google' usually means code that runs only on Colab."
-    )
-    yield from _list("Warning: missing modules may have cost points", imports, fix)
-    fix = "Install minilayup with a Python that is at least as new, and rerun the command there with --again."
-    yield from _list("Warning: code from a newer Python has failed, which may have cost points", versions, fix)
 
 
 def describe_wrong_maximum(
@@ -182,7 +146,7 @@ def describe_wrong_maximum(
             f"Warning: the worksheet's maximum grade is {maximum:g}, but lesson {' plus '.join(lessons)} is worth "
             f"{points} points. Moodle does not scale uploaded grades, and ignores those above its maximum. "
             f"If the assignment covers exactly this work, set its 'Maximum grade' to {points} before you upload. "
-            "If a notebook from another week was counted, rerun the command with --lesson and --again."
+            "If it covers other lessons, rerun the command with --lesson and --again."
         )
 
 

@@ -43,13 +43,15 @@ def tabulate_exercises(records: Iterable[StudentRecord]) -> Rows:
     rows: Rows = [["student", "name", "exercise", "counts", "passed", "tried", "yours", "notes", "file", "hint"]]
     for record in records:
         notes = "; ".join(record.remarks)
-        for lesson, notebook in record.best.items():
+        best = record.confirm().best
+        for lesson, notebook in best.items():
             graded = list_graded_exercises(lesson)
             for id, verdict in notebook.verdicts.items():
-                flags = [int(id in graded), int(verdict.passed), int(verdict.tried)]
+                passed: Cell = "" if lesson in record.open_lessons and not verdict.passed else int(verdict.passed)
+                flags = [int(id in graded), passed, int(verdict.tried)]
                 hint = "" if verdict.passed else verdict.hint
                 rows.append([record.student, record.name, id, *flags, verdict.yours, notes, notebook.file, hint])
-        if not record.best:
+        if not best:
             rows.append([record.student, record.name, "", 0, 0, 0, "", notes, "", ""])
     return rows
 
@@ -72,8 +74,8 @@ def tabulate_moodle(records: Iterable[StudentRecord], lessons: Collection[str]) 
     """Build a Moodle grading worksheet with the required columns, named in English."""
     rows: Rows = [["Identifier", "Full name", "Grade", "Last modified (grade)"]]
     for record in records:
-        has_notebook = any(lesson in lessons for lesson in record.best)
-        grade = record.points(lessons) if has_notebook else ""  # Moodle skips empty grades.
+        is_final = any(lesson in lessons for lesson in record.best) and record.open_lessons.isdisjoint(lessons)
+        grade = record.points(lessons) if is_final else ""  # Moodle skips empty grades.
         rows.append([f"Participant {record.number}", record.name, grade, "-"])
     return rows
 

@@ -9,6 +9,7 @@ from tests.course.grading.harness import Course, judge_without_kernel
 def course(tmp_path, monkeypatch):
     monkeypatch.delenv("MINILAYUP_KEY", raising=False)
     monkeypatch.setattr("minilayup.course.grading.runner.judge", judge_without_kernel)
+    monkeypatch.setattr("minilayup.course.grading.runner.check_confinement", lambda *arguments: None)
     # Drawing the charts would take most of a test's time. test_reports.py covers them.
     monkeypatch.setattr("minilayup.course.grading.report.render_page", lambda records, lessons: "")
     return Course(tmp_path)

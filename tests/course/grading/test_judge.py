@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
-import zipfile
 
-import psutil
 import pytest
 
 from minilayup.course.bundled import notebook, shipped_notebooks
 from minilayup.course.grading.hints import anonymize_hint
-from minilayup.course.grading.judge import EnvironmentFailed, SetupFailed, judge
+from minilayup.course.grading.judge import SetupFailed, judge
 from minilayup.course.grading.records import MISMATCH_NOTE
-from minilayup.course.grading.sandbox import TAG_VARIABLE, get_tag_prefix
+from minilayup.course.grading.sandbox import Limits
 from minilayup.course.lesson import LESSONS
 from minilayup.course.notebook import source
 
@@ -133,16 +129,9 @@ def test_neither_another_kernel_nor_a_submitted_module_replaces_the_graders(tmp_
 
 def test_failed_setup_raises_instead_of_scoring_zero(tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['minilayup'] = None")
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(SetupFailed, match="ModuleNotFoundError"):
-        judge("04", ["answer_04_1 = 8"])
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="Needs /dev/full.")
-@forked
-def test_full_disk_in_a_cell_raises_instead_of_scoring_zero():
-    with pytest.raises(EnvironmentFailed, match="No space left"):
-        judge("04", ["open('/dev/full', 'wb', buffering=0).write(b'x')\nanswer_04_1 = 8"])
+        judge("04", ["answer_04_1 = 8"], limits=Limits(is_confined=False))
 
 
 @forked
@@ -169,13 +158,28 @@ def test_names_from_deleted_cells_are_restored():
     assert "NameError: name 'missing_everywhere' is not defined" in note
 
 
+@forked
+@pytest.mark.ci_cases("cell-*", "answer-deleted")
+@pytest.mark.parametrize("hardware", ["skipped", "deleted"])
+@pytest.mark.parametrize("place", ["cell", "answer"])
+def test_name_from_a_cell_that_measures_the_hardware_costs_no_point(place, hardware):
+    original = read_cells("04")
+    answer = {
+        "cell": "hardware.gpus\nanswer_04_1 = 8",
+        "answer": f"{read_solutions('04')}\nmine = answer_04_4\nanswer_04_4 = lambda *a, **k: runs and mine(*a, **k)",
+    }[place]
+    result = judge("04", [original["hardware"], answer] if hardware == "skipped" else [answer])
+    assert (result.missing, result.notes) == ([], [])
+    assert "04.1" in list_passed(result)
+
+
 @pytest.mark.exhaustive
 def test_crashing_and_hanging_cells_are_skipped():
     uninterruptible = (
         "while True:\n    try:\n        import time; time.sleep(1)\n    except BaseException:\n        pass"
     )
     student_cells = ["import os\nos._exit(3)", "while True: pass", uninterruptible, read_solutions("00")]
-    result = judge("00", [*read_cells("00").values(), *student_cells], seconds=2)
+    result = judge("00", [*read_cells("00").values(), *student_cells], limits=Limits(seconds=2))
     assert {"00.1", "00.2"} <= set(list_passed(result))
     crashed, stuck, timed_out = result.notes
     assert "terminated the kernel" in crashed
@@ -183,51 +187,13 @@ def test_crashing_and_hanging_cells_are_skipped():
     assert "more than 2 seconds" in timed_out
 
 
+@forked
 def test_hanging_answer_fails_only_its_exercise(monkeypatch):
-    monkeypatch.setattr("minilayup.course.grading.judge.CHECK_TIMEOUT", 20.0)
+    monkeypatch.setattr("minilayup.course.grading.judge.DEFAULT_LIMITS", Limits(seconds=1))
     forever = "def answer_00_2():\n    while True: pass"
-    result = judge("00", [read_solutions("00"), forever])
+    result = judge("00", [read_solutions("00"), forever], limits=Limits(seconds=20))
     assert "00.1" in list_passed(result)
     assert "more than 20 seconds" in result.verdicts["00.2"].yours
-
-
-def test_sandbox_isolates_packages_files_processes_and_key(tmp_path, monkeypatch):
-    monkeypatch.setenv("MINILAYUP_KEY", "secret")
-    wheel = tmp_path / "only_mine-1-py3-none-any.whl"
-    with zipfile.ZipFile(wheel, "w") as package:
-        package.writestr("only_mine.py", "x = 8")
-        package.writestr("only_mine-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: only-mine\nVersion: 1\n")
-        package.writestr(
-            "only_mine-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
-        )
-        package.writestr("only_mine-1.dist-info/RECORD", "")
-    first = [
-        f"%pip install --no-index {wheel}",
-        "import only_mine\nfrom pathlib import Path\n(Path.home() / 'mine.txt').write_text('8')",
-        "import subprocess, sys\n"
-        "subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(600)'], start_new_session=True)",
-        "import os\nanswer_04_1 = 'MINILAYUP_KEY' not in os.environ and only_mine.x",
-    ]
-    second = [
-        "import only_mine\nanswer_04_1 = 8",
-        "from pathlib import Path\nanswer_04_1 = (Path.home() / 'mine.txt').read_text()",
-    ]
-    result = judge("04", first)
-    assert list_passed(result) == ["04.1"], result.notes
-    result = judge("04", second)
-    assert not result.verdicts["04.1"].tried
-    assert "only_mine" in result.notes[0]
-    assert "mine.txt" in result.notes[1]
-    for process in psutil.process_iter():
-        assert not read_environment(process).get(TAG_VARIABLE, "").startswith(get_tag_prefix())
-    assert subprocess.run([sys.executable, "-c", "import only_mine"], capture_output=True, check=False).returncode == 1
-
-
-def read_environment(process):
-    try:
-        return process.environ()
-    except psutil.Error:
-        return {}
 
 
 @pytest.mark.ci_cases("01", "04", "07", "10")

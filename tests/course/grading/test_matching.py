@@ -178,7 +178,7 @@ def test_late_moodle_submission_for_part_of_an_assignment_keeps_its_total(course
     course.put("in/Anna Berg_71_assignsubmission_file/a.ipynb", 1)
     course.put("in/Anna Berg_71_assignsubmission_file/b.ipynb", solve(2, "05"))
     course.put(moodle_file("in", "Wei Li", 73), 1)
-    course.grade("in")
+    course.grade("in", "--lesson", "04", "--lesson", "05")
     course.put(moodle_file("late", "John Smith", 72), 1)
     course.grade("late", *options)
     assert course.moodle() == {"71": "3", "72": "1", "73": "1"}
@@ -192,7 +192,7 @@ def test_last_weeks_notebook_does_not_count_for_this_weeks_moodle_assignment(cou
     for name, number, lesson in [("Anna Berg", 81, "05"), ("John Smith", 82, "04")]:
         course.put(moodle_file("05", name, number), solve(1, lesson))
     course.grade("04")
-    course.grade("05")
+    course.grade("05", "--lesson", "05")
     assert course.moodle() == {"81": "1", "82": ""}
     assert course.points() == [("Anna Berg", "3"), ("John Smith", "2")]
 

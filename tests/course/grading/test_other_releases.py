@@ -7,9 +7,9 @@ import pytest
 from minilayup import __version__
 from minilayup.course.grading.editions import find_other_release
 from minilayup.course.grading.handout import export
-from minilayup.course.grading.judge import EnvironmentFailed, judge
+from minilayup.course.grading.judge import judge
 from minilayup.course.notebook import code_cells
-from tests.course.grading.harness import Course, judge_without_kernel
+from tests.course.grading.harness import Course, judge_without_kernel, make_notebook
 from tests.course.grading.test_judge import list_passed, read_cells, read_solutions
 
 CURRENT = "minilayup " + __version__.rpartition(".")[0]
@@ -36,31 +36,25 @@ def test_release_is_the_stated_one_or_the_last_that_grades_all_earlier_handouts(
 @pytest.mark.grading
 @pytest.mark.usefixtures("forked_kernels")
 class TestInKernel:
-    def test_handout_whose_setup_cell_fails_is_not_graded(self):
-        with pytest.raises(EnvironmentFailed, match=r"'figures' from 'minilayup'\. Grade it with minilayup 0\.12\.3"):
-            judge("06", [SETUP_OF_0_2, read_solutions("06")])
-
     @pytest.mark.parametrize(
-        "cell",
-        ["figures.RatioMachine()", "import minilayup.study.theory", "answer_06_3 = lambda site: lu.study"],
-        ids=["attribute", "module", "inside an answer"],
+        ("release", "cell"),
+        [
+            ("minilayup 0.12", "figures.RatioMachine()"),
+            ("minilayup 0.12", "import minilayup.study.theory"),
+            (None, "from minilayup.experiments import theory"),
+        ],
+        ids=["attribute", "module", "copy of the lessons"],
     )
-    def test_missing_name_leaves_the_grade_open_if_a_point_is_missing(self, handout, cell):
-        with pytest.raises(EnvironmentFailed, match=r"Grade it with minilayup 0\.12\.3"):
-            judge("06", [handout("minilayup 0.12")["setup"], cell])
-
-    def test_missing_name_leaves_the_grade_of_a_copy_of_the_lessons_open(self):
-        with pytest.raises(EnvironmentFailed, match=r"Grade it with minilayup 0\.12\.3"):
-            judge("06", [read_cells("06")["setup"], "from minilayup.experiments import theory"])
+    def test_missing_name_leaves_the_grade_open_if_a_point_is_missing(self, tmp_path, handout, release, cell):
+        setup = (handout(release) if release else read_cells("06"))["setup"]
+        course = Course(tmp_path)
+        course.put("in/ann/06.ipynb", make_notebook(setup, f"{cell}\nanswer_06_1 = 1"))
+        assert "Grade it with minilayup 0.12.3" in course.grade("in", exit_code=1)
 
     def test_missing_name_is_only_a_note_if_no_point_is_missing(self, handout):
         result = judge("06", [handout("minilayup 0.12")["setup"], "figures.RatioMachine()", read_solutions("06")])
-        assert result.count_lost_points("06") == 0
+        assert result.missing == []
         assert "RatioMachine" in result.notes[0]
-
-    def test_typo_in_a_current_handout_and_other_errors_in_an_earlier_one_are_graded(self, handout):
-        assert "typo" in judge("06", [f"{handout()['setup']}\nfrom minilayup import typo"]).notes[0]
-        assert "typo" in judge("06", [handout("minilayup 0.12")["setup"], "from torch import typo"]).notes[0]
 
     def test_hardware_cells_without_ids_are_skipped_if_they_are_unchanged(self):
         cells = read_cells("06")

@@ -6,17 +6,16 @@ import json
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
 import pytest
 
-from minilayup import ArgumentError
 from minilayup.course.grading.download import match_download
 from minilayup.course.grading.gradebook import Gradebook
 from minilayup.course.grading.runner import Settings, grade_download
-from minilayup.course.grading.sandbox import TAG_VARIABLE
-from tests.course.grading.test_judge import read_environment
+from minilayup.course.grading.sandbox import Limits
 
 
 def write_notebook(path, texts):
@@ -33,12 +32,13 @@ def grade(received, book, **options):
         return grade_download(download, book, settings, lambda record, remaining: None)
 
 
-def wait_for_kernel(grader):
-    """Wait for a grader process to start a kernel, and return the kernel's PID."""
+def wait_for_cell(grader):
+    """Wait until a submission has started the command `sleep`, and return all of the grader's descendants."""
     while grader.poll() is None:
-        for child in psutil.Process(grader.pid).children(recursive=True):
-            if TAG_VARIABLE in read_environment(child) and "ipykernel_launcher" in " ".join(child.cmdline()):
-                return child.pid
+        children = psutil.Process(grader.pid).children(recursive=True)
+        with suppress(psutil.NoSuchProcess):
+            if "sleep" in [child.name() for child in children]:
+                return children
     raise AssertionError(grader.stdout.read())
 
 
@@ -58,34 +58,38 @@ def test_grading_resumes_after_kill(tmp_path):
     assert [record.points(["04"]) for record in book] == [1, 1, 1]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.grading
-def test_interrupt_kills_kernels(tmp_path, default_sigint_handler):
-    write_notebook(tmp_path / "in" / "ann.ipynb", ["answer_04_1 = 8\nimport time\ntime.sleep(600)"])
+@pytest.mark.ci_cases("SIGINT")
+@pytest.mark.parametrize("name", ["SIGINT", "SIGTERM", "SIGKILL"])
+def test_no_process_of_a_submission_outlives_the_grader(tmp_path, default_sigint_handler, name):
+    cell = "import subprocess\nsubprocess.run(['/bin/sleep', '600'], start_new_session=True, env={})\nanswer_04_1 = 8"
+    write_notebook(tmp_path / "in" / "ann.ipynb", [cell])
     command = [sys.executable, "-m", "minilayup", "course", "grade", "in"]
     with subprocess.Popen(
         command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     ) as process:
-        kernel = wait_for_kernel(process)
-        process.send_signal(signal.SIGINT)
+        children = wait_for_cell(process)
+        process.send_signal(signal.Signals[name])
         output, _ = process.communicate(timeout=60)
-    assert process.returncode == 130
-    assert "grades are saved" in output
+    _, alive = psutil.wait_procs(children, timeout=10)
+    assert all(child.status() == psutil.STATUS_ZOMBIE for child in alive)
     assert "Traceback" not in output
-    assert not psutil.pid_exists(kernel)
+    assert not list(Gradebook(tmp_path / "grades"))
     assert not list(Path(tmp_path).rglob("*.part"))
+    if name == "SIGINT":
+        assert process.returncode == 130
+        assert "grades are saved" in output
 
 
-@pytest.mark.parametrize("limits", [{"jobs": 0}, {"seconds": -1.0}, {"seconds": float("nan")}])
-def test_invalid_limits_are_rejected(tmp_path, limits):
-    write_notebook(tmp_path / "in" / "ann.ipynb", ["answer_04_1 = 8"])
-    with pytest.raises(ArgumentError, match=next(iter(limits))):
-        grade(tmp_path / "in", Gradebook(tmp_path), **limits)
+@pytest.mark.parametrize(("option", "value"), [("--jobs", 0), ("--seconds", -1), ("--seconds", "nan"), ("--memory", 0)])
+def test_invalid_limits_are_rejected(course, option, value):
+    course.put("in/ann.ipynb", 1)
+    assert option.lstrip("-") in course.grade("in", option, value, exit_code=2)
 
 
 def test_unselected_lessons_are_skipped(tmp_path):
     write_notebook(tmp_path / "in" / "ann" / "other.ipynb", ["answer_05_1 = 8"])
-    (ann,) = grade(tmp_path / "in", Gradebook(tmp_path), lessons=["04"])
+    (ann,) = grade(tmp_path / "in", Gradebook(tmp_path), lessons=["04"], limits=Limits(is_confined=False))
     assert ann.books == []
     (note,) = ann.notes
     assert "other.ipynb was skipped" in note

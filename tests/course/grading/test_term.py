@@ -94,7 +94,7 @@ class Term:
             return f"{token}.pdf", token
         seed = {"canvas": person.canvas_id, "moodle": person.email}[self.platform] if self.has_platform_roster else ""
         parameters = derive_parameters(KEY, seed or person.number, lesson) if self.options else None
-        handout = {"parameters": parameters, "metadata": {"minilayup_seed_version": 2}}
+        handout = {"parameters": parameters, "metadata": {"minilayup_seed_version": 2} if parameters else {}}
         return f"{token}.ipynb", solve(points, lesson, handout, comment=token)
 
     def type_name(self, person, taken):

@@ -1,16 +1,16 @@
 """Tests for the files and warnings of one week in a grade book that covers the term."""
 
 import string
-import sys
 import zipfile
-from pathlib import Path
 
 import nbformat
 import pytest
 
-from minilayup.course.exercise import EXPECTED_NO_ERROR, Verdict
+from minilayup.course.exercise import Verdict
 from minilayup.course.grading.gradebook import Gradebook
-from minilayup.course.grading.judge import Judgment, judge
+from minilayup.course.grading.judge import Judgment
+from minilayup.course.grading.notebook import SEED_VERSION_KEY
+from minilayup.course.grading.parameters import derive_parameters
 from minilayup.course.grading.report import write_tables
 from tests.course.grading.harness import CANVAS_ROSTER, KEY, make_notebook, solve
 
@@ -125,10 +125,55 @@ def test_option_that_enforced_the_parameters_is_missed(course, option):
     value = KEY if option == "--key" else course.put("numbers.json", '{"04.1": {"lr": 0.04}}')
     course.put("week1/berganna_101_9001_a.ipynb", 1)
     course.put("week2/berganna_101_9002_a.ipynb", solve(1, "07"))
-    assert "earlier runs" not in course.grade("week1", option, value, roster=CANVAS_ROSTER)
-    assert f"earlier runs used {option}" in course.grade("week2")
-    assert "earlier runs" not in course.grade("week2", option, value, "--again")
+    course.put("late/Anna Berg/a.ipynb", solve(2, handout={"parameters": {"04.1": {"lr": 0.04}}, "metadata": {}}))
+    course.grade("week1", option, value, roster=CANVAS_ROSTER)
+    course.grade("week2")  # This handout has the default parameters.
+    assert "an earlier run enforced them" in course.grade("late", exit_code=2)
+    course.grade("late", option, value)
     assert not any(KEY.encode() in file.read_bytes() for file in course.out.rglob("*.*") if file.is_file())
+
+
+@pytest.mark.parametrize("option", ["", "--numbers"])
+def test_individual_handouts_are_not_graded_without_their_key(course, option):
+    anna, john = course.export(CANVAS_ROSTER).values()
+    course.put("in/berganna_101_9001_a.ipynb", solve(2, handout=anna, has_setup=False))
+    course.put("in/smithjohn_102_9002_a.ipynb", solve(2, handout=anna | {"metadata": {}}))
+    options = [option, course.put("numbers.json", "{}"), "--key", KEY] if option else []
+    assert "individual handout" in course.grade("in", *options, roster=CANVAS_ROSTER, exit_code=2)
+    assert not list(course.out.iterdir())
+
+    assert anna["parameters"] != john["parameters"]
+    course.grade("in", "--key", KEY, roster=CANVAS_ROSTER)
+    assert course.canvas() == {"101": "2", "102": "0"}
+
+
+@pytest.mark.parametrize("rate", [0.04, 0.03])
+def test_parameters_in_the_notebooks_count_only_if_the_class_agrees_on_them(course, rate):
+    for name, lr in [("Anna Berg", 0.04), ("John Smith", rate)]:
+        course.put(f"in/{name}/a.ipynb", solve(2, handout={"parameters": {"04.1": {"lr": lr}}, "metadata": {}}))
+    assert ("differ between the notebooks" in course.grade("in", exit_code=None)) == (rate != 0.04)
+    assert course.points() == [("Anna Berg", "2"), ("John Smith", "2")] * (rate == 0.04)
+
+
+@pytest.mark.parametrize(
+    "number", ["7 001 002", "7\u00a0001\u00a0002", "7\u202f001\u202f002,00", "7,001,002", "7.001.002"]
+)
+def test_student_number_with_thousands_separators_is_the_same_number(course, number):
+    plain, grouped = (f'name,number\nAnna Berg,"{written}"\n' for written in ("7001002", number))
+    handouts = course.export(plain)
+    assert course.export(grouped, name="grouped") == handouts
+    course.put("in/7001002/a.ipynb", solve(1, handout=handouts["Anna Berg 7001002"]))
+    course.grade("in", "--key", KEY, roster=grouped)
+    course.grade("in", "--key", KEY, roster=plain)
+    assert [(row["number"], row["points"]) for row in course.read("points.csv")] == [("7001002", "1")]
+
+
+def test_handout_that_was_derived_from_a_number_with_separators_keeps_its_parameters(course):
+    handout = {"parameters": derive_parameters(KEY, "7 002", "04"), "metadata": {SEED_VERSION_KEY: 2}}
+    assert handout["parameters"] != derive_parameters(KEY, "7002", "04")
+    course.put("in/Anna Berg 7 002/a.ipynb", solve(2, handout=handout))
+    course.grade("in", "--key", KEY, roster="name,number\nAnna Berg,7 002\n")
+    assert course.points() == [("Anna Berg", "2")]
 
 
 def test_answer_to_an_unknown_exercise_is_reported(course):
@@ -169,58 +214,17 @@ def test_maximum_includes_a_selected_lesson_that_nobody_has_submitted(course, ma
     assert course.moodle() == {"71": "2"}
 
 
-def test_advice_on_the_maximum_removes_a_notebook_of_another_week(course):
-    course.put("in/Anna Berg_71_assignsubmission_file/a.ipynb", 2)
-    course.put("in/Anna Berg_71_assignsubmission_file/b.ipynb", solve(2, "07"))
-    roster = "Identifier,Full name,Grade,Maximum Grade\nParticipant 71,Anna Berg,,2.00\n"
-    assert "--lesson and --again" in course.grade("in", roster=roster)
-    assert "maximum grade is" not in course.grade("in", "--lesson", "04", "--again", roster=roster)
-    assert course.moodle() == {"71": "2"}
+@pytest.mark.parametrize("uploader", ["Anna Berg_71", "John Smith_72"])
+def test_notebook_of_another_week_raises_no_moodle_grade(course, uploader):
+    course.put("in/Anna Berg_71_assignsubmission_file/a.ipynb", 1)
+    course.put(f"in/{uploader}_assignsubmission_file/b.ipynb", solve(2, "07"))
+    assert "lessons 04 and 07" in course.grade("in", exit_code=2)
+    assert not list(course.out.iterdir())
+    course.grade("in", "--lesson", "04")
+    assert {number: grade for number, grade in course.moodle().items() if grade} == {"71": "1"}
 
 
-@pytest.mark.parametrize("has_passed", [False, True])
-def test_missing_module_is_named_only_with_its_download_and_a_lost_point(course, monkeypatch, has_passed):
-    verdicts = dict.fromkeys(["04.1", "04.2"], Verdict(has_passed, "right", "an answer"))
-    judgment = Judgment(verdicts, ["a cell failed: ModuleNotFoundError: No module named 'pandas'"])
-    course.put("week1/Anna Berg/a.ipynb", 0)
-    with monkeypatch.context() as patch:
-        patch.setattr("minilayup.course.grading.runner.judge", lambda *arguments, **options: judgment)
-        for _ in range(2):  # The second run grades nothing, but repeats the advice.
-            assert ("Anna Berg imports pandas" in course.grade("week1")) != has_passed
-    course.put("week2/Anna Berg/a.ipynb", solve(0, "07"))
-    assert "missing modules" not in course.grade("week2")
-
-
-NEWER = f"3.{sys.version_info.minor + 1}"
-CELL_ERROR = ["a cell failed: SyntaxError: f-string: unmatched '['"]
-WRONG = Verdict(False, "right", "wrong")
-
-
-@pytest.mark.parametrize(
-    ("language_info", "notes", "verdict", "is_named"),
-    [
-        ({"version": f"{NEWER}.0rc1"}, CELL_ERROR, WRONG, True),
-        ({"version": NEWER}, [], Verdict(False, EXPECTED_NO_ERROR, "AttributeError: batched"), True),
-        ({"version": NEWER}, [], WRONG, False),
-        ({"version": NEWER}, CELL_ERROR, Verdict(True, "right", "right"), False),
-        ({"version": f"3.{sys.version_info.minor}.99"}, CELL_ERROR, WRONG, False),
-        ({"version": "3.9.1"}, CELL_ERROR, WRONG, False),
-        ({"name": "python"}, CELL_ERROR, WRONG, False),
-        ("python", CELL_ERROR, WRONG, False),
-    ],
-)
-def test_newer_python_is_named_after_an_error_and_a_lost_point(
-    course, monkeypatch, language_info, notes, verdict, is_named
-):
-    judgment = Judgment(dict.fromkeys(["04.1", "04.2"], verdict), notes)
-    monkeypatch.setattr("minilayup.course.grading.runner.judge", lambda *arguments, **options: judgment)
-    course.put("in/Anna Berg/a.ipynb", make_notebook("answer_04_1 = 1", metadata={"language_info": language_info}))
-    for _ in range(2):  # The second run grades nothing, but repeats the advice.
-        output = course.grade("in")
-        assert ("newer Python" in output) == (f"Anna Berg in lesson 04 (Python {NEWER}," in output) == is_named
-
-
-@pytest.mark.parametrize("notes", [CELL_ERROR, []], ids=["failed cell", "untouched"])
+@pytest.mark.parametrize("notes", [["a cell failed: ZeroDivisionError"], []], ids=["failed cell", "untouched"])
 def test_answer_whose_cell_has_failed_is_not_called_unattempted(course, monkeypatch, notes):
     judgment = Judgment(dict.fromkeys(["04.1", "04.2"], Verdict(False, "an answer", "none", tried=False)), notes)
     monkeypatch.setattr("minilayup.course.grading.runner.judge", lambda *arguments, **options: judgment)
@@ -229,24 +233,3 @@ def test_answer_whose_cell_has_failed_is_not_called_unattempted(course, monkeypa
     [feedback] = (file.read_text("utf-8") for file in course.out.glob("feedback/*/feedback.txt"))
     assert ("Not attempted" in feedback) == (not notes)
     assert all(note in feedback.partition("A remark above")[0] for note in notes)
-
-
-@pytest.mark.grading
-@pytest.mark.exhaustive
-def test_installing_the_named_modules_and_grading_again_restores_the_points(course, monkeypatch):
-    monkeypatch.setattr("minilayup.course.grading.runner.judge", judge)
-    solution = (Path(__file__).parents[3] / "notebooks/solutions/lesson_11.py").read_text("utf-8")
-    cells = [
-        f"{solution}\nimport sys\nsys.path.append({str(course.folder / 'packages')!r})",
-        "first, second = answer_11_1, answer_11_2\nanswer_11_1 = 0",
-        "import in_cell\nanswer_11_1 = first",
-        "def answer_11_2(*arguments):\n    import in_answer\n    return second(*arguments)",
-    ]
-    course.put("in/Anna Berg/a.ipynb", make_notebook(*cells))
-    assert "--again" in course.grade("in").partition("Anna Berg imports in_answer, in_cell in lesson 11")[2]
-    assert course.points() == [("Anna Berg", "0")]
-
-    for module in ("in_cell", "in_answer"):
-        course.put(f"packages/{module}.py", "")
-    assert "missing modules" not in course.grade("in", "--again")
-    assert course.points() == [("Anna Berg", "2")]

@@ -1,0 +1,208 @@
+"""Tests that the grader's own conditions leave a grade open, and that the instructor can settle it."""
+
+import json
+import sys
+from dataclasses import replace
+
+import pytest
+
+from minilayup.course.exercise import CHECK_FAILED_HINT, EXPECTED_NO_ERROR, TIMEOUT_HINT, Verdict
+from minilayup.course.grading import runner
+from minilayup.course.grading.judge import Judgment
+from minilayup.course.grading.records import MISMATCH_NOTE
+from tests.course.grading.harness import CANVAS_ROSTER, Course, judge_without_kernel, make_notebook, solve
+from tests.course.grading.test_judge import read_cells, read_solutions
+
+SAME = "{}.{}.1".format(*sys.version_info)
+NEWER = f"3.{sys.version_info.minor + 1}.0rc1"
+TIMEOUT = "the code ran for more than 120 seconds"
+NO_PANDAS = "ModuleNotFoundError: No module named 'pandas'"
+SYNTAX = "SyntaxError: f-string: unmatched '[' (1.py, line 2)"
+PASSED = Verdict(True, "right", "right")
+WRONG = Verdict(False, "right", "wrong")
+
+
+def grade_one(course, monkeypatch, notes=(), verdict=WRONG, version=SAME, outputs=()):
+    """Grade a notebook that passes 04.1 and has this verdict on 04.2. Return the reasons why its grade is open."""
+    judgment = Judgment({"04.1": PASSED, "04.2": verdict}, list(notes), [] if verdict.passed else ["04.2"])
+    monkeypatch.setattr(runner, "judge", lambda *arguments, **options: judgment)
+    cell = {"cell_type": "code", "source": "answer_04_2 = 1", "outputs": outputs}
+    document = {"cells": [cell], "metadata": {"language_info": {"version": version}}}
+    course.put("in/berganna_101_9001_a.ipynb", json.dumps(document))
+
+    result = course.run("grade", course.folder / "in", "--out", course.out, exit_code=None)
+    reasons = " ".join(line for line in result.output.splitlines() if "stays open" in line)
+    assert result.exit_code == bool(reasons)
+    assert [row["ID"] for row in course.read("canvas/04.csv")] == ([] if reasons else ["", "101"])
+    return reasons
+
+
+@pytest.mark.parametrize("place", ["cell", "answer"])
+@pytest.mark.parametrize(
+    ("error", "version", "cause"),
+    [
+        (TIMEOUT, SAME, "120 seconds. Raise --seconds"),
+        ("the code did not stop at its time limit", SAME, "--seconds"),
+        ("the code exceeded the grader's memory limit of 4 GB", SAME, "4 GB. Raise --memory"),
+        ("the code terminated the kernel", SAME, "out of memory"),
+        (NO_PANDAS, SAME, "'pandas'. If you know"),
+        ("ImportError: cannot import name 'batched' from 'itertools'", SAME, "'batched'"),
+        ("AttributeError: module 'numpy' has no attribute 'trapezoid'", SAME, "upgrade it"),
+        ("URLError: <urlopen error [Errno -3] Temporary failure in name resolution>", SAME, "no network"),
+        ("OSError: [Errno 28] No space left on device", SAME, "No space"),
+        ("AssertionError: Torch not compiled with CUDA enabled", SAME, "no GPU"),
+        (SYNTAX, None, "newer Python"),
+        ("AttributeError: 'int' object has no attribute 'is_integer'", None, "newer Python"),
+        ("TypeError: map() takes no keyword arguments", None, "newer Python"),
+        ("ValueError: anything", NEWER, "newer Python"),
+        (SYNTAX, SAME, None),
+        (SYNTAX, "3.9.1", None),
+        ("ZeroDivisionError: division by zero", None, None),
+        ("TypeError: unsupported operand type(s) for -: 'str' and 'int'", None, None),
+        ("NameError: name 'typo' is not defined", None, None),
+    ],
+)
+def test_only_an_error_that_the_graders_conditions_can_cause_leaves_the_grade_open(
+    course, monkeypatch, place, error, version, cause
+):
+    notes, verdict = ([f"a cell failed: {error}"], WRONG) if place == "cell" else ([], replace(WRONG, yours=error))
+    reasons = grade_one(course, monkeypatch, notes, verdict, version)
+    assert cause in reasons if cause else not reasons
+
+
+@pytest.mark.parametrize("hint", [f"Check that every loop ends. {TIMEOUT_HINT}", CHECK_FAILED_HINT])
+def test_check_that_the_machine_kept_from_finishing_leaves_the_grade_open(course, monkeypatch, hint):
+    verdict = Verdict(False, EXPECTED_NO_ERROR, "it did not start", hint)
+    assert "it did not start. Use an idle machine" in grade_one(course, monkeypatch, verdict=verdict)
+
+
+def test_error_that_cost_no_point_and_wrong_answer_of_a_newer_python_are_final(course, monkeypatch):
+    assert not grade_one(course, monkeypatch, [TIMEOUT, NO_PANDAS], PASSED)
+    assert not grade_one(course, monkeypatch, version=NEWER)
+
+
+SAW_ERROR = {"output_type": "error", "ename": "ModuleNotFoundError", "evalue": "No module named 'pandas'"}
+SAW_PASSED = {"output_type": "stream", "text": ["04.2 ✔ Passed.\n", "  expected: right\n"]}
+
+
+@pytest.mark.parametrize(
+    ("outputs", "notes", "cause"),
+    [
+        ([SAW_ERROR], [NO_PANDAS], None),
+        ([SAW_ERROR], [NO_PANDAS.replace("pandas", "seaborn")], "seaborn"),
+        ([SAW_ERROR, SAW_PASSED], [NO_PANDAS], "pandas"),  # The student went on to install it.
+        ([SAW_PASSED], [], "04.2 passed in the saved notebook"),
+        ([SAW_PASSED], [MISMATCH_NOTE.format(lesson="04")], None),
+        ("malformed", [], None),
+    ],
+)
+def test_saved_outputs_show_what_the_student_could_foresee(course, monkeypatch, outputs, notes, cause):
+    reasons = grade_one(course, monkeypatch, notes, outputs=outputs)
+    assert cause in reasons if cause else not reasons
+
+
+@pytest.fixture
+def attempts(course, monkeypatch):
+    """Make a notebook with the comment "slow" time out unless it has 600 seconds. Return the list of all runs."""
+    attempts = []
+
+    def judge(lesson, cells, limits, **options):
+        attempts.append(cells)
+        judgment = judge_without_kernel(lesson, cells)
+        if "slow" not in cells[-1] or limits.seconds >= 600:
+            return judgment
+        return Judgment(judgment.verdicts | {f"{lesson}.2": WRONG}, [TIMEOUT], [f"{lesson}.2"])
+
+    monkeypatch.setattr(runner, "judge", judge)
+    course.put("in/berganna_101_9001_a.ipynb", solve(2, comment="slow"))
+    course.put("in/smithjohn_102_9002_a.ipynb", solve(2, comment="slow"))
+    assert "(2): berganna_101; smithjohn_102" in course.grade("in", roster=CANVAS_ROSTER, exit_code=1)
+    return attempts
+
+
+def test_open_grade_shows_its_earned_point_but_no_total(course, attempts):
+    assert course.points() == [("Berg, Anna", ""), ("Smith, John", "")]
+    assert [row["passed"] for row in course.read("grades.csv")] == ["1", "", "1", ""]
+    assert {row["outcome"] for row in course.read("files.csv")} == {"open for lesson 04"}
+    feedback = (course.out / "feedback-04/berganna_101/feedback.txt").read_text("utf-8")
+    assert all(text in feedback for text in ("Anna: not graded yet", "1 pt so far", TIMEOUT))
+
+
+def test_raised_limit_settles_an_open_grade(course, attempts):
+    assert "stays open" not in course.grade("in", "--seconds", 600)
+    assert course.canvas() == {"101": "2", "102": "2"}
+
+
+@pytest.mark.parametrize("student", ["Anna Berg", "101", "berganna_101", "aberg"])
+def test_confirmed_grade_is_final_and_does_not_run_again(course, attempts, student):
+    assert "Confirmed: berganna_101, lesson 04" in course.grade("in", "--confirm", student, exit_code=1)
+    assert (course.canvas(), len(attempts)) == ({"101": "1", "102": ""}, 3)
+    course.grade("in", "--confirm", "all")
+    assert "0 graded" in course.grade("in")
+    assert (course.canvas(), len(attempts)) == ({"101": "1", "102": "1"}, 3)
+    assert [row["remarks"] for row in course.read("points.csv")] == [TIMEOUT] * 2
+
+
+@pytest.mark.parametrize("options", [("--confirm", "Nobody"), ("--again",)])
+def test_invalid_confirmation_changes_nothing(course, attempts, options):
+    before = (course.out / "book.jsonl").read_bytes()
+    assert "--confirm" in course.grade("in", "--confirm", "Anna Berg", *options, exit_code=2)
+    assert (course.out / "book.jsonl").read_bytes() == before
+
+
+def test_confirmation_does_not_cover_a_grade_that_the_instructor_has_not_seen(course, attempts):
+    course.put("late/Eva Novak/a.ipynb", solve(2, "07", comment="slow"))
+    course.write_matches([{"submission": "Eva Novak", "student": "new"}])
+    assert "(1): Eva Novak" in course.grade("late", "--confirm", "all", exit_code=1)
+    assert course.canvas() == {"101": "1", "102": "1"}
+
+
+def test_resubmission_settles_an_open_grade_without_lowering_it_but_a_missing_file_does_not(course, attempts):
+    for file in course.folder.glob("in/*"):
+        file.unlink()
+    course.put("in/berganna_101_9003_a.ipynb", 0)
+    assert "cost a point (1): smithjohn_102" in course.grade("in", exit_code=None)
+    assert course.canvas() == {"101": "1", "102": ""}
+
+
+def test_weekly_files_hold_back_an_earlier_or_partial_grade_while_one_is_open(course, attempts):
+    course.put("mail/Anna Berg/a.ipynb", 0)
+    course.grade("mail", exit_code=None)
+    assert course.read("canvas/04.csv") == []
+
+    course.put("moodle/Anna Berg_71_assignsubmission_file/a.ipynb", solve(2, "05"))
+    course.put("moodle/Anna Berg_71_assignsubmission_file/b.ipynb", solve(2, "07", comment="slow"))
+    course.grade("moodle", "--lesson", "05", "--lesson", "07", exit_code=1)
+    assert course.moodle() == {"71": ""}
+    course.grade("moodle", "--lesson", "05", "--lesson", "07", "--confirm", "Anna Berg")
+    assert course.moodle() == {"71": "3"}
+
+
+@pytest.mark.grading
+@pytest.mark.usefixtures("forked_kernels")
+class TestInKernel:
+    RIGHT = 'answer_11_1 = {"sync": 6944, "local": 139, "layup": 3968}'
+
+    def test_missing_package_leaves_the_grade_open_until_it_is_installed(self, tmp_path):
+        course = Course(tmp_path)
+        cells = [
+            f"{read_solutions('11')}\nimport sys\nsys.path.append({str(tmp_path / 'packages')!r})",
+            "first, second = answer_11_1, answer_11_2\nanswer_11_1 = 0",
+            "import in_cell\nanswer_11_1 = first",
+            "def answer_11_2(*arguments):\n    import in_answer\n    return second(*arguments)",
+        ]
+        course.put("in/Anna Berg/a.ipynb", make_notebook(*cells))
+        output = course.grade("in", exit_code=1)
+        assert all(f"open: ModuleNotFoundError: No module named 'in_{name}'" in output for name in ("cell", "answer"))
+
+        for module in ("in_cell", "in_answer"):
+            course.put(f"packages/{module}.py", "")
+        course.grade("in")
+        assert course.points() == [("Anna Berg", "2")]
+
+    def test_error_cannot_have_cost_the_point_of_an_untouched_exercise(self, tmp_path):
+        course = Course(tmp_path)
+        cells = read_cells("11")
+        course.put("in/Anna Berg/a.ipynb", make_notebook("import colab", self.RIGHT, cells["stub-11-2"]))
+        course.grade("in")
+        assert course.points() == [("Anna Berg", "1")]
