@@ -119,7 +119,7 @@ def curves(comparison: Comparison, panels: Sequence[str] = ("seconds", "samples"
 
     spec = ".1%" if metric == "accuracy" else ".4g"
     scores = [f"{name} {fmean(run.score for run in runs):{spec}}" for name, runs in comparison.completed.items()]
-    description = f"{comparison.title}. Test {metric} against {' and '.join(panels)}."
+    description = f"{comparison.title}. Test {metric} against {' and '.join(panels).replace('seconds', 'time')}."
     return plotting.render(figure, f"{description} Final {metric}: {', '.join(scores)}")
 
 
