@@ -15,9 +15,15 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(
-    "ending, error", [("raise", ProcessRaisedException), ("crash", WorkerLost), ("interrupt", KeyboardInterrupt)]
+    "ending, error",
+    [
+        ("raise", ProcessRaisedException),
+        ("crash", (WorkerLost, ProcessRaisedException)),
+        ("interrupt", KeyboardInterrupt),
+    ],
 )
 def test_output_survives_a_failure_while_the_other_rank_hangs(ending, error, capsys):
+    """After a crash, the other rank's connection error may be noticed first."""
     parent = os.getpid()
 
     def main():

@@ -2,7 +2,7 @@
 
 import { BLUE, GREY, ORANGE, escape, line, openingOf, read, titled, worded } from "./living.js";
 import { openMeaning } from "./meaning.js";
-import { watchGestures } from "./pointer.js";
+import { holdSliders, watchGestures } from "./pointer.js";
 import { isShortcut, shareKeys } from "./shortcuts.js";
 
 const NARROW = 640; // Below this width in pixels, the wide layout's text would be too small to read.
@@ -69,6 +69,7 @@ export function show(figure, root, { state = "", data = null } = {}) {
   // After Back or a reload, the browser would fill in the earlier values, without telling the figure.
   for (const form of root.querySelectorAll("form")) form.autocomplete = "off";
   shareKeys();
+  holdSliders(root);
   const find = (what) => root.querySelector(what);
   const [asked, controls, svg, words, stated, play] = [".bet", ".controls", "svg", ".words", ".state input", ".play"].map(find);
   if (figure.bet) find(".question").textContent = figure.bet.question;

@@ -1,6 +1,9 @@
-// Taps and drags on a plot, told apart from a finger that scrolls the page.
+// Taps and drags on plots and sliders, told apart from a finger that scrolls the page.
 
 const SLOP = 16; // Pixels that a pointer may move during a tap.
+
+const getOffset = (from, to) => [to.clientX - from.clientX, to.clientY - from.clientY];
+const isSideways = ([dx, dy]) => Math.abs(dx) > Math.max(SLOP, Math.abs(dy));
 
 /**
  * Report the gestures that start on an element with a data-on attribute, as `onGesture(event, on, phase)`.
@@ -10,7 +13,6 @@ const SLOP = 16; // Pixels that a pointer may move during a tap.
  */
 export function watchGestures(svg, onGesture) {
   let press = null;
-  const getOffset = ({ clientX, clientY }) => [clientX - press.event.clientX, clientY - press.event.clientY];
   const listen = (type, listener) =>
     svg.addEventListener(type, (event) => event.pointerId === press?.event.pointerId && listener(event));
 
@@ -22,9 +24,9 @@ export function watchGestures(svg, onGesture) {
     press = { event, on, isDragging: false, hasLeft: false };
   });
   listen("pointermove", (event) => {
-    const [dx, dy] = getOffset(event);
-    press.hasLeft ||= Math.hypot(dx, dy) > SLOP;
-    press.isDragging ||= event.pointerType === "mouse" || Math.abs(dx) > Math.max(SLOP, Math.abs(dy));
+    const offset = getOffset(press.event, event);
+    press.hasLeft ||= Math.hypot(...offset) > SLOP;
+    press.isDragging ||= event.pointerType === "mouse" || isSideways(offset);
     if (press.isDragging) onGesture(event, press.on, "move");
   });
   listen("pointerup", (event) => {
@@ -36,4 +38,28 @@ export function watchGestures(svg, onGesture) {
     if (press.isDragging) onGesture(press.event, press.on, "drop");
     press = null;
   });
+}
+
+/** Hold a touched slider in place until the finger lifts or moves sideways. Chromium would move it on the first contact. */
+export function holdSliders(root) {
+  let held = null;
+  const release = () => {
+    const { slider, wanted } = held;
+    held = null;
+    slider.value = wanted;
+    slider.dispatchEvent(new Event("input", { bubbles: true }));
+  };
+  root.addEventListener("pointerdown", (event) => {
+    const slider = event.target, { value } = slider;
+    held = event.pointerType !== "mouse" && slider.type === "range" ? { event, slider, value, wanted: value } : null;
+  });
+  root.addEventListener("input", (event) => {
+    if (event.target !== held?.slider) return;
+    event.stopPropagation();
+    held.wanted = held.slider.value;
+    held.slider.value = held.value;
+  }, { capture: true });
+  root.addEventListener("pointermove", (event) => held && isSideways(getOffset(held.event, event)) && release());
+  root.addEventListener("pointerup", () => held && release());
+  root.addEventListener("pointercancel", () => (held = null));
 }

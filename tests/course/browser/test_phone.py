@@ -105,7 +105,8 @@ def test_scrolling_across_a_figure_changes_nothing(phone: Phone, name: str) -> N
         if is_submitted:
             phone.submit()
         before = phone.page.evaluate(VALUES), phone.page.locator("svg[role=img]").inner_html()
-        for target in phone.page.locator("[data-on]").all()[:2]:
+        sliders = phone.page.locator("input[type=range] >> visible=true").all()
+        for target in [*phone.page.locator("[data-on]").all()[:2], *sliders[:1]]:
             assert phone.swipe(target, 12, -90)
             assert (phone.page.evaluate(VALUES), phone.page.locator("svg[role=img]").inner_html()) == before
             swipes += 1
@@ -132,6 +133,15 @@ def test_finger_drags_the_prediction_sideways(phone: Phone) -> None:
     phone.open("Race")
     assert not phone.swipe(phone.page.locator("[data-on=flag]"), 72, 0)
     assert phone.page.locator("[name=bet]").input_value() == "80"
+
+
+def test_finger_taps_and_drags_a_slider(phone: Phone) -> None:
+    phone.open("Stationary")
+    phone.submit()
+    phone.tap("[name=tau]")
+    assert "tau=10 " in phone.line
+    assert not phone.swipe(phone.page.locator("[name=tau]"), 90, 0)
+    assert "tau=20 " in phone.line
 
 
 def test_state_line_moves_the_marker_and_stalls_only_a_worker_that_exists(phone: Phone) -> None:

@@ -9,7 +9,7 @@ import pytest
 from colors import contrast
 
 from tests.course.browser.lab import Lab
-from tests.course.browser.page import Notebook
+from tests.course.browser.page import POLL_MS, Notebook
 
 pytestmark = [pytest.mark.browser, pytest.mark.timeout(900), pytest.mark.xdist_group("training_lab")]
 
@@ -73,9 +73,12 @@ def test_double_click_trains_once_and_shortcuts_still_work(notebook: Notebook) -
 
 def check_image_replaces_controls(notebook: Notebook, ending: str) -> None:
     assert notebook.page.get_by_role("button", name="Train").is_visible()
-    notebook.page.evaluate(f"() => {{ minilayupTest.panel.sessionContext.{ending}; }}")
+    notebook.page.evaluate(f"async () => {{ await minilayupTest.panel.sessionContext.{ending}; }}")
     notebook.page.get_by_text("Run the cell to use its controls").wait_for(timeout=60_000)
     assert not notebook.page.get_by_role("button", name="Train").is_visible()
+    # The server cannot shut a kernel down while it restarts.
+    is_ready = "() => (minilayupTest.panel.sessionContext.session?.kernel?.status ?? 'idle') === 'idle'"
+    notebook.page.wait_for_function(is_ready, polling=POLL_MS)
 
 
 def test_image_replaces_the_controls_after_a_kernel_restart(notebook: Notebook) -> None:
