@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -26,6 +27,10 @@ def confine(folder: Path, temporary: Path) -> list[str]:
     """
     command: list[str | Path] = [shutil.which("bwrap") or "bwrap", *OPTIONS.split(), "--proc", "/proc", "--dev", "/dev"]
     command += ["--bind", temporary, "/tmp", "--bind", temporary, "/dev/shm"]
+    link = Path(sys.executable)
+    while link.is_symlink():  # The chain can lead through a private folder, such as ~/bin.
+        command += ["--symlink", link.resolve(), os.path.normpath(link)]
+        link = link.parent / link.readlink()
     for path in _list_visible_paths():
         command += ["--ro-bind-try", path, path]
     for script in Path(sys.prefix).glob("bin/*[Aa]ctivate*"):  # A common place to set MINILAYUP_KEY.
@@ -35,11 +40,7 @@ def confine(folder: Path, temporary: Path) -> list[str]:
 
 
 def _list_visible_paths() -> list[str | Path]:
-    links = [Path(sys.executable)]
-    while links[-1].is_symlink():
-        links.append(links[-1].parent / links[-1].readlink())
-    prefixes = {"/", "/usr", sys.base_prefix, *(str(link.parent.parent) for link in links)}
-
+    prefixes = {"/", "/usr", "/usr/local", sys.prefix, sys.base_prefix, os.path.realpath(sys.base_prefix)}
     package = Path(__file__).parents[2]
     data = package.with_name("data")  # In a checkout. An installed package contains its data.
     return [
@@ -53,12 +54,18 @@ def _list_visible_paths() -> list[str | Path]:
 
 
 def check_confinement(prefix: list[str], environment: dict[str, str]) -> None:
-    """Raise an `ArgumentError` unless Python starts behind the result of `confine`."""
+    """Raise an `ArgumentError` unless a kernel can start behind the result of `confine`."""
     try:
-        subprocess.run([*prefix, sys.executable, "-c", ""], env=environment, capture_output=True, text=True, check=True)
+        subprocess.run(
+            [*prefix, sys.executable, "-c", "import ctypes, ipykernel"],
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=True,
+        )
     except (OSError, subprocess.CalledProcessError) as error:
         raise ArgumentError(
             f"Submissions cannot be confined here, so none was run ({str(getattr(error, 'stderr', error)).strip()}). "
-            "The grader needs Linux with user namespaces and the package bubblewrap: sudo apt install bubblewrap. "
+            "The grader needs Linux with user namespaces (see docs/grading.md) and: sudo apt install bubblewrap. "
             "To grade without it, pass --unconfined. Student code can then use your files, your key and your network."
         ) from None

@@ -88,7 +88,9 @@ def get_tag_prefix() -> str:
 @contextmanager
 def create_sandbox(is_confined: bool) -> Iterator[Sandbox]:
     """Create a `Sandbox`. On exit, kill its processes and delete its files."""
-    parent = None if len(os.fsencode(tempfile.gettempdir())) <= MAX_TMPDIR_BYTES else "/tmp"
+    parent = os.path.realpath(tempfile.gettempdir())  # Jupyter passes the kernel a path without links.
+    if len(os.fsencode(parent)) > MAX_TMPDIR_BYTES:
+        parent = os.path.realpath("/tmp")
     with tempfile.TemporaryDirectory(prefix="graded-", dir=parent, ignore_cleanup_errors=True) as name:
         folder = Path(name)
         home = folder / "home"
@@ -100,6 +102,7 @@ def create_sandbox(is_confined: bool) -> Iterator[Sandbox]:
         shutil.copytree(matplotlib.get_cachedir(), home / "matplotlib")  # Rebuilding the font cache takes seconds.
         work.mkdir()
 
+        python_path = [str(_create_venv(venv)), *filter(os.path.isabs, sys.path), str(Path(__file__).parents[3])]
         # Some builds of Python need LD_LIBRARY_PATH to start.
         inherited = os.environ.keys() & {"LD_LIBRARY_PATH"} if is_confined else os.environ.keys() - {"MINILAYUP_KEY"}
         environment = {
@@ -111,7 +114,7 @@ def create_sandbox(is_confined: bool) -> Iterator[Sandbox]:
             "TMPDIR": str(temporary),
             "MPLCONFIGDIR": str(home / "matplotlib"),
             "PIP_PYTHON": str(venv / "bin" / "python"),  # pip installs into the venv, however it is invoked.
-            "PYTHONPATH": os.pathsep.join([str(_create_venv(venv)), *filter(os.path.isabs, sys.path)]),
+            "PYTHONPATH": os.pathsep.join(python_path),
             "MINILAYUP_FAST": "1",
             "OMP_NUM_THREADS": "1",  # Several notebooks run in parallel.
         }

@@ -83,14 +83,18 @@ def test_submission_keeps_its_packages_files_processes_and_output_to_itself(tmp_
 
 
 @pytest.mark.grading
-def test_course_next_to_its_environment_and_a_key_in_the_activation_script_are_hidden(tmp_path, monkeypatch):
+def test_private_files_next_to_the_interpreter_are_hidden(tmp_path, monkeypatch):
     venv.create(tmp_path, symlinks=True)
+    (tmp_path / "home/bin").mkdir(parents=True)
+    (tmp_path / "home/bin/python").symlink_to(os.path.realpath(sys.executable))
+    (tmp_path / "bin/python").unlink()
+    (tmp_path / "bin/python").symlink_to("../home/bin/python")
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
     monkeypatch.setattr(sys, "executable", str(tmp_path / "bin/python"))
-    for name in ("class.csv", "bin/activate", "lib/visible"):
+    for name in ("class.csv", "home/bin/grade.sh", "bin/activate", "lib/visible"):
         (tmp_path / name).write_text(f"content of {name}\n")
     with create_sandbox(is_confined=True) as sandbox:
-        confinement.check_confinement(sandbox.prefix, sandbox.environment)
+        subprocess.run([*sandbox.prefix, sys.executable, "-c", "import ctypes"], check=True)
         command = [*sandbox.prefix, "grep", "--recursive", "--no-filename", "content of", tmp_path]
         lines = subprocess.run(command, capture_output=True, text=True).stdout.splitlines()
     assert set(lines) == {"content of lib/visible"}

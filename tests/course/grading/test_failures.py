@@ -1,7 +1,9 @@
 """Tests that a slow or broken machine costs a correct answer no point."""
 
+import os
 import sys
 import tempfile
+from pathlib import Path
 
 import pytest
 
@@ -69,9 +71,11 @@ def test_check_that_cannot_start_its_ranks_leaves_the_grade_open(tmp_path):
 
 
 @pytest.mark.grading
-def test_long_temporary_folder_costs_no_point(tmp_path, monkeypatch):
-    folder = tmp_path / ("x" * 60)
-    folder.mkdir()
+def test_long_or_linked_temporary_folder_costs_no_point(tmp_path, monkeypatch, request):
+    (tmp_path / ("x" * 60)).mkdir()
+    folder = Path(f"/tmp/link-{os.getpid()}")
+    folder.symlink_to(tmp_path / ("x" * 60))
+    request.addfinalizer(folder.unlink)
     monkeypatch.setenv("TMPDIR", str(folder))
     monkeypatch.setattr(tempfile, "tempdir", str(folder))
     assert "02.4" in list_passed(judge("02", [read_solutions("02")]))
