@@ -220,12 +220,13 @@ def grade(
 
     The exit code is 1 if a submission has no final grade: its author is in doubt, its grade is open or grading failed.
     """
+    from ..course.grading.confirmation import close_surpassed, confirm_grades
     from ..course.grading.download import match_download
     from ..course.grading.gradebook import Gradebook, lock_folder
     from ..course.grading.parameters import read_parameters, select_parameters
     from ..course.grading.records import StudentRecord
     from ..course.grading.report import write_results, write_tables
-    from ..course.grading.results import confirm_grades, finalize_results
+    from ..course.grading.results import finalize_results
     from ..course.grading.roster import load_roster
     from ..course.grading.runner import Settings, grade_download
     from ..course.grading.sandbox import Limits
@@ -263,7 +264,7 @@ def grade(
             match_download(folder, book, class_list, lessons, settings.key, again, excluded, numbers is not None)
         )
         _echo_lines(describe_matches(download, book, class_list))
-        _echo_lines(confirm_grades(book, download.resolutions, confirm or []))
+        _echo_lines(confirm_grades(book, download.resolutions, confirm or [], lessons or LESSONS))
 
         typer.echo("\nGrading takes 10 to 30 seconds per notebook. Press Ctrl-C to stop; rerun the command to resume.")
         try:
@@ -273,6 +274,7 @@ def grade(
             typer.echo(f"\nInterrupted. Completed grades are saved in {out}. Rerun the command to resume.")
             raise
 
+        _echo_lines(close_surpassed(book, download.resolutions))
         regraded = {number for record in records for number in record.best} if again else set()
         results = finalize_results(book, download.resolutions.enrollment, regraded)
         # Importing canvas.csv could clear the grades of other weeks, so the summary names only the weekly files.
@@ -290,7 +292,8 @@ def grade(
         _echo_lines(describe_weekly_files(download, book))
         _echo_lines(describe_open_items(download, book, results))
         _echo_lines(describe_wrong_maximum(download, results, class_list, lessons))
-        if any(record.is_pending for record in records) or any(match.reason for _, match in download.matches):
+        pending = {record.key for record in book if record.is_pending}
+        if any(match.reason or match.record.key in pending for _, match in download.matches):
             raise typer.Exit(1)
 
 

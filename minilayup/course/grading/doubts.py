@@ -51,8 +51,9 @@ def _iter_doubts(notebook: Notebook, judgment: Judgment) -> Iterator[str]:
 
     verdicts = [judgment.verdicts[id] for id in judgment.missing]
     for text in judgment.notes + [f"{verdict.yours}\n{verdict.hint}" for verdict in verdicts]:
-        if not passed and (error := re.search(ERROR, text)) and notebook.shows(error[1]):
-            continue  # The student has seen the same error.
+        message = re.search(ERROR, text) or re.search("(.{1,200})", text)
+        if message and notebook.shows(message[1]) and not passed:
+            continue  # The student has seen the same failure.
         for pattern, advice in conditions.items():
             if match := re.search(pattern, text):
                 yield f"{match[0].rstrip('.')}. {advice}"

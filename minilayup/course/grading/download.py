@@ -10,7 +10,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ...errors import ArgumentError
-from ..lesson import Numbers
 from .contents import open_submission
 from .enrollment import Enrollment
 from .files import MAX_FILES, check_size, hash_files
@@ -108,7 +107,7 @@ def match_download(
             _check_handouts(matches, selected, key, resolutions)
         else:
             notebooks = [notebook for match, own in zip(matches, selected) if match.student for notebook in own]
-            _check_without_key(notebooks, has_numbers, enrollment.parameter_options)
+            _check_without_key(notebooks, has_numbers, enrollment)
         for match in matches:
             _question_unlisted(match, resolutions)
             if not match.record.assignment and not is_other_lesson:  # It has no readable notebook.
@@ -227,25 +226,28 @@ def _check_handouts(
         )
 
 
-def _check_without_key(notebooks: Sequence[Notebook], has_numbers: bool, earlier_options: Sequence[str]) -> None:
+def _check_without_key(notebooks: Sequence[Notebook], has_numbers: bool, enrollment: Enrollment) -> None:
     """Raise an `ArgumentError` if the notebooks need a key or parameters that the instructor has not passed."""
-    shared: dict[str, Numbers] = {}
-    for notebook in notebooks:
-        if notebook.seed_version == SEED_VERSION:
-            raise ArgumentError(
-                f"{notebook.origin!r} is an individual handout, so nothing was graded. Pass the key of its export with "
-                "--key or MINILAYUP_KEY, and no --numbers."
-            )
-        parameters = notebook.parameters
-        if has_numbers or parameters is None:
+    if individual := [notebook.origin for notebook in notebooks if notebook.seed_version == SEED_VERSION]:
+        raise ArgumentError(
+            f"{individual[0]!r} is an individual handout, so nothing was graded. Pass the key of its export with --key "
+            "or MINILAYUP_KEY, and no --numbers. If it is from another course, remove it from the download."
+        )
+
+    stated: dict[str, Notebook] = {}  # The first notebook of each lesson that has a setup cell.
+    for notebook in [] if has_numbers else notebooks:
+        first = notebook if notebook.parameters is None else stated.setdefault(notebook.lesson, notebook)
+        if notebook.lesson in enrollment.enforced_lessons or (notebook.parameters and enrollment.parameter_options):
+            reason = "an earlier run enforced them"
+        elif first.parameters != notebook.parameters:
+            reason = f"they differ between {first.origin!r} and {notebook.origin!r}"
+        else:
             continue
-        if shared.setdefault(notebook.lesson, parameters) != parameters or (parameters and earlier_options):
-            reason = "an earlier run enforced them" if earlier_options else "they differ between the notebooks"
-            raise ArgumentError(
-                f"Nothing was graded, because the exercise parameters of lesson {notebook.lesson} are unknown, and "
-                f"{reason}. Pass the --key or --numbers of the export. If it had neither, write the defaults with "
-                "'minilayup course numbers --write numbers.json', and pass that file."
-            )
+        raise ArgumentError(
+            f"Nothing was graded, because the exercise parameters of lesson {notebook.lesson} are unknown, and "
+            f"{reason}. Pass the --key or --numbers of the export. If it had neither, write the defaults with "
+            "'minilayup course numbers --write numbers.json', and pass that file."
+        )
 
 
 def _question_unlisted(match: Match, resolutions: Resolutions) -> None:
@@ -267,10 +269,9 @@ def _withdraw_replaced(book: Gradebook, records: Sequence[StudentRecord]) -> lis
     lessons = {lesson for record in records for lesson in split_assignment(record.assignment)}
 
     files = {(record.student, *record.files) for record in records}
-    present = {record.student for record in records}
 
     def is_replaced(record: StudentRecord) -> bool:
-        if record.open_lessons and record.student not in present:  # Only the instructor may confirm it.
+        if record.open_lessons:  # It may be worth more than the later submission.
             return False
         if record.status == "failed" and not record.assignment:  # It may be from any week.
             return record.source in sources and (record.student, *record.files) in files
@@ -279,7 +280,8 @@ def _withdraw_replaced(book: Gradebook, records: Sequence[StudentRecord]) -> lis
 
     replaced = [record for record in book if record.is_pending and record.key not in keys and is_replaced(record)]
     book.remove(record for record in replaced if not record.books)
-    book.write(replace(record.confirm(), status="graded", notes=[]) for record in replaced if record.books)
+    book.write(replace(record, status="graded", notes=[]) for record in replaced if record.books)
+    present = {record.student for record in records}
     return [record for record in replaced if record.student not in present]
 
 

@@ -85,6 +85,7 @@ class Enrollment:
         assignment: The Moodle assignment that was graded last, or None.
         editions: The edition that each lesson's points were last reported for.
         parameter_options: Those of "--key" and "--numbers" that a run has used. Their values are not stored.
+        enforced_lessons: The lessons that have been graded with one of these options.
         names: An index of the students' names.
         has_roster: Whether a roster has been passed.
         has_canvas_ids: Whether every student on the roster has a Canvas ID.
@@ -96,6 +97,7 @@ class Enrollment:
         self.assignment: str | None = None
         self.editions: dict[str, int] = {}
         self.parameter_options: list[str] = []
+        self.enforced_lessons: list[str] = []
         for entry in entries:
             student = Student(make_id(), entry.name, is_enrolled=True)
             student.update(entry)
@@ -206,6 +208,7 @@ class Enrollment:
             "assignment": self.assignment,
             "editions": self.editions,
             "parameter_options": self.parameter_options,
+            "enforced_lessons": self.enforced_lessons,
         }
         with replace_atomically(folder / FILE) as temporary:
             temporary.write_text(json.dumps(state, ensure_ascii=False), encoding="utf-8")
@@ -227,6 +230,7 @@ class Enrollment:
             enrollment.assignment = state["assignment"]
             enrollment.editions = state["editions"]
             enrollment.parameter_options = state.get("parameter_options", [])
+            enrollment.enforced_lessons = state.get("enforced_lessons", [])
         except ArgumentError:
             raise
         except (ValueError, TypeError, KeyError) as error:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from functools import cache
 from typing import Any, Literal
 
 from ..exercise import Exercise, Verdict
-from ..lesson import Lesson
+from ..lesson import LESSONS, Lesson
 
 Status = Literal["graded", "failed", "unmatched", "ignored"]
 
@@ -113,10 +113,11 @@ class StudentRecord:
         """The lessons whose grade is open."""
         return {notebook.lesson for notebook in self.books if notebook.is_open}
 
-    def confirm(self) -> StudentRecord:
-        """Return a copy in which the open grades are final as they stand. Unfinished grading remains to be done."""
-        books = [notebook.confirm() for notebook in self.books]
-        return replace(self, books=books, status="graded" if self.digest else self.status)
+    def confirm(self, lessons: Collection[str] = LESSONS) -> StudentRecord:
+        """Return a copy in which the open grades of these lessons are final as they stand."""
+        record = replace(self, books=[book.confirm() if book.lesson in lessons else book for book in self.books])
+        # Without a digest, grading has failed for another reason too.
+        return replace(record, status="graded") if self.digest and not record.open_lessons else record
 
     def has_digest(self, digest: str) -> bool:
         """Return whether the files and settings with this hash have been graded."""
@@ -131,18 +132,19 @@ class StudentRecord:
         )
 
     def carry_over(self, previous: StudentRecord, may_lower: bool = False) -> StudentRecord:
-        """Return a copy of this record that includes the previous results for lessons that it lacks.
+        """Return a copy of this record that includes the previous results for lessons that it lacks or leaves open.
 
         Unless ``may_lower`` is set, it also includes the previous results that have more points.
         """
-        best = self.best
-        retained = [
-            notebook
-            for notebook in previous.books
-            if not notebook.is_open
-            and (notebook.lesson not in best or (notebook.points > best[notebook.lesson].points and not may_lower))
-        ]
-        return replace(self, books=retained + self.books)
+        best = self.confirm().best
+        retained = []
+        for notebook in previous.books:
+            if notebook.lesson not in best or (notebook.lesson in self.open_lessons and not notebook.is_open):
+                retained.append(notebook)
+            elif notebook.points > best[notebook.lesson].points and not may_lower:
+                retained.append(notebook if notebook.lesson in self.open_lessons else notebook.confirm())
+        record = replace(self, books=retained + self.books)
+        return replace(record, status="failed") if record.open_lessons else record
 
     @property
     def best(self) -> dict[str, GradedNotebook]:

@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
-from ...errors import ArgumentError
 from .editions import apply_editions, choose_editions
 from .enrollment import Enrollment, Student
 from .file_names import make_unique, to_file_name
@@ -115,32 +114,6 @@ def finalize_results(book: Gradebook, enrollment: Enrollment, regraded: Iterable
     enrollment.editions |= results.editions
     enrollment.save(book.folder)
     return results
-
-
-def confirm_grades(book: Gradebook, resolutions: Resolutions, references: Iterable[str]) -> list[str]:
-    """Make the open grades of some students final as they stand, and return a line on each.
-
-    Args:
-        book: The grade book.
-        resolutions: The instructor's decisions, and through them the enrollment.
-        references: A name or ID for each student, or "all".
-
-    Raises:
-        ArgumentError: Before any change, if a name or ID does not fit exactly one student with an open grade.
-    """
-    authors = [(resolutions.find_author(record), record) for record in book if record.open_lessons]
-    chosen = []
-    for reference in references:
-        named = resolutions.enrollment.find_by_reference(reference)
-        found = [
-            (author, record) for author, record in authors if author in named or reference in (record.student, "all")
-        ]
-        count = len({author for author, _ in found})
-        if count != 1 and reference != "all":
-            raise ArgumentError(f"--confirm {reference!r} matches {count} students with an open grade. Pass one's ID.")
-        chosen += [record for _, record in found]
-    book.write(record.confirm() for record in chosen)
-    return [f"Confirmed: {record.student}, lesson {' and '.join(sorted(record.open_lessons))}" for record in chosen]
 
 
 def _combine(

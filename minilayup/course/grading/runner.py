@@ -24,7 +24,7 @@ from .judge import SetupFailed, judge
 from .migration import iter_legacy_digests
 from .notebook import SEED_VERSION, Notebook
 from .parameters import derive_parameters
-from .records import GradedNotebook, StudentRecord
+from .records import GradedNotebook, StudentRecord, split_assignment
 from .sandbox import DEFAULT_LIMITS, Limits, create_sandbox, get_tag_prefix, kill_processes
 from .submissions import Submission
 from .text import to_printable
@@ -93,8 +93,10 @@ def grade_download(download: Download, book: Gradebook, settings: Settings, on_g
         ArgumentError: If there is a submission to run, but it cannot be confined.
     """
     enrollment = download.resolutions.enrollment
-    if settings.parameter_option not in ("", *enrollment.parameter_options):
-        enrollment.parameter_options.append(settings.parameter_option)
+    if settings.parameter_option:
+        lessons = {lesson for _, match in download.matches for lesson in split_assignment(match.record.assignment)}
+        enrollment.enforced_lessons = sorted({*enrollment.enforced_lessons, *lessons})
+        enrollment.parameter_options = sorted({*enrollment.parameter_options, settings.parameter_option})
         enrollment.save(book.folder)
 
     history = _History(book)
@@ -160,7 +162,7 @@ def _plan_jobs(download: Download, history: _History, settings: Settings) -> lis
         record = replace(match.record, identity=match.student.id)
         seeds, legacy_seeds = download.resolutions.list_seeds(match.student)
         previous = history.book.find(*record.key)
-        graded_lessons = list(previous.best) if previous else []
+        graded_lessons = list(previous.confirm().best) if previous else []
         job = _Job(submission, record, seeds, legacy_seeds if seeds else [record.number or record.name], graded_lessons)
 
         if previous is None:

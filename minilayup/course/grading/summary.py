@@ -117,7 +117,8 @@ def describe_open_items(download: Download, book: Gradebook, results: ClassResul
         "The remarks above and in grades.xlsx name the causes. Remove them and rerun the command, "
         "or accept the points as they stand with --confirm STUDENT or --confirm all."
     )
-    open_grades = [record.student for record in results.submissions if record.open_lessons and record.identity]
+    owned = [record for record in results.submissions if record.identity]
+    open_grades = [f"{record.student} in lesson {lesson}" for record in owned for lesson in record.open_lessons]
     yield from _list("Open, because the grader's conditions may have cost a point", sorted(open_grades), fix)
     unmatched = [match.record.student for _, match in download.matches if match.reason]
     fix = (

@@ -76,6 +76,11 @@ def test_check_that_the_machine_kept_from_finishing_leaves_the_grade_open(course
     assert "it did not start. Use an idle machine" in grade_one(course, monkeypatch, verdict=verdict)
 
 
+def test_deadlock_that_the_student_has_seen_is_final(course, monkeypatch):
+    verdict = Verdict(False, "threads that finish", "thread 1 is blocked", TIMEOUT_HINT)
+    assert not grade_one(course, monkeypatch, verdict=verdict, outputs=[{"text": str(verdict)}])
+
+
 def test_error_that_cost_no_point_and_wrong_answer_of_a_newer_python_are_final(course, monkeypatch):
     assert not grade_one(course, monkeypatch, [TIMEOUT, NO_PANDAS], PASSED)
     assert not grade_one(course, monkeypatch, version=NEWER)
@@ -111,12 +116,14 @@ def attempts(course, monkeypatch):
         judgment = judge_without_kernel(lesson, cells)
         if "slow" not in cells[-1] or limits.seconds >= 600:
             return judgment
+        if limits.seconds < 120:
+            judgment.verdicts[f"{lesson}.1"] = WRONG
         return Judgment(judgment.verdicts | {f"{lesson}.2": WRONG}, [TIMEOUT], [f"{lesson}.2"])
 
     monkeypatch.setattr(runner, "judge", judge)
     course.put("in/berganna_101_9001_a.ipynb", solve(2, comment="slow"))
     course.put("in/smithjohn_102_9002_a.ipynb", solve(2, comment="slow"))
-    assert "(2): berganna_101; smithjohn_102" in course.grade("in", roster=CANVAS_ROSTER, exit_code=1)
+    assert "(2): berganna_101 in lesson 04; smithjohn_102" in course.grade("in", roster=CANVAS_ROSTER, exit_code=1)
     return attempts
 
 
@@ -137,7 +144,7 @@ def test_raised_limit_settles_an_open_grade(course, attempts):
 def test_confirmed_grade_is_final_and_does_not_run_again(course, attempts, student):
     assert "Confirmed: berganna_101, lesson 04" in course.grade("in", "--confirm", student, exit_code=1)
     assert (course.canvas(), len(attempts)) == ({"101": "1", "102": ""}, 3)
-    course.grade("in", "--confirm", "all")
+    course.grade("in", "--confirm", student, "--confirm", "all")
     assert "0 graded" in course.grade("in")
     assert (course.canvas(), len(attempts)) == ({"101": "1", "102": "1"}, 3)
     assert [row["remarks"] for row in course.read("points.csv")] == [TIMEOUT] * 2
@@ -157,12 +164,39 @@ def test_confirmation_does_not_cover_a_grade_that_the_instructor_has_not_seen(co
     assert course.canvas() == {"101": "1", "102": "1"}
 
 
-def test_resubmission_settles_an_open_grade_without_lowering_it_but_a_missing_file_does_not(course, attempts):
-    for file in course.folder.glob("in/*"):
-        file.unlink()
-    course.put("in/berganna_101_9003_a.ipynb", 0)
-    assert "cost a point (1): smithjohn_102" in course.grade("in", exit_code=None)
-    assert course.canvas() == {"101": "1", "102": ""}
+@pytest.mark.parametrize("points", [0, 2])
+@pytest.mark.parametrize("file", ["in/berganna_101_9003_a.ipynb", "mail/Anna Berg/a.ipynb"])
+def test_resubmission_settles_an_open_grade_only_with_all_points(course, attempts, file, points):
+    for earlier in course.folder.glob("in/*"):
+        earlier.unlink()
+    course.put(file, points)
+    output = course.grade(file.partition("/")[0])
+    assert ("berganna_101 in lesson 04" in output, "smithjohn_102 in lesson 04" in output) == (points == 0, True)
+    assert [row["ID"] for row in course.read("canvas/04.csv")] == (["", "101"] if points else [])
+    course.grade(file.partition("/")[0], "--confirm", "all")
+    assert course.canvas() == {"101": str(max(1, points)), "102": "1"}
+
+
+def test_failing_draft_next_to_a_perfect_notebook_is_final(course, attempts):
+    course.put("mail/Anna Berg/a.ipynb", solve(2, "05"))
+    course.put("mail/Anna Berg/b.ipynb", solve(2, "05", comment="slow"))
+    course.grade("mail")
+    assert course.canvas("05")["101"] == "2"
+
+
+@pytest.mark.parametrize("options", [("--lesson", "05"), ("--seconds", 5), ("--lesson", "05", "--confirm", "all")])
+def test_open_grade_keeps_its_points_through_a_run_for_another_lesson_or_a_worse_one(course, attempts, options):
+    assert "(2): berganna_101 in lesson 04" in course.grade("in", *options, exit_code=1)
+    course.grade("in", *options[:2], exit_code=1)
+    course.put("other/Anna Berg/a.ipynb", solve(1, "07"))
+    course.grade("other", "--confirm", "all")
+    assert course.canvas() == {"101": "1", "102": "1"}
+
+
+def test_confirmation_does_not_revive_an_ignored_submission(course, attempts):
+    course.write_matches([{"submission": "berganna_101", "student": "ignore"}])
+    course.grade("in", "--confirm", "all")
+    assert course.canvas() == {"102": "1"}
 
 
 def test_weekly_files_hold_back_an_earlier_or_partial_grade_while_one_is_open(course, attempts):

@@ -239,7 +239,7 @@ def test_grade_book_of_format_1_keeps_its_points_without_regrading(course):
 
     course.put("late/Anna Berg/a.ipynb", 0)
     course.put("late/liwei_104_9009_a.ipynb", 1)
-    course.grade("late")
+    course.grade("late", "--numbers", course.put("numbers.json", "{}"))
     assert [points for _, points in course.points()] == ["3", "1", "1", "1", "0"]
     assert course.read("points.csv")[3]["remarks"] == ""
 

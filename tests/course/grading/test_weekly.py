@@ -129,6 +129,8 @@ def test_option_that_enforced_the_parameters_is_missed(course, option):
     course.grade("week1", option, value, roster=CANVAS_ROSTER)
     course.grade("week2")  # This handout has the default parameters.
     assert "an earlier run enforced them" in course.grade("late", exit_code=2)
+    course.put("late/Anna Berg/a.ipynb", 2)  # The public notebook, with the default parameters.
+    assert "an earlier run enforced them" in course.grade("late", exit_code=2)
     course.grade("late", option, value)
     assert not any(KEY.encode() in file.read_bytes() for file in course.out.rglob("*.*") if file.is_file())
 
@@ -151,7 +153,7 @@ def test_individual_handouts_are_not_graded_without_their_key(course, option):
 def test_parameters_in_the_notebooks_count_only_if_the_class_agrees_on_them(course, rate):
     for name, lr in [("Anna Berg", 0.04), ("John Smith", rate)]:
         course.put(f"in/{name}/a.ipynb", solve(2, handout={"parameters": {"04.1": {"lr": lr}}, "metadata": {}}))
-    assert ("differ between the notebooks" in course.grade("in", exit_code=None)) == (rate != 0.04)
+    assert ("differ between 'Anna Berg/a.ipynb' and 'John" in course.grade("in", exit_code=None)) == (rate != 0.04)
     assert course.points() == [("Anna Berg", "2"), ("John Smith", "2")] * (rate == 0.04)
 
 

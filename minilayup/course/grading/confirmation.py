@@ -1,0 +1,58 @@
+"""The ways in which an open grade becomes final without running its notebook again."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
+
+from ...errors import ArgumentError
+from .enrollment import Student
+from .gradebook import Gradebook
+from .records import StudentRecord, count_max_points
+from .resolutions import Resolutions
+
+
+def confirm_grades(
+    book: Gradebook, resolutions: Resolutions, references: Iterable[str], lessons: Collection[str]
+) -> Iterator[str]:
+    """Make the open grades of some students final as they stand, and yield a line on each.
+
+    Args:
+        book: The grade book.
+        resolutions: The instructor's decisions, and through them the enrollment.
+        references: A name or ID for each student, or "all".
+        lessons: The lessons to confirm.
+
+    Raises:
+        ArgumentError: Before any change, if a name or ID does not fit exactly one student.
+    """
+    authors = [(author, record) for record in book if (author := resolutions.find_author(record))]
+    chosen: set[Student] = set()
+    for reference in references:
+        students = {author for author, record in authors if reference in (record.student, "all")}
+        students.update(map(resolutions.resolve, resolutions.enrollment.find_by_reference(reference)))
+        if len(students) != 1 and reference != "all":
+            raise ArgumentError(f"--confirm {reference!r} matches {len(students)} students. Pass one student's ID.")
+        chosen |= students
+    for author, record in authors:
+        if author in chosen:
+            yield from _confirm(book, record, record.open_lessons.intersection(lessons), "Confirmed")
+
+
+def close_surpassed(book: Gradebook, resolutions: Resolutions) -> Iterator[str]:
+    """Close the open grades whose authors already have all points from another notebook, and yield a line on each."""
+    final: Counter[tuple[Student | None, str]] = Counter()
+    authors = [(author, record) for record in book if (author := resolutions.find_author(record))]
+    for author, record in authors:
+        for lesson, notebook in record.best.items():
+            final[author, lesson] = max(final[author, lesson], notebook.points)
+    for author, record in authors:
+        editions = {notebook.lesson: notebook.edition for notebook in record.books if notebook.is_open}
+        lessons = {lesson for lesson in editions if final[author, lesson] >= count_max_points(editions, only=lesson)}
+        yield from _confirm(book, record, lessons, "No longer open, because another notebook has all points")
+
+
+def _confirm(book: Gradebook, record: StudentRecord, lessons: set[str], title: str) -> Iterator[str]:
+    if lessons:
+        book.write([record.confirm(lessons)])
+        yield f"{title}: {record.student}, lesson {' and '.join(sorted(lessons))}"
