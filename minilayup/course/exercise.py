@@ -193,23 +193,12 @@ class Exercise:
             return explain_error(error)
 
 
-def explain_error(error: BaseException) -> Verdict:
-    """Return a failing verdict that describes an exception and quotes the student's line that led to it."""
-    description, frame = locate_error(error)
-    hint = ""
-    if _is_student_code(frame):  # A line inside a check would not help the student.
-        hint = f"It was raised in {_describe_line(frame)}"
-    elif isinstance(error, MACHINE_ERRORS) or any(message in description for message in MACHINE_MESSAGES):
-        hint = CHECK_FAILED_HINT
-    return Verdict(False, EXPECTED_NO_ERROR, description, hint)
+def explain_error(error: BaseException, advice: Mapping[str, str] | None = None) -> Verdict:
+    """Return a failing verdict that describes an exception and quotes the student's line that led to it, in any thread.
 
-
-def locate_error(error: BaseException) -> tuple[str, traceback.FrameSummary]:
-    """Find the line of a student's code that led to an exception, in any thread.
-
-    Returns:
-        A description of the exception and the innermost frame of student code. If no student code is involved, the
-        innermost frame overall.
+    Args:
+        error: The exception.
+        advice: Hints by a phrase in the exception's message. The first that matches is shown.
     """
     # An exception in a worker thread reaches the caller as the cause of another exception.
     chain: list[BaseException] = []
@@ -222,7 +211,13 @@ def locate_error(error: BaseException) -> tuple[str, traceback.FrameSummary]:
     student_frames = [(cause, frame) for cause, frame in frames if _is_student_code(frame)]
     cause, frame = (student_frames or frames)[-1]
     description = str(cause) if type(cause) is ArgumentError else f"{type(cause).__name__}: {cause}"
-    return description.removesuffix(": "), frame
+
+    hints = [hint for phrase, hint in (advice or {}).items() if phrase in description][:1]
+    if student_frames:  # A line inside a check would not help the student.
+        hints.append(f"It was raised in {_describe_line(frame)}")
+    elif isinstance(error, MACHINE_ERRORS) or any(message in description for message in MACHINE_MESSAGES):
+        hints = [CHECK_FAILED_HINT]
+    return Verdict(False, EXPECTED_NO_ERROR, description.removesuffix(": "), " ".join(hints))
 
 
 def locate_line(thread: threading.Thread | None = None, *, ignore: tuple[str, ...] = (), quote: str = "") -> str:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import wraps
 from typing import Any
@@ -28,7 +28,7 @@ from ...rules import SGD
 from ...runtime.results.result import Result
 from ...task import Task
 from ...train import train
-from ..exercise import Verdict, is_number
+from ..exercise import Verdict, explain_error, is_number
 
 Check = Callable[..., Verdict]
 
@@ -37,13 +37,16 @@ class Problem(Exception):
     """A mistake in a student's answer. Its arguments are a description and a hint."""
 
 
-def expects(expected: str | Callable[..., str]) -> Callable[[Callable[..., str | Verdict]], Check]:
+def expects(
+    expected: str | Callable[..., str], advice: Mapping[str, str] | None = None
+) -> Callable[[Callable[..., str | Verdict]], Check]:
     """Return a decorator that turns a function's `Problem` or returned description into a `Verdict`.
 
-    The function may also return a verdict of its own, such as that of `explain_error`.
+    Any other exception is reported with the student's line. The function may also return a verdict of its own.
 
     Args:
         expected: A description of a correct answer, or a function from the exercise's parameters to one.
+        advice: Hints for other exceptions, by a phrase in their message.
     """
 
     def decorate(function: Callable[..., str | Verdict]) -> Check:
@@ -54,6 +57,10 @@ def expects(expected: str | Callable[..., str]) -> Callable[[Callable[..., str |
                 outcome = function(answer, *args, **kwargs)
             except Problem as problem:
                 return Verdict(False, goal, *problem.args)
+            except Exception as error:
+                if isinstance(error.__cause__, Problem):  # The virtual clock wraps the exceptions of its threads.
+                    return Verdict(False, goal, *error.__cause__.args)
+                return explain_error(error, advice)
             return Verdict(True, goal, outcome) if isinstance(outcome, str) else outcome
 
         return check

@@ -8,10 +8,10 @@ import threading
 from itertools import permutations
 from typing import Any
 
-from ..exercise import TIMEOUT_HINT, Asked, Exercise, Verdict, explain_error, is_number
+from ..exercise import TIMEOUT_HINT, Asked, Exercise, Verdict, is_number
 from ..figures.interleaving import ETA, START, WRITES, interleave
-from .checking import Problem, expects, is_within, require_function, require_keys
-from .locking import Trial, Update
+from .checking import Problem, expects, in_case, is_within, require_function, require_keys
+from .locking import REAL_WAIT_HINT, Trial, Update
 
 ADD, STORE = WRITES
 INTERLEAVING_PARAMETERS = {
@@ -108,7 +108,7 @@ def _check_locking(answer: Any) -> str | Verdict:
     require_function(answer, "Write answer_03_2 = update.")
 
     for name in {"input", "sleep"}.intersection(answer.__code__.co_names if inspect.isfunction(answer) else ()):
-        raise Problem(f"uses {name}", HINTS["real wait"])
+        raise Problem(f"uses {name}", REAL_WAIT_HINT)
 
     verdicts: list[Verdict] = []
     thread = threading.Thread(target=lambda: verdicts.append(_run_schedules(answer)), daemon=True)
@@ -121,10 +121,6 @@ def _check_locking(answer: Any) -> str | Verdict:
 
 
 HINTS = {
-    "deadlock": "Which locks does each worker hold while it waits, and in which order does it acquire them?",
-    "real wait": "The check runs on the virtual clock, which cannot schedule it. Use only the given locks.",
-    "unreleased lock": "Release every lock that you acquire.",
-    "wrong number of computations": "Call compute(first, second) exactly once, with the values that you read.",
     "lost": "Another worker writes between your read and your write. Hold both locks from the read to the write.",
     "stale": "No update is lost, but other workers write while you compute. Hold the locks from the read to the write.",
     "slow": "These workers wait unnecessarily. Acquire only the locks of the two weights that you update.",
@@ -138,7 +134,7 @@ def _draw_pairs(rng: random.Random) -> list[tuple[int, int]]:
 
 
 @expects(EXPECTED_UPDATE)
-def _run_schedules(answer: Update) -> str | Verdict:
+def _run_schedules(answer: Update) -> str:
     """Test a student's update function for deadlocks, lost or stale updates and unnecessary waiting."""
     rngs = map(random.Random, range(SCHEDULES))
     schedules = [[_draw_pairs(rng) for _ in range(3)] for rng in rngs]
@@ -151,12 +147,8 @@ def _run_schedules(answer: Update) -> str | Verdict:
     lost = 0
     stale = 0
     for number, pairs in enumerate(schedules):
-        trial = Trial(answer, pairs, seed=number if number < SCHEDULES else None)
-        if trial.error is not None:
-            return explain_error(trial.error)
-        if trial.problem:
-            yours = f"{trial.problem} in schedule {number + 1} of {len(schedules)}: {trial.details}"
-            raise Problem(yours, HINTS[trial.problem])
+        with in_case(f"in schedule {number + 1} of {len(schedules)}"):
+            trial = Trial(answer, pairs, seed=number if number < SCHEDULES else None)
         updates += trial.updates
         lost += trial.lost
         stale += trial.stale

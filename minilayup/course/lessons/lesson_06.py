@@ -163,8 +163,7 @@ def _evaluate_layout(machine: str, layout: Any) -> tuple[str, str]:
 
 
 # -- 06.3 --------------------------------------------------------------------------------------------------------------
-class ViewReused(RuntimeError):
-    """An error raised when a `SiteView` is reused while an earlier batch still needs its activations."""
+REUSE_HINT = "A view holds one batch until its backward pass has ended. How can a pool offer it before that?"
 
 
 class SiteView:
@@ -183,7 +182,8 @@ class SiteView:
         if not torch.is_grad_enabled():  # An evaluation keeps no activations.
             return loss
         if self._held >= 0:
-            raise ViewReused(f"a view received batch {batch} while it still held the activations of batch {self._held}")
+            yours = f"a view received batch {batch} while it still held the activations of batch {self._held}"
+            raise Problem(yours, REUSE_HINT)
         self._held = batch
         self._site._views[self._site.clock.program.index].add(self)
         self._site.flying += 1
@@ -194,7 +194,7 @@ class SiteView:
     def backward(self, loss: Tensor) -> None:
         """Simulate a backward pass of two virtual seconds, and release the batch."""
         if self._held != loss:
-            raise ViewReused(f"backward() was called for batch {loss} on a view that does not hold that batch")
+            raise Problem(f"backward() was called for batch {loss} on a view that does not hold that batch", REUSE_HINT)
         self._site.clock.sleep(2.0)
         self._held = -1
         self._site.flying -= 1
@@ -271,9 +271,6 @@ def _run_view_pool(connect: Callable[[Site], Any], site: Site) -> str:
     try:
         site.run(bodies)
     except ProgramError as error:
-        if isinstance(error.__cause__, ViewReused):
-            hint = "A view holds one batch until its backward pass has ended. How can a pool offer it before that?"
-            raise Problem(str(error.__cause__), hint) from None
         if isinstance(error.__cause__, Deadlock):
             raise Problem(
                 f"deadlock after {len(site.done)} of 60 batches: every remaining thread waits on a queue",

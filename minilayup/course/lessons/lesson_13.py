@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -12,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from ... import theory
-from ..exercise import Asked, Exercise, Mistake, Verdict, explain_error, is_number, to_builtin
+from ..exercise import Asked, Exercise, Mistake, is_number, to_builtin
 from .checking import Problem, expects, flatten, in_case, is_within, require_function
 
 TOLERANCE = 0.02  # Relative, for every numeric answer.
@@ -178,8 +177,8 @@ def _spectral_norm(matrix: Tensor) -> float:
     return float(torch.linalg.eigvalsh(matrix).abs().max())
 
 
-@expects(f"κ = αητ within {TOLERANCE:.0%}, where α is the largest absolute eigenvalue of the Hessian")
-def _check_kappa(answer: Any) -> str | Verdict:
+@expects(f"κ = αητ within {TOLERANCE:.0%}, where α is the largest absolute eigenvalue of the Hessian", AUTOGRAD_HINTS)
+def _check_kappa(answer: Any) -> str:
     """Check exercise 13.2, in which the student measures κ by power iteration.
 
     The answer is a function ``(loss, parameters, lr, tau)`` that returns κ and leaves the parameters unchanged.
@@ -192,13 +191,7 @@ def _check_kappa(answer: Any) -> str | Verdict:
             parameters = [nn.Parameter(weight.clone()) for weight in problem.weights]
             for parameter in parameters:
                 parameter.register_hook(_limit_graph_growth)
-            try:
-                kappa = answer(problem.loss(*parameters), list(parameters), problem.lr, problem.tau)
-            except RuntimeError as error:
-                verdict = explain_error(error)
-                advice = [hint for message, hint in AUTOGRAD_HINTS.items() if message in str(error)]
-                return replace(verdict, hint=" ".join([*advice, verdict.hint]).strip())
-
+            kappa = answer(problem.loss(*parameters), list(parameters), problem.lr, problem.tau)
             with in_case(f"on {problem.name}"):
                 if not all(map(torch.equal, parameters, problem.weights)):
                     raise Problem("it modifies the parameters", "A measurement must not change the model.")

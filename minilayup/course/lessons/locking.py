@@ -14,6 +14,7 @@ from typing import Any
 from ...runtime.clocks import VirtualClock
 from ...runtime.threads import Clock, Deadlock, Program, ProgramError
 from ..exercise import LIBRARY_PATHS
+from .checking import Problem
 
 
 class Lock:
@@ -70,17 +71,15 @@ class Lock:
 
 Update = Callable[..., Any]  # (i, j, w, locks, compute)
 REAL_LOCKS = (type(threading.Lock()), type(threading.RLock()), threading.Condition, threading.Semaphore)
+REAL_WAIT_HINT = "The check runs on the virtual clock, which cannot schedule it. Use only the given locks."
 MAX_LINES = 20_000  # The student's lines per worker and schedule. A correct answer needs a few hundred.
-
-
-class TrialAborted(RuntimeError):
-    """An error that stops a student's update function when it breaks a rule or does not terminate."""
 
 
 class Trial:
     """One simulated schedule in which workers update pairs of shared numbers with a student's function.
 
-    The constructor runs the schedule. An update of a pair counts as two updates, one per number.
+    The constructor runs the schedule, and raises an exception if it does not finish. An update of a pair counts as two
+    updates, one per number.
 
     Args:
         update: The student's function.
@@ -88,9 +87,6 @@ class Trial:
         seed: The seed for random pauses between a worker's updates, or None for no pauses.
 
     Attributes:
-        problem: "error" or a key of `lesson_03.HINTS` if the schedule did not finish, otherwise "".
-        details: A description of the problem.
-        error: The exception that the student's function raised, or None.
         updates: The number of updates in the schedule.
         lost: The number of updates by which the final values are off, summed over the numbers.
         stale: The number of writes computed from outdated values.
@@ -104,15 +100,18 @@ class Trial:
         self._locks = [Lock(self._clock, self._require_no_real_lock) for _ in range(4)]
         self._real_locks = _find_real_locks(update)
         self._numbers = SharedNumbers(self._clock)
-        self.problem = ""
-        self.details = ""
-        self.error: BaseException | None = None
 
         programs = [Program(k, partial(self._work, k, pairs[k]), index=k) for k in range(len(pairs))]
         try:
             self._clock.run(programs)
         except ProgramError as error:
-            self._record_error(error)
+            if isinstance(error.__cause__, Deadlock):
+                waits = sorted((p.worker, k) for k, lock in enumerate(self._locks) for p in lock.waiting)
+                raise Problem(
+                    "deadlock: " + "; ".join(f"worker {worker} waits for lock {k}" for worker, k in waits),
+                    "Which locks does each worker hold while it waits, and in which order does it acquire them?",
+                ) from None
+            raise
 
         self.seconds = self._clock.ended
         touched = [k for updates in pairs for pair in updates for k in pair]
@@ -142,35 +141,20 @@ class Trial:
                 calls = 0
                 self._update(i, j, self._numbers, self._locks, compute)
                 if calls != 1:
-                    self._abort("wrong number of computations", f"an update calls compute {calls} times")
+                    hint = "Call compute(first, second) exactly once, with the values that you read."
+                    raise Problem(f"an update calls compute {calls} times", hint)
                 held = [k for k, lock in enumerate(self._locks) if lock.holder is self._clock.program]
                 if held:
-                    self._abort("unreleased lock", f"after its update, worker {worker} still holds lock {held[0]}")
+                    hint = "Release every lock that you acquire."
+                    raise Problem(f"after its update, worker {worker} still holds lock {held[0]}", hint)
         finally:
             sys.settrace(None)
 
     def _require_no_real_lock(self) -> None:
-        """Abort if a worker gives way while it holds a real lock. One that only guards a log is free again by then."""
+        """Raise `Problem` if a worker gives way while it holds a real lock. One that guards a log is free by then."""
         for name, lock in self._real_locks.items():
             if threading.Condition(lock)._is_owned():  # type: ignore[attr-defined]
-                self._abort("real wait", f"a worker holds {name}")
-
-    def _abort(self, problem: str, details: str) -> None:
-        self.problem = problem
-        self.details = details
-        raise TrialAborted(details)
-
-    def _record_error(self, error: ProgramError) -> None:
-        if self.problem:
-            return
-        if isinstance(error.__cause__, Deadlock):
-            waits = [(p.worker, k) for k, lock in enumerate(self._locks) for p in lock.waiting]
-            self.problem = "deadlock"
-            self.details = "; ".join(f"worker {worker} waits for lock {k}" for worker, k in sorted(waits))
-        else:
-            self.problem = "error"
-            self.error = error
-            self.details = f"{type(error.__cause__).__name__}: {error.__cause__}"
+                raise Problem(f"a worker holds {name}", REAL_WAIT_HINT)
 
 
 class SharedNumbers(list[int]):
@@ -225,7 +209,7 @@ def _limit_lines(lines: int) -> Callable[[FrameType, str, Any], Any]:
             return None
         remaining -= 1
         if remaining < 0:
-            raise TrialAborted(f"More than {lines:,} lines were executed. Look for a loop that never ends.")
+            raise RuntimeError(f"More than {lines:,} lines were executed. Look for a loop that never ends.")
         return on_trace_event
 
     return on_trace_event

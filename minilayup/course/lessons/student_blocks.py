@@ -26,15 +26,15 @@ LR = 0.1
 # The layer widths and the batch size of each test case. The cases have no size in common.
 CASES = (((6, 9, 8, 4), 23), ((7, 12, 11, 13, 10, 3), 14))
 
-AUTOGRAD_ERRORS = {  # {phrase in PyTorch's error message: (description, hint)}
+ERROR_HINTS = {
     "second time": (
-        "a backward pass reaches a graph that an earlier one has freed",
-        "Each stage needs its own autograd graph, with one backward pass through it. A second pass can come from the "
-        "same stage's loss, or from a later stage whose input is still attached to this graph.",
+        "A backward pass reaches a graph that an earlier one has freed. Each stage needs its own autograd graph, with "
+        "one backward pass through it. A second pass can come from the same stage's loss, or from a later stage whose "
+        "input is still attached to this graph."
     ),
     "does not require grad": (
-        "a loss does not depend on any parameter, so it has no gradient",
-        "The local logits must stay connected to the stage's parameters in the autograd graph.",
+        "A loss does not depend on any parameter, so it has no gradient. The local logits must stay connected to the "
+        "stage's parameters in the autograd graph."
     ),
 }
 
@@ -85,7 +85,7 @@ def _learn_by_imitation(blocks: Sequence[nn.Module], feedback: Sequence[nn.Linea
         F.mse_loss(layer(F.one_hot(y, layer.in_features).float()), x).backward()
 
 
-@expects("the gradient of each local loss in its own stage and feedback layer, and unchanged weights")
+@expects("the gradient of each local loss in its own stage and feedback layer, and unchanged weights", ERROR_HINTS)
 def check_block_learning(answer: Any) -> str:
     """Check exercise 12.2, in which the student implements block-local learning.
 
@@ -96,20 +96,10 @@ def check_block_learning(answer: Any) -> str:
 
     with preserve_torch_state():
         torch.set_num_threads(1)  # Matrices this small are slower on several cores.
-        try:
-            for widths, samples in CASES:
-                with seeded(3), in_case(f"with {len(widths) - 1} stages and {samples} samples"):
-                    _diagnose(
-                        answer,
-                        BlockNet(*widths),
-                        torch.randn(samples, widths[0]),
-                        torch.randint(widths[-1], (samples,)),
-                    )
-        except RuntimeError as error:
-            for phrase, (yours, hint) in AUTOGRAD_ERRORS.items():
-                if phrase in str(error):
-                    raise Problem(yours, hint) from None
-            raise
+        for widths, samples in CASES:
+            with seeded(3), in_case(f"with {len(widths) - 1} stages and {samples} samples"):
+                net = BlockNet(*widths)
+                _diagnose(answer, net, torch.randn(samples, widths[0]), torch.randint(widths[-1], (samples,)))
         return f"all gradients are correct. {_compare_with_backprop(answer)}"
 
 

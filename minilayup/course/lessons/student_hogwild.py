@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Hashable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -19,8 +19,8 @@ import torch
 from torch import Tensor, nn
 
 from ...runtime.threads import preserve_torch_state
-from ..exercise import Verdict, explain_error
-from .checking import Problem, accepts_arguments, flatten, format_near, is_close
+from ..exercise import explain_error
+from .checking import Problem, accepts_arguments, expects, flatten, format_near, in_case, is_close
 from .thread_monitor import Aborted, get_call_site
 from .thread_stepper import ThreadStepper
 
@@ -67,44 +67,28 @@ WRONG_LOSS_ARGUMENTS = Problem(
     "the arguments of loss_fn are not the model's outputs and the batch's targets, in this order",
     "The call is loss_fn(outputs, targets), with both tensors unchanged.",
 )
-VERSION_HINT = (
-    "Another thread's update incremented a version counter that this thread's parameters share. detach() shares the "
-    "counter, and .data does not."
-)
+ERROR_HINTS = {
+    "modified by an inplace operation": (
+        "Another thread's update incremented a version counter that this thread's parameters share. detach() shares "
+        "the counter, and .data does not."
+    ),
+}
 
 
-def check_hogwild(answer: Any) -> Verdict:
+@expects(EXPECTED, ERROR_HINTS)
+def check_hogwild(answer: Any) -> str:
     """Check exercise 04.4. The answer is a function with the arguments of `SIGNATURE` that trains a model in place."""
     if not accepts_arguments(answer, 5):
         hint = f"Define {SIGNATURE} and write answer_04_4 = hogwild."
-        return Verdict(False, EXPECTED, f"{answer!r}, which is not a function of five arguments", hint)
+        raise Problem(f"{answer!r}, which is not a function of five arguments", hint)
 
     # The first optimizer of a process imports modules for seconds, which must not count against the time limit.
     torch.optim.SGD([torch.zeros(1)])
 
     for case in CASES:
-        trial = _Trial(*case)
-        failure = trial.run(answer)
-        if failure is None:
-            continue
-        verdict = _to_verdict(failure)
-        verdict = replace(verdict, yours=f"with {case[0]} threads and {case[1]} batches: {verdict.yours}")
-        if trial.stepper.running:
-            return replace(verdict, hint=f"{verdict.hint} A thread is still blocked; restart the kernel to remove it.")
-        return verdict
-    return Verdict(True, EXPECTED, "with 3 and with 2 threads, all steps overlap and every update is applied once")
-
-
-def _to_verdict(failure: BaseException) -> Verdict:
-    if isinstance(failure, Problem):
-        return Verdict(False, EXPECTED, *failure.args)
-    verdict = explain_error(failure)
-    if "modified by an inplace operation" in str(failure):  # PyTorch has no exception class for this error.
-        return replace(verdict, hint=f"{VERSION_HINT} {verdict.hint}")
-    if isinstance(failure, TypeError) and not verdict.hint:  # It was raised before the student's function began.
-        hint = "A thread calls target(*args), with one item per parameter. A tuple of one needs a comma: (shard,)."
-        return replace(verdict, hint=hint)
-    return verdict
+        with in_case(f"with {case[0]} threads and {case[1]} batches"):
+            _Trial(*case).run(answer)
+    return "with 3 and with 2 threads, all steps overlap and every update is applied once"
 
 
 class _Network(nn.Module):
@@ -117,7 +101,7 @@ class _Network(nn.Module):
             self.output = nn.Linear(5, 2)
         for parameter in self.parameters():
             nn.init.normal_(parameter, std=0.5, generator=generator)
-        self.get_trial = lambda: trial  # deepcopy shares a function, whereas it would copy the trial itself.
+        self.get_trial: Callable[[], _Trial] = lambda: trial  # deepcopy shares a function, but would copy the trial.
 
     def forward(self, inputs: Tensor) -> Tensor:
         step = _Step(get_call_site(), threading.current_thread(), inputs, list(self.parameters()))
@@ -177,13 +161,23 @@ class _Trial:
         self._weights = b""  # The shared weights at the start of its backward pass.
         self._hooked: set[Tensor] = set()
 
-    def run(self, answer: Callable[..., object]) -> BaseException | None:
-        """Train with the student's function, and return its first problem or exception, if any."""
+    def run(self, answer: Callable[..., object]) -> None:
+        """Train with the student's function, and raise its first problem or exception, if any."""
         with preserve_torch_state():
             self.stepper.run(
                 partial(answer, self._model, self._loss_fn, list(self._batches), self._lr, self._num_threads)
             )
-        return self.stepper.error or self._check_batches() or self._check_weights()
+        failure = self.stepper.error or self._check_batches() or self._check_weights()
+        if isinstance(failure, Problem):  # The constants are shared, so a copy gets the traceback.
+            description, hint = failure.args
+            if self.stepper.running:
+                hint += " A thread is still blocked; restart the kernel to remove it."
+            raise Problem(description, hint)
+        if isinstance(failure, TypeError) and not explain_error(failure).hint:  # The student's code had not begun.
+            hint = "A thread calls target(*args), with one item per parameter. A tuple of one needs a comma: (shard,)."
+            raise Problem(f"TypeError: {failure}", hint)
+        if failure:
+            raise failure
 
     # -- Callbacks, in the student's threads ---------------------------------------------------------------------------
 
@@ -259,13 +253,14 @@ class _Trial:
                 hint = "Each batch must be used exactly once. Print, inside each thread, which batches it receives."
                 self.stepper.fail(Problem(f"batch {step.batch} is used more than once", hint))
             self._steps.append(step)
-            self._watched = None
             self.stepper.require_no_wait()
             self._pause()
 
     def _pause(self) -> None:
+        if self._watched is self._current.get(threading.current_thread()):
+            self._watched = None  # `_on_progress` can still run in this thread after the next one has resumed.
         self.stepper.pause()
-        self._watched = None  # Other threads may have written in the meantime.
+        self._watched = None  # The previous thread may have blocked instead of pausing.
 
     def _snapshot(self) -> bytes:
         """Copy the shared weights. This runs very often, and NumPy has much less overhead than PyTorch."""

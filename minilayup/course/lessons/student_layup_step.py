@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -35,6 +35,23 @@ EXPECTED = (
     "during the backward pass, each parameter takes its SGD step and is then averaged with the peer's; the exchange "
     "conserves the sum of the replicas, and no worker waits for another"
 )
+_LOOP_HINT = (
+    "Are both tensors the same parameter? A function defined in a loop sees the loop variable's last value, so bind "
+    "the index with functools.partial."
+)
+ERROR_HINTS = {
+    "modified by an inplace operation": (
+        "The peer needs that weight for its own backward pass, and autograd has noticed the change. Modify the "
+        "peer's parameter through .data; unlike .detach() or no_grad(), it bypasses that check."
+    ),
+    "must match the size": _LOOP_HINT,
+    "broadcast shape": _LOOP_HINT,
+    "or slices, not NoneType": "With peer=None, update the parameter and skip the exchange.",
+    "NoneType": (
+        "If .grad is None, check that each parameter of replicas[i] has one post-accumulate hook, which uses the "
+        "parameter passed to it."
+    ),
+}
 
 Weights = list[list[Tensor]]  # Indexed [worker][parameter].
 
@@ -163,9 +180,9 @@ def check_layup_step(answer: Any) -> str | Verdict:
         hint = _diagnose_hook_count(cluster, initial_hooks) or hint
         raise Problem(f"{case}: {description}", hint) from None
     except Exception as error:
-        verdict = explain_error(error)
-        advice = _diagnose_hook_count(cluster, initial_hooks) or _diagnose_error(error)
-        return Verdict(False, verdict.expected, f"{case}: {verdict.yours}", f"{advice} {verdict.hint}".strip())
+        hint = _diagnose_hook_count(cluster, initial_hooks)
+        verdict = explain_error(error, {"": hint} if hint else ERROR_HINTS)
+        return replace(verdict, yours=f"{case}: {verdict.yours}")
     return f"{len(SCHEDULE)} consecutive and 2 overlapping steps match LayUp, layer by layer"
 
 
@@ -355,29 +372,6 @@ def _diagnose_hook_count(cluster: Cluster, initial_hooks: int) -> str:
     if hooks <= max(1, initial_hooks):
         return ""
     return f"A parameter has {hooks} hooks, because hooks stay registered. Register them once, outside step()."
-
-
-def _diagnose_error(error: Exception) -> str:
-    """Return advice for the exceptions that gradient hooks commonly raise, or an empty string."""
-    message = str(error)
-    if "modified by an inplace operation" in message:
-        return (
-            "The peer needs that weight for its own backward pass, and autograd has noticed the change. Modify the "
-            "peer's parameter through .data; unlike .detach() or no_grad(), it bypasses that check."
-        )
-    if "must match the size" in message or "broadcast shape" in message:
-        return (
-            "Are both tensors the same parameter? A function defined in a loop sees the loop variable's last value, "
-            "so bind the index with functools.partial."
-        )
-    if "indices must be" in message and "NoneType" in message:
-        return "With peer=None, update the parameter and skip the exchange."
-    if "NoneType" in message:
-        return (
-            "If .grad is None, check that each parameter of replicas[i] has one post-accumulate hook, which uses "
-            "the parameter passed to it."
-        )
-    return ""
 
 
 def _create_model() -> nn.Sequential:

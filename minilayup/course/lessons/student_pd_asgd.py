@@ -13,7 +13,7 @@ import queue
 import threading
 from collections import Counter
 from collections.abc import Callable, Container, Hashable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
 from unittest.mock import patch
@@ -21,7 +21,7 @@ from unittest.mock import patch
 import torch
 from torch import Tensor, nn
 
-from ..exercise import Verdict, explain_error, locate_line
+from ..exercise import locate_line
 from .checking import Problem, expects, in_case, require_function
 from .thread_monitor import Aborted, ThreadMonitor, get_call_site
 
@@ -42,6 +42,7 @@ _SHARING_HINT = (
     "An update reaches the model and all views only if a hook changes their shared storage in place. A deepcopy has "
     "neither the hooks nor that storage, and an assignment to .data replaces the storage."
 )
+_VERSION_HINT = "Another batch's update changed a weight that this pass had saved. Update parameter.data instead."
 
 _qsize = queue.Queue.qsize
 
@@ -402,19 +403,8 @@ def _describe_stuck(trial: Trial) -> str:
     return f". Still waiting: {'; '.join(dict.fromkeys(trial.stuck))}" if trial.stuck else ""
 
 
-def _explain(error: BaseException) -> Verdict:
-    """Return the verdict for an exception in one of the student's threads."""
-    if isinstance(error, Problem):
-        raise error
-    verdict = explain_error(error)
-    if "modified by an inplace operation" not in str(error):
-        return verdict
-    advice = "Another batch's update changed a weight that this pass had saved. Update parameter.data instead."
-    return replace(verdict, hint=f"{verdict.hint}. {advice}")
-
-
-@expects(EXPECTED)
-def check_pd_asgd(answer: Any) -> str | Verdict:
+@expects(EXPECTED, {"modified by an inplace operation": _VERSION_HINT})
+def check_pd_asgd(answer: Any) -> str:
     """Check exercise 07.5, in which the student implements PD-ASGD in plain PyTorch.
 
     The answer is a function ``(model, loss_fn, batches, lr, num_forward, num_backward, slack)`` that trains the model
@@ -431,7 +421,7 @@ def check_pd_asgd(answer: Any) -> str | Verdict:
         trials.append(trial)
         with in_case(f"with {case}"):
             if trial.monitor.error is not None:
-                return _explain(trial.monitor.error)
+                raise trial.monitor.error
             _require_decoupling(trial)
     for trial in trials:
         with in_case(f"with {trial.case}"):

@@ -22,10 +22,6 @@ MAX_IN_FLIGHT = 4
 BETA = 3.0  # Backward time over forward time. The backward threads are the bottleneck, so an unbounded queue grows.
 
 
-class InvalidReturn(TypeError):
-    """An error raised when a student's function does not return the two functions (forward, backward)."""
-
-
 class StudentPDASGD(PDASGD):
     """A PD-ASGD variant whose forward thread and two backward threads run a student's functions."""
 
@@ -34,7 +30,7 @@ class StudentPDASGD(PDASGD):
     def programs(self, run: Run) -> list[Program]:
         bodies = self.answer(run)
         if not has_length(bodies, 2) or not all(map(callable, bodies)):
-            raise InvalidReturn(f"a function that returns {bodies!r}")
+            raise Problem(f"a function that returns {bodies!r}", "Return the two functions: forward, backward.")
         forward, backward = bodies
         return [Program(0, forward, "forward"), Program(1, backward, "backward"), Program(2, backward, "backward")]
 
@@ -78,8 +74,6 @@ def check_queues(answer: Any) -> str:
             engine=Virtual(backward=BETA, jitter=0.0),
             trace=True,
         )
-    except InvalidReturn as error:
-        raise Problem(str(error), "Return the two functions: forward, backward.") from None
     except ProgramError as error:
         _diagnose_error(error.__cause__)
         raise

@@ -14,6 +14,7 @@ import torch
 from tqdm import tqdm
 
 from minilayup import course, tasks
+from minilayup.course.lessons.student_hogwild import _Trial
 from tests.course.lessons.lessons import load, read_cells
 
 pytestmark = pytest.mark.usefixtures("no_leaked_threads")
@@ -124,6 +125,19 @@ def test_evaluation_passes(id, anchor, code):
     assert verdict.passed, str(verdict)
 
 
+@slow
+def test_paused_thread_is_not_credited_with_the_write_of_another(monkeypatch):
+    snapshot = _Trial._snapshot
+
+    def snapshot_in_turn(trial):
+        assert threading.current_thread() not in trial.stepper._paused
+        return snapshot(trial)
+
+    monkeypatch.setattr(_Trial, "_snapshot", snapshot_in_turn)
+    verdict = grade("04.4", ("in shard:", list_evaluations("loss_fn(view(inputs), targets)", "view")["norm"]))
+    assert verdict.passed, str(verdict)
+
+
 NORM = "history.append(torch.nn.utils.get_total_norm([p.grad for p in view.parameters()]).item())"
 MONITOR = """
 stop = threading.Event()
@@ -149,6 +163,10 @@ OTHERS = {
     ),
     "04.4 ends with backward()": ("04.4", [("thread.join()", f"<{ALL_BATCHES}.backward()")]),
     "04.4 has a monitor": ("04.4", [("import torch", MONITOR.format(ALL_BATCHES)), STOP_MONITOR]),
+    "04.4 monitors the gradient": (
+        "04.4",
+        [("import torch", MONITOR.format(list_evaluations(ALL_BATCHES, "model")["norm"])), STOP_MONITOR],
+    ),
     "06.3 reads the loss": ("06.3", [("view.backward(loss)", "print(f'{loss.item():.2f}')")]),
     "06.3 evaluates": ("06.3", [("view.backward(loss)", "with torch.no_grad(): view.forward(0)")]),
     "07.4 reads the loss": ("07.4", [("view.backward(loss)", "history.append(loss.item())")]),
