@@ -8,8 +8,11 @@ const DURATION = 24; // Playback seconds until the last method reaches the targe
 const SLOW_DURATION = 8; // Playback seconds before the acceleration starts.
 const INITIAL_SPEED = 6; // Virtual seconds per playback second.
 
-const LANE = { left: 186, width: 180, spacing: 16 };
-const BAR = { left: 420, width: 290, height: 22 };
+// The narrow layout has each method's name above its lanes instead of beside them.
+const WIDE = { lane: { left: 186, width: 180 }, bar: { left: 420, width: 290 }, right: 812 };
+const NARROW = { lane: { left: 14, width: 120 }, bar: { left: 168, width: 100 }, right: 356 };
+const LANE_SPACING = 16;
+const BAR_HEIGHT = 22;
 const ROW_HEIGHT = 116;
 const TOP = 30;
 
@@ -72,8 +75,8 @@ function utilization(batches, now) {
 const isFastForward = (model) => model.time > SLOW_DURATION + 2;
 
 /** Draw a worker's progress through its batch as a dot, or its utilization as a bar once batches pass too quickly. */
-function drawWorker(batches, { y, color, now, asBar }) {
-  const { left, width } = LANE;
+function drawWorker(batches, { lane, y, color, now, asBar }) {
+  const { left, width } = lane;
   const track = tag("line", { x1: left, x2: left + width, y1: y, y2: y, stroke: GREY, "stroke-opacity": 0.5 });
   if (asBar) {
     return track + tag("rect", { x: left, y: y - 5, width: width * utilization(batches, now), height: 10, fill: color });
@@ -87,55 +90,62 @@ function drawWorker(batches, { y, color, now, asBar }) {
 }
 
 /** Draw the end of the lanes: a solid line if the workers wait at a barrier, otherwise a dashed line. */
-function drawBarrier(run, middle) {
+function drawBarrier(run, lane, middle) {
   if (run.workers.length === 1) return "";
-  const x = LANE.left + LANE.width + 12;
-  const half = (LANE.spacing * run.workers.length) / 2 + 2;
+  const x = lane.left + lane.width + 12;
+  const half = (LANE_SPACING * run.workers.length) / 2 + 2;
   const style = run.hasBarrier ? { "stroke-width": 5 } : { "stroke-width": 1.5, "stroke-dasharray": "3 5" };
   return tag("line", { x1: x, x2: x, y1: middle - half, y2: middle + half, stroke: "currentColor", ...style });
 }
 
-function drawAccuracy(run, { target, middle, now, isDone }) {
-  const { left, width, height } = BAR;
+function drawAccuracy(run, { bar, target, middle, now, isDone }) {
+  const { left, width } = bar;
   const accuracy = accuracyAt(run.curve, now);
   const right = left + width;
-  const y = middle - height / 2;
-  const box = { x: left, y, height, rx: 3 };
+  const y = middle - BAR_HEIGHT / 2;
+  const box = { x: left, y, height: BAR_HEIGHT, rx: 3 };
   const label = isDone
     ? text(right + 12, middle + 7, `${Math.round(now)} s`, { size: 21, weight: 700 })
     : text(right + 12, middle + 6, `${Math.floor(100 * accuracy)}%`, { size: 16 });
 
   return tag("rect", { ...box, width: width * Math.min(1, accuracy / target), fill: isDone ? GREEN : BLUE })
     + tag("rect", { ...box, width, fill: "none", stroke: GREY })
-    + tag("line", { x1: right, x2: right, y1: y - 9, y2: y + height + 9, stroke: "currentColor", "stroke-width": 3 })
+    + tag("line", { x1: right, x2: right, y1: y - 9, y2: y + BAR_HEIGHT + 9, stroke: "currentColor", "stroke-width": 3 })
     + label;
 }
 
-function drawRun(model, run, row) {
+function drawRun(model, run, row, narrow) {
+  const { lane, bar, right } = narrow ? NARROW : WIDE;
   const now = Math.min(virtualTime(model), run.timeToTarget);
   const isDone = now >= run.timeToTarget;
-  const middle = TOP + (row + 0.5) * ROW_HEIGHT;
+  const middle = TOP + (row + (narrow ? 0.75 : 0.5)) * ROW_HEIGHT;
   const count = run.workers.length;
   const meanUtilization = run.workers.reduce((sum, batches) => sum + utilization(batches, now), 0) / count;
   const lanes = run.workers.map((batches, worker) => drawWorker(batches, {
-    y: middle + (worker - (count - 1) / 2) * LANE.spacing,
+    lane,
+    y: middle + (worker - (count - 1) / 2) * LANE_SPACING,
     color: worker === run.straggler ? ORANGE : BLUE,
     now,
     asBar: isDone || isFastForward(model),
   }));
+  const busy = `utilization ${percent(meanUtilization)}`;
+  const top = narrow ? middle - 42 : middle;
 
-  return text(8, middle, run.name, { size: 16, weight: 650 })
-    + text(8, middle + 19, `utilization ${percent(meanUtilization)}`, { size: 13 })
+  return text(8, top, run.name, { size: 16, weight: 650 })
+    + (narrow ? text(right, top, busy, { anchor: "end", size: 13 }) : text(8, top + 19, busy, { size: 13 }))
     + lanes.join("")
-    + drawBarrier(run, middle)
-    + drawAccuracy(run, { target: model.target, middle, now, isDone });
+    + drawBarrier(run, lane, middle)
+    + drawAccuracy(run, { bar, target: model.target, middle, now, isDone });
 }
 
-function draw(model) {
-  return text(LANE.left, 16, isFastForward(model) ? "utilization per worker" : "batch progress per worker")
-    + text(BAR.left, 16, `test accuracy (target: ${percent(model.target)})`)
-    + text(812, 16, `${Math.round(virtualTime(model))} virtual s`, { anchor: "end", weight: 650 })
-    + model.runs.map((run, row) => drawRun(model, run, row)).join("");
+function draw(model, { narrow }) {
+  const { lane, bar, right } = narrow ? NARROW : WIDE;
+  const y = narrow ? 40 : 16;
+  const shown = isFastForward(model) ? "utilization" : "batch progress";
+  return text(lane.left, y, narrow ? shown : `${shown} per worker`)
+    + text(bar.left, y, `${narrow ? "" : "test "}accuracy (target: ${percent(model.target)})`)
+    + text(right, 16, `${Math.round(virtualTime(model))} virtual s`, { anchor: "end", weight: 650 })
+    + model.runs.map((run, row) => drawRun(model, run, row, narrow)).join("");
 }
 
 /** Return the status line, which lists the methods that have reached the target so far. */
@@ -165,6 +175,7 @@ export default {
   ends: DURATION,
   pace: 1,
   size: [820, TOP + 3 * ROW_HEIGHT],
+  narrowSize: [360, TOP + 3 * ROW_HEIGHT + 12],
   draw,
   say: describe,
 };
