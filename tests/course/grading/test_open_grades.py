@@ -171,6 +171,7 @@ def test_resubmission_settles_an_open_grade_only_with_all_points(course, attempt
         earlier.unlink()
     course.put(file, points)
     output = course.grade(file.partition("/")[0])
+    assert "No longer in the download" not in output
     assert ("berganna_101 in lesson 04" in output, "smithjohn_102 in lesson 04" in output) == (points == 0, True)
     assert [row["ID"] for row in course.read("canvas/04.csv")] == (["", "101"] if points else [])
     course.grade(file.partition("/")[0], "--confirm", "all")
