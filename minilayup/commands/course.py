@@ -142,7 +142,10 @@ def numbers(
 
 def site(
     folder: Annotated[
-        Path, typer.Argument(help="Output folder. It must be new, empty or a previous site, which is replaced.")
+        Path,
+        typer.Argument(
+            help="Output folder: new, empty apart from hidden files, or a previous site, which is replaced."
+        ),
     ],
     notebooks: Annotated[
         Path | None, typer.Option(help="Folder of notebooks to publish. Default: the course notebooks.")
