@@ -20,7 +20,6 @@ from ..errors import ArgumentError, Diverged
 from ..methods.base import Method
 from ..runtime.results.result import Result
 from ..task import Task
-from .comparison import log_time
 from .trials import Outcome, Trial, expect_divergence, run_groups
 
 DEFAULT_RULE = rules.SGD(lr=0.1)
@@ -242,7 +241,7 @@ class Search:
             return False, -score_curve(outcome, accuracy=outcome.metric == "accuracy")
         seconds = outcome.to_target(target, hold=self.options.get("hold", 1))
         if math.isfinite(seconds):
-            return False, log_time(seconds)
+            return False, math.log(max(seconds, 1e-9))
         # Among runs that miss the target, prefer the closest.
         return True, abs((outcome.score - target) / (target or 1))
 
