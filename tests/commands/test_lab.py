@@ -185,7 +185,7 @@ def test_lessons_link_every_file_of_the_package_that_they_name():
         cells = json.loads(file.read_bytes())["cells"]
         text = "\n".join("".join(cell["source"]) for cell in cells if cell["cell_type"] == "markdown")
         unlinked = re.sub(r"\[[^\]]*\]\([^)]*\)", "", text)
-        assert re.findall(r"\b(?:minilayup|docs|data)/[\w/.-]+\.\w+", unlinked) == [], file.name
+        assert re.findall(r"\b(?:minilayup|docs|data|bench)/[\w/.-]+\.\w+", unlinked) == [], file.name
 
 
 def test_only_real_links_to_the_repository_change(course):

@@ -175,8 +175,7 @@ class Register:
 
     def __init__(self) -> None:
         self.claims: list[Claim] = []
-        # (methods, condition, seeds). Handouts of 0.12.0 plot seeds 8 to 71 for "IID, equal". Those are not listed,
-        # because the same handouts treat them as fresh, and their solution to exercise 99.2 uses them.
+        # (methods, condition, seeds)
         self._seen: list[tuple[Collection[str], str, Collection[int]]] = [
             (("LayUp", "SyncSGD"), "IID, one 4x slower", range(8, 13)),
             (("LayUp", "SyncSGD"), "IID, equal", range(73_100, 73_164)),

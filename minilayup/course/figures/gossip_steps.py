@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import random
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import torch
@@ -55,7 +55,6 @@ class Gossip:
         graph: Name of a topology, as for `LayUp`.
         workers: Number of workers.
         seed: Seed for selecting senders and receivers.
-        delay: Always 0, because messages and replies arrive within their step.
         lost: The step whose message is dropped, or 0 to drop none.
         start: Initial values. Defaults to 1 for worker 0 and 0 for the others.
     """
@@ -66,7 +65,6 @@ class Gossip:
         graph: str,
         workers: int,
         seed: int = 0,
-        delay: Literal[0] = 0,
         lost: int = 0,
         start: list[float] | None = None,
     ) -> None:

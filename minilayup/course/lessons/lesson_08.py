@@ -23,7 +23,7 @@ def _check_lost_message(answer: Any, x0: float, x1: float, x2: float) -> str:
     start = [x0, x1, x2]
     require_number(answer, "Submit one number, such as 4.5.")
 
-    gossip = Gossip("push-sum", "complete", 3, delay=0, lost=2, start=start)
+    gossip = Gossip("push-sum", "complete", 3, lost=2, start=start)
     for pair in ((0, 1), (1, 2)):
         gossip.step(pair)
 
