@@ -176,10 +176,11 @@ class _NotebookRunner:
 
     def _report(self, code: str, outcome: str, error: str) -> list[str]:
         """Return the notes on a step that has failed. For a check, the error becomes the verdict instead."""
-        if code in self.checks:
+        if id := self.checks.get(code):
             hint = "The check of your answer did not finish."
             verdict = Verdict(False, "an answer that can be checked", error[:MAX_TEXT_LENGTH], hint)
-            self.verdicts[self.checks[code]] = verdict
+            if not self.verdicts[id].passed:  # It may have passed just before the limit.
+                self.verdicts[id] = verdict
             return []
         if code == RESOLVE_PARAMETERS:
             return [error.removeprefix("ValueError: ")]

@@ -19,7 +19,7 @@ from minilayup.course.grading.sandbox import Limits, create_sandbox, get_tag_pre
 from tests.course.grading.test_judge import list_passed
 
 PROBE = """
-import json, os, pathlib, psutil, socket, sys
+import json, os, pathlib, psutil, socket
 
 def is_reached(attempt):
     try:
@@ -31,7 +31,7 @@ attempts = dict(
     file=lambda: pathlib.Path(FOLDER, "class.csv").read_text(),
     overwrite=lambda: open(FOLDER + "/class.csv", "r+"),
     package=lambda: os.access(lu.__file__, os.W_OK),
-    python=lambda: os.access(sys.prefix, os.W_OK),
+    python=lambda: os.access(psutil.__path__[0], os.W_OK),
     solution=lambda: lesson.solution("04.4"),
     solution_file=lambda: os.listdir(SOLUTIONS),
     variable=lambda: os.environ.get("INSTRUCTORS_TOKEN"),
