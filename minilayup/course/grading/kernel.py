@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -117,7 +118,7 @@ def start_kernel(sandbox: Sandbox, memory: float) -> Iterator[Kernel]:
     manager.kernel_spec_manager = KernelSpecManager(kernel_dirs=[])
     spec = manager.kernel_spec
     assert spec is not None
-    spec.argv = [*sandbox.prefix, *manager.format_kernel_cmd()]
+    spec.argv = [*sandbox.prefix, sys.executable, *spec.argv[1:]]
     if sandbox.prefix:
         spec.interrupt_mode = "message"  # A signal would end bubblewrap instead.
 
