@@ -36,9 +36,9 @@ _FOLDERS = (Path(__file__).parents[1], Path(torch.__file__).parents[1], sysconfi
 LIBRARY_PATHS = (*(f"{folder}{os.sep}" for folder in _FOLDERS), "<frozen ")
 MAX_DESCRIPTION_LENGTH = 400  # Characters. The repr of a model can fill a page.
 KINDS = ("predict", "repair", "design", "interpret", "write")
+EXPECTED_NO_ERROR = "an answer that runs without an error"
 
 # The grader recognizes by these hints that a verdict may be the machine's fault instead of the answer's.
-EXPECTED_NO_ERROR = "an answer that runs without an error"
 TIMEOUT_HINT = "If the machine is overloaded, run the check again."
 CHECK_FAILED_HINT = "The check itself failed on this machine, which says nothing about your answer."
 # Other errors inside a check, such as a TypeError, come from the value of the answer.

@@ -87,7 +87,7 @@ class AnswerCollector:
             verdict = lesson.exercises[id].grade(answer)
             if verdict.passed:
                 self.passed.add(id)
-                self._write(id, verdict)  # At once, because the same cell may go on to exceed a limit.
+                self._write(id, verdict)  # The rest of the cell may exceed a limit, which kills the kernel.
 
     def _record_incomplete(self, id: str, answer: Any) -> None:
         """Keep a partly filled answer, so that the feedback can name its missing entries."""
