@@ -249,7 +249,7 @@ def _get_version(module: str) -> tuple[Any, ...] | None:
 def _get_file_version(module: str, file: str) -> tuple[Any, ...] | None:
     path = Path(file)
     if path.is_relative_to(PACKAGE):
-        return module, hash_sources(file)
+        return module, hash_sources(path)
     for folder in path.parents:
         if folder.name in ("site-packages", "dist-packages"):
             return module, _stat_file(file), _hash_installed_versions(folder)

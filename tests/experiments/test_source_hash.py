@@ -1,4 +1,4 @@
-"""Tests that cache keys track the code a run depends on, and nothing else."""
+"""Tests that cache keys track the code that a run can depend on."""
 
 import sys
 import threading
@@ -14,7 +14,7 @@ from tests.experiments.helpers import toy_task
 
 
 def clear_caches() -> None:
-    for function in (source_hash.hash_sources, source_hash.find_imports, source_hash._parse):
+    for function in (source_hash.find_dependencies, source_hash._hash_code):
         function.cache_clear()
 
 
@@ -24,25 +24,14 @@ def hash_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     package = tmp_path / "minilayup"
     monkeypatch.setattr(source_hash, "PACKAGE", package)
 
-    def write_and_hash(files: dict[str, str]) -> str:
+    def write_and_hash(files: dict[str, str], used: str = "methods/trained.py") -> str:
         for name, text in files.items():
             (package / name).parent.mkdir(parents=True, exist_ok=True)
             (package / name).write_text(text, encoding="utf-8")
         clear_caches()
-        return source_hash.hash_sources(str(package / "methods" / "trained.py"))
+        return source_hash.hash_sources(package / used)
 
-    write_and_hash(
-        {
-            "__init__.py": "from . import data\nfrom .methods import *",
-            "train.py": "",
-            "data/__init__.py": "from .used import load",
-            "data/used.py": "",
-            "methods/__init__.py": "from .used import Base as Used\nfrom .unused import Unused",
-            "methods/trained.py": "",
-            "methods/used.py": "",
-            "methods/unused.py": "",
-        }
-    )
+    write_and_hash({"train.py": "", "methods/trained.py": ""})
     yield write_and_hash
     clear_caches()
 
@@ -82,46 +71,35 @@ def test_code_changes_the_hash(hash_package, name: str, before: str, after: str)
 
 
 @pytest.mark.parametrize(
-    ("statement", "dependency"),
+    ("used", "edited", "is_covered"),
     [
-        ("from .data.used import load", "data/used.py"),
-        ("from .data import load", "data/used.py"),
-        ("from .data import load", "data/__init__.py"),
-        ("from . import data", "data/used.py"),
-        ("from .methods import used", "methods/used.py"),
-        ("from .methods import Used", "methods/used.py"),
-        ("from . import Used", "methods/used.py"),
-        ("from minilayup.data import load", "data/used.py"),
-        ("import minilayup.data.used", "data/used.py"),
-        ("def f():\n  try: g()\n  except OSError:\n    from .data import load", "data/used.py"),
+        ("methods/trained.py", "data/__init__.py", True),
+        ("methods/trained.py", "methods/baselines/other.py", True),
+        ("methods/trained.py", "experiments/paper/report.py", False),
+        ("methods/trained.py", "course/lesson.py", False),
+        ("methods/trained.py", "commands/race.py", False),
+        ("experiments/model.py", "train.py", True),
+        ("experiments/model.py", "experiments/paper/report.py", True),
+        ("experiments/model.py", "course/lesson.py", False),
+        ("course/model.py", "experiments/paper/report.py", True),
+        ("course/model.py", "course/lesson.py", True),
+        ("course/model.py", "commands/race.py", False),
     ],
 )
-def test_hash_follows_imports_and_reexports(hash_package, statement: str, dependency: str) -> None:
-    before = hash_package({"train.py": statement})
-    assert hash_package({"methods/unused.py": "x = 1"}) == before
-    assert hash_package({dependency: "x = 1"}) != before
+def test_hash_covers_the_folders_that_the_used_code_can_import(
+    hash_package, used: str, edited: str, is_covered: bool
+) -> None:
+    before = hash_package({edited: "x = 0"}, used)
+    assert (hash_package({edited: "x = 1"}, used) != before) == is_covered
 
 
-def test_dependencies_include_the_runtime_but_not_reports_or_other_methods() -> None:
-    package = source_hash.PACKAGE
-    dependencies = source_hash.find_dependencies(package / "methods/hogwild.py")
-    required = [
-        "train.py",
-        "rules.py",
-        "runtime/view.py",
-        "runtime/clocks.py",
-        "methods/hogwild.py",
-        "methods/base.py",
-        "data/samples.py",
-        "runtime/engines/worker.py",
-        "runtime/gpu/view.py",
-        "runtime/multinode/transport.py",
-    ]
-    for name in required:
-        assert package / name in dependencies
-    for name in ("cli.py", "runtime/results/table.py", "experiments/compare.py", "methods/layup.py"):
-        assert (package / name).is_file()
-        assert package / name not in dependencies
+def test_hidden_files_of_editors_are_not_parsed(hash_package) -> None:
+    before = hash_package({})
+    assert hash_package({".#train.py": "not Python"}) == before
+
+
+def test_upper_folders_exist() -> None:
+    assert all((source_hash.PACKAGE / folder).is_dir() for folder in source_hash.UPPER_FOLDERS)
 
 
 @pytest.mark.sampled
@@ -147,8 +125,8 @@ def test_dependencies_cover_every_file_that_a_run_executes(name: str) -> None:
 
     package = source_hash.PACKAGE
     executed = {path for path in map(Path, filenames) if path.is_relative_to(package)}
-    assert package / "runtime/run.py" in executed
-    assert executed <= source_hash.find_dependencies(Path(getfile(method_class)))
+    assert Path(getfile(lu.Run)) in executed
+    assert executed <= set(source_hash.find_dependencies(Path(getfile(method_class))))
 
 
 def test_sources_are_parsed_by_one_thread_at_a_time(hash_package, monkeypatch) -> None:
