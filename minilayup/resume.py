@@ -14,10 +14,11 @@ from torch import nn
 
 from .errors import DIVERGENCE_ADVICE, ArgumentError, DataError, answering, check_type, choose, warn
 from .methods.base import Method
+from .methods.serialization import deserialize
 from .rules import Rule, Schedule
 from .runtime import validation
 from .runtime.budget import Budget
-from .runtime.checkpoint.config import deserialize, deserialize_plan, make_task
+from .runtime.checkpoint.config import deserialize_plan, make_task
 from .runtime.checkpoint.frozen import LazyState, defer_frozen_weights
 from .runtime.checkpoint.restart import get_saved_settings, is_budget_spent, read_run
 from .runtime.checkpoint.weights import build_state_dict, describe_model, restore_frozen_weights
@@ -25,7 +26,7 @@ from .runtime.clocks import RealClock, VirtualClock
 from .runtime.engines.assembly import Assembly
 from .runtime.engines.devices import select_devices
 from .runtime.engines.in_process import Threads
-from .runtime.engines.process_state import seeded
+from .runtime.engines.process_state import RNG_LOCK, seeded
 from .runtime.engines.processes import Processes
 from .runtime.engines.segments import Segment
 from .runtime.engines.watch import Watch
@@ -37,7 +38,6 @@ from .runtime.replica import get_frozen_parameters
 from .runtime.results.evaluate import EvaluationCallback
 from .runtime.results.result import Result
 from .runtime.results.score import is_target_met
-from .runtime.threads import RNG_LOCK
 from .task import Task
 from .train import ENGINES, Engine, describe_run, get_engine_name, initialize_model, run_plan
 

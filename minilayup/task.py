@@ -20,9 +20,8 @@ from .data.sampler import Stream, shards
 from .data.samples import Rows, is_tensor_data
 from .errors import ArgumentError, number, warn
 from .runtime.copying import check_untied, copy_model, keep_on_gpu
-from .runtime.engines.process_state import preserve_global_state
+from .runtime.engines.process_state import RNG_LOCK, preserve_global_state
 from .runtime.modes import call_train, enter_training_mode
-from .runtime.threads import RNG_LOCK
 
 TENSOR_WARNING = (
     "collate_fn= {} applied to the test tensor, judging by the training data. To be explicit, pass "

@@ -31,8 +31,8 @@ from .runtime.copying import alias_on, copy_model, keep_on_gpu
 from .runtime.engines.custom_state import is_builtin
 from .runtime.engines.devices import check_gpu_copies, select_devices
 from .runtime.engines.in_process import Threads, Virtual, run_in_threads
-from .runtime.engines.preflight import check_formats, check_model, warn_about_evaluation_mode
-from .runtime.engines.process_state import seeded
+from .runtime.engines.preflight import check_formats
+from .runtime.engines.process_state import RNG_LOCK, seeded
 from .runtime.engines.processes import Processes, run_in_processes
 from .runtime.engines.schedule_check import check_learning_rates
 from .runtime.engines.segments import run_segments
@@ -41,14 +41,14 @@ from .runtime.from_core import resolve_method
 from .runtime.gpu.formats import backward_weights, model_to_channels_last
 from .runtime.gpu.streams import release_gpu_memory
 from .runtime.links import Link, Links, find_worst_link
+from .runtime.model_checks import check_model, warn_about_evaluation_mode
 from .runtime.multinode.engine import Torchrun, report_startup_errors, run_on_hosts
 from .runtime.plan import Plan
+from .runtime.replica import device_of
 from .runtime.results.evaluate import EvaluationCallback
 from .runtime.results.result import Result
-from .runtime.results.score import device_of
 from .runtime.results.serialization import machine_info
 from .runtime.stragglers import MovingStraggler, Slow
-from .runtime.threads import RNG_LOCK
 from .task import Task
 
 Engine = Threads | Virtual | Processes | Torchrun

@@ -10,9 +10,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from ..runtime.engines.process_state import seeded
+from ..runtime.engines.process_state import preserve_torch_state, seeded
 from ..runtime.results import plotting
-from ..runtime.threads import preserve_torch_state
 from ..tasks import fashion_mnist
 from .chart import Chart, open_canvas
 

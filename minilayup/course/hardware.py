@@ -20,11 +20,11 @@ from ..experiments.comparison import format_count
 from ..methods import SGD, Method
 from ..runtime.engines.devices import describe_cpu_build, gpus
 from ..runtime.engines.in_process import Virtual
+from ..runtime.engines.process_state import preserve_torch_state
 from ..runtime.gpu.simulated import is_simulated
 from ..runtime.gpu.streams import get_device_name, get_free_memory, synchronize
 from ..runtime.limits import cores
 from ..runtime.results.result import Result
-from ..runtime.threads import preserve_torch_state
 from ..task import Task
 from ..train import train
 from .measurements import Measurement, Report, Statistics

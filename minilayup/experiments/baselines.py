@@ -17,8 +17,8 @@ import torch
 
 from ..methods import BY_NAME, PDASGD, SGD, BackupSGD, Hogwild, LayUp, Method, SyncSGD
 from ..rules import SGD as SGDRule
+from ..runtime.engines.process_state import preserve_torch_state
 from ..runtime.results.serialization import format_json, machine_info, round_floats
-from ..runtime.threads import preserve_torch_state
 from ..tasks import fashion_mnist
 from .compare import best_rate
 from .comparison import COLUMN_LEGEND, Comparison, write_csv

@@ -17,11 +17,11 @@ from ..errors import ArgumentError, choose
 from ..runtime.copying import alias_on, copy_model
 from ..runtime.engines import costs
 from ..runtime.engines.costs import Flops
+from ..runtime.engines.process_state import preserve_torch_state
 from ..runtime.gpu.simulated import is_simulated
 from ..runtime.gpu.streams import is_gpu, synchronize
 from ..runtime.results.result import Result
 from ..runtime.results.serialization import machine_info
-from ..runtime.threads import preserve_torch_state
 from ..task import Task
 
 __all__ = ["Flops", "Peak", "Utilisation", "count_flops", "measured_peak", "utilisation"]

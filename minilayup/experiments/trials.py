@@ -24,15 +24,14 @@ import torch
 
 from ..errors import DataError, choose, ignore_warnings, warn
 from ..methods.base import Method
-from ..runtime.checkpoint.config import serialize
+from ..methods.serialization import serialize
 from ..runtime.engines.children import make_temporary_folder
 from ..runtime.engines.in_process import Virtual
-from ..runtime.engines.process_state import seeded
+from ..runtime.engines.process_state import RNG_LOCK, seeded
 from ..runtime.results.result import Result
 from ..runtime.results.serialization import machine_info, replace_non_finite
 from ..runtime.run import Diverged
 from ..runtime.stragglers import MovingStraggler
-from ..runtime.threads import RNG_LOCK
 from ..task import Task
 from ..train import ENGINES, Engine, initialize_model, train
 from .fingerprint import fingerprint

@@ -23,12 +23,12 @@ from ..methods.base import Method
 from ..task import Task
 from .budget import Batch
 from .engines.custom_state import walk
-from .engines.preflight import check_model
-from .engines.process_state import seeded
+from .engines.process_state import RNG_LOCK, seeded
 from .hooks import Grads
+from .model_checks import check_model
 from .replica import Layer, Replica
 from .run import Run
-from .threads import RNG_LOCK, Program
+from .threads import Program
 from .view import View
 
 METHOD_HINT = "a training method, such as minilayup.LayUp(workers=2) or minilayup.FromCore(function, workers=2)"

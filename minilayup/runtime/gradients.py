@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 import torch
 from torch import Tensor
 
-from ..errors import Diverged, warn
+from ..errors import Diverged, number, warn
 from .hooks import Grads
 from .memory import Memory
 
@@ -163,3 +163,8 @@ def _group_by_device(tensors: list[Tensor]) -> Iterable[list[Tensor]]:
     for tensor in tensors:
         groups.setdefault(tensor.device, []).append(tensor)
     return groups.values()
+
+
+def resolve_max_norm(name: str, value: float | None) -> float | None:
+    """Return a gradient clipping threshold as a positive float, or None for no clipping."""
+    return None if value is None else number(name, value, low=0, open_low=True)

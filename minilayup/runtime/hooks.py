@@ -106,3 +106,8 @@ def remove_backward_hooks(*owners: Tensor | nn.Module) -> None:
         for name in ("_backward_hooks", "_backward_pre_hooks", "_post_accumulate_grad_hooks"):
             if hooks := getattr(owner, name, None):
                 hooks.clear()
+
+
+def leaves(loss: Tensor) -> list[Tensor]:
+    """Return the leaf tensors whose gradients ``loss.backward()`` would compute."""
+    return [node.variable for node in graph_nodes(loss) if hasattr(node, "variable")]

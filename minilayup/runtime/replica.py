@@ -246,3 +246,8 @@ class Replica(core.Replica):
     def buffers(self) -> list[Tensor]:
         """Return the module's buffers and frozen parameters, which every `View` of this replica shares."""
         return non_trainable_tensors(self.module)
+
+
+def device_of(model: nn.Module) -> torch.device:
+    """Return the device of a model's first parameter, or the CPU if it has no parameters."""
+    return next((parameter.device for parameter in model.parameters()), torch.device("cpu"))

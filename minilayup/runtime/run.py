@@ -30,6 +30,7 @@ from .memory import Memory, count_bytes
 from .model_state.tracking import ModelStates
 from .queues import Queue
 from .replica import Layer, Replica, copy_non_trainable, non_trainable_tensors
+from .schedules import get_multiplier
 from .threads import Clock
 from .traits import Traits
 from .transport import Transport
@@ -45,17 +46,6 @@ if TYPE_CHECKING:  # The engine supplies the collectives and the trace.
 
 def _noop() -> None:
     pass
-
-
-def get_multiplier(schedule: Schedule, samples: int) -> float:
-    """Return a schedule's learning rate multiplier, and reject one that would cause gradient ascent."""
-    multiplier = schedule(samples)
-    if multiplier < -1e-12:  # A decay to zero may end a rounding error below it.
-        raise SetupError(
-            f"schedule({samples}) is {multiplier}, but the learning rate multiplier must be at least 0. "
-            "Limit it, as in max(0, 1 - samples / total)."
-        )
-    return max(multiplier, 0.0)
 
 
 def reject_global_clipping(method: object) -> NoReturn:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any
 
-from ..errors import number, positive_int
+from ..errors import SetupError, check_type, number, positive_int
 
 #: A function from the number of samples seen to a multiplier of the learning rate.
 Schedule = Callable[[int], float]
@@ -80,3 +81,28 @@ class Cosine:
     def __call__(self, samples: int) -> float:
         progress = min(samples / self.samples, 1.0)
         return self.floor + (1 - self.floor) * (1 + math.cos(math.pi * progress)) / 2
+
+
+def resolve_schedule(schedule: Schedule | None) -> Schedule:
+    """Return the learning rate schedule, which is constant by default."""
+    if schedule is None:
+        return Constant()
+    check_schedule(schedule)
+    return schedule
+
+
+def get_multiplier(schedule: Schedule, samples: int) -> float:
+    """Return a schedule's learning rate multiplier, and reject one that would cause gradient ascent."""
+    multiplier = schedule(samples)
+    if multiplier < -1e-12:  # A decay to zero may end a rounding error below it.
+        raise SetupError(
+            f"schedule({samples}) is {multiplier}, but the learning rate multiplier must be at least 0. "
+            "Limit it, as in max(0, 1 - samples / total)."
+        )
+    return max(multiplier, 0.0)
+
+
+def check_schedule(schedule: Any) -> None:
+    """Check that a schedule is a function from a sample count to a nonnegative learning rate multiplier."""
+    check_type("schedule", schedule, Callable, "a function of the number of samples seen, such as rules.Cosine(60_000)")
+    number("schedule(0)", schedule(0), low=0)

@@ -13,8 +13,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import InitVar, dataclass, field
 from functools import partial
 from types import FrameType
@@ -25,10 +24,9 @@ import torch
 from ..core.threads import Deadlock as Deadlock
 from ..core.threads import Stop as Stop
 from ..core.threads import ThreadGroup
+from .engines.process_state import preserve_torch_state
 from .queues import Barrier, Queue
 
-# PyTorch's default generators are global to the process. Hold this lock to seed them or to rely on their state.
-RNG_LOCK = threading.RLock()
 TICK_SECONDS = 0.1
 
 
@@ -78,21 +76,6 @@ class Program:
 
     def __str__(self) -> str:
         return f"worker {self.worker}, {self.group} thread {self.index}, step {self.step}"
-
-
-@contextmanager
-def preserve_torch_state(gpus: Sequence[torch.device] = ()) -> Iterator[None]:
-    """Restore PyTorch's intra-op thread count and the RNG states of the CPU and of ``gpus`` on exit."""
-    num_threads = torch.get_num_threads()
-    forked_rng = torch.random.fork_rng(gpus, device_type=gpus[0].type if gpus else "cuda")  # 2.10 rejects None.
-    with RNG_LOCK:
-        forked_rng.__enter__()
-    try:
-        yield
-    finally:
-        with RNG_LOCK:
-            forked_rng.__exit__(None, None, None)
-        torch.set_num_threads(num_threads)
 
 
 class Clock(ThreadGroup):

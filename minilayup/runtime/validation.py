@@ -24,7 +24,7 @@ from ..methods.baselines.ddp import DDP
 from ..methods.pd_asgd import PDASGD
 from ..methods.sync_sgd import SyncSGD
 from ..optimizers import resolve_optimizer
-from ..rules import Constant, Rule, Schedule
+from ..rules import Rule
 from ..task import Task
 from .budget import Budget
 from .clocks import RealClock
@@ -32,7 +32,7 @@ from .engines.assembly import Assembly
 from .engines.custom_state import check_rule_state, is_builtin
 from .engines.divergence import check_masks, merges_weights
 from .engines.eval_batch import enlarge_eval_batch
-from .engines.preflight import check_data, check_schedule, check_score
+from .engines.preflight import check_data, check_score
 from .engines.probe import probe_model
 from .links import Links, check_links
 from .plan import Plan
@@ -128,11 +128,6 @@ def get_loader_options(task: object = None, *_: Any, **__: Any) -> dict[str, Any
     return dict(task.train.loader_options) if isinstance(task, Task) else {}
 
 
-def resolve_max_norm(name: str, value: float | None) -> float | None:
-    """Return a gradient clipping threshold as a positive float, or None for no clipping."""
-    return None if value is None else number(name, value, low=0, open_low=True)
-
-
 def check_callback(on_evaluation: Any) -> None:
     """Check that an evaluation callback, if any, takes a point and a model."""
     if on_evaluation is None:
@@ -144,14 +139,6 @@ def check_callback(on_evaluation: Any) -> None:
         raise ArgumentError(f"on_evaluation cannot be called as on_evaluation(point, model): {error}.") from None
     except ValueError:  # Some callables have no signature to inspect.
         pass
-
-
-def resolve_schedule(schedule: Schedule | None) -> Schedule:
-    """Return the learning rate schedule, which is constant by default."""
-    if schedule is None:
-        return Constant()
-    check_schedule(schedule)
-    return schedule
 
 
 def resolve_samples(task: Task, *, epochs: float | None, samples: int | None) -> int | None:

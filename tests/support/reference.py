@@ -13,7 +13,7 @@ import minilayup as lu
 from minilayup.data import Stream, split
 from minilayup.models import gpt, mlp
 from minilayup.rules import SGD, AdamW, Cosine, Step, WarmUp
-from minilayup.runtime.threads import preserve_torch_state
+from minilayup.runtime.engines.process_state import preserve_torch_state
 
 STEPS = 30
 BATCH = 8

@@ -20,9 +20,9 @@ from ... import core, rules
 from ...core.batches import to_device
 from ...methods import LayUp
 from ...runtime.engines.devices import gpus
+from ...runtime.engines.process_state import preserve_torch_state
 from ...runtime.gpu.simulated import is_simulated
 from ...runtime.gpu.streams import get_device_name, select_device
-from ...runtime.threads import preserve_torch_state
 from ...tasks import Task, classification_loss
 from .timing import BenchmarkResult, ratios, train_steps
 

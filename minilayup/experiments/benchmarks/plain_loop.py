@@ -14,9 +14,9 @@ from torch import nn
 
 from ... import models, rules
 from ...methods import DDP, SGD, LayUp, Method
+from ...runtime.engines.process_state import preserve_torch_state
 from ...runtime.gpu.streams import synchronize
 from ...runtime.results.result import Result
-from ...runtime.threads import preserve_torch_state
 from ...tasks import Task, python_source
 from ...train import Engine, train
 from .timing import BenchmarkResult, alternate, divide, make_image_task, take_plain_step

@@ -10,10 +10,10 @@ from torch import Tensor, nn
 
 from ...rules import Rule
 from ...runtime.budget import Batch
+from ...runtime.engines.process_state import RNG_LOCK, preserve_torch_state
 from ...runtime.gradients import GradientTransform
 from ...runtime.replica import Replica
 from ...runtime.run import Run
-from ...runtime.threads import RNG_LOCK, preserve_torch_state
 
 
 class AuxiliaryNetwork:

@@ -25,12 +25,11 @@ from ...data.batches import tensors
 from ...errors import DataError, warn
 from ...task import ModelMaker, Task
 from ..copying import address, hash_tensors
-from ..engines.process_state import seeded
+from ..engines.process_state import RNG_LOCK, seeded
 from ..modes import enter_training_mode
 from ..plan import Plan
 from ..replica import get_frozen_parameters
 from ..run import Run
-from ..threads import RNG_LOCK
 from .file import (
     FileVersion,
     create_temporary,

@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from ...errors import ArgumentError, DataError
+from ...methods.serialization import CUSTOM_TAG
 from ..plan import Plan
-from .config import CUSTOM_TAG, serialize_plan
+from .config import serialize_plan
 from .file import read
 
 STOPPING_CONDITIONS = ("samples", "seconds", "target")

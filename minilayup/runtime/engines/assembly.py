@@ -16,6 +16,7 @@ from ..clocks import RealClock
 from ..comm.collectives import Collectives
 from ..comm.gpu_transport import GPUTransport
 from ..copying import copy_model, stop_sharing
+from ..flattening import disable_flattening
 from ..gpu.formats import Loss, apply_formats
 from ..gpu.streams import bind_to_stream, is_gpu
 from ..gpu.view import GPUState, GPUView
@@ -35,7 +36,7 @@ from ..transport import LinkTransport, Transport
 from ..view import Observer, View
 from .custom_state import StateMonitor, adopt_tensors, find_storages, is_builtin
 from .preflight import check_slow, isolate_trial, load_trial_batch
-from .reassignment import ReassignmentGuard, disable_flattening
+from .reassignment import ReassignmentGuard
 from .warm_up import add_warm_ups
 
 MakeObserver = Callable[[Run, Evaluator, Slowdowns], Observer]

@@ -17,6 +17,7 @@ from ...errors import ArgumentError, check_type, warn
 from ...methods.base import Method
 from ...methods.blockwise.base import BlockwiseMethod
 from ..gpu.streams import check_arrival, is_gpu, select_device
+from ..model_checks import reject_mps
 
 UNINSTALL = "pip uninstall -y torch torchvision"  # Otherwise pip keeps another build of the same version.
 WHEELS = "https://download.pytorch.org/whl"
@@ -87,16 +88,6 @@ def check_gpu_copies(devices: Sequence[torch.device]) -> None:
     for source, target in permutations(select_gpus(devices), 2):
         values = torch.arange(2**12) + time.time_ns()  # Reused memory must not hold these values already.
         check_arrival(values.to(source).to(target), values, f"Copies from {source} to {target}")
-
-
-def reject_mps(device: torch.device, feature: str) -> None:
-    """Raise `ArgumentError` if ``device`` is an Apple GPU. ``feature`` names what needs another thread or process."""
-    if device.type == "mps":
-        raise ArgumentError(
-            f"The device 'mps' does not support {feature}. Concurrent threads on it crash the process "
-            "(https://github.com/pytorch/pytorch/issues/197805), and processes cannot share its tensors. "
-            "Use 'cpu', or a single-threaded method such as SGD() with engine='threads'."
-        )
 
 
 def _parse_devices(devices: Sequence[str] | None) -> list[torch.device]:

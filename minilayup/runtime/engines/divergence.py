@@ -15,9 +15,9 @@ from ...methods import CO2, LAPSGD, DiLoCo, LocalSGD, Method, SlowMo, StreamingD
 from ..copying import address, copy_model
 from ..gpu.formats import apply_formats
 from ..plan import Plan
-from ..replica import Replica, find_statistics, non_trainable_tensors
+from ..replica import Replica, device_of, find_statistics, non_trainable_tensors
 from ..results.evaluate import Evaluator, find_non_finite_layers
-from ..results.score import device_of, eval_mode
+from ..results.score import eval_mode
 from ..run import Run
 from .custom_state import is_builtin
 from .group import Group

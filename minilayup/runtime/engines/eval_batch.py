@@ -12,7 +12,8 @@ from ...task import Task
 from ...tasks import classification_accuracy, classification_loss
 from ..copying import copy_model, is_compiled, lazy_clone
 from ..memory import count_bytes
-from ..results.score import BUILTIN_EVAL_BATCH_SIZE, device_of, score_batch
+from ..replica import device_of
+from ..results.score import BUILTIN_EVAL_BATCH_SIZE, score_batch
 from .process_state import preserve_global_state
 
 MIN_WEIGHT_BYTES = 2**25  # Smaller models stay in the cache from one batch to the next.

@@ -8,32 +8,25 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.parameter import is_lazy
 
 from ...data.batches import describe_batch, tensors, to_device
-from ...errors import ArgumentError, check_type, choose, ignore_warnings, number, positive_int, warn
+from ...errors import ArgumentError, check_type, choose, ignore_warnings, number, positive_int
 from ...task import Task
-from ..copying import copy_model, is_compiled, lazy_clone
+from ..copying import copy_model, lazy_clone
 from ..gpu.formats import AUTOCAST_DTYPES, Loss
-from ..hooks import graph_nodes
-from ..modes import call_train, get_modes
+from ..hooks import leaves
 from ..plan import Plan
-from ..results.score import call_metric, device_of, eval_mode, load_test_batch, score_batch, split_test_set
+from ..replica import device_of
+from ..results.score import call_metric, eval_mode, load_test_batch, score_batch, split_test_set
 from .process_state import SharedContext, preserve_global_state
 
 _FORCE_EAGER = SharedContext(lambda: torch.compiler.set_stance("force_eager"))
-
-
-def check_schedule(schedule: Any) -> None:
-    """Check that a schedule is a function from a sample count to a nonnegative learning rate multiplier."""
-    check_type("schedule", schedule, Callable, "a function of the number of samples seen, such as rules.Cosine(60_000)")
-    number("schedule(0)", schedule(0), low=0)
 
 
 def check_slow(slow: Mapping[Any, float], allowed: Set[int | str]) -> None:
@@ -68,63 +61,6 @@ def check_formats(autocast: str | None, channels_last: bool) -> None:
     if autocast is not None:
         choose("autocast", autocast, AUTOCAST_DTYPES)
     check_type("channels_last", channels_last, bool, "True or False")
-
-
-def check_model(model: nn.Module, is_layerwise: bool = True) -> None:
-    """Check that a model can be trained and, unless ``is_layerwise`` is False, that it supports layer-wise updates."""
-    if any(is_lazy(tensor) for tensor in (*model.parameters(), *model.buffers())):
-        raise ArgumentError("The model has uninitialized lazy modules. Run one batch through it first.")
-    if not any(parameter.requires_grad for parameter in model.parameters()):
-        raise ArgumentError("The model has no trainable parameters. It needs at least one with requires_grad=True.")
-    if not is_layerwise:
-        return
-
-    for name, module in model.named_modules():
-        if any(type(hook).__name__ == "WeightNorm" for hook in module._forward_pre_hooks.values()):
-            raise ArgumentError(
-                f"Module '{name}' uses the deprecated torch.nn.utils.weight_norm, whose weight is not a parameter. "
-                "Use torch.nn.utils.parametrizations.weight_norm."
-            )
-
-    if is_compiled(model) or model._compiled_call_impl is not None:
-        warn(
-            "Applying torch.compile to the whole model delays all gradient hooks until the end of the backward pass, "
-            "which prevents layer-wise updates. Compile the model's blocks separately instead."
-        )
-
-
-def warn_about_evaluation_mode(model: nn.Module, can_copy: bool = False) -> None:
-    """Name the parts of a model that will train in evaluation mode, unless that is evidently intended.
-
-    It is intended for single norm layers, for frozen parts, and where an override of ``train()`` selects it.
-
-    Args:
-        model: The model, which is not changed.
-        can_copy: Whether ``train()`` can be tried on a copy. Otherwise, each override is trusted with its submodules.
-    """
-    intended: set[nn.Module] = set()
-    if can_copy and not all(get_modes(model).values()):
-        trial = copy_model(model, lazy_clone)
-        call_train(trial)
-        intended.update(module for module, copy in zip(model.modules(), trial.modules()) if not copy.training)
-
-    names: list[str] = []
-    for name, module in model.named_modules():
-        is_frozen = {parameter.requires_grad for parameter in module.parameters()} == {False}
-        is_trusted = not can_copy and model.training and type(module).train is not nn.Module.train
-        if is_frozen or is_trusted:
-            intended.update(module.modules())
-        is_inside = any(name.startswith(f"{outer}.") for outer in names)
-        is_dropout = isinstance(module, nn.modules.dropout._DropoutNd)
-        if not module.training and module not in intended and not is_inside and (module._modules or is_dropout):
-            names.append(name)
-    if names:
-        listed = ", ".join(map(repr, names[:5])) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
-        warn(
-            f"These modules are in evaluation mode, so they train without dropout or batch statistics: {listed}. "
-            "This happens when a pretrained model is wrapped, as by get_peft_model(). Unless you called .eval() on "
-            "purpose, call .train() on the whole model."
-        )
 
 
 def check_data(task: Task, model: nn.Module, batch_size: int) -> None:
@@ -256,11 +192,6 @@ def check_score(task: Task, model: nn.Module, batch_size: int) -> None:
         batch, count = load_test_batch(task, indices, device)
         with _trial_call(f"the {metric} of {count} test samples", batch, device), eval_mode(model_copy):
             score_batch(task, model_copy, batch)
-
-
-def leaves(loss: Tensor) -> list[Tensor]:
-    """Return the leaf tensors whose gradients ``loss.backward()`` would compute."""
-    return [node.variable for node in graph_nodes(loss) if hasattr(node, "variable")]
 
 
 def has_nonfinite_values(data: Any) -> bool:

@@ -7,14 +7,15 @@ import os
 import random
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
 import numpy as np
 import torch
 
-from ..threads import RNG_LOCK, preserve_torch_state
+# PyTorch's default generators are global to the process. Hold this lock to seed them or to rely on their state.
+RNG_LOCK = threading.RLock()
 
 LOOPBACK = "127.0.0.1"
 # By default, Gloo listens on the address of the host name, and NCCL on any interface but loopback.
@@ -133,3 +134,18 @@ def inherit_environment(variables: dict[str, str]) -> None:
 def reset_start_method() -> None:
     """Let a child process start DataLoader workers with the platform's default method, instead of with its own."""
     multiprocessing.set_start_method(None, force=True)
+
+
+@contextmanager
+def preserve_torch_state(gpus: Sequence[torch.device] = ()) -> Iterator[None]:
+    """Restore PyTorch's intra-op thread count and the RNG states of the CPU and of ``gpus`` on exit."""
+    num_threads = torch.get_num_threads()
+    forked_rng = torch.random.fork_rng(gpus, device_type=gpus[0].type if gpus else "cuda")  # 2.10 rejects None.
+    with RNG_LOCK:
+        forked_rng.__enter__()
+    try:
+        yield
+    finally:
+        with RNG_LOCK:
+            forked_rng.__exit__(None, None, None)
+        torch.set_num_threads(num_threads)

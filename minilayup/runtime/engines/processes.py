@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import torch
 
@@ -90,7 +91,7 @@ def run_in_processes(
         _check_gpu_merge_order(plan.method)
     context = get_context(engine.start or "forkserver")
     worker_plan = _make_worker_plan(plan, on_gpu)
-    imports_main = check_sendable(worker_plan)
+    imports_main = check_sendable(_get_user_parts(worker_plan))
 
     sizes = _assemble(plan).run.memory.sizes()  # a dry run in private memory
     gc.collect()  # that run and finished ones contain reference cycles, which keep their memory alive
@@ -191,3 +192,18 @@ def _assemble(plan: Plan, memory: SharedMemory | None = None, until: int | None 
     if not is_builtin(plan.method):
         check_process_programs(plan, programs)
     return assembly
+
+
+def _get_user_parts(plan: Plan) -> dict[str, Any]:
+    """Return the objects that a user can supply, keyed by their descriptions in error messages."""
+    parts = {
+        "the model": plan.model,
+        "the loss": plan.task.loss,
+        "the method": plan.method,
+        "the optimizer": plan.rule,
+        "the schedule": plan.schedule,
+        "the augmentation": plan.task.augment,
+    }
+    if plan.task.train.is_dataset:
+        parts["the dataset"] = plan.task.train
+    return parts

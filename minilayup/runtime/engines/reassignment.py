@@ -7,8 +7,7 @@ in-place update. `disable_flattening` prevents the one assignment that PyTorch's
 
 from __future__ import annotations
 
-import weakref
-from collections.abc import Callable, Container
+from collections.abc import Container
 from typing import Any, NamedTuple
 
 import torch
@@ -104,36 +103,6 @@ class ReassignmentGuard:
         for parameter, before in self._watched.items():
             if before is None and has_moved(parameter, self._originals[parameter]):
                 self._watched[parameter] = self._originals[parameter].clone()
-
-
-def disable_flattening(model: nn.Module) -> Callable[[], None]:
-    """Make ``flatten_parameters()`` of a model's recurrent layers do nothing, and return a function that undoes this.
-
-    With cuDNN, that method moves the weights into a new buffer, where other workers' updates do not arrive. Without
-    it, PyTorch makes a temporary copy in cuDNN's layout when it needs one.
-    """
-    modules = [m for m in model.modules() if isinstance(m, nn.RNNBase)]
-    for module in modules:
-        vars(module)["flatten_parameters"] = _SkipFlattening(module)
-
-    def undo() -> None:
-        for module in modules:
-            del module.flatten_parameters
-
-    return undo
-
-
-class _SkipFlattening:
-    """A ``flatten_parameters`` that does nothing. A copied or pickled module gets the real method again."""
-
-    def __init__(self, module: nn.RNNBase) -> None:
-        self._module = weakref.ref(module)
-
-    def __call__(self) -> None:
-        pass
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return getattr, (self._module(), "flatten_parameters")
 
 
 def has_moved(parameter: Tensor, original: Tensor) -> bool:

@@ -20,9 +20,8 @@ from typing import Any, NamedTuple
 import torch
 import torch.multiprocessing as mp
 
+from ...core.gpu import is_gpu
 from ...errors import ArgumentError
-from ..gpu.streams import is_gpu
-from ..plan import Plan
 from .children import make_temporary_folder
 from .code_pickler import is_script_importable
 from .process_state import inherit_environment
@@ -95,30 +94,22 @@ def make_coordination_folder() -> AbstractContextManager[str]:
     return make_temporary_folder(SHARED_MEMORY if is_full and os.access(SHARED_MEMORY, os.W_OK) else None)
 
 
-def check_sendable(plan: Plan) -> bool:
-    """Check that worker processes can unpickle every user-supplied part of a training `Plan`.
+def check_sendable(parts: dict[str, Any]) -> bool:
+    """Check that worker processes can unpickle every user-supplied part of a run.
 
-    Workers import the running script if the plan uses only its top-level functions and classes. If the plan also uses
+    Workers import the running script if the parts use only its top-level functions and classes. If they also use
     a lambda or a local definition of the script, or code from a notebook, workers get a copy of all that code instead.
     Mixing the two would give them two sets of the script's global variables.
 
+    Args:
+        parts: The objects, keyed by their descriptions in error messages, such as "the model".
+
     Returns:
-        Whether workers must import the running script. If not, pickle the plan under `hide_main_module`.
+        Whether workers must import the running script. If not, pickle the parts under `hide_main_module`.
 
     Raises:
         ArgumentError: If a part cannot be pickled.
     """
-    parts = {
-        "the model": plan.model,
-        "the loss": plan.task.loss,
-        "the method": plan.method,
-        "the optimizer": plan.rule,
-        "the schedule": plan.schedule,
-        "the augmentation": plan.task.augment,
-    }
-    if plan.task.train.is_dataset:
-        parts["the dataset"] = plan.task.train
-
     with START_LOCK:
         pickles = [_try_pickling(name, part) for name, part in parts.items()]
         if not any("__main__" in pickled.copied_from for pickled in pickles) and is_script_importable():

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from ...rules import SGD, AdamW
 from ..copying import copy_model
+from ..flattening import disable_flattening
 from ..gpu.formats import apply_formats
 from ..gpu.streams import bind_to_stream, get_free_memory, is_gpu, select_device, synchronize
 from ..gpu.view import GPUState, GPUView
@@ -27,7 +28,6 @@ from ..run import Run
 from ..threads import Clock, Program
 from .preflight import load_trial_batch
 from .process_state import preserve_global_state
-from .reassignment import disable_flattening
 
 DATA_FRACTION = 0.25  # Of a GPU's free memory after the warm-up, the most that copies of the training set may take.
 

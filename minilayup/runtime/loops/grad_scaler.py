@@ -12,8 +12,8 @@ from torch.amp import GradScaler
 
 from ...data.batches import tensors
 from ...errors import ArgumentError
-from ..engines.preflight import leaves
 from ..gradients import LossScale
+from ..hooks import leaves
 from ..memory import Memory
 
 _ACTIVE: dict[GradScaler, GradScalerAdapter] = {}  # The scalers of all open contexts.

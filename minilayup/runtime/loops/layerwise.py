@@ -20,13 +20,12 @@ from torch.optim import Optimizer
 from ...errors import ArgumentError, DataError, check_type, choose, positive_int, warn
 from ...optimizers import resolve_optimizer
 from ...rules import Rule, Schedule
-from ..engines.preflight import check_model
-from ..gradients import GradientTransform
+from ..gradients import GradientTransform, resolve_max_norm
 from ..hooks import Gradients, Grads
 from ..memory import Memory, is_compatible
+from ..model_checks import check_model
 from ..replica import Replica, trainable
-from ..run import get_multiplier
-from ..validation import resolve_max_norm, resolve_schedule
+from ..schedules import get_multiplier, resolve_schedule
 from .bindings import InPlaceReplica, ParameterBindings, ParameterState, copy_optimizer_state
 from .forward_hooks import ForwardHooks
 from .grad_scaler import GradScalerAdapter

@@ -21,13 +21,12 @@ from ...gossip import make_worker_rng
 from ...methods.layup import LayUp
 from ...optimizers.schedulers import Scheduled
 from ...rules import Rule, Schedule
-from ..engines.devices import reject_mps
-from ..engines.reassignment import disable_flattening
+from ..flattening import disable_flattening
 from ..gpu.streams import select_device, wait_for
 from ..hooks import Grads
+from ..model_checks import reject_mps
 from ..multinode.serialization import name_weights
-from ..replica import Replica, trainable
-from ..results.score import device_of
+from ..replica import Replica, device_of, trainable
 from ..transport import warn_about_skipped_sends
 from .bindings import HOW_TO_CHANGE
 from .layerwise import _OPEN_CONTEXTS, layerwise
@@ -133,7 +132,7 @@ class layup(layerwise):
         max_layer_grad_norm: float | None = None,
         scaler: GradScaler | None = None,
     ) -> None:
-        from ..multinode.startup import WEIGHT_ORDER  # Both are deferred because they load ZeroMQ.
+        from ..multinode.handshake import WEIGHT_ORDER  # Both are deferred because they load ZeroMQ.
         from .peer_group import PeerGroup
 
         options: dict[str, Any] = {  # The options of the modes that update inside backward().

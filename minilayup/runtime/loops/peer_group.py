@@ -18,16 +18,16 @@ from torch.distributed.constants import default_pg_timeout
 from ...core.batches import to_device
 from ...errors import ArgumentError, Diverged
 from ...gossip import Exchange
-from ..checkpoint.config import serialize
+from ...methods.serialization import serialize
 from ..clocks import RealClock
 from ..engines.process_state import LOOPBACK
 from ..gpu.streams import SideStreams, synchronize
 from ..memory import Memory
+from ..multinode.handshake import synchronize_ranks
 from ..multinode.mesh import Mesh
 from ..multinode.rendezvous import TOKEN_BYTES, Ranks, connect_ranks, find_local_address
 from ..multinode.serialization import find_differences, hash_by_name, name_weights
 from ..multinode.sockets import Frame, FrameType, Listener
-from ..multinode.startup import synchronize_ranks
 from ..multinode.transport import MeshTransport
 from ..replica import Layer, Replica, find_statistics
 from ..results.snapshot import Snapshot, mean_layers

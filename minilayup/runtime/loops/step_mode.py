@@ -41,8 +41,8 @@ from ...data.batches import tensors
 from ...errors import ArgumentError, warn
 from ...gossip import EXCHANGES, Exchange
 from ...rules import Rule
-from ..engines.preflight import check_model
 from ..memory import count_bytes
+from ..model_checks import check_model
 from ..multinode.serialization import name_weights
 from ..replica import Layer, Replica, trainable
 from .bindings import HOW_TO_CHANGE, find_mismatch

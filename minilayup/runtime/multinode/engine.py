@@ -52,7 +52,7 @@ def report_startup_errors() -> Iterator[None]:
         yield
     except (ArgumentError, DataError) as error:
         if os.environ.get("WORLD_SIZE", "1") != "1":
-            from .startup import announce_error  # Deferred because it loads ZeroMQ.
+            from .handshake import announce_error  # Deferred because it loads ZeroMQ.
 
             announce_error(error)
         raise

@@ -24,6 +24,7 @@ from ..run import Diverged, Run
 from ..threads import Program, ProgramError
 from .evaluation import RankClock
 from .gather import DistributedEvaluator
+from .handshake import announce_error, synchronize_ranks
 from .hangs import HangDetector
 from .mesh import EXIT_SECONDS, SECONDARY_FAILURE, Mesh
 from .process_group import ensure_process_group
@@ -31,14 +32,7 @@ from .rank_state import Counts, assemble_rank, save_rank_state, update_peer_coun
 from .rejoin import rejoin_lost_ranks
 from .rendezvous import Deadline, Ranks, connect_ranks
 from .sockets import Frame, FrameType
-from .startup import (
-    announce_error,
-    check_method,
-    check_rank_state,
-    check_replica_count,
-    describe_shared_settings,
-    synchronize_ranks,
-)
+from .startup import check_method, check_rank_state, check_replica_count, describe_shared_settings
 from .transport import MeshTransport
 
 PROGRESS_FORMAT = struct.Struct("<4q")  # The three `Counts`, and whether the rank's budget is closed.

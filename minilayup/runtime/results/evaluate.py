@@ -25,12 +25,12 @@ from ..copying import copy_model, has_same_values, keep_on_gpu, lazy_clone, with
 from ..engines.process_state import preserve_global_state
 from ..gpu.streams import get_free_memory, is_gpu, release_gpu_memory, synchronize
 from ..memory import SharedMemory, count_bytes, trim_heap
-from ..replica import Layer, Replica, non_trainable_tensors
+from ..replica import Layer, Replica, device_of, non_trainable_tensors
 from ..run import Run
 from ..view import View
 from .drift import DriftMeter
 from .result import Point, Result
-from .score import device_of, eval_batch_size, is_target_met, score
+from .score import eval_batch_size, is_target_met, score
 from .snapshot import Snapshot, average_into, combine_buffers, normalize_weights
 
 EvaluationCallback = Callable[[Point, nn.Module], object]

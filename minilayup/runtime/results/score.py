@@ -13,6 +13,7 @@ from ...data.batches import count_samples, describe_batch, to_device
 from ...errors import ArgumentError
 from ...task import Task
 from ..modes import get_modes, set_modes
+from ..replica import device_of
 
 BUILTIN_EVAL_BATCH_SIZE = 500
 
@@ -71,11 +72,6 @@ def load_test_batch(task: Task, indices: Tensor, device: torch.device) -> tuple[
             "Return only tensors whose first dimension indexes the samples. Or, to weight all items equally, pass "
             "batch_size=1 and collate_fn=lambda items: items[0]."
         ) from None
-
-
-def device_of(model: nn.Module) -> torch.device:
-    """Return the device of a model's first parameter, or the CPU if it has no parameters."""
-    return next((parameter.device for parameter in model.parameters()), torch.device("cpu"))
 
 
 def score(model: nn.Module, task: Task, size: int) -> float:

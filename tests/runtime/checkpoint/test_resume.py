@@ -17,7 +17,7 @@ from forked import Forked
 
 import minilayup as lu
 from minilayup.errors import ArgumentError, DataError
-from minilayup.runtime.checkpoint.config import SERIALIZABLE_CLASSES, deserialize, serialize
+from minilayup.methods.serialization import SERIALIZABLE_CLASSES, deserialize, serialize
 from minilayup.runtime.checkpoint.file import read, write
 
 METHODS = {

@@ -1,0 +1,78 @@
+"""Checks of a model and its device, which `minilayup.train` and the contexts for custom loops share."""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+from torch.nn.parameter import is_lazy
+
+from ..errors import ArgumentError, warn
+from .copying import copy_model, is_compiled, lazy_clone
+from .modes import call_train, get_modes
+
+
+def check_model(model: nn.Module, is_layerwise: bool = True) -> None:
+    """Check that a model can be trained and, unless ``is_layerwise`` is False, that it supports layer-wise updates."""
+    if any(is_lazy(tensor) for tensor in (*model.parameters(), *model.buffers())):
+        raise ArgumentError("The model has uninitialized lazy modules. Run one batch through it first.")
+    if not any(parameter.requires_grad for parameter in model.parameters()):
+        raise ArgumentError("The model has no trainable parameters. It needs at least one with requires_grad=True.")
+    if not is_layerwise:
+        return
+
+    for name, module in model.named_modules():
+        if any(type(hook).__name__ == "WeightNorm" for hook in module._forward_pre_hooks.values()):
+            raise ArgumentError(
+                f"Module '{name}' uses the deprecated torch.nn.utils.weight_norm, whose weight is not a parameter. "
+                "Use torch.nn.utils.parametrizations.weight_norm."
+            )
+
+    if is_compiled(model) or model._compiled_call_impl is not None:
+        warn(
+            "Applying torch.compile to the whole model delays all gradient hooks until the end of the backward pass, "
+            "which prevents layer-wise updates. Compile the model's blocks separately instead."
+        )
+
+
+def warn_about_evaluation_mode(model: nn.Module, can_copy: bool = False) -> None:
+    """Name the parts of a model that will train in evaluation mode, unless that is evidently intended.
+
+    It is intended for single norm layers, for frozen parts, and where an override of ``train()`` selects it.
+
+    Args:
+        model: The model, which is not changed.
+        can_copy: Whether ``train()`` can be tried on a copy. Otherwise, each override is trusted with its submodules.
+    """
+    intended: set[nn.Module] = set()
+    if can_copy and not all(get_modes(model).values()):
+        trial = copy_model(model, lazy_clone)
+        call_train(trial)
+        intended.update(module for module, copy in zip(model.modules(), trial.modules()) if not copy.training)
+
+    names: list[str] = []
+    for name, module in model.named_modules():
+        is_frozen = {parameter.requires_grad for parameter in module.parameters()} == {False}
+        is_trusted = not can_copy and model.training and type(module).train is not nn.Module.train
+        if is_frozen or is_trusted:
+            intended.update(module.modules())
+        is_inside = any(name.startswith(f"{outer}.") for outer in names)
+        is_dropout = isinstance(module, nn.modules.dropout._DropoutNd)
+        if not module.training and module not in intended and not is_inside and (module._modules or is_dropout):
+            names.append(name)
+    if names:
+        listed = ", ".join(map(repr, names[:5])) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
+        warn(
+            f"These modules are in evaluation mode, so they train without dropout or batch statistics: {listed}. "
+            "This happens when a pretrained model is wrapped, as by get_peft_model(). Unless you called .eval() on "
+            "purpose, call .train() on the whole model."
+        )
+
+
+def reject_mps(device: torch.device, feature: str) -> None:
+    """Raise `ArgumentError` if ``device`` is an Apple GPU. ``feature`` names what needs another thread or process."""
+    if device.type == "mps":
+        raise ArgumentError(
+            f"The device 'mps' does not support {feature}. Concurrent threads on it crash the process "
+            "(https://github.com/pytorch/pytorch/issues/197805), and processes cannot share its tensors. "
+            "Use 'cpu', or a single-threaded method such as SGD() with engine='threads'."
+        )
